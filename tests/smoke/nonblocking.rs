@@ -77,8 +77,8 @@ fn invalid_cancelled_and_expired_calls_do_not_disturb_thousands_of_calls_and_wat
                 Err(error) => failed.push((call, error.is_definite())),
             }
         }
-        while let Some(watch) = driver.dispatcher.next_updated_watch() {
-            while let Some(changes) = driver.dispatcher.take_changes(watch)? {
+        while let Some(watch) = driver.dispatcher.watches.next_updated() {
+            while let Some(changes) = driver.dispatcher.watches.take_changes(watch)? {
                 ensure!(seen.insert(watch, changes.revision).is_none(), "a key changed twice");
             }
         }

@@ -30,12 +30,12 @@
 //!     while let Some((call, result)) = driver.next_finished() {
 //!         println!("{call:?} finished at revision {}", result?.revision);
 //!     }
-//!     while let Some(watch) = driver.dispatcher.next_updated_watch() {
-//!         while let Some(changes) = driver.dispatcher.take_changes(watch)? {
+//!     while let Some(watch) = driver.dispatcher.watches.next_updated() {
+//!         while let Some(changes) = driver.dispatcher.watches.take_changes(watch)? {
 //!             println!("{changes:?}");
 //!         }
 //!     }
-//!     let has_requests = driver.dispatcher.has_watch_requests();
+//!     let has_requests = driver.dispatcher.watches.has_requests();
 //!     let timeout = if has_requests { Duration::ZERO } else { due.since(clock.now()) };
 //!     poll.poll(&mut events, Some(timeout))?;
 //!     for event in &events {
@@ -69,7 +69,7 @@ pub use mio;
 
 pub use super::core::Pager;
 pub use super::core::dispatcher::{
-    Absence, CallId, Completion, DEFAULT_TIMEOUT, WatchId, WatchStatus,
+    Absence, CallId, CallResult, Completion, DEFAULT_TIMEOUT, WatchId, WatchStatus,
 };
 pub use super::driver::{
     ClientSocket, Driver, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER,

@@ -113,6 +113,12 @@ impl Clock {
     }
 }
 
+/// Returns `duration` in whole milliseconds, or `u64::MAX` if that number does not fit.
+#[must_use]
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -19,7 +19,6 @@ use crate::metrics;
 pub(super) const ENDPOINT: &str = "0.0.0.0:1";
 
 /// The node as the gateway sees it.
-#[derive(Debug)]
 pub(super) struct Node {
     pub(super) handle: NodeHandle,
     /// The URL to which native clients are sent for this member, if it has one.

@@ -4,7 +4,7 @@ use std::env;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
 use http::Uri;
 use jiff::SignedDuration;
@@ -141,7 +141,7 @@ impl Flags {
     ///
     /// # Errors
     /// Returns a one-line description of the first option that is wrong, or an [`Unavailable`].
-    pub fn into_config(self) -> anyhow::Result<Config> {
+    pub fn into_config(self) -> Result<Config> {
         let nodes = find_nodes(
             &self.port,
             self.host.as_deref(),
@@ -161,7 +161,7 @@ impl Flags {
         let http = self.http.as_deref().map(|text| http_endpoint(text, listen)).transpose()?;
         let advertise = self.advertised_urls(listen, serves_tls)?;
         let hosts: Vec<_> =
-            advertise.iter().map(|url| host_of(url, serves_tls)).collect::<anyhow::Result<_>>()?;
+            advertise.iter().map(|url| host_of(url, serves_tls)).collect::<Result<_>>()?;
         let limits = Limits::parse(self.limit.iter().flat_map(|list| address::split_list(list)))
             .context("--limit")?;
         let default = Tuning::default();
@@ -198,7 +198,7 @@ impl Flags {
         })
     }
 
-    fn listen_address(&self) -> anyhow::Result<SocketAddr> {
+    fn listen_address(&self) -> Result<SocketAddr> {
         let text = &self.listen;
         let name = address::parse(text, LOCAL_HOST);
         let name =
@@ -206,7 +206,7 @@ impl Flags {
         resolve("--listen", &name)
     }
 
-    fn advertised_urls(&self, listen: SocketAddr, serves_tls: bool) -> anyhow::Result<Vec<String>> {
+    fn advertised_urls(&self, listen: SocketAddr, serves_tls: bool) -> Result<Vec<String>> {
         let urls = self.advertise.iter().flat_map(|list| address::split_list(list));
         let urls: Vec<String> = urls.map(|url| url.trim_end_matches('/').to_owned()).collect();
         if !urls.is_empty() {
@@ -232,7 +232,7 @@ fn progress_interval(text: &str) -> Result<Duration, &'static str> {
 }
 
 /// Checks the value of `--http`. As on a node, the host is required.
-fn http_endpoint(text: &str, listen: SocketAddr) -> anyhow::Result<Endpoint> {
+fn http_endpoint(text: &str, listen: SocketAddr) -> Result<Endpoint> {
     let name =
         address::parse(text, "").with_context(|| format!("--http {text:?} is not ADDR:PORT"))?;
     let http = resolve("--http", &name)?;
@@ -251,7 +251,7 @@ fn http_endpoint(text: &str, listen: SocketAddr) -> anyhow::Result<Endpoint> {
 }
 
 /// Returns the address on which to listen for `name`, which is the `HOST:PORT` of `flag`.
-pub fn resolve(flag: &str, name: &str) -> anyhow::Result<SocketAddr> {
+pub fn resolve(flag: &str, name: &str) -> Result<SocketAddr> {
     let addresses = net::resolve(name)
         .with_context(|| Unavailable(format!("{flag}: cannot resolve {name}")))?;
     // `localhost` has both kinds of address, and clients try IPv4 first or only.
@@ -262,7 +262,7 @@ pub fn resolve(flag: &str, name: &str) -> anyhow::Result<SocketAddr> {
 }
 
 /// Checks an advertised URL, and returns its host.
-fn host_of(url: &str, serves_tls: bool) -> anyhow::Result<String> {
+fn host_of(url: &str, serves_tls: bool) -> Result<String> {
     let is_valid = |uri: &Uri| {
         matches!(uri.scheme_str(), Some("http" | "https"))
             && uri.port_u16().is_some()

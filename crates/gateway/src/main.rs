@@ -9,7 +9,6 @@ use std::fmt::Display;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_gateway::config::{Config, Flags, Unavailable};
 use kv_gateway::server::Server;
@@ -74,9 +73,7 @@ fn main() -> ExitCode {
             Err(error) if error.is::<Unavailable>() => Err(error),
             Err(error) => return wrong_usage(invocation.explain(&format!("{error:#}"))),
         },
-        Err(error)
-            if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) =>
-        {
+        Err(error) if !error.use_stderr() => {
             print_help(&error).context("cannot write to standard output")
         }
         Err(error) => return wrong_usage(invocation.explain(&one_line(&error))),

@@ -143,7 +143,7 @@ impl Limits {
 
 /// How much of a resource each client and each connection holds. Invariant: both have the same
 /// total.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Holdings {
     clients: Usage,
     connections: Usage,
@@ -186,7 +186,7 @@ impl Holdings {
 /// permits.
 pub(crate) struct Quota {
     limit: Limit,
-    max: usize,
+    pub(crate) max: usize,
     holdings: Rc<RefCell<Holdings>>,
 }
 
@@ -201,10 +201,6 @@ pub struct Permit {
 impl Quota {
     pub(crate) fn new(limit: Limit, max: usize) -> Self {
         Self { limit, max, holdings: Rc::default() }
-    }
-
-    pub(crate) fn max(&self) -> usize {
-        self.max
     }
 
     /// Returns the amount that all callers hold.

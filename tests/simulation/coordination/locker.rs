@@ -133,7 +133,7 @@ impl Locker {
         };
         let has_acted = contender.advance(dispatcher, now, self.read.take());
         // The library promises 95% of the TTL from when it sent the last successful renewal.
-        let deadline = dispatcher.lease_status(lease.renewal).deadline;
+        let deadline = dispatcher.leases.status(lease.renewal).deadline;
         let sent = Instant::ZERO + (deadline.since(Instant::ZERO) - (lease.ttl - lease.ttl / 20));
         guarantees.on_promise(lease.id, sent, lease.ttl);
         // A node's clock may jump or drift by more than the library's margin.

@@ -77,12 +77,12 @@ impl Watcher {
         model: &Model,
         counts: &mut Counts,
     ) -> bool {
-        self.is_created = dispatcher.watch_status(self.id).is_created;
+        self.is_created = dispatcher.watches.status(self.id).is_created;
         loop {
-            if let Some(complete) = dispatcher.watch_status(self.id).revision {
+            if let Some(complete) = dispatcher.watches.status(self.id).revision {
                 self.check_progress(complete, model);
             }
-            match dispatcher.take_changes(self.id) {
+            match dispatcher.watches.take_changes(self.id) {
                 Ok(None) => return true,
                 Ok(Some(changes)) => self.check_changes(&changes, model, counts),
                 Err(error) => {

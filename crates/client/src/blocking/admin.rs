@@ -10,7 +10,7 @@ use kvstore_protocol::client::{
 use kvstore_protocol::hello::MemberAddress;
 
 use super::Client;
-use crate::core::{Error, Reply};
+use crate::core::{Reply, Result};
 use crate::operations::{NodeView, part};
 
 /// One chunk of a backup, as returned by [`Admin::export`].
@@ -32,13 +32,13 @@ pub trait Admin {
 
     /// Applies `operation`, which is in the format of the log, and returns its outcome. Like any
     /// write, it can be retried with [`Client::with_write_id`].
-    fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
+    fn write(&self, operation: Operation) -> Result<Reply<Outcome>> {
         let client = self.client();
         client.block_on(client.0.write(operation))
     }
 
     /// Returns the status of the first endpoint that responds.
-    fn status(&self) -> Result<Reply<NodeStatus>, Error> {
+    fn status(&self) -> Result<Reply<NodeStatus>> {
         call(self.client(), RequestBody::Status, part!(ResponseBody::Status(status) => *status))
     }
 
@@ -50,7 +50,7 @@ pub trait Admin {
     ///
     /// # Errors
     /// Fails if no node responds.
-    fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
+    fn cluster_status(&self) -> Result<Vec<NodeView>> {
         let client = self.client();
         client.block_on(client.0.cluster_status())
     }
@@ -62,14 +62,14 @@ pub trait Admin {
     }
 
     /// Returns the leader's view of the cluster's members.
-    fn members(&self) -> Result<Reply<MemberList>, Error> {
+    fn members(&self) -> Result<Reply<MemberList>> {
         let client = self.client();
         client.block_on(client.0.members())
     }
 
     /// Returns the latest configuration in the log of the first endpoint that has one. It may be
     /// out of date.
-    fn roster(&self) -> Result<Reply<Roster>, Error> {
+    fn roster(&self) -> Result<Reply<Roster>> {
         call(
             self.client(),
             RequestBody::Roster { stale: true },
@@ -87,8 +87,8 @@ pub trait Admin {
     ///
     /// # Errors
     /// [`Members`](crate::Rejection::Members) if the change was rejected and had no effect. For
-    /// other errors, see [`Error::is_definite`].
-    fn change_members(&self, change: &MemberChange) -> Result<Reply<String>, Error> {
+    /// other errors, see [`Error::is_definite`](crate::Error::is_definite).
+    fn change_members(&self, change: &MemberChange) -> Result<Reply<String>> {
         let client = self.client();
         client.block_on(client.0.change_members(change))
     }
@@ -98,13 +98,13 @@ pub trait Admin {
     /// # Errors
     /// [`TransferFailed`](crate::Rejection::TransferFailed) if the leader rejected or aborted the
     /// transfer.
-    fn transfer(&self, to: NodeId) -> Result<Reply<()>, Error> {
+    fn transfer(&self, to: NodeId) -> Result<Reply<()>> {
         call(self.client(), RequestBody::Transfer { to }, part!(ResponseBody::Transferred => ()))
     }
 
     /// Lists the named sessions, which are those opened by writes under a caller-chosen client
     /// name.
-    fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>, Error> {
+    fn sessions(&self) -> Result<Reply<Vec<SessionInfo>>> {
         call(self.client(), RequestBody::ListSessions, part!(ResponseBody::Sessions(all) => all))
     }
 
@@ -113,7 +113,7 @@ pub trait Admin {
     ///
     /// Use a long timeout, because a snapshot of a large store takes a while. If the call times
     /// out, the node continues, and the next call waits for the same snapshot.
-    fn take_snapshot(&self) -> Result<Reply<SnapshotId>, Error> {
+    fn take_snapshot(&self) -> Result<Reply<SnapshotId>> {
         call(self.client(), RequestBody::Snapshot, part!(ResponseBody::SnapshotSaved(id) => id))
     }
 
@@ -125,7 +125,7 @@ pub trait Admin {
     /// Only the node that sent the previous chunk can continue. The call fails with
     /// [`Malformed`](crate::Rejection::Malformed) if that node has cancelled the export, and after
     /// about five seconds if the node refuses connections. Start again with `None` then.
-    fn export(&self, position: Option<(ExportId, u64)>) -> Result<Reply<ExportChunk>, Error> {
+    fn export(&self, position: Option<(ExportId, u64)>) -> Result<Reply<ExportChunk>> {
         let step = position
             .map_or(ExportStep::Begin, |(export, offset)| ExportStep::Read { export, offset });
         let take = part!(
@@ -137,7 +137,7 @@ pub trait Admin {
 
     /// Releases an export, whether or not it is complete. The node otherwise keeps it for 30
     /// seconds.
-    fn end_export(&self, export: ExportId) -> Result<Reply<()>, Error> {
+    fn end_export(&self, export: ExportId) -> Result<Reply<()>> {
         call(
             self.client(),
             RequestBody::Export(ExportStep::End { export }),
@@ -148,7 +148,7 @@ pub trait Admin {
     /// Reports that a whole backup has been stored safely. The node that responds exports the time
     /// as `kvstore_last_backup_timestamp_seconds`. Without this call, monitoring regards the backup
     /// as failed.
-    fn record_backup(&self) -> Result<Reply<()>, Error> {
+    fn record_backup(&self) -> Result<Reply<()>> {
         call(self.client(), RequestBody::RecordBackup, part!(ResponseBody::BackupRecorded => ()))
     }
 }
@@ -164,6 +164,6 @@ fn call<T>(
     client: &Client,
     body: RequestBody,
     take: fn(ResponseBody) -> Option<T>,
-) -> Result<Reply<T>, Error> {
+) -> Result<Reply<T>> {
     client.block_on(client.0.call(body, take))
 }

@@ -8,7 +8,7 @@ use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{Compare, KeyValue, RangeResult};
 
 use super::Client;
-use crate::core::{Changes, Error, Reply};
+use crate::core::{Changes, Reply, Result};
 use crate::operations::{AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher};
 
 /// A blocking iterator over the changes to a range of keys, from [`Client::watch`]. See
@@ -19,7 +19,7 @@ pub struct Watcher(pub(super) AsyncWatcher);
 
 impl Watcher {
     /// Waits up to `timeout` for the next revision. See [`AsyncWatcher::next_timeout`].
-    pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Changes>, Error> {
+    pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Changes>> {
         Arc::clone(self.0.client.shared()).block_on(self.0.next_timeout(timeout))
     }
 
@@ -37,13 +37,13 @@ impl Watcher {
     }
 
     /// Asks the node how far the watch has come. See [`AsyncWatcher::progress`].
-    pub fn progress(&mut self) -> Result<Revision, Error> {
+    pub fn progress(&mut self) -> Result<Revision> {
         Arc::clone(self.0.client.shared()).block_on(self.0.progress())
     }
 }
 
 impl Iterator for Watcher {
-    type Item = Result<Changes, Error>;
+    type Item = Result<Changes>;
 
     fn next(&mut self) -> Option<Self::Item> {
         Arc::clone(self.0.client.shared()).block_on(self.0.next())
@@ -77,7 +77,7 @@ impl Lease {
     }
 
     /// Revokes the lease, and waits for the result. See [`AsyncLease::revoke`].
-    pub fn revoke(self) -> Result<(), Error> {
+    pub fn revoke(self) -> Result<()> {
         Arc::clone(self.0.client.shared()).block_on(self.0.revoke())
     }
 }
@@ -134,7 +134,7 @@ impl Lock {
     }
 
     /// Releases the lock, and waits for the result. See [`AsyncLock::release`].
-    pub fn release(self) -> Result<(), Error> {
+    pub fn release(self) -> Result<()> {
         Arc::clone(self.0.lease.client.shared()).block_on(self.0.release())
     }
 }
@@ -148,7 +148,7 @@ pub struct Observer {
 }
 
 impl Iterator for Observer {
-    type Item = Result<KeyValue, Error>;
+    type Item = Result<KeyValue>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.client.block_on(self.leaders.next())
@@ -165,7 +165,7 @@ pub struct Scan<'a> {
 }
 
 impl Iterator for Scan<'_> {
-    type Item = Result<Reply<RangeResult>, Error>;
+    type Item = Result<Reply<RangeResult>>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.client.block_on(self.pages.next())

@@ -14,7 +14,7 @@ use kvstore_tls::Credential;
 
 pub use self::admin::{Admin, ExportChunk};
 pub use self::handles::{Lease, Lock, Observer, Scan, Watcher};
-use super::core::{Error, Reply, WatchOptions, WriteId};
+use super::core::{Error, Reply, Result, WatchOptions, WriteId};
 use super::operations::{AsyncClient, Comparison, Consistency, Deadline, Options};
 use super::shared::Mode;
 
@@ -24,7 +24,7 @@ macro_rules! blocking_calls {
     ($($(#[$attribute:meta])* fn $name:ident($($argument:ident: $type:ty),*) -> $value:ty;)*) => {$(
         $(#[$attribute])*
         #[doc = concat!("See [`AsyncClient::", stringify!($name), "`].")]
-        pub fn $name(&self, $($argument: $type),*) -> Result<Reply<$value>, Error> {
+        pub fn $name(&self, $($argument: $type),*) -> Result<Reply<$value>> {
             self.block_on(self.0.$name($($argument),*))
         }
     )*};
@@ -41,7 +41,7 @@ pub struct Client(AsyncClient);
 
 impl Client {
     /// Creates a client without blocking. See [`AsyncClient::connect`].
-    pub fn connect(options: Options) -> Result<Self, Error> {
+    pub fn connect(options: Options) -> Result<Self> {
         AsyncClient::new(options, Mode::Blocking).map(Self)
     }
 
@@ -137,28 +137,23 @@ impl Client {
     }
 
     /// Starts watching `keys`. See [`AsyncClient::watch`].
-    pub fn watch(&self, keys: KeyRange, options: WatchOptions) -> Result<Watcher, Error> {
+    pub fn watch(&self, keys: KeyRange, options: WatchOptions) -> Result<Watcher> {
         self.block_on(self.0.watch(keys, options)).map(Watcher)
     }
 
     /// Grants a lease that renews itself. See [`AsyncClient::lease`].
-    pub fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
+    pub fn lease(&self, ttl: Duration) -> Result<Lease> {
         self.block_on(self.0.lease(ttl)).map(Lease)
     }
 
     /// Waits for the lock `name` until `deadline`, which another thread can cancel.
     /// See [`AsyncClient::lock`].
-    pub fn lock(
-        &self,
-        name: impl AsRef<[u8]>,
-        ttl: Duration,
-        deadline: &Deadline,
-    ) -> Result<Lock, Error> {
+    pub fn lock(&self, name: impl AsRef<[u8]>, ttl: Duration, deadline: &Deadline) -> Result<Lock> {
         self.block_on(self.0.lock(name, ttl, deadline)).map(Lock)
     }
 
     /// Takes the lock `name` if it is free. See [`AsyncClient::try_lock`].
-    pub fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>, Error> {
+    pub fn try_lock(&self, name: impl AsRef<[u8]>, ttl: Duration) -> Result<Option<Lock>> {
         Ok(self.block_on(self.0.try_lock(name, ttl))?.map(Lock))
     }
 
@@ -169,7 +164,7 @@ impl Client {
         value: impl AsRef<[u8]>,
         ttl: Duration,
         deadline: &Deadline,
-    ) -> Result<Lock, Error> {
+    ) -> Result<Lock> {
         self.block_on(self.0.campaign(name, value, ttl, deadline)).map(Lock)
     }
 
@@ -180,12 +175,12 @@ impl Client {
         name: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
         deadline: &Deadline,
-    ) -> Result<Lock, Error> {
+    ) -> Result<Lock> {
         self.block_on(self.0.campaign_with(lease.0, name, value, deadline)).map(Lock)
     }
 
     /// Returns an iterator over the leaders of the election `name`. See [`AsyncClient::observe`].
-    pub fn observe(&self, name: impl AsRef<[u8]>) -> Result<Observer, Error> {
+    pub fn observe(&self, name: impl AsRef<[u8]>) -> Result<Observer> {
         Ok(Observer { client: self.clone(), leaders: self.block_on(self.0.observe(name))? })
     }
 

@@ -64,7 +64,7 @@ pub(super) enum NamedBy {
 }
 
 /// What the dispatcher does after a node rejects one attempt.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(super) enum RetryDecision {
     /// Retry on another node, or on the same node once all nodes have been tried.
     RetryNow,
@@ -122,7 +122,7 @@ pub(super) struct Attempts {
     /// The attempts that await a response. Only the methods below may add or remove one.
     pub(super) in_flight: Vec<Attempt>,
     /// The number of attempts sent so far.
-    sent: u32,
+    pub(super) sent: u32,
     /// Whether an attempt that is no longer in flight may be in a node's log.
     perhaps_logged: bool,
 }
@@ -191,10 +191,6 @@ impl Attempts {
             }
         };
         self.in_flight.iter().map(due).min().unwrap_or(Instant::MAX)
-    }
-
-    pub(super) fn sent(&self) -> u32 {
-        self.sent
     }
 
     /// Returns whether any attempt may be in a node's log, now or later.

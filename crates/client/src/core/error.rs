@@ -268,6 +268,9 @@ pub enum UnknownReason {
     UnexpectedResult,
 }
 
+/// The result of anything that can fail with the client's [`enum@Error`].
+pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
+
 impl Error {
     /// Returns the stable name of this error, such as `no_leader`, which `kv_client --json` also
     /// prints.

@@ -10,7 +10,7 @@ use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{ResponseBody, StoreError};
 
 use super::dispatcher::CallId;
-use super::error::Error;
+use super::error::{Error, Result};
 
 /// A lease is renewed this many times per TTL, so that one renewal can fail or be late without
 /// harm.
@@ -27,7 +27,7 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_RENEWING: usize = 512;
 
 /// The state of a lease that is kept alive.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct LeaseStatus {
     /// The time before which the lease cannot expire.
     pub deadline: Instant,
@@ -51,7 +51,7 @@ struct KeptLease {
 /// Invariant: a lease that is not stopped is in either `due` or `renewing`. A stopped lease is in
 /// neither.
 #[derive(Debug, Default)]
-pub(super) struct Leases {
+pub struct Leases {
     all: BTreeMap<CallId, KeptLease>,
     due: BTreeSet<(Instant, CallId)>,
     renewing: BTreeSet<CallId>,
@@ -83,7 +83,9 @@ impl Leases {
         self.all.remove(&call);
     }
 
-    pub(super) fn status(&self, call: CallId) -> &LeaseStatus {
+    /// Returns the deadline and the state of the renewals of a lease.
+    #[must_use]
+    pub fn status(&self, call: CallId) -> &LeaseStatus {
         &self.all[&call].status
     }
 
@@ -91,7 +93,8 @@ impl Leases {
         self.all[&call].ttl
     }
 
-    pub(super) fn next_updated(&mut self) -> Option<CallId> {
+    /// Returns a lease whose status has changed.
+    pub fn next_updated(&mut self) -> Option<CallId> {
         self.updated.pop_first()
     }
 
@@ -127,7 +130,7 @@ impl Leases {
         &mut self,
         call: CallId,
         began: Instant,
-        result: Result<ResponseBody, Error>,
+        result: Result<ResponseBody>,
     ) {
         let lease = self.all.get_mut(&call).expect("the lease is kept");
         let interval = match result {

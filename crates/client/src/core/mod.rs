@@ -20,6 +20,7 @@ mod reply;
 mod send_queue;
 mod watches;
 
+pub(super) use self::error::Result;
 pub use self::error::{ConnectFailure, Error, Rejection, UnknownReason, WriteId};
 pub(super) use self::known_nodes::{DIAL_LIMIT, LinkId};
 pub(super) use self::last_error::{LastError, none_reachable};

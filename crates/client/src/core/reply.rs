@@ -2,7 +2,7 @@
 
 use kvstore_core::types::{LogIndex, NodeId, Revision, Term};
 
-use super::error::Error;
+use super::error::{Error, Result};
 
 /// The result of a successful call, with details of how it was served.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,21 +34,25 @@ impl<T> Reply<T> {
 
     /// Transforms `value` with `to`, and keeps the other fields.
     pub fn map<U>(self, to: impl FnOnce(T) -> U) -> Reply<U> {
-        let Self { value, revision, index, term, node, attempts, cached } = self;
-        Reply { value: to(value), revision, index, term, node, attempts, cached }
+        self.header().with_value(to(self.value))
+    }
+
+    /// Returns a reply with the same metadata and another value.
+    pub(crate) fn with_value<U>(&self, value: U) -> Reply<U> {
+        let Self { revision, index, term, node, attempts, cached, .. } = *self;
+        Reply { value, revision, index, term, node, attempts, cached }
     }
 
     /// Returns all fields except the value.
     pub(crate) fn header(&self) -> Reply<()> {
-        let Self { revision, index, term, node, attempts, cached, .. } = *self;
-        Reply { value: (), revision, index, term, node, attempts, cached }
+        self.with_value(())
     }
 
     /// Like [`map`](Self::map), for a value that comes from a node and may not have the expected
     /// shape.
-    pub(crate) fn try_map<U>(self, to: impl FnOnce(T) -> Option<U>) -> Result<Reply<U>, Error> {
+    pub(crate) fn try_map<U>(self, to: impl FnOnce(T) -> Option<U>) -> Result<Reply<U>> {
         let header = self.header();
         let value = to(self.value).ok_or_else(Error::unexpected_result)?;
-        Ok(header.map(|()| value))
+        Ok(header.with_value(value))
     }
 }

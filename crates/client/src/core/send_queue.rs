@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant, millis};
 use kvstore_protocol::client::Request;
 
 use super::dispatcher::CallId;
@@ -95,7 +95,7 @@ pub(super) struct SendQueue {
     /// The unanswered attempts of calls that have failed or were cancelled, as (call, request id).
     abandoned: BTreeSet<(CallId, u64)>,
     /// The earliest time at which one of them would have timed out, since there last were none.
-    abandoned_timeout: Instant,
+    pub(super) abandoned_timeout: Instant,
 }
 
 impl SendQueue {
@@ -215,12 +215,6 @@ impl SendQueue {
         self.abandoned.range((call, 0)..=(call, u64::MAX)).next().is_some()
     }
 
-    /// Returns when the abandoned attempts time out if the connection makes no progress, or
-    /// [`Instant::MAX`] if there are none.
-    pub(super) fn abandoned_timeout(&self) -> Instant {
-        self.abandoned_timeout
-    }
-
     /// Returns twice the time that the bytes up to the offset `end` take at the measured rate.
     fn time_to_confirm(&self, end: u64) -> Duration {
         Duration::from_millis(
@@ -252,8 +246,4 @@ impl SendQueue {
             Some(unconfirmed[index])
         })
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

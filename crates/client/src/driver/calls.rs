@@ -8,8 +8,8 @@ use kvstore_protocol::client::{KeyRange, Operation, Outcome, RequestBody, Respon
 
 use super::Driver;
 use super::check::{check_keys, check_operation, check_request};
-use crate::core::dispatcher::{CallId, Completion, WatchId};
-use crate::core::{Error, WatchOptions, WriteId};
+use crate::core::dispatcher::{CallId, CallResult, WatchId};
+use crate::core::{Error, Result, WatchOptions, WriteId};
 
 /// Calls and watches. Calls may take effect in any order, and each finishes by its deadline.
 impl Driver {
@@ -25,7 +25,7 @@ impl Driver {
         deadline: Instant,
         operation: Operation,
         identity: Option<WriteId>,
-    ) -> Result<CallId, Error> {
+    ) -> Result<CallId> {
         check_operation(&operation)?;
         Ok(self.dispatcher.begin_write(now, deadline, operation, identity))
     }
@@ -41,14 +41,14 @@ impl Driver {
         now: Instant,
         deadline: Instant,
         body: RequestBody,
-    ) -> Result<CallId, Error> {
+    ) -> Result<CallId> {
         check_request(&body)?;
         Ok(self.dispatcher.begin(now, deadline, body))
     }
 
     /// Returns the next call that has finished, with its result. A write that the store rejected is
     /// reported as [`Error::Store`].
-    pub fn next_finished(&mut self) -> Option<(CallId, Result<Completion, Error>)> {
+    pub fn next_finished(&mut self) -> Option<(CallId, CallResult)> {
         let (call, result) = self.finished.pop_front()?;
         let result = result.and_then(|reply| match reply.value {
             ResponseBody::Written { outcome: Outcome::Failed(error), .. } => {
@@ -69,7 +69,7 @@ impl Driver {
         keys: KeyRange,
         options: WatchOptions,
         create_by: Option<Instant>,
-    ) -> Result<WatchId, Error> {
+    ) -> Result<WatchId> {
         check_keys(&keys)?;
         Ok(self.dispatcher.watch(keys, options, create_by))
     }

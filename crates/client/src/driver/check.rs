@@ -11,10 +11,10 @@ use kvstore_protocol::client::{
     RequestBody, StoreError, Txn,
 };
 
-use crate::core::{Error, Rejection};
+use crate::core::{Error, Rejection, Result};
 
 /// Checks that there is at least one endpoint and that each has the form `HOST:PORT`.
-pub(super) fn check_endpoints(endpoints: &[String]) -> Result<(), Error> {
+pub(super) fn check_endpoints(endpoints: &[String]) -> Result<()> {
     if endpoints.is_empty() {
         return Err(
             Rejection::Invalid.error("no endpoint given: specify at least one node as HOST:PORT")
@@ -30,7 +30,7 @@ pub(super) fn check_endpoints(endpoints: &[String]) -> Result<(), Error> {
 }
 
 /// Checks that the key and values of `operation` are within the size limits.
-pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
+pub(super) fn check_operation(operation: &Operation) -> Result<()> {
     match operation {
         Operation::Delete { key } => check_key(key),
         Operation::Put { key, value } => check_key(key).and_then(|()| check_value(value)),
@@ -57,7 +57,7 @@ pub(super) fn check_operation(operation: &Operation) -> Result<(), Error> {
 }
 
 /// Checks that `body` can be sent as a single call, and is within the size limits.
-pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
+pub(super) fn check_request(body: &RequestBody) -> Result<()> {
     match body {
         RequestBody::Get { key, .. } => check_key(key),
         RequestBody::Range { range, .. } | RequestBody::ResultPage { range, .. } => {
@@ -109,13 +109,13 @@ pub(super) fn check_request(body: &RequestBody) -> Result<(), Error> {
 
 /// Checks that a node can decode `txn`: its depth, its number of operations, and its sizes are
 /// within the limits.
-fn check_txn(txn: &Txn) -> Result<(), Error> {
+fn check_txn(txn: &Txn) -> Result<()> {
     txn.check_limits().map_err(Error::Store)?;
     check_txn_keys(txn)?;
     check_length("transaction", txn.payload_bytes(), MAX_REQUEST_BYTES)
 }
 
-fn check_txn_keys(txn: &Txn) -> Result<(), Error> {
+fn check_txn_keys(txn: &Txn) -> Result<()> {
     for compare in &txn.compares {
         check_keys(&compare.keys)?;
     }
@@ -132,7 +132,7 @@ fn check_txn_keys(txn: &Txn) -> Result<(), Error> {
 }
 
 /// Checks that the ends of `keys` are within the size limit.
-pub(super) fn check_keys(keys: &KeyRange) -> Result<(), Error> {
+pub(super) fn check_keys(keys: &KeyRange) -> Result<()> {
     match &keys.end {
         RangeEnd::Single => return check_length("key", keys.start.len(), MAX_KEY_BYTES),
         RangeEnd::Before(end) => check_length("range end", end.len(), MAX_BOUND_BYTES)?,
@@ -142,7 +142,7 @@ pub(super) fn check_keys(keys: &KeyRange) -> Result<(), Error> {
 }
 
 /// Checks that a change names no more members than a cluster can have, and no invalid address.
-pub(crate) fn check_change(change: &MemberChange) -> Result<(), Error> {
+pub(crate) fn check_change(change: &MemberChange) -> Result<()> {
     match change {
         MemberChange::Remove { ids, .. } if ids.len() > MAX_MEMBERS => {
             let all = ids.len();
@@ -160,18 +160,18 @@ pub(crate) fn check_change(change: &MemberChange) -> Result<(), Error> {
     }
 }
 
-pub(crate) fn check_key(key: &[u8]) -> Result<(), Error> {
+pub(crate) fn check_key(key: &[u8]) -> Result<()> {
     if key.is_empty() {
         return Err(Error::Store(StoreError::EmptyKey));
     }
     check_length("key", key.len(), MAX_KEY_BYTES)
 }
 
-fn check_value(value: &[u8]) -> Result<(), Error> {
+fn check_value(value: &[u8]) -> Result<()> {
     check_length("value", value.len(), MAX_VALUE_BYTES)
 }
 
-fn check_length(what: &str, size: usize, limit: usize) -> Result<(), Error> {
+fn check_length(what: &str, size: usize, limit: usize) -> Result<()> {
     if limit < size {
         return Err(Rejection::TooLarge
             .error(format!("{what} of {size} bytes exceeds the limit of {limit}: split it")));

@@ -66,7 +66,7 @@ pub(super) struct Link {
     /// The dialled `HOST:PORT`. The node's certificate must be valid for this host, whichever
     /// address it resolves to.
     name: String,
-    token: Token,
+    pub(super) token: Token,
     /// Whether a poll event has arrived since the link was last advanced.
     has_event: bool,
     stage: Stage,
@@ -165,10 +165,6 @@ impl Dialler {
 }
 
 impl Link {
-    pub(super) fn token(&self) -> Token {
-        self.token
-    }
-
     pub(super) fn on_event(&mut self, readiness: Readiness) {
         self.has_event = true;
         if let Stage::Open(open) = &mut self.stage {

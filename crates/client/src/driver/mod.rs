@@ -25,8 +25,8 @@ use mio::event::Event;
 use self::connection::ServerFrame;
 use self::link::{Dialler, Link, LinkEvent};
 pub use self::network::{ClientSocket, Network};
-use super::core::dispatcher::{Action, CallId, Completion, Dispatcher};
-use super::core::{Error, LinkId};
+use super::core::dispatcher::{Action, CallId, CallResult, Dispatcher};
+use super::core::{LinkId, Result};
 
 /// The number of consecutive poll tokens that one [`Driver`] uses. Every socket gets a new token,
 /// so that a late event cannot be mistaken for one of a newer socket.
@@ -55,7 +55,7 @@ pub struct Registration {
 /// received until the next [`turn`](Self::turn). A turn is due after an event, after any change to
 /// the calls or watches, and at the time that the last turn returned. After it, take the results
 /// from [`next_finished`](Self::next_finished) and
-/// [`next_updated_watch`](Dispatcher::next_updated_watch).
+/// [`next_updated`](crate::core::dispatcher::Watches::next_updated).
 #[derive(Debug)]
 pub struct Driver {
     /// The state of the calls and watches. Only the driver may pull its actions and report events
@@ -65,7 +65,7 @@ pub struct Driver {
     /// Invariant: holds exactly the links that the dispatcher has dialled and that are not closed
     /// or lost.
     links: BTreeMap<LinkId, Link>,
-    finished: VecDeque<(CallId, Result<Completion, Error>)>,
+    finished: VecDeque<(CallId, CallResult)>,
     /// When to check the certificates next. No turn is due for that, because a connection is used
     /// only in turns.
     next_certificate_check: Instant,
@@ -85,7 +85,7 @@ impl Driver {
         endpoints: &[String],
         tls: Option<Credential>,
         registration: Registration,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         Self::with_seed(endpoints, tls, registration, rand::random())
     }
 
@@ -99,7 +99,7 @@ impl Driver {
         tls: Option<Credential>,
         registration: Registration,
         seed: u64,
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         check::check_endpoints(endpoints)?;
         let mut driver = Self::new(Dispatcher::new(endpoints, seed), tls, registration);
         driver.set_member_refresh(MEMBER_REFRESH);
@@ -159,7 +159,7 @@ impl Driver {
 
     /// Records the contents of a poll event, like [`on_event`](Self::on_event).
     pub fn on_readiness(&mut self, token: Token, readiness: Readiness) {
-        if let Some(link) = self.links.values_mut().find(|link| link.token() == token) {
+        if let Some(link) = self.links.values_mut().find(|link| link.token == token) {
             link.on_event(readiness);
         }
     }

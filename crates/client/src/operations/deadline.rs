@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use slab::Slab;
 
 use super::AsyncClient;
-use crate::core::Error;
+use crate::core::{Error, Result};
 
 /// When to stop waiting for a lock or an election: at a given time, or once any thread cancels the
 /// wait.
@@ -73,8 +73,8 @@ impl Deadline {
     pub(super) async fn limit<T>(
         &self,
         client: &AsyncClient,
-        work: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
         let key = self.wakers().as_mut().ok_or(Error::Cancelled)?.insert(Waker::noop().clone());
         let subscription = Subscription { deadline: self, key };
         let until = self.at.map_or(kvstore_core::time::Instant::MAX, |at| {

@@ -10,7 +10,7 @@ use kvstore_protocol::client::{
 
 use super::{AsyncClient, copy};
 use crate::core::dispatcher::CallId;
-use crate::core::{Error, Pager, Reply};
+use crate::core::{Pager, Reply, Result};
 use crate::shared::State;
 
 /// Leases.
@@ -19,9 +19,9 @@ impl AsyncClient {
     /// `ttl`. See [`AsyncClient::lease`] for one that renews itself.
     ///
     /// # Errors
-    /// [`Error::Store`] if `ttl` is below 500 ms or too large, or if this client has used its share
-    /// of the leases.
-    pub async fn grant_lease(&self, ttl: Duration) -> Result<Reply<LeaseId>, Error> {
+    /// [`Error::Store`](crate::Error::Store) if `ttl` is below 500 ms or too large, or if this
+    /// client has used its share of the leases.
+    pub async fn grant_lease(&self, ttl: Duration) -> Result<Reply<LeaseId>> {
         // Round up, so that the lease never ends earlier than the caller expects.
         let ttl_ms = u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX);
         let reply = self.write(Operation::grant_lease(LeaseId::NONE, ttl_ms)).await?;
@@ -31,13 +31,14 @@ impl AsyncClient {
     /// Sets `key` to `value`, and has the key deleted when `lease` ends.
     ///
     /// # Errors
-    /// [`Error::Store`] if the lease does not exist. Otherwise the same as [`AsyncClient::put`].
+    /// [`Error::Store`](crate::Error::Store) if the lease does not exist. Otherwise the same as
+    /// [`AsyncClient::put`].
     pub async fn put_with_lease(
         &self,
         key: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
         lease: LeaseId,
-    ) -> Result<Reply<()>, Error> {
+    ) -> Result<Reply<()>> {
         let put = Put::new(copy(key), copy(value)).with_lease(lease);
         Ok(self.txn(Txn::default().then(put)).await?.map(|_| ()))
     }
@@ -47,7 +48,7 @@ impl AsyncClient {
     ///
     /// # Errors
     /// [`LeaseNotFound`](crate::StoreError::LeaseNotFound) if the lease has expired or was revoked.
-    pub async fn renew_lease(&self, id: LeaseId) -> Result<Reply<Duration>, Error> {
+    pub async fn renew_lease(&self, id: LeaseId) -> Result<Reply<Duration>> {
         let take = part!(ResponseBody::LeaseRenewed { ttl_ms } => Duration::from_millis(ttl_ms));
         self.call(RequestBody::RenewLease { id }, take).await
     }
@@ -57,7 +58,7 @@ impl AsyncClient {
     /// # Errors
     /// [`LeaseNotFound`](crate::StoreError::LeaseNotFound) if the lease has already expired or was
     /// revoked.
-    pub async fn revoke_lease(&self, id: LeaseId) -> Result<Reply<()>, Error> {
+    pub async fn revoke_lease(&self, id: LeaseId) -> Result<Reply<()>> {
         Ok(self.write(Operation::RevokeLease { id }).await?.map(|_| ()))
     }
 
@@ -66,18 +67,14 @@ impl AsyncClient {
     ///
     /// More than 3 MiB of keys take several requests. A key that is attached or detached meanwhile
     /// may or may not be listed.
-    pub async fn lease_info(
-        &self,
-        id: LeaseId,
-        keys: bool,
-    ) -> Result<Reply<Option<LeaseInfo>>, Error> {
+    pub async fn lease_info(&self, id: LeaseId, keys: bool) -> Result<Reply<Option<LeaseInfo>>> {
         self.read_all(Pager::lease(id, keys), false)
             .await?
             .try_map(part!(ResponseBody::Lease(info) => info))
     }
 
     /// Lists the ids of all leases.
-    pub async fn leases(&self) -> Result<Reply<Vec<LeaseId>>, Error> {
+    pub async fn leases(&self) -> Result<Reply<Vec<LeaseId>>> {
         self.call(RequestBody::ListLeases, part!(ResponseBody::Leases(ids) => ids)).await
     }
 
@@ -96,7 +93,7 @@ impl AsyncClient {
     ///
     /// # Errors
     /// The same as [`AsyncClient::grant_lease`].
-    pub async fn lease(&self, ttl: Duration) -> Result<AsyncLease, Error> {
+    pub async fn lease(&self, ttl: Duration) -> Result<AsyncLease> {
         let client = self.for_coordination();
         let sent = self.now();
         let id = client.grant_lease(ttl).await?.value;
@@ -121,9 +118,9 @@ impl AsyncClient {
 pub struct AsyncLease {
     pub(crate) client: AsyncClient,
     id: LeaseId,
-    ttl: Duration,
+    pub(super) ttl: Duration,
     /// Identifies the lease to the dispatcher, until `is_ended`.
-    renewal: CallId,
+    pub(super) renewal: CallId,
     is_ended: bool,
 }
 
@@ -140,16 +137,16 @@ impl AsyncLease {
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let state = self.client.shared().lock();
-        state.to_system_clock(state.driver.dispatcher.lease_status(self.renewal).deadline)
+        state.to_system_clock(state.driver.dispatcher.leases.status(self.renewal).deadline)
     }
 
     /// Waits up to `timeout` for a renewal to find that the lease has expired or was revoked, or
-    /// that its cluster was [replaced](Error::ClusterReplaced), and returns whether one has. A
-    /// client that cannot reach the cluster never finds out, so use [`AsyncLease::deadline`] to
+    /// that its cluster was [replaced](crate::Error::ClusterReplaced), and returns whether one has.
+    /// A client that cannot reach the cluster never finds out, so use [`AsyncLease::deadline`] to
     /// decide whether the lease can be relied on.
     pub async fn wait_ended(&self, timeout: Duration) -> bool {
         let check = |state: &mut State| {
-            state.driver.dispatcher.lease_status(self.renewal).is_stopped.then_some(())
+            state.driver.dispatcher.leases.status(self.renewal).is_stopped.then_some(())
         };
         self.client
             .shared()
@@ -163,7 +160,7 @@ impl AsyncLease {
     /// # Errors
     /// The same as [`AsyncClient::revoke_lease`]. The lease is no longer renewed, so it expires in
     /// any case.
-    pub async fn revoke(mut self) -> Result<(), Error> {
+    pub async fn revoke(mut self) -> Result<()> {
         self.is_ended = true;
         self.client.shared().update(|state| state.driver.dispatcher.forget_lease(self.renewal));
         self.client.revoke_lease(self.id).await.map(drop)
@@ -171,11 +168,6 @@ impl AsyncLease {
 
     pub(super) fn is_renewed_by(&self, client: &AsyncClient) -> bool {
         Arc::ptr_eq(self.client.shared(), client.shared())
-    }
-
-    /// Returns the id under which the dispatcher reports on this lease, and its TTL.
-    pub(super) fn renewal(&self) -> (CallId, Duration) {
-        (self.renewal, self.ttl)
     }
 }
 

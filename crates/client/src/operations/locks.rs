@@ -18,7 +18,7 @@ use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
 use crate::core::dispatcher::{Contender, LockRequest, Standing};
-use crate::core::{Changes, Error, Rejection};
+use crate::core::{Changes, Error, Rejection, Result};
 use crate::shared::State;
 
 /// The pause before an observer repeats a read that failed. It only matters for errors that are
@@ -59,7 +59,7 @@ impl AsyncClient {
         name: impl AsRef<[u8]>,
         ttl: Duration,
         deadline: &Deadline,
-    ) -> Result<AsyncLock, Error> {
+    ) -> Result<AsyncLock> {
         self.campaign(name, "", ttl, deadline).await
     }
 
@@ -75,7 +75,7 @@ impl AsyncClient {
         &self,
         name: impl AsRef<[u8]>,
         ttl: Duration,
-    ) -> Result<Option<AsyncLock>, Error> {
+    ) -> Result<Option<AsyncLock>> {
         let prefix = prefix_of(name.as_ref())?;
         let until = self.now() + self.timeout;
         let lease = self.lease(ttl).await?;
@@ -105,7 +105,7 @@ impl AsyncClient {
         value: impl AsRef<[u8]>,
         ttl: Duration,
         deadline: &Deadline,
-    ) -> Result<AsyncLock, Error> {
+    ) -> Result<AsyncLock> {
         let prefix = prefix_of(name.as_ref())?;
         let value = value.as_ref();
         let acquire = async {
@@ -126,7 +126,7 @@ impl AsyncClient {
         name: impl AsRef<[u8]>,
         value: impl AsRef<[u8]>,
         deadline: &Deadline,
-    ) -> Result<AsyncLock, Error> {
+    ) -> Result<AsyncLock> {
         let prefix = prefix_of(name.as_ref())?;
         let value = value.as_ref();
         deadline
@@ -149,13 +149,13 @@ impl AsyncClient {
     /// }
     /// # Ok(()) }
     /// ```
-    pub async fn observe(&self, name: impl AsRef<[u8]>) -> Result<AsyncObserver, Error> {
+    pub async fn observe(&self, name: impl AsRef<[u8]>) -> Result<AsyncObserver> {
         let queue = KeyRange::prefix(prefix_of(name.as_ref())?);
         Ok(AsyncObserver { steps: Election::start(&self.for_coordination(), queue).await?.steps() })
     }
 }
 
-fn prefix_of(name: &[u8]) -> Result<Bytes, Error> {
+fn prefix_of(name: &[u8]) -> Result<Bytes> {
     if name.is_empty() {
         return Err(Rejection::Invalid.error("the name of the lock or election is empty"));
     }
@@ -236,7 +236,7 @@ impl AsyncLock {
         lease: AsyncLease,
         prefix: Bytes,
         value: &[u8],
-    ) -> Result<Self, Error> {
+    ) -> Result<Self> {
         if !lease.is_renewed_by(client) {
             return Err(Rejection::Invalid
                 .error("the lease belongs to another client: use that client, or a clone of it"));
@@ -244,7 +244,7 @@ impl AsyncLock {
         let request = LockRequest::new(prefix, lease.id());
         let reply = client.for_coordination().txn(request.txn(copy(value))).await?;
         let contender = client.shared().update(|state| {
-            request.into_contender(&mut state.driver.dispatcher, lease.renewal(), &reply)
+            request.into_contender(&mut state.driver.dispatcher, (lease.renewal, lease.ttl), &reply)
         })?;
         let key = contender.key().clone();
         Ok(Self {
@@ -255,7 +255,7 @@ impl AsyncLock {
     }
 
     /// Waits until the lock is held, or fails with [`Error::TimedOut`] at `until`.
-    async fn wait(self, until: time::Instant) -> Result<Self, Error> {
+    async fn wait(self, until: time::Instant) -> Result<Self> {
         let has_ended =
             |standing: &Standing| matches!(standing, Standing::Holding | Standing::Lost(_));
         match self.queued.wait(until, has_ended).await {
@@ -309,10 +309,10 @@ impl AsyncLock {
     /// waits forever.
     pub async fn wait_lost(&self, timeout: Duration) -> bool {
         let client = &self.queued.client;
-        let (renewal, _) = self.lease.renewal();
+        let renewal = self.lease.renewal;
         let until = client.now() + timeout;
         loop {
-            let deadline = client.shared().lock().driver.dispatcher.lease_status(renewal).deadline;
+            let deadline = client.shared().lock().driver.dispatcher.leases.status(renewal).deadline;
             let is_lost = |standing: &Standing| *standing != Standing::Holding;
             if self.queued.wait(until.min(deadline), is_lost).await.is_some() {
                 return true;
@@ -328,7 +328,7 @@ impl AsyncLock {
     /// # Errors
     /// [`Error::LockLost`] if the lease had already ended. After any other error the lock is
     /// released when its lease expires.
-    pub async fn release(self) -> Result<(), Error> {
+    pub async fn release(self) -> Result<()> {
         drop(self.queued);
         self.lease.revoke().await.map_err(|error| match error {
             Error::Store(StoreError::LeaseNotFound(_)) => Error::LockLost,
@@ -344,18 +344,18 @@ impl AsyncLock {
 /// after an error.
 #[derive(Debug)]
 pub struct AsyncObserver {
-    steps: Steps<Result<KeyValue, Error>>,
+    steps: Steps<Result<KeyValue>>,
 }
 
 impl AsyncObserver {
     /// Waits for the next leader, and returns `None` once the stream has ended.
-    pub async fn next(&mut self) -> Option<Result<KeyValue, Error>> {
+    pub async fn next(&mut self) -> Option<Result<KeyValue>> {
         poll_fn(|context| self.steps.poll_next(context)).await
     }
 }
 
 impl Stream for AsyncObserver {
-    type Item = Result<KeyValue, Error>;
+    type Item = Result<KeyValue>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.steps.poll_next(context)
@@ -373,7 +373,7 @@ struct Election {
 }
 
 impl Election {
-    async fn start(client: &AsyncClient, queue: KeyRange) -> Result<Self, Error> {
+    async fn start(client: &AsyncClient, queue: KeyRange) -> Result<Self> {
         let reply = client.range(Range::new(queue.clone())).await?;
         let watcher = client.watch_after(queue.clone(), reply.revision);
         let candidates =
@@ -391,7 +391,7 @@ impl Election {
     }
 
     /// Reads the candidates again, after the watch has fallen behind the history.
-    async fn restart(&mut self) -> Result<(), Error> {
+    async fn restart(&mut self) -> Result<()> {
         loop {
             match Self::start(&self.client, self.queue.clone()).await {
                 Ok(restarted) => {
@@ -406,7 +406,7 @@ impl Election {
         }
     }
 
-    fn steps(mut self) -> Steps<Result<KeyValue, Error>> {
+    fn steps(mut self) -> Steps<Result<KeyValue>> {
         Steps::new(async move {
             let leader = self.next_leader().await;
             let rest = if leader.is_ok() { self.steps() } else { Steps::END };
@@ -414,7 +414,7 @@ impl Election {
         })
     }
 
-    async fn next_leader(&mut self) -> Result<KeyValue, Error> {
+    async fn next_leader(&mut self) -> Result<KeyValue> {
         loop {
             let leader = self.candidates.values().min_by_key(|pair| pair.create_revision);
             if let Some(leader) = leader.filter(|leader| self.reported.as_ref() != Some(leader)) {

@@ -12,7 +12,7 @@ use kvstore_core::wire::entry::{Goal, MemberRole};
 use kvstore_protocol::client::{MemberChange, MemberList, RequestBody, ResponseBody};
 
 use super::AsyncClient;
-use crate::core::{Error, Rejection, Reply, UnknownReason};
+use crate::core::{Error, Rejection, Reply, Result, UnknownReason};
 use crate::driver::check::check_change;
 
 /// The pause before retrying a membership change that raced with another change or had an unknown
@@ -21,7 +21,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 impl AsyncClient {
     /// Returns the leader's view of the cluster's members.
-    pub(crate) async fn members(&self) -> Result<Reply<MemberList>, Error> {
+    pub(crate) async fn members(&self) -> Result<Reply<MemberList>> {
         self.call(RequestBody::Members, part!(ResponseBody::Members(list) => list)).await
     }
 
@@ -30,10 +30,7 @@ impl AsyncClient {
     /// An earlier attempt may have been applied and its response lost. After such an attempt, a
     /// rejection is reported as an unknown outcome. A retry never affects a node that has replaced
     /// the original member in the meantime.
-    pub(crate) async fn change_members(
-        &self,
-        change: &MemberChange,
-    ) -> Result<Reply<String>, Error> {
+    pub(crate) async fn change_members(&self, change: &MemberChange) -> Result<Reply<String>> {
         check_change(change)?;
         let deadline = self.now() + self.timeout;
         let mut first = None;
@@ -69,7 +66,7 @@ impl AsyncClient {
         change: &MemberChange,
         first: &mut Option<MemberList>,
         deadline: Instant,
-    ) -> Result<Reply<String>, Error> {
+    ) -> Result<Reply<String>> {
         let list = self.until(deadline).members().await?;
         let before = &*first.get_or_insert_with(|| list.value.clone());
         let meant = leaving(before, change);
@@ -106,8 +103,8 @@ impl AsyncClient {
 
 /// Returns the voters that are not being removed.
 fn staying(list: &MemberList) -> Vec<NodeId> {
-    let records = list.members.iter().map(|member| &member.record);
-    let stay = records
+    let stay = list
+        .records()
         .filter(|record| record.role == MemberRole::Voter && record.goal != Some(Goal::Leave));
     stay.map(|record| record.id).collect()
 }
@@ -119,8 +116,7 @@ fn leaving(list: &MemberList, change: &MemberChange) -> Vec<Incarnation> {
         MemberChange::Remove { ids, .. } => ids,
         _ => &[],
     };
-    let records = list.members.iter().map(|member| &member.record);
-    records
+    list.records()
         .filter(|record| ids.contains(&record.id))
         .filter_map(|record| record.directory)
         .collect()

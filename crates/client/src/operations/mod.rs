@@ -40,8 +40,8 @@ pub use self::locks::{AsyncLock, AsyncObserver};
 pub use self::ranges::AsyncScan;
 pub use self::statuses::NodeView;
 pub use self::watches::AsyncWatcher;
-use super::core::dispatcher::{CallId, Completion, DEFAULT_TIMEOUT};
-use super::core::{Error, Pager, Reply, WriteId};
+use super::core::dispatcher::{CallId, CallResult, DEFAULT_TIMEOUT};
+use super::core::{Error, Pager, Reply, Result, WriteId};
 use super::driver::Driver;
 use super::shared::{Handle, Mode, Shared};
 
@@ -183,15 +183,15 @@ impl AsyncClient {
     /// # Errors
     /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
     /// [`Error::OutOfResources`] if the process is out of file descriptors or threads.
-    pub fn connect(options: Options) -> Result<Self, Error> {
+    pub fn connect(options: Options) -> Result<Self> {
         Self::new(options, Mode::Async)
     }
 
-    pub(super) fn new(options: Options, mode: Mode) -> Result<Self, Error> {
+    pub(super) fn new(options: Options, mode: Mode) -> Result<Self> {
         let handle = Arc::new(Handle::new(&options.endpoints, options.tls, mode)?);
         if let Some((name, password)) = options.user {
             #[expect(clippy::disallowed_methods, reason = "tokens must be unpredictable")]
-            handle.shared().lock().driver.dispatcher.set_user(name, password, rand::random());
+            handle.shared.lock().driver.dispatcher.set_user(name, password, rand::random());
         }
         let consistency = Consistency::default();
         Ok(Self {
@@ -264,11 +264,7 @@ impl AsyncClient {
     ///
     /// # Errors
     /// After [`Error::Unknown`] the write may have been applied. After any other error it was not.
-    pub async fn put(
-        &self,
-        key: impl AsRef<[u8]>,
-        value: impl AsRef<[u8]>,
-    ) -> Result<Reply<()>, Error> {
+    pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Reply<()>> {
         let operation = Operation::Put { key: copy(key), value: copy(value) };
         Ok(self.write(operation).await?.map(|_| ()))
     }
@@ -277,7 +273,7 @@ impl AsyncClient {
     ///
     /// # Errors
     /// After [`Error::Unknown`] the key may have been deleted. After any other error it was not.
-    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Reply<bool>, Error> {
+    pub async fn delete(&self, key: impl AsRef<[u8]>) -> Result<Reply<bool>> {
         let reply = self.write(Operation::Delete { key: copy(key) }).await?;
         Ok(reply.map(|outcome| outcome == Outcome::Done))
     }
@@ -293,7 +289,7 @@ impl AsyncClient {
         key: impl AsRef<[u8]>,
         expected: Option<&[u8]>,
         new: impl AsRef<[u8]>,
-    ) -> Result<Reply<Comparison>, Error> {
+    ) -> Result<Reply<Comparison>> {
         let expected = expected.map(Bytes::copy_from_slice);
         let reply = self
             .write(Operation::CompareAndSet { key: copy(key), expected, new: copy(new) })
@@ -309,7 +305,7 @@ impl AsyncClient {
 
     /// Closes the session of `client`, which discards its cached write results. Returns whether the
     /// session existed.
-    pub async fn close_session(&self, client: ClientId) -> Result<Reply<bool>, Error> {
+    pub async fn close_session(&self, client: ClientId) -> Result<Reply<bool>> {
         let reply = self.write(Operation::CloseSession { client }).await?;
         Ok(reply.map(|outcome| outcome == Outcome::Done))
     }
@@ -318,14 +314,14 @@ impl AsyncClient {
     ///
     /// By [default](Self::with_consistency), the read reflects every write acknowledged before the
     /// call. Any node can serve it, and the endpoints are tried in order.
-    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>, Error> {
+    pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>> {
         let body = RequestBody::Get { key: copy(key), stale: self.is_stale() };
         self.call(body, part!(ResponseBody::Value(value) => value)).await
     }
 
     /// Applies `operation` under the caller's write id, or else under one of this client's
     /// sessions.
-    pub(crate) async fn write(&self, operation: Operation) -> Result<Reply<Outcome>, Error> {
+    pub(crate) async fn write(&self, operation: Operation) -> Result<Reply<Outcome>> {
         let mut call = self.begin(|driver, now, deadline| {
             driver.write(now, deadline, operation.clone(), self.write_id.clone())
         })?;
@@ -346,14 +342,14 @@ impl AsyncClient {
         &self,
         body: RequestBody,
         take: impl FnOnce(ResponseBody) -> Option<T>,
-    ) -> Result<Reply<T>, Error> {
+    ) -> Result<Reply<T>> {
         let call = self.begin(|driver, now, deadline| driver.request(now, deadline, body))?;
         call.result().await?.try_map(take)
     }
 
     /// Sends the requests of `pager` one after another, each with the full timeout, and returns its
     /// response.
-    async fn read_all(&self, mut pager: Pager, stale: bool) -> Result<Completion, Error> {
+    async fn read_all(&self, mut pager: Pager, stale: bool) -> CallResult {
         loop {
             if let Some(response) = pager.on_result(self.call(pager.request(stale), Some).await)? {
                 return Ok(response);
@@ -364,8 +360,8 @@ impl AsyncClient {
     /// Starts a call with `begin`, which gets the current time and the call's deadline.
     fn begin(
         &self,
-        begin: impl FnOnce(&mut Driver, Instant, Instant) -> Result<CallId, Error>,
-    ) -> Result<RunningCall<'_>, Error> {
+        begin: impl FnOnce(&mut Driver, Instant, Instant) -> Result<CallId>,
+    ) -> Result<RunningCall<'_>> {
         let (id, began) = self.shared().begin(|state| {
             let now = state.now();
             begin(&mut state.driver, now, now + self.timeout).map(|id| (id, now))
@@ -394,7 +390,7 @@ impl AsyncClient {
     }
 
     pub(super) fn shared(&self) -> &Arc<Shared> {
-        self.handle.shared()
+        &self.handle.shared
     }
 
     fn now(&self) -> Instant {
@@ -413,7 +409,7 @@ struct RunningCall<'a> {
 }
 
 impl RunningCall<'_> {
-    async fn result(mut self) -> Result<Completion, Error> {
+    async fn result(mut self) -> CallResult {
         if let Some(ErrorCallback(callback)) = self.client.error_callback.as_deref() {
             if let Some(result) = self.wait(self.began + LONG_WAIT).await {
                 return result;
@@ -427,7 +423,7 @@ impl RunningCall<'_> {
         self.wait(Instant::MAX).await.expect("the wait has no time limit")
     }
 
-    async fn wait(&mut self, until: Instant) -> Option<Result<Completion, Error>> {
+    async fn wait(&mut self, until: Instant) -> Option<CallResult> {
         let id = self.id;
         let result = self.client.shared().wait(&[id], until, |state| state.take_result(id)).await;
         self.is_finished = result.is_some();

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use futures_core::Stream;
+use kvstore_core::time::millis;
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{
     DeleteRange, HistoryInfo, KeyRange, KeyValue, OpResult, Operation, Range, RangeResult,
@@ -13,14 +14,14 @@ use kvstore_protocol::client::{
 
 use super::steps::Steps;
 use super::{AsyncClient, copy};
-use crate::core::{Error, Pager, RangePager, Reply};
+use crate::core::{Error, Pager, RangePager, Reply, Result};
 use crate::driver::check::check_key;
 
 /// Ranges and history.
 impl AsyncClient {
     /// Returns the value of `key` with its revisions, version and lease, or `None` if the key does
     /// not exist. The read is linearizable by [default](Self::with_consistency).
-    pub async fn get_pair(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>, Error> {
+    pub async fn get_pair(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>> {
         check_key(key.as_ref())?;
         let body = RequestBody::Range {
             range: Range::new(KeyRange::key(copy(key))),
@@ -50,7 +51,7 @@ impl AsyncClient {
     ///
     /// # Errors
     /// [`Error::Store`] if the revision has been compacted or is in the future.
-    pub async fn range(&self, range: Range) -> Result<Reply<RangeResult>, Error> {
+    pub async fn range(&self, range: Range) -> Result<Reply<RangeResult>> {
         let reply = self.read_all(Pager::range(range), self.is_stale()).await?;
         reply.try_map(part!(ResponseBody::Range(result) => result))
     }
@@ -76,7 +77,7 @@ impl AsyncClient {
     /// # Errors
     /// After [`Error::Unknown`] the keys may have been deleted. After any other error they were
     /// not.
-    pub async fn delete_range(&self, keys: KeyRange) -> Result<Reply<u64>, Error> {
+    pub async fn delete_range(&self, keys: KeyRange) -> Result<Reply<u64>> {
         let reply = self.txn(Txn::default().then(DeleteRange::new(keys))).await?;
         reply.try_map(|result| match result.results[..] {
             [OpResult::Delete { deleted, .. }] => Some(deleted),
@@ -88,26 +89,25 @@ impl AsyncClient {
     ///
     /// # Errors
     /// [`Error::Store`] if `revision` has already been compacted or is in the future.
-    pub async fn compact(&self, revision: Revision) -> Result<Reply<()>, Error> {
+    pub async fn compact(&self, revision: Revision) -> Result<Reply<()>> {
         Ok(self.write(Operation::Compact { revision }).await?.map(|_| ()))
     }
 
     /// Returns the oldest revision that can be read or watched, and the size and age of the
     /// history.
-    pub async fn history(&self) -> Result<Reply<HistoryInfo>, Error> {
+    pub async fn history(&self) -> Result<Reply<HistoryInfo>> {
         self.call(RequestBody::History, part!(ResponseBody::History(history, ..) => history)).await
     }
 
     /// Sets how long a revision stays in the history after the next one. The default is ten
     /// minutes.
-    pub async fn set_history_age(&self, max_age: std::time::Duration) -> Result<Reply<()>, Error> {
-        let max_age_ms = u64::try_from(max_age.as_millis()).unwrap_or(u64::MAX);
-        Ok(self.write(Operation::SetHistoryAge { max_age_ms }).await?.map(|_| ()))
+    pub async fn set_history_age(&self, max_age: std::time::Duration) -> Result<Reply<()>> {
+        Ok(self.write(Operation::SetHistoryAge { max_age_ms: millis(max_age) }).await?.map(|_| ()))
     }
 
     /// Limits the history to `max_bytes`, even where the quota allows more. The oldest revisions
     /// are dropped to stay within it.
-    pub async fn set_history_limit(&self, max_bytes: u64) -> Result<Reply<()>, Error> {
+    pub async fn set_history_limit(&self, max_bytes: u64) -> Result<Reply<()>> {
         Ok(self.write(Operation::SetHistoryLimit { max_bytes }).await?.map(|_| ()))
     }
 }
@@ -116,18 +116,18 @@ impl AsyncClient {
 #[derive(Debug)]
 #[must_use = "a scan reads nothing until it is polled"]
 pub struct AsyncScan {
-    steps: Steps<Result<Reply<RangeResult>, Error>>,
+    steps: Steps<Result<Reply<RangeResult>>>,
 }
 
 impl AsyncScan {
     /// Waits for the next page, and returns `None` once the stream has ended.
-    pub async fn next(&mut self) -> Option<Result<Reply<RangeResult>, Error>> {
+    pub async fn next(&mut self) -> Option<Result<Reply<RangeResult>>> {
         poll_fn(|context| self.steps.poll_next(context)).await
     }
 }
 
 impl Stream for AsyncScan {
-    type Item = Result<Reply<RangeResult>, Error>;
+    type Item = Result<Reply<RangeResult>>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.steps.poll_next(context)
@@ -143,7 +143,7 @@ struct Pages {
 }
 
 impl Pages {
-    fn steps(mut self) -> Steps<Result<Reply<RangeResult>, Error>> {
+    fn steps(mut self) -> Steps<Result<Reply<RangeResult>>> {
         Steps::new(async move {
             let page = self.read().await;
             let rest =
@@ -152,7 +152,7 @@ impl Pages {
         })
     }
 
-    async fn read(&mut self) -> Result<Reply<RangeResult>, Error> {
+    async fn read(&mut self) -> Result<Reply<RangeResult>> {
         let pager = &mut self.pager;
         loop {
             let result = self.client.call(pager.request(self.client.is_stale()), Some).await;
@@ -170,7 +170,7 @@ impl Pages {
             if let Some(header) = header
                 && pager.has_output()
             {
-                return Ok(header.map(|()| pager.take()));
+                return Ok(header.with_value(pager.take()));
             }
         }
     }

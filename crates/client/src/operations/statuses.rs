@@ -8,7 +8,7 @@ use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_protocol::client::{NodeStatus, RequestBody, ResponseBody, Warning};
 
 use super::{AsyncClient, Options};
-use crate::core::{Error, LastError, none_reachable};
+use crate::core::{Error, LastError, Result, none_reachable};
 
 /// How long [`AsyncClient::cluster_status`] waits for one node.
 const STATUS_LIMIT: Duration = Duration::from_secs(1);
@@ -42,7 +42,7 @@ type StatusResults = BTreeMap<String, Result<NodeStatus, LastError>>;
 
 impl AsyncClient {
     /// Queries the endpoints, and then the members that their responses list.
-    pub(crate) async fn cluster_status(&self) -> Result<Vec<NodeView>, Error> {
+    pub(crate) async fn cluster_status(&self) -> Result<Vec<NodeView>> {
         let deadline = self.now() + self.timeout;
         let mut responses = StatusResults::new();
         let mut warnings = BTreeMap::new();

@@ -3,7 +3,7 @@
 use kvstore_protocol::client::{Operation, Outcome, ResponseBody, Txn, TxnResult};
 
 use super::AsyncClient;
-use crate::core::{Error, Pager, Reply};
+use crate::core::{Pager, Reply, Result};
 
 /// Transactions.
 impl AsyncClient {
@@ -32,10 +32,10 @@ impl AsyncClient {
     /// ```
     ///
     /// # Errors
-    /// After [`Error::Unknown`] the transaction may have been applied; retry it with
-    /// [`Self::with_write_id`]. After [`Error::ResultsLost`] it was applied. After any other error
-    /// no part of it was.
-    pub async fn txn(&self, txn: Txn) -> Result<Reply<TxnResult>, Error> {
+    /// After [`Error::Unknown`](crate::Error::Unknown) the transaction may have been applied; retry
+    /// it with [`Self::with_write_id`]. After [`Error::ResultsLost`](crate::Error::ResultsLost) it
+    /// was applied. After any other error no part of it was.
+    pub async fn txn(&self, txn: Txn) -> Result<Reply<TxnResult>> {
         if !txn.is_read_only() || self.write_id.is_some() {
             return self
                 .write(Operation::Txn(txn))

@@ -11,7 +11,7 @@ use kvstore_protocol::client::KeyRange;
 
 use super::AsyncClient;
 use crate::core::dispatcher::{WatchId, WatchStatus};
-use crate::core::{Changes, Error, WatchOptions};
+use crate::core::{Changes, Error, Result, WatchOptions};
 use crate::shared::{State, Waiter};
 
 /// Watches.
@@ -39,11 +39,7 @@ impl AsyncClient {
     ///
     /// # Errors
     /// [`Error::Store`] if `options.from` has been compacted. Otherwise the same as a read.
-    pub async fn watch(
-        &self,
-        keys: KeyRange,
-        options: WatchOptions,
-    ) -> Result<AsyncWatcher, Error> {
+    pub async fn watch(&self, keys: KeyRange, options: WatchOptions) -> Result<AsyncWatcher> {
         let id = self.shared().update(|state| {
             let create_by = state.now() + self.timeout;
             state.driver.watch(keys, options, Some(create_by))
@@ -91,12 +87,12 @@ impl AsyncWatcher {
     }
 
     /// Waits for the next revision, and returns `None` once the stream has ended.
-    pub async fn next(&mut self) -> Option<Result<Changes, Error>> {
+    pub async fn next(&mut self) -> Option<Result<Changes>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
     /// Waits up to `timeout` for the next revision, and returns `None` if there was none.
-    pub async fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Changes>, Error> {
+    pub async fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Changes>> {
         self.wait(timeout, |state| state.take_changes(self.id).transpose()).await.transpose()
     }
 
@@ -104,14 +100,14 @@ impl AsyncWatcher {
     /// watched keys do not change, so it is the best point from which another process can continue.
     #[must_use]
     pub fn revision(&self) -> Revision {
-        let status = self.client.shared().lock().driver.dispatcher.watch_status(self.id);
+        let status = self.client.shared().lock().driver.dispatcher.watches.status(self.id);
         status.revision.expect("a created watch knows where it starts")
     }
 
     /// Returns whether a node is serving the watch. This is false during a failover or an outage.
     #[must_use]
     pub fn is_connected(&self) -> bool {
-        self.client.shared().lock().driver.dispatcher.watch_status(self.id).is_connected
+        self.client.shared().lock().driver.dispatcher.watches.status(self.id).is_connected
     }
 
     /// Asks the node how far the watch has come, and returns the updated
@@ -120,10 +116,10 @@ impl AsyncWatcher {
     /// # Errors
     /// [`Error::TimedOut`] if no node responds within the client's timeout, or the error that ended
     /// the watch.
-    pub async fn progress(&mut self) -> Result<Revision, Error> {
+    pub async fn progress(&mut self) -> Result<Revision> {
         self.client
             .shared()
-            .update(|state| state.driver.dispatcher.request_watch_progress(self.id));
+            .update(|state| state.driver.dispatcher.watches.request_progress(self.id));
         let status =
             self.wait_for_status(self.client.timeout, |status| !status.awaits_progress).await;
         status.ok_or(Error::TimedOut)?.error.map_or_else(|| Ok(self.revision()), Err)
@@ -146,7 +142,7 @@ impl AsyncWatcher {
         is_wanted: fn(&WatchStatus) -> bool,
     ) -> Option<WatchStatus> {
         self.wait(timeout, |state| {
-            Some(state.driver.dispatcher.watch_status(self.id))
+            Some(state.driver.dispatcher.watches.status(self.id))
                 .filter(|status| is_wanted(status) || status.error.is_some())
         })
         .await
@@ -154,7 +150,7 @@ impl AsyncWatcher {
 }
 
 impl Stream for AsyncWatcher {
-    type Item = Result<Changes, Error>;
+    type Item = Result<Changes>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let id = self.id;

@@ -25,14 +25,16 @@ pub(super) use self::polling::Mode;
 use self::polling::Poller;
 pub(super) use self::waiter::Waiter;
 use self::waiter::Waiters;
-use crate::core::dispatcher::{CallId, Completion, WatchId};
-use crate::core::{Changes, Error};
+use crate::core::dispatcher::{CallId, CallResult, Completion, WatchId};
+use crate::core::{Changes, Error, Result};
 use crate::driver::Driver;
 
 /// The clients' reference to their shared state. Dropping it closes the sessions and stops the
 /// background thread, which holds the state directly.
 #[derive(Debug)]
-pub(super) struct Handle(Arc<Shared>);
+pub(super) struct Handle {
+    pub(super) shared: Arc<Shared>,
+}
 
 /// The state that all clones of a client share.
 #[derive(Debug)]
@@ -52,7 +54,7 @@ pub(super) struct State {
     next_turn: Instant,
     /// The number of turns so far.
     turns: u64,
-    results: BTreeMap<CallId, Result<Completion, Error>>,
+    results: BTreeMap<CallId, CallResult>,
     /// The grants and revocations of leases that continue without a future, each with its client's
     /// timeout.
     detached: BTreeMap<CallId, Duration>,
@@ -79,11 +81,7 @@ impl Handle {
         clippy::disallowed_methods,
         reason = "callers compare deadlines with the system's clock"
     )]
-    pub(super) fn new(
-        endpoints: &[String],
-        tls: Option<Credential>,
-        mode: Mode,
-    ) -> Result<Self, Error> {
+    pub(super) fn new(endpoints: &[String], tls: Option<Credential>, mode: Mode) -> Result<Self> {
         let (poller, registration) =
             Poller::new(mode).map_err(|error| Error::out_of_resources("open a socket", &error))?;
         let shared = Arc::new(Shared(Mutex::new(State {
@@ -100,11 +98,7 @@ impl Handle {
         })));
         let started = shared.schedule_background(&mut shared.lock());
         started.map_err(|error| Error::out_of_resources("start a thread", &error))?;
-        Ok(Self(shared))
-    }
-
-    pub(super) fn shared(&self) -> &Arc<Shared> {
-        &self.0
+        Ok(Self { shared })
     }
 }
 
@@ -112,10 +106,10 @@ impl Drop for Handle {
     /// Closes the sessions without waiting for the responses. The background thread finishes the
     /// detached calls.
     fn drop(&mut self) {
-        if self.0.is_poisoned() {
+        if self.shared.is_poisoned() {
             return;
         }
-        let mut state = self.0.lock();
+        let mut state = self.shared.lock();
         state.is_closed = true;
         if !thread::panicking() {
             state.close_sessions();
@@ -194,7 +188,7 @@ impl State {
     }
 
     /// Removes and returns the result of `call`, if it has finished.
-    pub(super) fn take_result(&mut self, call: CallId) -> Option<Result<Completion, Error>> {
+    pub(super) fn take_result(&mut self, call: CallId) -> Option<CallResult> {
         self.results.remove(&call)
     }
 
@@ -220,9 +214,9 @@ impl State {
     }
 
     /// Takes the next revision of `watch`, and sends the node any credit that this frees.
-    pub(super) fn take_changes(&mut self, watch: WatchId) -> Result<Option<Changes>, Error> {
-        let changes = self.driver.dispatcher.take_changes(watch);
-        if self.driver.dispatcher.has_watch_requests() {
+    pub(super) fn take_changes(&mut self, watch: WatchId) -> Result<Option<Changes>> {
+        let changes = self.driver.dispatcher.watches.take_changes(watch);
+        if self.driver.dispatcher.watches.has_requests() {
             self.turn();
         }
         changes
@@ -242,10 +236,10 @@ impl State {
                 self.next_turn = now;
             }
         }
-        while let Some(watch) = self.driver.dispatcher.next_updated_watch() {
+        while let Some(watch) = self.driver.dispatcher.watches.next_updated() {
             self.waiters.notify(watch.into());
         }
-        while let Some(lease) = self.driver.dispatcher.next_updated_lease() {
+        while let Some(lease) = self.driver.dispatcher.leases.next_updated() {
             self.waiters.notify(lease);
         }
         let next_timer = self.waiters.expire(now);
@@ -286,7 +280,7 @@ impl Drop for Locked<'_> {
         if thread::panicking() && !self.was_panicking {
             self.waiters.notify_all();
         }
-        let due = self.waiters.take_due();
+        let due = std::mem::take(&mut self.waiters.due);
         self.guard = None;
         for waker in due {
             // One task's panic must not end the thread that serves all others.

@@ -18,7 +18,7 @@ pub(super) struct Waiters {
     keys: BTreeSet<(CallId, u64)>,
     timers: BTreeSet<(Instant, u64)>,
     /// The wakers to call once the lock is released.
-    due: Vec<Waker>,
+    pub(super) due: Vec<Waker>,
     last_number: u64,
 }
 
@@ -38,10 +38,6 @@ impl Waiters {
         let expired = self.timers.extract_if(..=(now, u64::MAX), |_| true);
         self.due.extend(expired.filter_map(|(_, number)| self.wakers.remove(&number)));
         self.timers.first().map_or(Instant::MAX, |(at, _)| *at)
-    }
-
-    pub(super) fn take_due(&mut self) -> Vec<Waker> {
-        std::mem::take(&mut self.due)
     }
 }
 

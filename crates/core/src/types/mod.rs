@@ -5,6 +5,7 @@
 
 pub mod account;
 
+use crate::time::millis;
 use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
@@ -227,8 +228,7 @@ impl ClusterTime {
     /// Adds `duration`, rounded down to milliseconds. Saturates on overflow.
     #[must_use]
     pub fn plus(self, duration: Duration) -> ClusterTime {
-        let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        ClusterTime(self.0.saturating_add(millis))
+        ClusterTime(self.0.saturating_add(millis(duration)))
     }
 
     /// Returns the cluster time elapsed since `earlier`, or zero if `earlier` is in the future.

@@ -5,7 +5,7 @@ use self::Treatment::{Ignored, Rejected, Security, Used};
 use kv_gateway::api::API_VERSION;
 
 /// What `kv_etcd` does with a flag.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Treatment {
     /// The flag takes effect.
     Used,
@@ -18,7 +18,7 @@ pub(super) enum Treatment {
 }
 
 /// One flag of the table.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub(super) struct Flag {
     /// The name without dashes, and without an optional `experimental-`.
     pub(super) name: &'static str,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use kv_gateway::service::Tuning;
 use kvstore::server::config::{Timing, default_max_data_bytes};
+use kvstore_core::time::millis;
 use kvstore_core::wire::MAX_REQUEST_BYTES;
 use kvstore_protocol::client::MAX_TXN_ITEMS;
 use kvstore_store::DEFAULT_HISTORY_AGE_MS;
@@ -90,7 +91,7 @@ pub(super) fn history_age_ms(values: &mut Values) -> Result<u64> {
         return Ok(DEFAULT_HISTORY_AGE_MS);
     }
     let age = values.duration("auto-compaction-retention", Duration::from_hours(1))?;
-    Ok(age.map_or(DEFAULT_HISTORY_AGE_MS, |age| age.as_millis().try_into().unwrap_or(u64::MAX)))
+    Ok(age.map_or(DEFAULT_HISTORY_AGE_MS, millis))
 }
 
 pub(super) fn log_level(values: &Values) -> Result<LevelFilter> {

@@ -31,7 +31,7 @@ layout! { enum Source "source" { 1 => Empty, 2 => Imported, 3 => Succession, 4 =
 
 /// How and when a cluster was created. Each member stores this, and a new member takes it from the
 /// others.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub(super) struct Lineage {
     pub(super) source: Source,
     /// The full id of the cluster from whose log this one was formed, if any.

@@ -193,21 +193,15 @@ impl<T: ReadField> ReadField for Vec<T> {
     }
 }
 
-struct Borrowed<'a, T>(&'a T);
+/// Lets serde write a nested value through [`WriteField`].
+#[derive(Serialize)]
+#[serde(transparent)]
+struct Borrowed<'a, T: WriteField>(#[serde(serialize_with = "T::write")] &'a T);
 
-impl<T: WriteField> Serialize for Borrowed<'_, T> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.write(serializer)
-    }
-}
-
-struct Owned<T>(T);
-
-impl<'de, T: ReadField> Deserialize<'de> for Owned<T> {
-    fn deserialize<D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        T::read(input).map(Self)
-    }
-}
+/// Lets serde read a nested value through [`ReadField`].
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct Owned<T: ReadField>(#[serde(deserialize_with = "T::read")] T);
 
 /// Reads a string, or an integer as if it were in quotes.
 struct Scalar<T> {
@@ -245,8 +239,8 @@ pub(super) trait Enumeration {
 /// The number of a value of `E`, which JSON shows by name if it has one.
 struct Named<E>(i32, PhantomData<E>);
 
-impl<E: Enumeration> WriteField for Named<E> {
-    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+impl<E: Enumeration> Serialize for Named<E> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match E::NAMES.iter().find(|(number, _)| *number == self.0) {
             Some((_, name)) => serializer.serialize_str(name),
             None => serializer.serialize_i32(self.0),
@@ -269,7 +263,7 @@ pub(super) struct Names<E>(PhantomData<E>);
 
 impl<E: Enumeration> Names<E> {
     pub(super) fn serialize<S: Serializer>(number: &i32, serializer: S) -> Result<S::Ok, S::Error> {
-        Named::<E>(*number, PhantomData).write(serializer)
+        Named::<E>(*number, PhantomData).serialize(serializer)
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<i32, D::Error> {
@@ -285,11 +279,7 @@ impl<E: Enumeration> NameLists<E> {
         numbers: &[i32],
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        numbers
-            .iter()
-            .map(|number| Named::<E>(*number, PhantomData))
-            .collect::<Vec<_>>()
-            .write(serializer)
+        serializer.collect_seq(numbers.iter().map(|number| Named::<E>(*number, PhantomData)))
     }
 
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(input: D) -> Result<Vec<i32>, D::Error> {

@@ -141,7 +141,7 @@ impl Connections {
         stream: Stream<TcpSocket>,
         security: Security,
     ) {
-        if self.unauthenticated.len() >= MAX_UNAUTHENTICATED.min(self.quota.max() / 2)
+        if self.unauthenticated.len() >= MAX_UNAUTHENTICATED.min(self.quota.max / 2)
             && let Some(&oldest) = self.unauthenticated.first()
         {
             self.log_rejection(
@@ -152,9 +152,9 @@ impl Connections {
             self.evict(now, oldest);
         }
         let passed = self.shared.node_connections.as_ref().map_or(0, NodeConnections::open);
-        if self.entries.len() + passed >= self.quota.max() {
+        if self.entries.len() + passed >= self.quota.max {
             self.evicted += 1;
-            let limit = self.quota.max();
+            let limit = self.quota.max;
             self.log.warn(
                 now,
                 format!(

@@ -24,7 +24,7 @@ const PROBE_ACCEPTS_PER_TURN: usize = MAX_PROBE_CONNECTIONS / 8;
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// An address on which the gateway listens, and what it serves there.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug)]
 pub struct Endpoint {
     /// The address.
     pub address: ListenAddress,

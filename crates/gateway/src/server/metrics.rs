@@ -73,7 +73,7 @@ pub struct CallMetrics {
 }
 
 /// A call that has been counted as started, and must be passed to [`CallMetrics::end`].
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub(super) struct CallTimer {
     method: Method,
     began: Instant,
@@ -180,7 +180,7 @@ fn labels(method: Method) -> String {
 }
 
 /// The bytes exchanged with callers, including HTTP's framing but not that of TLS.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Default)]
 pub(super) struct Traffic {
     pub(super) received: u64,
     pub(super) sent: u64,

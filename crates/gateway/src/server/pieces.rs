@@ -54,7 +54,7 @@ impl Section {
 pub(super) struct Pieces {
     sections: VecDeque<Section>,
     /// The encoded fields after the last section, until the last piece.
-    tail: Vec<u8>,
+    pub(super) tail: Vec<u8>,
     held_bytes: usize,
 }
 
@@ -82,11 +82,6 @@ impl Pieces {
     /// Returns the memory held by the key-value pairs that are not encoded yet, in bytes.
     pub(super) fn held_bytes(&self) -> usize {
         self.held_bytes
-    }
-
-    /// Returns the end of the encoding so far, to which the caller may append.
-    pub(super) fn tail(&mut self) -> &mut Vec<u8> {
-        &mut self.tail
     }
 
     /// Appends `events`, as the protobuf field `field` or as JSON objects with commas between them.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
-    Completion, Instant, Proof, RequestBody, Requester, ResponseBody,
+    CallResult, Completion, Instant, Proof, RequestBody, Requester, ResponseBody,
 };
 use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_core::types::account::{Account, Caller};
@@ -91,12 +91,7 @@ impl Callers {
     }
 
     /// Takes note of the result of any request, and returns whether that was one of the questions.
-    pub(super) fn on_finished(
-        &mut self,
-        now: Instant,
-        id: RequestId,
-        result: &Result<Completion, Error>,
-    ) -> bool {
+    pub(super) fn on_finished(&mut self, now: Instant, id: RequestId, result: &CallResult) -> bool {
         if matches!(result, Err(Error::Store(StoreError::Auth(error))) if error.needs_login()) {
             self.set_enabled(true);
         }

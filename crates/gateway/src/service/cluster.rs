@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
-    CallId, Completion, Driver, Instant, Operation, RequestBody, Requester, ResponseBody,
+    CallId, CallResult, Completion, Driver, Instant, Operation, RequestBody, Requester,
+    ResponseBody,
 };
 use kvstore_client::{Error, NodeId, Rejection, Revision, Term};
 use kvstore_core::types::ClusterId;
@@ -155,7 +156,8 @@ pub(super) struct Cluster {
 
 impl Cluster {
     pub(super) fn new(
-        [mut driver, reader]: [Driver; 2],
+        mut driver: Driver,
+        reader: Driver,
         config: &ServiceConfig,
         now: Instant,
     ) -> Self {
@@ -349,7 +351,7 @@ impl Cluster {
     }
 
     /// Returns the next request that has finished, with its result.
-    pub(super) fn next_finished(&mut self) -> Option<(RequestId, Result<Completion, Error>)> {
+    pub(super) fn next_finished(&mut self) -> Option<(RequestId, CallResult)> {
         [Route::Main, Route::Reader].into_iter().find_map(|route| {
             let (call, result) = self.driver_for(route).next_finished()?;
             self.on_ended(route, call, !result.as_ref().is_err_and(Error::is_transient));
@@ -430,7 +432,7 @@ impl Cluster {
         &mut self,
         now: Instant,
         id: RequestId,
-        result: &Result<Completion, Error>,
+        result: &CallResult,
     ) -> bool {
         match (&self.probes[AVAILABILITY], &self.probes[WARNINGS]) {
             (&Probe::Running(probe), _) if probe.id == id => self.on_probed(now, probe, result),
@@ -441,7 +443,7 @@ impl Cluster {
     }
 
     /// Replaces the warnings, and logs them if one is about a new problem.
-    fn on_warnings(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
+    fn on_warnings(&mut self, now: Instant, probe: Started, result: &CallResult) {
         if probe.is_for_leader && result.is_err() {
             self.probes[WARNINGS] = Probe::Due(now, RequestBody::Warnings);
             return;
@@ -466,7 +468,7 @@ impl Cluster {
     /// Probes ask for the cluster id until that is known. After that they come in pairs, and need
     /// no permission. A request for the members shows that the leader can be reached. A
     /// linearizable read of the history's size then shows that it has a majority.
-    fn on_probed(&mut self, now: Instant, probe: Started, result: &Result<Completion, Error>) {
+    fn on_probed(&mut self, now: Instant, probe: Started, result: &CallResult) {
         let was_identified = self.is_identified();
         let may_lag =
             self.local.is_some() && self.last_success.is_some_and(|at| now.since(at) < MAX_LAG);
@@ -526,10 +528,10 @@ impl Cluster {
     /// Records the voters, and passes the members to both drivers. An idle driver would otherwise
     /// lose the cluster if all members were replaced between two of its refreshes.
     fn on_members(&mut self, list: &MemberList) {
-        let records = list.members.iter().map(|member| &member.record);
-        let voters = records.clone().filter(|record| record.role == MemberRole::Voter);
+        let voters = list.records().filter(|record| record.role == MemberRole::Voter);
         self.voters = voters.map(|record| record.address.clone()).collect();
-        let members: Vec<_> = records
+        let members: Vec<_> = list
+            .records()
             .map(|record| MemberAddress { id: record.id, address: record.address.clone() })
             .collect();
         self.driver.dispatcher.learn_members(&members);

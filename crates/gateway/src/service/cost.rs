@@ -14,7 +14,7 @@ const MAX_FEW_SCANS: usize = 2;
 
 /// How much work a request can cause. A *scan* is a part of it that may touch far more data than it
 /// sends or returns.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) enum Cost {
     Small,
     FewScans,

@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use kvstore_client::nonblocking::{
-    Completion, Instant, Operation, Outcome, Pager, RequestBody, ResponseBody,
+    CallResult, Completion, Instant, Operation, Outcome, Pager, RequestBody, ResponseBody,
 };
 use kvstore_client::{
     Error, LeaseId, NodeId, Op, OpResult, Range, Rejection, Revision, Txn, TxnResult,
@@ -285,7 +285,7 @@ impl Handler {
     pub(super) fn on_result(
         &mut self,
         now: Instant,
-        result: Result<Completion, Error>,
+        result: CallResult,
         cluster: &Cluster,
     ) -> Result<Option<Response>, Status> {
         if let (Self::ChangeMember(change), Some(local)) = (&mut *self, &cluster.local) {
@@ -374,7 +374,7 @@ impl Handler {
     }
 
     /// Returns the whole response that `result` completes, or `None` if it has further pages.
-    fn assemble(&mut self, result: Result<Completion, Error>) -> Result<Option<Completion>, Error> {
+    fn assemble(&mut self, result: CallResult) -> Result<Option<Completion>, Error> {
         match self {
             Self::Read { pager, .. }
             | Self::Applied { pager, .. }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kvstore_client::nonblocking::{Completion, Instant, RequestBody, ResponseBody};
+use kvstore_client::nonblocking::{CallResult, Completion, Instant, RequestBody, ResponseBody};
 use kvstore_client::{Error, LeaseId, StoreError};
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
@@ -158,12 +158,7 @@ impl KeepAlives {
     }
 
     /// Handles the result of the driver's call `id`. Does nothing if that is not a running renewal.
-    pub(super) fn on_finished(
-        &mut self,
-        id: RequestId,
-        result: Result<Completion, Error>,
-        turn: &mut Turn,
-    ) {
+    pub(super) fn on_finished(&mut self, id: RequestId, result: CallResult, turn: &mut Turn) {
         let Some(key) = self.running.remove(&id) else { return };
         let stream = self.streams.get_mut(&key).expect("a stream with a running renewal is open");
         self.lane.remove_started(stream.head.caller, 0);

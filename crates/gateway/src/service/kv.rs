@@ -11,9 +11,9 @@ use kvstore_client::{
 
 use super::convert::{detached, key_value, signed, unsigned};
 use crate::api::{
-    self, Code, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest,
-    RangeResponse, RequestOp, ResponseHeader, ResponseOp, SortOrder, Status, TxnRequest,
-    TxnResponse,
+    self, Code, CompareResult, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, SortOrder, Status,
+    TxnRequest, TxnResponse,
 };
 
 /// Checks and translates a range.
@@ -162,12 +162,12 @@ fn compare(request: api::Compare) -> Result<Compare, Status> {
             format!("kvstore: a compare has the unknown {field} {number}"),
         )
     };
-    let result = api::CompareResult::from_number(request.result);
+    let result = CompareResult::from_number(request.result);
     let relation = match result.ok_or_else(|| unknown("result", request.result))? {
-        api::CompareResult::Equal => Relation::Equal,
-        api::CompareResult::Greater => Relation::Greater,
-        api::CompareResult::Less => Relation::Less,
-        api::CompareResult::NotEqual => Relation::NotEqual,
+        CompareResult::Equal => Relation::Equal,
+        CompareResult::Greater => Relation::Greater,
+        CompareResult::Less => Relation::Less,
+        CompareResult::NotEqual => Relation::NotEqual,
     };
     let target = api::CompareTarget::from_number(request.target);
     let (relation, target) = match target.ok_or_else(|| unknown("target", request.target))? {

@@ -16,12 +16,10 @@ use crate::api::{
 pub(super) fn list(body: &ResponseBody, cluster: &Cluster) -> Option<Vec<Member>> {
     let members = match body {
         ResponseBody::Roster(roster) => return Some(cluster.local.as_ref()?.list(roster)),
-        ResponseBody::Members(list) => {
-            let records = list.members.iter().map(|member| &member.record);
-            records
-                .map(|record| member(record.id, &record.address, record.role != MemberRole::Voter))
-                .collect()
-        }
+        ResponseBody::Members(list) => list
+            .records()
+            .map(|record| member(record.id, &record.address, record.role != MemberRole::Voter))
+            .collect(),
         // A node's status does not say which members vote.
         ResponseBody::Status(status) => {
             status.members.iter().map(|known| member(known.id, &known.address, false)).collect()
@@ -66,10 +64,9 @@ fn member(id: NodeId, address: &str, is_learner: bool) -> Member {
 /// members. A gateway with a local member also requires that member to be the leader.
 pub(super) fn check_transfer(reply: &Completion, to: NodeId) -> Result<(), Status> {
     let is_voter = match &reply.value {
-        ResponseBody::Members(list) => list
-            .members
-            .iter()
-            .any(|member| member.record.id == to && member.record.role == MemberRole::Voter),
+        ResponseBody::Members(list) => {
+            list.records().any(|record| record.id == to && record.role == MemberRole::Voter)
+        }
         ResponseBody::Roster(roster) if roster.leader != Some(reply.node) => {
             return Err(Status::NOT_LEADER);
         }

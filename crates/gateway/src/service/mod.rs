@@ -156,11 +156,7 @@ impl Service {
     ) -> Result<Self, Error> {
         let mut rng = StdRng::seed_from_u64(seed);
         Ok(Self {
-            cluster: Cluster::new(
-                connect(&config, &registration, 0, None, &mut rng)?,
-                &config,
-                now,
-            ),
+            cluster: connect(now, &config, &registration, 0, None, &mut rng)?,
             unary: UnaryCalls::new(&config),
             keep_alives: KeepAlives::new(&config.limits),
             watches: Watches::new(now, &config),
@@ -277,7 +273,7 @@ impl Service {
         let can_start =
             self.unary.can_start() || self.keep_alives.can_start() || self.snapshots.can_start();
         if self.cluster.is_identified() && can_start
-            || self.cluster.driver.dispatcher.has_watch_requests()
+            || self.cluster.driver.dispatcher.watches.has_requests()
         {
             return now;
         }
@@ -328,18 +324,15 @@ impl Service {
         self.unary.end_all(&convert::CLUSTER_REPLACED, turn);
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
-        let drivers = connect(
+        let cluster = connect(
+            now,
             &self.config,
             &self.registration,
             self.generation,
             Some(successor),
             &mut self.rng,
         );
-        self.cluster = Cluster::new(
-            drivers.expect("the first drivers accepted these endpoints"),
-            &self.config,
-            now,
-        );
+        self.cluster = cluster.expect("the first drivers accepted these endpoints");
         self.watches = Watches::new(now, &self.config);
         self.callers = Callers::default();
     }
@@ -463,15 +456,16 @@ impl Part {
     }
 }
 
-/// Creates the two drivers of a [`Cluster`], with the poll tokens of `generation`. Without a
+/// Creates a [`Cluster`] whose two drivers have the poll tokens of `generation`. Without a
 /// `successor`, they use the first cluster that responds.
 fn connect(
+    now: Instant,
     config: &ServiceConfig,
     registration: &Registration,
     generation: usize,
     successor: Option<&Successor>,
     rng: &mut StdRng,
-) -> Result<[Driver; 2], Error> {
+) -> Result<Cluster, Error> {
     let mut driver = |number: usize| -> Result<Driver, Error> {
         let first_token = Token(registration.first_token.0 + number * TOKENS_PER_DRIVER);
         let registration = Registration { first_token, ..registration.clone() };
@@ -484,7 +478,7 @@ fn connect(
         }
         Ok(driver)
     };
-    Ok([driver(2 * generation)?, driver(2 * generation + 1)?])
+    Ok(Cluster::new(driver(2 * generation)?, driver(2 * generation + 1)?, config, now))
 }
 
 /// Returns the status of a call that was still waiting in the gateway at its deadline.

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
-    Completion, ExportId, ExportStep, Instant, RequestBody, ResponseBody,
+    CallResult, ExportId, ExportStep, Instant, RequestBody, ResponseBody,
 };
 use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_protocol::client::ETCD_CHECKSUM_BYTES;
@@ -29,7 +29,7 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_STALL: Duration = Duration::from_secs(25);
 
 /// What a call is waiting for.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum Waiting {
     /// The caller's request, or capacity for the next chunk, since this time.
     Caller(Instant),
@@ -150,7 +150,7 @@ impl Snapshots {
         &mut self,
         key: CallKey,
         id: RequestId,
-        result: Result<Completion, Error>,
+        result: CallResult,
         turn: &mut Turn,
     ) {
         let download = self.downloads.get_mut(&key).expect("the call is waiting");

@@ -40,7 +40,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{Completion, Instant};
+use kvstore_client::nonblocking::{CallResult, Instant};
 use kvstore_client::{Error, StoreError};
 use kvstore_core::types::account::Caller;
 use kvstore_process::slow_log::{KeyPrefix, SlowLog, describe_caller};
@@ -379,12 +379,7 @@ impl UnaryCalls {
 
     /// Handles the result of the request `id`, for which [`has_started`](Self::has_started) must
     /// hold.
-    pub(super) fn on_finished(
-        &mut self,
-        id: RequestId,
-        result: Result<Completion, Error>,
-        turn: &mut Turn,
-    ) {
+    pub(super) fn on_finished(&mut self, id: RequestId, result: CallResult, turn: &mut Turn) {
         let key = self.started[&id];
         let mut call = self.take(key);
         let Stage::Started(started) = call.stage else {
@@ -440,7 +435,7 @@ impl UnaryCalls {
         // A change of the members polls the leader. Unlike a page, a further round is no progress,
         // so it does not move the deadline.
         if let Handler::ChangeMember(change) = &call.handler {
-            let stage = if change.is_waiting() { Stage::Paused } else { Stage::Queued };
+            let stage = if change.is_waiting { Stage::Paused } else { Stage::Queued };
             return self.put(key, call, stage);
         }
         if let Some(part) = call.handler.take_part() {

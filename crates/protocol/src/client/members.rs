@@ -97,6 +97,13 @@ pub struct MemberList {
     pub upgrade: String,
 }
 
+impl MemberList {
+    /// Returns the members' records, sorted by id.
+    pub fn records(&self) -> impl Iterator<Item = &MemberRecord> {
+        self.members.iter().map(|member| &member.record)
+    }
+}
+
 /// The leader's view of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {

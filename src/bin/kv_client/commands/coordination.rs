@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use kvstore::client::unstable::Admin;
 use kvstore::client::{Error, WatchOptions, WriteId};
 use kvstore_cli::ignore_broken_pipe;
+use kvstore_core::time::millis;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{HistoryInfo, KeyRange, LeaseInfo, Operation, Outcome, StoreError};
 use serde_json::json;
@@ -250,10 +251,6 @@ impl Runner<'_> {
         );
         done(self.output.print_result(&reply, more, words))
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    duration.as_millis().try_into().unwrap_or(u64::MAX)
 }
 
 /// Returns whether a write failed because the program that reads the output has closed the pipe.

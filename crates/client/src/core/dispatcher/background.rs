@@ -7,7 +7,6 @@ use kvstore_protocol::client::{RequestBody, ResponseBody};
 
 use super::call::{Call, CallId, Pending};
 use super::{DEFAULT_TIMEOUT, Dispatcher, LEADER_HEDGE_DELAY};
-use crate::core::leases::LeaseStatus;
 
 /// The timeout of each refresh and probe, and the shortest of a renewal. Another one follows if it
 /// fails.
@@ -70,17 +69,6 @@ impl Dispatcher {
         let call = self.calls.take_id();
         self.leases.insert(call, id, ttl, sent);
         call
-    }
-
-    /// Returns the deadline and the state of the renewals of a lease.
-    #[must_use]
-    pub fn lease_status(&self, lease: CallId) -> &LeaseStatus {
-        self.leases.status(lease)
-    }
-
-    /// Returns a lease whose status has changed.
-    pub(crate) fn next_updated_lease(&mut self) -> Option<CallId> {
-        self.leases.next_updated()
     }
 
     /// Stops renewing a lease, and keeps its status.

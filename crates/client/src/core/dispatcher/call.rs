@@ -21,7 +21,7 @@ use crate::core::known_nodes::{KnownNode, KnownNodes, Round, Route};
 pub struct CallId(pub u64);
 
 /// The request of a call.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(super) enum Call {
     Write(Operation),
     Other(RequestBody),
@@ -248,7 +248,7 @@ impl Pending {
             Some(Error::NoLeader) if known.leaders().any(|leader| self.is_held_by(leader)) => None,
             Some(Error::NoLeader) => Some(known.unreachable_leader().unwrap_or(Error::NoLeader)),
             Some(rejection) => Some(rejection.clone()),
-            None if 0 < self.attempts.sent() => None,
+            None if 0 < self.attempts.sent => None,
             None => Some(known.none_reachable()),
         }
     }
@@ -281,7 +281,7 @@ impl Pending {
     /// unknown outcome.
     pub(super) fn should_stop_retrying(&self, now: Instant) -> bool {
         let last_attempt_margin = LAST_ATTEMPT_MARGIN.min(self.deadline.since(self.began) / 10);
-        let is_rejected = self.attempts.sent() > 0 && !self.attempts.perhaps_applied();
+        let is_rejected = self.attempts.sent > 0 && !self.attempts.perhaps_applied();
         matches!(self.asked, Call::Write(_))
             && is_rejected
             && self.deadline.since(now) < last_attempt_margin

@@ -86,10 +86,10 @@ impl Dispatcher {
     /// Returns each connection with the time at which its abandoned attempts time out.
     fn stalls(&self) -> impl Iterator<Item = (LinkId, Instant)> {
         self.queues.iter().filter_map(|(&link, queue)| {
-            let progress_at = self.known.node(self.known.by_link(link)?).progress_at;
+            let progress_at = self.known.nodes[self.known.by_link(link)?].progress_at;
             Some((
                 link,
-                queue.abandoned_timeout().max(progress_at + GIVE_UP) + queue.drain_time() * 2,
+                queue.abandoned_timeout.max(progress_at + GIVE_UP) + queue.drain_time() * 2,
             ))
         })
     }

@@ -12,8 +12,8 @@ use kvstore_protocol::client::{
     RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
 };
 
-use super::{CallId, Completion, Dispatcher, WatchId, WatchOptions};
-use crate::core::{Error, Rejection, Reply};
+use super::{CallId, CallResult, Dispatcher, WatchId, WatchOptions};
+use crate::core::{Error, Rejection, Reply, Result};
 
 /// A request to join the queue for a lock.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ impl LockRequest {
         dispatcher: &mut Dispatcher,
         (renewal, ttl): (CallId, Duration),
         reply: &Reply<TxnResult>,
-    ) -> Result<Contender, Error> {
+    ) -> Result<Contender> {
         if !reply.value.succeeded {
             let key = self.key.escape_ascii();
             return Err(
@@ -173,7 +173,7 @@ impl Contender {
         &mut self,
         dispatcher: &mut Dispatcher,
         now: Instant,
-        read: Option<Result<Completion, Error>>,
+        read: Option<CallResult>,
     ) -> bool {
         if matches!(self.standing, Standing::Lost(_)) {
             return false;
@@ -197,8 +197,8 @@ impl Contender {
         &mut self,
         dispatcher: &mut Dispatcher,
         now: Instant,
-        read: Option<Result<Completion, Error>>,
-    ) -> Result<bool, Error> {
+        read: Option<CallResult>,
+    ) -> Result<bool> {
         let mut has_acted = read.is_some();
         if let Some(reply) = read.transpose()? {
             let ResponseBody::Txn(result) = &reply.value else {
@@ -208,7 +208,7 @@ impl Contender {
         }
         for watch in [self.key_watch, self.predecessor_watch] {
             while dispatcher.watches.contains(watch) {
-                match dispatcher.take_changes(watch) {
+                match dispatcher.watches.take_changes(watch) {
                     Ok(None) => break,
                     Ok(Some(changes))
                         if changes.events.iter().all(|event| event.kind == EventKind::Put) => {}
@@ -251,7 +251,7 @@ impl Contender {
         dispatcher: &mut Dispatcher,
         result: &TxnResult,
         revision: Revision,
-    ) -> Result<(), Error> {
+    ) -> Result<()> {
         self.is_reading = false;
         if !result.succeeded {
             return Err(Error::LockLost);
@@ -284,8 +284,8 @@ impl Contender {
         Ok(())
     }
 
-    fn check_lease(&mut self, dispatcher: &Dispatcher, now: Instant) -> Result<(), Error> {
-        let lease = dispatcher.lease_status(self.renewal);
+    fn check_lease(&mut self, dispatcher: &Dispatcher, now: Instant) -> Result<()> {
+        let lease = dispatcher.leases.status(self.renewal);
         match (&self.standing, &lease.error) {
             (_, Some(error @ Error::ClusterReplaced { .. })) => return Err(error.clone()),
             _ if lease.is_stopped => return Err(Error::LockLost),

@@ -128,12 +128,11 @@ use super::error::{Error, WriteId};
 use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER};
 pub use super::known_nodes::{LinkId, REPLACEMENT_DELAY};
 pub use super::last_error::{Absence, LastError};
-pub use super::leases::LeaseStatus;
-use super::leases::Leases;
+pub use super::leases::{LeaseStatus, Leases};
 use super::reply::Reply;
 use super::send_queue::SendQueue;
-use super::watches::{Changes, WatchOptions, Watches};
-pub use super::watches::{WatchId, WatchStatus};
+use super::watches::WatchOptions;
+pub use super::watches::{WatchId, WatchStatus, Watches};
 
 /// The minimum time to wait for the leader before also sending the request to other nodes.
 ///
@@ -225,7 +224,7 @@ pub enum Action {
         /// The id that was returned when the call began.
         call: CallId,
         /// The call's response or error.
-        result: Result<Completion, Error>,
+        result: CallResult,
     },
 }
 
@@ -233,8 +232,11 @@ pub enum Action {
 /// error.
 pub type Completion = Reply<ResponseBody>;
 
+/// The result with which a call ends.
+pub type CallResult = Result<Completion, Error>;
+
 /// An attempt that has no response yet. Its call may already have finished.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct InFlight {
     call: CallId,
     /// The ephemeral session of a write, which must not be closed while the attempt may still
@@ -265,8 +267,10 @@ pub struct Dispatcher {
     /// The calls that are pausing, each with the time at which its pause ends if another call
     /// succeeds.
     pausing: BTreeMap<CallId, Instant>,
-    watches: Watches,
-    leases: Leases,
+    /// The open watches, from which the consumer takes their changes.
+    pub watches: Watches,
+    /// The leases that the dispatcher renews.
+    pub leases: Leases,
     login: Login,
     member_refresh: MemberRefresh,
     /// The call that looks for a new leader while other calls wait for a large transfer.
@@ -360,7 +364,7 @@ impl Dispatcher {
     pub fn forward(&mut self, call: CallId, caller: Requester) {
         if caller != Requester::default() {
             self.calls.wake(call, |pending| {
-                assert!(pending.attempts.sent() == 0, "an attempt was sent without its caller");
+                assert!(pending.attempts.sent == 0, "an attempt was sent without its caller");
                 pending.requester = caller;
             });
         }
@@ -373,16 +377,9 @@ impl Dispatcher {
 
     /// Dials the first endpoint once, without waiting for a call that needs it.
     pub fn connect(&mut self, now: Instant) {
-        if self.known.node(0).link == LinkState::Down {
-            self.queue_dial(0, now);
+        if self.known.nodes[0].link == LinkState::Down {
+            self.link_actions.push_back(self.known.dial(0, now));
         }
-    }
-
-    /// Dials node `index` without a call that waits for the connection.
-    fn queue_dial(&mut self, index: usize, now: Instant) {
-        let link = self.known.dial(index, now);
-        let address = self.known.node(index).address.clone();
-        self.link_actions.push_back(Action::Dial { link, address });
     }
 
     /// Abandons a call, so that it is not retried and reports no result. Attempts that have not
@@ -466,7 +463,7 @@ impl Dispatcher {
     /// Reports that a dial failed or a connection was lost.
     pub fn on_lost(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
         let Some(index) = self.known.by_link(link) else { return };
-        if self.known.node(index).is_up() {
+        if self.known.nodes[index].is_up() {
             self.spare_pause = SPARE_PAUSE_MIN;
             self.schedule_spare(now);
         }
@@ -481,14 +478,14 @@ impl Dispatcher {
             }
             self.calls.wake(call, |pending| {
                 if pending.attempts.on_link_lost(link) {
-                    pending.on_disconnected(self.known.node(index));
+                    pending.on_disconnected(&self.known.nodes[index]);
                 }
             });
         }
         self.known.on_lost(index, now, why.into());
         self.watches.on_link_lost(link);
         self.calls.wake_link_waiters();
-        if self.known.conflict().is_some() {
+        if self.known.conflict.is_some() {
             self.calls.wake_all(|_| {});
         }
     }
@@ -530,7 +527,7 @@ impl Dispatcher {
         }
         self.calls.wake(call, |pending| {
             if pending.attempts.on_not_sent(request, link) {
-                pending.on_disconnected(self.known.node(index));
+                pending.on_disconnected(&self.known.nodes[index]);
                 self.known.on_not_awaited(link);
                 self.known.on_broken(index, now);
             }
@@ -648,7 +645,7 @@ impl Dispatcher {
     /// Returns whether the dispatcher has a connection to any node.
     #[must_use]
     pub fn is_connected(&self) -> bool {
-        self.known.nodes().iter().any(KnownNode::is_up)
+        self.known.nodes.iter().any(KnownNode::is_up)
     }
 
     /// Returns the newest known leader.
@@ -660,7 +657,9 @@ impl Dispatcher {
     /// Makes a dispatcher that has not connected yet use only nodes of the cluster that `other`
     /// uses.
     pub fn use_cluster_of(&mut self, other: &Dispatcher) {
-        self.known.use_cluster_of(&other.known);
+        if self.known.cluster.is_none() {
+            self.known.cluster = other.known.cluster.clone();
+        }
     }
 
     /// Returns the id and address of every node whose id is known.
@@ -669,22 +668,17 @@ impl Dispatcher {
         let known = |node: &KnownNode| {
             node.id.map(|id| MemberAddress { id, address: node.address.clone() })
         };
-        self.known.nodes().iter().filter_map(known).collect()
+        self.known.nodes.iter().filter_map(known).collect()
     }
 
     /// Returns the endpoints that the caller gave.
     pub(crate) fn endpoints(&self) -> BTreeSet<String> {
-        self.known
-            .nodes()
-            .iter()
-            .filter(|node| node.given)
-            .map(|node| node.address.clone())
-            .collect()
+        self.known.nodes.iter().filter(|node| node.given).map(|node| node.address.clone()).collect()
     }
 
     /// Returns the error from the last failed dial or request to the first endpoint.
     pub(crate) fn first_error(&self) -> LastError {
-        self.known.node(0).last_error.clone().unwrap_or_else(|| "no response".into())
+        self.known.nodes[0].last_error.clone().unwrap_or_else(|| "no response".into())
     }
 
     fn begin_call(

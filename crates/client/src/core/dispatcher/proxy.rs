@@ -23,7 +23,11 @@ impl Dispatcher {
     /// If `cluster` is given, with the address of one of its nodes, the dispatcher uses only that
     /// cluster.
     pub fn become_proxy(&mut self, cluster: Option<(ClusterId, String)>) {
-        self.known.become_proxy(cluster);
+        if let Some((_, address)) = &cluster {
+            self.known.add(address, true);
+        }
+        self.known.is_proxy = true;
+        self.known.cluster = cluster;
     }
 
     /// Restricts a dispatcher that has not connected yet to its one endpoint, which must be a node
@@ -43,7 +47,7 @@ impl Dispatcher {
     /// Returns the cluster that the dispatcher uses, once it has reached one.
     #[must_use]
     pub fn cluster(&self) -> Option<ClusterId> {
-        self.known.cluster()
+        self.known.cluster.as_ref().map(|(id, _)| *id)
     }
 
     /// Updates the known addresses from a list of all members.
@@ -55,7 +59,7 @@ impl Dispatcher {
     /// cluster runs there.
     #[must_use]
     pub fn absences(&self, since: Instant) -> BTreeMap<&str, Absence> {
-        let nodes = self.known.nodes().iter().filter(|node| node.has_failed_dial_since(since));
+        let nodes = self.known.nodes.iter().filter(|node| node.has_failed_dial_since(since));
         nodes
             .filter_map(|node| Some((node.address.as_str(), node.last_error.as_ref()?.absence?)))
             .collect()

@@ -117,8 +117,7 @@ impl Dispatcher {
     /// Handles a call that has no node left to try in this round: waits for a recent dial, pauses
     /// before the next round, or fails if another round cannot help.
     fn end_round(&mut self, pending: &mut Pending, now: Instant) -> Step {
-        if self.known.nodes().iter().any(|node| pending.may_try(node) && node.has_recent_dial(now))
-        {
+        if self.known.nodes.iter().any(|node| pending.may_try(node) && node.has_recent_dial(now)) {
             return self.wait(pending, now);
         }
         // A refresh gets a single round, so that idle clients do not flood a cluster that has no
@@ -137,7 +136,7 @@ impl Dispatcher {
             Some(error) if !self.known.is_dialling() => {
                 return Step::Fail(pending.early_error(error));
             }
-            None if self.known.nodes().iter().any(is_worth_a_round) => self.pause(pending, now, 1),
+            None if self.known.nodes.iter().any(is_worth_a_round) => self.pause(pending, now, 1),
             // A pending dial or an overdue attempt may still succeed.
             _ => {}
         }
@@ -147,11 +146,11 @@ impl Dispatcher {
     /// Checks that endpoints missing from the member list are not in a different cluster. Returns
     /// the next step of that check, or `None` if the request may be sent.
     fn check_endpoints(&mut self, pending: &Pending, now: Instant) -> Option<Step> {
-        if let Some(error) = self.known.conflict() {
+        if let Some(error) = self.known.conflict.clone() {
             return Some(Step::Fail(pending.early_error(error)));
         }
         if let Some(index) = self.known.next_to_check() {
-            return Some(self.dial(index, now));
+            return Some(Step::Act(self.known.dial(index, now)));
         }
         let since = self.known.checking_since()?;
         let until = since + ENDPOINT_CHECK_TIMEOUT.min(pending.deadline.since(pending.began) / 4);
@@ -162,7 +161,7 @@ impl Dispatcher {
     /// Sends an attempt to node `index` if it is connected. Otherwise dials it, or waits for its
     /// pending dial.
     fn send_or_dial(&mut self, pending: &mut Pending, index: usize, now: Instant) -> Step {
-        match self.known.node(index).link {
+        match self.known.nodes[index].link {
             LinkState::Up { link } => {
                 if pending.asked.route() == Route::Any {
                     self.recheck_preferred(index, now);
@@ -173,14 +172,9 @@ impl Dispatcher {
                     None => Step::Wait(Wake::NOW),
                 }
             }
-            LinkState::Down => self.dial(index, now),
+            LinkState::Down => Step::Act(self.known.dial(index, now)),
             LinkState::Dialling { .. } => self.wait(pending, now),
         }
-    }
-
-    fn dial(&mut self, index: usize, now: Instant) -> Step {
-        let link = self.known.dial(index, now);
-        Step::Act(Action::Dial { link, address: self.known.node(index).address.clone() })
     }
 
     /// Checks whether a node that reads would prefer to node `used` can serve them again, if a
@@ -201,14 +195,14 @@ impl Dispatcher {
     /// Sends `body` to node `index` without a call that waits for it, or dials the node if it is
     /// not connected. The connection is closed if no response arrives.
     fn check_node(&mut self, index: usize, body: RequestBody, now: Instant) {
-        match self.known.node(index).link {
+        match self.known.nodes[index].link {
             LinkState::Up { link } => {
                 let request = self.tracked_request(link, body);
                 let call = self.in_flight[&(link, request.id)].call;
                 self.queue(link).abandon(call, request.id, now + GIVE_UP);
                 self.link_actions.push_back(Action::Send { link, request });
             }
-            LinkState::Down => self.queue_dial(index, now),
+            LinkState::Down => self.link_actions.push_back(self.known.dial(index, now)),
             LinkState::Dialling { .. } => {}
         }
     }
@@ -255,12 +249,12 @@ impl Dispatcher {
         {
             self.schedule_spare(now);
             if let Some(index) = self.known.unconnected(now) {
-                return self.dial(index, now);
+                return Step::Act(self.known.dial(index, now));
             }
         }
         let is_expected = |node: &KnownNode| node.is_blocked(now, true) && pending.may_try(node);
         let on_link_change = pending.pause_until.is_none()
-            && (!within_hedge_delay || self.known.nodes().iter().any(is_expected));
+            && (!within_hedge_delay || self.known.nodes.iter().any(is_expected));
         let dial_due = if on_link_change { self.known.next_dial_due(now) } else { Instant::MAX };
         let due = pending
             .attempts
@@ -286,7 +280,7 @@ impl Dispatcher {
         let body = self.next_body(pending, now);
         let body = self.login.wrap(pending.requester.clone(), body);
         let leads = self.known.is_leader(index);
-        if pending.attempts.sent() == 0 {
+        if pending.attempts.sent == 0 {
             pending.revision_before = self.revision;
         }
         let reported = if leads { None } else { self.leader_to_report(pending, now) };
@@ -306,14 +300,14 @@ impl Dispatcher {
             sent_at: now,
             to_leader: leads,
             reported,
-            leader_term: self.known.leader_term(),
+            leader_term: self.known.leader_term,
             hedge_delay,
             hedge_at: now + hedge_delay,
             give_up_at: now + timeout + GIVE_UP,
             check_at: Instant::MAX,
             overdue: false,
         });
-        pending.round.on_tried(self.known.node(index));
+        pending.round.on_tried(&self.known.nodes[index]);
         self.known.on_asked(index);
         let session = pending.slot.map(|slot| slot.session);
         if let Some(session) = session {
@@ -390,7 +384,7 @@ impl Dispatcher {
                 progress_at,
                 call_progress_at,
                 ..
-            } = *self.known.node(index);
+            } = self.known.nodes[index];
             let delivery = self.queues[&attempt.link].delivery_time(attempt.request);
             // A node that is still receiving or working through earlier requests is busy, not
             // unresponsive.
@@ -447,7 +441,7 @@ impl Dispatcher {
         delivery: Duration,
         now: Instant,
     ) {
-        attempt.check_at = attempt.hedge_at.max(self.known.node(index).progress_at) + GIVE_UP / 2;
+        attempt.check_at = attempt.hedge_at.max(self.known.nodes[index].progress_at) + GIVE_UP / 2;
         if attempt.check_at <= now {
             attempt.check_at = now + GIVE_UP / 2;
             if delivery.is_zero() && self.known.take_check(index, now, attempt.check_at) {

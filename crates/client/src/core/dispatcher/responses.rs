@@ -6,7 +6,7 @@ use kvstore_protocol::client::{RequestBody, RequestError, Response, ResponseBody
 
 use super::call::{Call, Pending};
 use super::calls::Wake;
-use super::{Action, BUSY_FACTOR, Completion, Dispatcher, LastError};
+use super::{Action, BUSY_FACTOR, CallResult, Completion, Dispatcher, LastError};
 use crate::core::attempts::{Attempt, RetryDecision, meaning_of};
 use crate::core::error::{Error, Rejection};
 use crate::core::known_nodes::{Route, WRONG_NODE};
@@ -47,7 +47,7 @@ impl Dispatcher {
             _ if settles => {
                 let relayed_to = attempt.relayed_to(response.term);
                 let node = relayed_to
-                    .or(self.known.node(index).id)
+                    .or(self.known.nodes[index].id)
                     .expect("the server hello gave the node's id");
                 self.note_leader(&pending, node, &attempt);
                 // An attempt that a follower served itself is not a latency sample, because its
@@ -136,7 +136,7 @@ impl Dispatcher {
             index: applied,
             term,
             node,
-            attempts: pending.attempts.sent(),
+            attempts: pending.attempts.sent,
             cached: matches!(body, ResponseBody::Written { cached: true, .. }) && known_before,
             value: body,
         };
@@ -161,7 +161,7 @@ impl Dispatcher {
         let is_final = matches!(rejection, RequestError::NoCluster(_))
             && route == Route::Given
             && !has_untried_node;
-        let node = self.known.node(index);
+        let node = &self.known.nodes[index];
         match meaning_of(
             rejection,
             pending.named_by,
@@ -177,7 +177,7 @@ impl Dispatcher {
             }
             // The only known node may have just started. Reconnect, since its next server hello may
             // list other members.
-            RetryDecision::RetryNow if is_lost && self.known.nodes().len() == 1 => {
+            RetryDecision::RetryNow if is_lost && self.known.nodes.len() == 1 => {
                 self.known.drain(index, "the node knows no leader");
             }
             // The leader's address reached this follower instead. Reconnect, so that the host name
@@ -242,7 +242,7 @@ impl Dispatcher {
     /// Handles a server hello from a node that is in no cluster, when the client already knows its
     /// cluster. Closes the connection, and fails the calls that only this node could serve.
     pub(super) fn on_empty_node(&mut self, now: Instant, index: usize) {
-        let node = self.known.node(index);
+        let node = &self.known.nodes[index];
         let is_only_given = node.given && self.endpoints().len() == 1;
         let link = node.link.id().expect("the server hello arrived over this link");
         let message = format!("the node at {} has no data", node.address);
@@ -285,7 +285,7 @@ impl Dispatcher {
     }
 
     /// Ends a call that has been taken out of `calls`, and reports its result.
-    pub(super) fn finish(&mut self, pending: &Pending, result: Result<Completion, Error>) {
+    pub(super) fn finish(&mut self, pending: &Pending, result: CallResult) {
         self.release(pending, result.is_err());
         match (pending.slot, result.as_ref().err()) {
             (Some(slot), Some(Error::Unknown { .. })) if !self.keeps_unknown_writes => {

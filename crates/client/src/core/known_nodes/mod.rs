@@ -21,6 +21,7 @@ use kvstore_protocol::hello::{MemberAddress, ServerHello};
 use self::detour::Detour;
 pub use self::replacement::REPLACEMENT_DELAY;
 pub(super) use self::round::Round;
+use super::dispatcher::Action;
 use super::error::Error;
 use super::last_error::{LastError, none_reachable};
 
@@ -124,11 +125,11 @@ pub(super) struct KnownNode {
 /// removed. A link id belongs to at most one node.
 #[derive(Debug, Default)]
 pub(super) struct KnownNodes {
-    nodes: Vec<KnownNode>,
+    pub(super) nodes: Vec<KnownNode>,
     /// The newest known leader, if any. `leader_term` is its term, or zero if no leader has been
     /// reported yet.
     leader: Option<NodeId>,
-    leader_term: Term,
+    pub(super) leader_term: Term,
     /// Whether `leader_term` is only a lower bound on the leader's term. That is the case if the
     /// leader was inferred from a successful response, which does not say in which term the node
     /// led.
@@ -137,13 +138,13 @@ pub(super) struct KnownNodes {
     detour: Option<Detour>,
     /// The cluster id in the first server hello that had one, and the address of the node that sent
     /// it. The client uses only nodes of this cluster.
-    cluster: Option<(ClusterId, String)>,
+    pub(super) cluster: Option<(ClusterId, String)>,
     /// The id and term of the first node that reported a cluster, if it was that cluster's leader
     /// and only member. Such a node may be running from an outdated data directory.
     lone_leader: Option<(NodeId, Term)>,
     /// The error that every request fails with, once the endpoints have turned out to belong to
     /// different clusters, or the cluster has been replaced.
-    conflict: Option<Error>,
+    pub(super) conflict: Option<Error>,
     /// Since when another cluster has held the addresses of the client's cluster without
     /// interruption.
     displaced_since: Option<Instant>,
@@ -226,32 +227,6 @@ impl KnownNodes {
         round
     }
 
-    /// Restricts the client to the cluster that `other` uses, unless it already knows its cluster.
-    pub(super) fn use_cluster_of(&mut self, other: &KnownNodes) {
-        self.cluster = self.cluster.take().or_else(|| other.cluster.clone());
-    }
-
-    /// Applies the rules for a proxy, and restricts the client to `cluster` if it is given.
-    pub(super) fn become_proxy(&mut self, cluster: Option<(ClusterId, String)>) {
-        if let Some((_, address)) = &cluster {
-            self.add(address, true);
-        }
-        self.is_proxy = true;
-        self.cluster = cluster;
-    }
-
-    pub(super) fn cluster(&self) -> Option<ClusterId> {
-        self.cluster.as_ref().map(|(id, _)| *id)
-    }
-
-    pub(super) fn node(&self, index: usize) -> &KnownNode {
-        &self.nodes[index]
-    }
-
-    pub(super) fn nodes(&self) -> &[KnownNode] {
-        &self.nodes
-    }
-
     /// Returns the index of the node connected over `link`, or `None` if the link was closed.
     pub(super) fn by_link(&self, link: LinkId) -> Option<usize> {
         self.nodes.iter().position(|node| node.link.id() == Some(link))
@@ -300,13 +275,14 @@ impl KnownNodes {
         self.nodes.iter().position(|node| is_sound(node) && !is_known(node.id))
     }
 
-    pub(super) fn dial(&mut self, index: usize, now: Instant) -> LinkId {
+    /// Records a dial of node `index`, and returns the action that performs it.
+    pub(super) fn dial(&mut self, index: usize, now: Instant) -> Action {
         let link = LinkId(self.next_link);
         self.next_link += 1;
         assert_eq!(self.nodes[index].link, LinkState::Down, "a node has at most one connection");
         self.nodes[index].link = LinkState::Dialling { link, since: now };
         self.nodes[index].recheck_at = now + DEMOTION;
-        link
+        Action::Dial { link, address: self.nodes[index].address.clone() }
     }
 
     /// Records a completed handshake, and returns whether it revealed a newer leader. Returns
@@ -389,12 +365,6 @@ impl KnownNodes {
             .filter(|node| node.needs_check)
             .filter_map(|node| node.link.dialling_since())
             .max()
-    }
-
-    /// Returns [`Error::DifferentClusters`] or [`Error::ClusterReplaced`] if the client has become
-    /// unusable.
-    pub(super) fn conflict(&self) -> Option<Error> {
-        self.conflict.clone()
     }
 
     /// Returns the connections whose server hello had no cluster id. Those nodes may since have
@@ -669,11 +639,6 @@ impl KnownNodes {
         true
     }
 
-    /// Returns the term of the newest known leader.
-    pub(super) fn leader_term(&self) -> Term {
-        self.leader_term
-    }
-
     /// Returns the error to report when no node could be reached.
     pub(super) fn none_reachable(&self) -> Error {
         let unresponsive = LastError::from("no response");
@@ -719,7 +684,7 @@ impl KnownNodes {
         }
     }
 
-    fn add(&mut self, address: &str, given: bool) {
+    pub(super) fn add(&mut self, address: &str, given: bool) {
         let is_known = self.nodes.iter().any(|node| node.address == address);
         if !address.is_empty() && !is_known && !self.relies_on_relay {
             self.next_key += 1;

@@ -15,8 +15,9 @@ use kvstore_protocol::client::{
 pub(crate) use self::range::RangePager;
 use self::range::successor;
 use self::txn::TxnPager;
-use super::dispatcher::Completion;
+use super::dispatcher::{CallResult, Completion};
 use super::{Error, Rejection, Reply};
+use crate::core::Result;
 
 /// How often a read starts again because the revision of its first response is no longer available.
 const MAX_RESTARTS: u32 = 3;
@@ -89,7 +90,7 @@ impl Pager {
     pub fn after_write(
         operation: &Operation,
         response: Completion,
-    ) -> Result<ControlFlow<Completion, Self>, Error> {
+    ) -> Result<ControlFlow<Completion, Self>> {
         let header = response.header();
         let ResponseBody::Written { outcome: Outcome::Outline(outline), cached } = response.value
         else {
@@ -99,7 +100,7 @@ impl Pager {
         let mut state =
             State::Written { pager: TxnPager::new(txn, outline, header.revision)?.into(), cached };
         Ok(match state.take() {
-            Some(body) => ControlFlow::Break(header.map(|()| body)),
+            Some(body) => ControlFlow::Break(header.with_value(body)),
             None => ControlFlow::Continue(Self { first: Some(header), ..Self::new(state) }),
         })
     }
@@ -160,10 +161,7 @@ impl Pager {
     /// After a write, only [`Error::ResultsLost`]. Otherwise the error of the request, unless other
     /// requests can avoid it, or [`Rejection::Busy`] if the history dropped the revision of four
     /// attempts in a row.
-    pub fn on_result(
-        &mut self,
-        result: Result<Completion, Error>,
-    ) -> Result<Option<Completion>, Error> {
+    pub fn on_result(&mut self, result: CallResult) -> Result<Option<Completion>> {
         if let Ok(reply) = &result {
             self.first.get_or_insert(reply.header());
         }
@@ -179,11 +177,11 @@ impl Pager {
             {
                 self.restart().map(|()| None)
             }
-            body => Ok(body?.and_then(|body| Some(self.first.take()?.map(|()| body)))),
+            body => Ok(body?.and_then(|body| Some(self.first.take()?.with_value(body)))),
         }
     }
 
-    fn restart(&mut self) -> Result<(), Error> {
+    fn restart(&mut self) -> Result<()> {
         if self.restarts == MAX_RESTARTS {
             return Err(
                 Rejection::Busy.error("the history was compacted while the result was being read")
@@ -192,7 +190,7 @@ impl Pager {
         self.first = None;
         self.restarts += 1;
         match &mut *self.state {
-            State::Range(pager) => *pager = RangePager::new(pager.range().clone()),
+            State::Range(pager) => *pager = RangePager::new(pager.range.clone()),
             State::Read { pager, .. } => *pager = None,
             State::Written { .. } | State::Lease { .. } => return Err(Error::unexpected_result()),
         }
@@ -202,10 +200,7 @@ impl Pager {
 
 impl State {
     /// Handles the result of the next request, and returns the whole response if it is complete.
-    fn on_result(
-        &mut self,
-        result: Result<Completion, Error>,
-    ) -> Result<Option<ResponseBody>, Error> {
+    fn on_result(&mut self, result: CallResult) -> Result<Option<ResponseBody>> {
         match self {
             State::Range(pager) => pager.on_result(result)?,
             State::Read { pager: Some(pager), .. } | State::Written { pager, .. } => {

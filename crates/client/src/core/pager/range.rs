@@ -9,8 +9,8 @@ use kvstore_protocol::client::{
     SortTarget, StoreError,
 };
 
-use crate::core::dispatcher::Completion;
-use crate::core::{Error, Reply};
+use crate::core::dispatcher::CallResult;
+use crate::core::{Error, Reply, Result};
 
 /// Keys that are read at one revision.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(super) struct Part {
 #[derive(Debug)]
 pub(crate) struct RangePager {
     /// The range that the caller asked for. `parts` replace its keys and revision.
-    range: Range,
+    pub(super) range: Range,
     /// The keys that have not been read yet.
     parts: VecDeque<Part>,
     /// Whether `count` includes the first of `parts`.
@@ -73,11 +73,6 @@ impl RangePager {
             matched: 0,
             count: 0,
         }
-    }
-
-    /// Returns the range that the caller asked for.
-    pub(super) fn range(&self) -> &Range {
-        &self.range
     }
 
     /// Returns the size of the pairs that have been read and not taken, in bytes.
@@ -127,7 +122,7 @@ impl RangePager {
     /// # Errors
     /// Returns the error of the request, unless the read can continue with requests that are
     /// cheaper for a node.
-    pub(crate) fn on_result(&mut self, result: Result<Completion, Error>) -> Result<(), Error> {
+    pub(crate) fn on_result(&mut self, result: CallResult) -> Result<()> {
         match result {
             Ok(Reply { value: ResponseBody::Range(page), revision, .. }) => {
                 self.on_page(revision, page)
@@ -137,7 +132,7 @@ impl RangePager {
         }
     }
 
-    fn on_page(&mut self, revision: Revision, page: RangeResult) -> Result<(), Error> {
+    fn on_page(&mut self, revision: Revision, page: RangeResult) -> Result<()> {
         let asked = self.next_page();
         self.has_begun = true;
         let part = &mut self.parts[0];
@@ -177,7 +172,7 @@ impl RangePager {
         Ok(())
     }
 
-    fn on_error(&mut self, error: Error) -> Result<(), Error> {
+    fn on_error(&mut self, error: Error) -> Result<()> {
         let Range { sort, create, modified, .. } = self.next_page();
         let is_plain =
             sort == SortTarget::Key && [create, modified] == [RevisionBounds::default(); 2];

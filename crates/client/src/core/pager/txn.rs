@@ -14,8 +14,8 @@ use kvstore_protocol::client::{
 };
 
 use super::range::{Part, RangePager, successor};
-use crate::core::Error;
-use crate::core::dispatcher::Completion;
+use crate::core::dispatcher::CallResult;
+use crate::core::{Error, Result};
 
 /// What an operation that ran has read and written.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl TxnPager {
     ///
     /// # Errors
     /// Fails if the outline does not have the shape of the transaction.
-    pub(super) fn new(txn: &Txn, outline: TxnResult, revision: Revision) -> Result<Self, Error> {
+    pub(super) fn new(txn: &Txn, outline: TxnResult, revision: Revision) -> Result<Self> {
         let mut later = VecDeque::new();
         list_accesses(txn, &outline, &mut later).ok_or_else(Error::unexpected_result)?;
         let mut pager = Self {
@@ -105,7 +105,7 @@ impl TxnPager {
     ///
     /// # Errors
     /// As for a [`RangePager`].
-    pub(super) fn on_result(&mut self, result: Result<Completion, Error>) -> Result<(), Error> {
+    pub(super) fn on_result(&mut self, result: CallResult) -> Result<()> {
         self.current.as_mut().expect("the results are incomplete").on_result(result)?;
         self.advance();
         Ok(())

@@ -53,7 +53,7 @@ pub(super) struct Cursor {
     /// the current revision has learned which one that is.
     complete: Option<Revision>,
     buffer: VecDeque<Changes>,
-    buffered_bytes: u64,
+    pub(super) buffered_bytes: u64,
     /// The credit that the node will have left once everything in flight has arrived.
     credit: i64,
 }
@@ -130,10 +130,6 @@ impl Cursor {
     /// Returns the last revision in the buffer, if that is not known to be whole.
     pub(super) fn partial_revision(&self) -> Option<Revision> {
         self.buffer.back().map(|last| last.revision).filter(|last| Some(*last) > self.complete)
-    }
-
-    pub(super) fn buffered_bytes(&self) -> u64 {
-        self.buffered_bytes
     }
 
     pub(super) fn has_credit(&self) -> bool {
@@ -221,6 +217,6 @@ mod tests {
             Err(EventsError::TooLarge(message))
                 if message.contains("revision 2 exceed the limit of 1073741824 bytes")
         ));
-        assert_eq!(cursor.buffered_bytes(), MAX_BUFFERED_BYTES);
+        assert_eq!(cursor.buffered_bytes, MAX_BUFFERED_BYTES);
     }
 }

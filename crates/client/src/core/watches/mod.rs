@@ -27,7 +27,7 @@ use kvstore_protocol::client::{KeyRange, RequestBody, RequestError, ResponseBody
 pub use self::cursor::{Changes, WatchOptions};
 use self::cursor::{Cursor, EventsError};
 use self::notices::Notices;
-use super::error::{Error, Rejection};
+use super::error::{Error, Rejection, Result};
 use super::known_nodes::LinkId;
 
 /// How long a connection with streams may be silent before its node counts as frozen or
@@ -44,7 +44,7 @@ const RESUME_INTERVAL: Duration = Duration::from_millis(10);
 pub struct WatchId(pub u64);
 
 /// Identifies a stream by its connection and the id of the request that created it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct StreamId {
     pub(super) link: LinkId,
     pub(super) request: u64,
@@ -95,7 +95,7 @@ struct LinkStreams {
 ///
 /// Invariant: `links` lists exactly the watches whose source is a stream, and has no empty entry.
 #[derive(Debug, Default)]
-pub(super) struct Watches {
+pub struct Watches {
     all: BTreeMap<WatchId, Watch>,
     links: BTreeMap<LinkId, LinkStreams>,
     /// The watches that need a call, with the time at which it may start.
@@ -112,7 +112,7 @@ pub(super) struct Watches {
     pub(super) stays_on_slow_node: bool,
 }
 
-/// The consumer's side.
+/// The consumer's side. The methods that take a [`WatchId`] panic if that watch has been cancelled.
 impl Watches {
     pub(super) fn open(
         &mut self,
@@ -136,11 +136,14 @@ impl Watches {
         self.resume(id);
     }
 
-    pub(super) fn set_caller(&mut self, id: WatchId, caller: Requester) {
+    /// Requests every stream of a watch that has just been opened on behalf of `caller`.
+    pub fn set_caller(&mut self, id: WatchId, caller: Requester) {
         self.get_mut(id).caller = caller;
     }
 
-    pub(super) fn mark_reopened(&mut self, id: WatchId) {
+    /// Declares that a watch that has just been opened continues a cancelled one. If a node has too
+    /// many watches, it then keeps trying, as after a failover, and does not fail.
+    pub fn mark_reopened(&mut self, id: WatchId) {
         self.get_mut(id).is_reopened = true;
     }
 
@@ -152,8 +155,16 @@ impl Watches {
         }
     }
 
-    /// Returns the next whole revision, or the error that ended the watch once no revision is left.
-    pub(super) fn take(&mut self, id: WatchId) -> Result<Option<Changes>, Error> {
+    /// Takes the watch's next revision, if one has arrived whole. This lets the node send more, so
+    /// call [`pull`](super::dispatcher::Dispatcher::pull) afterwards if
+    /// [`has_requests`](Self::has_requests) is true.
+    ///
+    /// A watch whose changes are not taken buffers about 1 MiB, plus at most one revision. It
+    /// delays no events, but other watches may report progress 500 ms late.
+    ///
+    /// # Errors
+    /// Returns the error that ended the watch, once all earlier revisions have been taken.
+    pub fn take_changes(&mut self, id: WatchId) -> Result<Option<Changes>> {
         let watch = self.get_mut(id);
         let changes = watch.cursor.take();
         if let (None, Source::Failed(error)) = (&changes, &watch.source) {
@@ -163,7 +174,9 @@ impl Watches {
         Ok(changes)
     }
 
-    pub(super) fn request_progress(&mut self, id: WatchId) {
+    /// Asks the watch's node up to which revision it has sent all events. The watch is reported as
+    /// updated when the response arrives.
+    pub fn request_progress(&mut self, id: WatchId) {
         let watch = self.get_mut(id);
         watch.awaits_progress = true;
         if let Source::Stream(stream) = watch.source {
@@ -171,13 +184,16 @@ impl Watches {
         }
     }
 
-    pub(super) fn status(&self, id: WatchId) -> WatchStatus {
+    /// Returns the position and state of a watch. The position of an idle watch rises about every
+    /// 100 ms, without the watch being reported as updated.
+    #[must_use]
+    pub fn status(&self, id: WatchId) -> WatchStatus {
         let watch = &self.all[&id];
         let has_unread = watch.cursor.peek().is_some();
         let noticed = if has_unread { None } else { self.noticed(id) };
         WatchStatus {
             revision: watch.cursor.taken_up_to().max(noticed),
-            unread_bytes: if has_unread { watch.cursor.buffered_bytes() } else { 0 },
+            unread_bytes: if has_unread { watch.cursor.buffered_bytes } else { 0 },
             has_credit: watch.cursor.has_credit(),
             is_created: watch.oldest.is_some(),
             oldest: watch.oldest.unwrap_or_default(),
@@ -191,18 +207,28 @@ impl Watches {
         }
     }
 
-    pub(super) fn partial(&self) -> impl Iterator<Item = (WatchId, Revision, u64)> {
+    /// Returns each watch that has received only a part of a revision, with that revision and the
+    /// bytes of all events that the watch buffers. A consumer with many watches can use it to avoid
+    /// receiving a large revision many times.
+    pub fn partial_revisions(&self) -> impl Iterator<Item = (WatchId, Revision, u64)> {
         self.links.values().flat_map(|streams| &streams.partial).filter_map(|id| {
             let cursor = &self.all[id].cursor;
-            Some((*id, cursor.partial_revision()?, cursor.buffered_bytes()))
+            Some((*id, cursor.partial_revision()?, cursor.buffered_bytes))
         })
     }
 
-    pub(super) fn horizon(&self) -> Revision {
+    /// Returns the revision before which the history has been dropped or lies in the older half of
+    /// its size limit, or 0 before the first progress notice. Nodes report it only while a watch is
+    /// open. A consumer that keeps a watch's position outside this process should store it again
+    /// once it is below this revision.
+    #[must_use]
+    pub fn horizon(&self) -> Revision {
         self.horizon
     }
 
-    pub(super) fn next_updated(&mut self) -> Option<WatchId> {
+    /// Returns a watch that has been created, has failed, has had its progress request answered, or
+    /// has further changes. Changes that are not taken are not reported again.
+    pub fn next_updated(&mut self) -> Option<WatchId> {
         self.updated.pop_first()
     }
 
@@ -212,7 +238,7 @@ impl Watches {
 }
 
 /// The state of a watch, as its consumer sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct WatchStatus {
     /// The revision up to which the consumer has taken all changes. `None` if the watch starts at
     /// the current revision and no node has said yet which one that is.
@@ -255,7 +281,9 @@ impl Watches {
         self.all[&id].caller.clone()
     }
 
-    pub(super) fn has_requests(&self) -> bool {
+    /// Returns whether a watch has a request to send, such as credit for its node.
+    #[must_use]
+    pub fn has_requests(&self) -> bool {
         !self.outbox.is_empty()
     }
 
@@ -315,7 +343,7 @@ impl Watches {
         let empty = LinkStreams { heard_at: now, ..LinkStreams::default() };
         let streams = self.links.entry(stream.link).or_insert(empty);
         streams.by_request.insert(stream.request, id);
-        let notices_before = streams.notices.count();
+        let notices_before = streams.notices.count;
         self.get_mut(id).notices_before = notices_before;
         self.updated.insert(id);
         self.grant(id);

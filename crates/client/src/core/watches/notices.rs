@@ -13,17 +13,13 @@ const MAX_KEPT: usize = 64;
 /// Invariant: in `kept`, the numbers ascend and the revisions descend.
 #[derive(Debug, Default)]
 pub(super) struct Notices {
-    count: u64,
+    /// How many notices have arrived.
+    pub(super) count: u64,
     /// The number and the revision of each notice that is higher than all later ones.
     kept: Vec<(u64, Revision)>,
 }
 
 impl Notices {
-    /// Returns how many notices have arrived.
-    pub(super) fn count(&self) -> u64 {
-        self.count
-    }
-
     pub(super) fn push(&mut self, complete: Revision) {
         while self.kept.pop_if(|(_, earlier)| *earlier <= complete).is_some() {}
         if self.kept.len() < MAX_KEPT {

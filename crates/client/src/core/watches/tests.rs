@@ -61,7 +61,7 @@ impl Script {
 
     /// Takes all whole revisions, and returns each with its number of events.
     fn take(&mut self) -> Vec<(u64, usize)> {
-        let taken = std::iter::from_fn(|| self.watches.take(WATCH).ok()?);
+        let taken = std::iter::from_fn(|| self.watches.take_changes(WATCH).ok()?);
         taken.map(|changes| (changes.revision.0, changes.events.len())).collect()
     }
 
@@ -164,7 +164,7 @@ fn credit_is_granted_only_for_events_that_the_consumer_has_taken() {
     let mut script = Script::streaming(0);
     script.events(A, &[11, 12, 13], WINDOW_BYTES, 13);
     for _ in 0..2 {
-        assert!(script.watches.take(WATCH).unwrap().is_some());
+        assert!(script.watches.take_changes(WATCH).unwrap().is_some());
         assert_eq!(script.sent(), [], "the buffer is still full");
     }
     script.take();
@@ -209,7 +209,7 @@ fn watch_on_a_cut_off_node_keeps_resuming_through_an_outage() {
         assert_eq!(script.call().0, 11);
         script.watches.on_call_failed(WATCH, Error::NoLeader);
     }
-    assert_eq!(script.watches.take(WATCH), Ok(None));
+    assert_eq!(script.watches.take_changes(WATCH), Ok(None));
 }
 
 #[test]
@@ -228,7 +228,7 @@ fn compaction_is_reported_after_the_whole_revisions_and_without_the_partial_one(
     let compacted = StoreError::Compacted { oldest: Revision(20) };
     script.watches.on_frame(A, ResponseBody::Error(RequestError::Store(compacted)));
     assert_eq!(script.take(), [(11, 1)]);
-    assert_eq!(script.watches.take(WATCH), Err(Error::Store(compacted)));
+    assert_eq!(script.watches.take_changes(WATCH), Err(Error::Store(compacted)));
     assert_eq!(script.watches.next_due(), Instant::MAX);
 }
 
@@ -303,11 +303,17 @@ fn status_follows_the_buffer_the_credit_and_a_partial_revision() {
     let mut script = Script::streaming(0);
     let bytes = event(11, 1).payload_bytes() as u64;
     script.events(A, &[11, 12], 1, 11);
-    assert_eq!(Vec::from_iter(script.watches.partial()), [(WATCH, Revision(12), 2 * bytes)]);
+    assert_eq!(
+        Vec::from_iter(script.watches.partial_revisions()),
+        [(WATCH, Revision(12), 2 * bytes)]
+    );
     let rest = u32::try_from(u64::from(WINDOW_BYTES) - 3 * bytes + 1).unwrap();
     assert!(script.watches.status(WATCH).has_credit);
     script.events(A, &[12], rest, 12);
-    assert!(!script.watches.status(WATCH).has_credit && script.watches.partial().next().is_none());
+    assert!(
+        !script.watches.status(WATCH).has_credit
+            && script.watches.partial_revisions().next().is_none()
+    );
     assert!(!script.watches.has_requests());
     script.take();
     assert!(script.watches.has_requests());

@@ -13,7 +13,7 @@ use std::io::{ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{self, Path, PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kvstore::server::config::memory_for_quota;
 use kvstore_core::types::mebibytes;
@@ -148,7 +148,7 @@ pub(super) fn read_database(settings: &Settings, path: &Path) -> Result<EtcdSnap
         check_quota(with_headroom(live_bytes), settings.max_data_bytes)?;
     }
     database.map_err(|error| {
-        anyhow::anyhow!(
+        anyhow!(
             "{}: {error}. If one member's file is damaged, {REPLACE_IN_ETCD}",
             cannot_read(path)
         )
@@ -169,7 +169,7 @@ pub(super) fn read_log(
         database,
     )
     .map_err(|error| {
-        anyhow::anyhow!(
+        anyhow!(
             "{error:#}. {RERUN_ETCD}. Alternatively, if one log is damaged, {REPLACE_IN_ETCD}, or \
              {RESTORE}"
         )

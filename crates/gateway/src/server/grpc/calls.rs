@@ -33,7 +33,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// looks at all calls.
 pub(super) struct Calls {
     shared: Rc<Shared>,
-    signal: Arc<ConnectionSignal>,
+    pub(super) signal: Arc<ConnectionSignal>,
     open: BTreeMap<u64, Box<Call>>,
     next_number: u64,
     /// The calls to poll.
@@ -52,7 +52,7 @@ pub(super) struct Calls {
     /// that they wait for.
     waiter_bytes: usize,
     /// A time at or before which to look for overdue requests.
-    deadline: Instant,
+    pub(super) deadline: Instant,
     /// The start of the current second, and the number of calls that were reset in it.
     resets: (Instant, u32),
     /// The number of calls that ended while the output was full. `h2` still holds their trailers.
@@ -389,10 +389,6 @@ impl Calls {
         self.resets.1 > MAX_RESETS_PER_SECOND
     }
 
-    pub(super) fn deadline(&self) -> Instant {
-        self.deadline
-    }
-
     /// Schedules the calls with overdue requests, which then fail. It scans the calls at most once
     /// a second.
     pub(super) fn on_deadline(&mut self, now: Instant) {
@@ -425,10 +421,6 @@ impl Calls {
             + self.in_flight_bytes
             + self.waiter_bytes
             + self.signal.unsent()
-    }
-
-    pub(super) fn large_progress(&self) -> Option<usize> {
-        self.signal.large_progress()
     }
 
     /// Counts all calls as cancelled, and returns those that were reported to the service.

@@ -247,7 +247,7 @@ impl Protocol for GrpcProtocol {
     }
 
     fn deadline(&self) -> Instant {
-        self.calls.deadline().min(self.ping.deadline()).min(self.close_at)
+        self.calls.deadline.min(self.ping.deadline()).min(self.close_at)
     }
 
     fn on_deadline(&mut self, now: Instant) {
@@ -291,7 +291,7 @@ impl Protocol for GrpcProtocol {
     }
 
     fn large_progress(&self) -> Option<usize> {
-        self.calls.large_progress()
+        self.calls.signal.large_progress()
     }
 
     fn abort(self: Box<Self>) -> Vec<u64> {

@@ -207,8 +207,8 @@ pub(super) fn encode_shared(responses: Vec<SharedResponse>) -> Outgoing {
     for SharedResponse { head, events } in responses {
         let length = head.encoded_len()
             + events.clone().map(|event| message::encoded_len(EVENTS, &event)).sum::<usize>();
-        put_prefix(length, pieces.tail());
-        head.encode_raw(pieces.tail());
+        put_prefix(length, &mut pieces.tail);
+        head.encode_raw(&mut pieces.tail);
         pieces.add_events(events, Some(EVENTS));
         remaining += PREFIX_BYTES + length;
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Certified};
-use kvstore_http::{Body, Head, Responder};
+use kvstore_http::{Body, Head, Responder, Response as HttpResponse};
 use kvstore_protocol::client::users::Secret;
 
 use self::splitter::Splitter;
@@ -33,7 +33,7 @@ enum Target {
     Page(Page),
     /// Nothing that exists or is allowed. The reply follows the body, so that the connection stays
     /// usable.
-    Rejected(kvstore_http::Response),
+    Rejected(HttpResponse),
 }
 
 /// One request and its response.
@@ -53,7 +53,7 @@ struct Exchange {
     /// The size of a unary request that the service works on, in bytes.
     in_flight_bytes: usize,
     /// The response to a unary call, until the call is finished.
-    reply: Option<kvstore_http::Response>,
+    reply: Option<HttpResponse>,
     /// The same for a large range.
     pieces: Option<Box<Pieces>>,
     is_paused: bool,
@@ -109,7 +109,7 @@ impl JsonProtocol {
     }
 
     /// Starts the next exchange if its head has arrived. Returns the head of a call.
-    fn begin(&mut self, now: Instant) -> Result<Option<CallHead>, kvstore_http::Response> {
+    fn begin(&mut self, now: Instant) -> Result<Option<CallHead>, HttpResponse> {
         if self.input.is_empty() {
             self.input = BytesMut::new(); // An idle connection keeps no buffer.
             return Ok(None);
@@ -118,10 +118,7 @@ impl JsonProtocol {
             self.shared.node_connections.is_some() && self.input.starts_with(b"GET /");
         let whole_input = may_be_view.then(|| self.input.clone());
         let Some(head) = Head::take(&mut self.input)? else {
-            return self
-                .await_rest(now)
-                .map(|()| None)
-                .map_err(|_| kvstore_http::Response::plain(408));
+            return self.await_rest(now).map(|()| None).map_err(|_| HttpResponse::plain(408));
         };
         if whole_input.is_some() && self.may_pass_to_node(&head) {
             self.input_for_node = whole_input;
@@ -206,7 +203,7 @@ impl JsonProtocol {
         }
         self.check_host(head)?;
         let page = Page::at(head);
-        let rejected = |status| Ok(Target::Rejected(kvstore_http::Response::plain(status)));
+        let rejected = |status| Ok(Target::Rejected(HttpResponse::plain(status)));
         let method = routes::json_method(&head.path);
         match (head.method.as_str(), page, method) {
             ("GET" | "HEAD", Some(page), _) => Ok(Target::Page(page)),
@@ -431,7 +428,7 @@ impl Protocol for JsonProtocol {
                         return Some(Event::Call(self.next_number - 1, Input::Opened(head)));
                     }
                     Ok(None) => {}
-                    Err(rejection @ kvstore_http::Response { status, .. }) => {
+                    Err(rejection @ HttpResponse { status, .. }) => {
                         Responder::LAST.respond(&rejection, &[], &mut self.output);
                         self.rejection = Some(format!(
                             "invalid HTTP/1.1: {status} {}",
@@ -510,7 +507,7 @@ impl Protocol for JsonProtocol {
             && exchange.method_of(call).is_some()
         {
             let pieces = self.revision.get_or_insert_default();
-            pieces.tail().append(&mut self.output);
+            pieces.tail.append(&mut self.output);
             for shared in responses {
                 response::shared_message(&mut exchange.responder, shared, pieces);
             }
@@ -547,7 +544,7 @@ impl Protocol for JsonProtocol {
         self.input_for_node.take()
     }
 
-    fn send_page(&mut self, reply: kvstore_http::Response) {
+    fn send_page(&mut self, reply: HttpResponse) {
         self.exchange.as_mut().expect("a page was requested").reply = Some(reply);
         self.end(None);
     }

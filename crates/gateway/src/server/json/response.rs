@@ -1,6 +1,6 @@
 //! Writes the bodies of JSON responses, in the forms that etcd sends.
 
-use kvstore_http::Responder;
+use kvstore_http::{Responder, Response as HttpResponse};
 use serde::Serialize;
 
 use crate::api::{Event, Response, Status, WatchResponse};
@@ -38,12 +38,12 @@ pub(super) fn shared_message(
     });
     start.truncate(start.len() - "{}]}}".len());
     let with_commas: usize = events.clone().map(|event| json_len(event) + 1).sum();
-    begin_stream(responder, 200, pieces.tail());
-    responder.begin_part(start.len() + with_commas - 1 + END.len(), pieces.tail());
-    pieces.tail().append(&mut start);
+    begin_stream(responder, 200, &mut pieces.tail);
+    responder.begin_part(start.len() + with_commas - 1 + END.len(), &mut pieces.tail);
+    pieces.tail.append(&mut start);
     pieces.add_events(events, None);
-    pieces.tail().extend_from_slice(END);
-    responder.end_part(pieces.tail());
+    pieces.tail.extend_from_slice(END);
+    responder.end_part(&mut pieces.tail);
 }
 
 /// Ends a stream, with a last message for the error if there is one.
@@ -68,15 +68,15 @@ fn chunk(responder: Responder, mut message: Vec<u8>, out: &mut Vec<u8>) {
 }
 
 /// Returns the reply to a unary call that succeeded.
-pub(super) fn success(response: &Response) -> kvstore_http::Response {
-    kvstore_http::Response::json(200, to_json(response))
+pub(super) fn success(response: &Response) -> HttpResponse {
+    HttpResponse::json(200, to_json(response))
 }
 
 /// Returns the reply to a call that failed. Patroni 3.0 reads `error`, and newer clients read
 /// `message`.
-pub(super) fn failure(Status { code, message }: &Status) -> kvstore_http::Response {
+pub(super) fn failure(Status { code, message }: &Status) -> HttpResponse {
     let message = quote(message);
-    kvstore_http::Response::json(
+    HttpResponse::json(
         code.http_status(),
         format!(r#"{{"error":{message},"code":{},"message":{message}}}"#, code.0),
     )

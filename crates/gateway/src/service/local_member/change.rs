@@ -115,7 +115,9 @@ pub(crate) struct Change {
     effect: Effect,
     /// The proposal that is next or in flight, or `None` if a read is.
     proposal: Option<RequestBody>,
-    is_waiting: bool,
+    /// Whether to pause before the next request. The leader sends no notification when it
+    /// has taken a step.
+    pub(crate) is_waiting: bool,
     /// When the first read finished.
     began_at: Option<Instant>,
     /// When the leader rejected the removal because of an unresponsive voter. A second rejection is
@@ -165,12 +167,6 @@ impl Change {
     /// Returns the next request to the nodes.
     pub(crate) fn request(&self) -> RequestBody {
         self.proposal.clone().unwrap_or(RequestBody::Roster { stale: false })
-    }
-
-    /// Returns whether to pause before the next request. The leader sends no notification when it
-    /// has taken a step.
-    pub(crate) fn is_waiting(&self) -> bool {
-        self.is_waiting
     }
 
     /// Returns whether the cluster may have accepted the change.

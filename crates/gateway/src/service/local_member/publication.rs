@@ -90,7 +90,7 @@ impl Publication {
                 self.history_request = Some(NodeRequest::Other(RequestBody::History));
                 now
             }
-            Ok(false) if change.is_waiting() => now + CONFLICT_PAUSE,
+            Ok(false) if change.is_waiting => now + CONFLICT_PAUSE,
             Ok(false) => now,
             Err(status) => {
                 log::debug!(

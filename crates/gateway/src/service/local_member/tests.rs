@@ -132,7 +132,7 @@ fn removal_succeeds_although_another_voter_was_briefly_unresponsive() {
     let mut change = Change::remove(NodeId(3));
     let others = [2, 3].map(|id| record(id, MemberRole::Voter));
     propose(&mut change, &others, Err(rejection()));
-    assert!(change.is_waiting() && !change.may_be_applied());
+    assert!(change.is_waiting && !change.may_be_applied());
     propose(&mut change, &others, Ok(()));
     assert_eq!(read(&mut change, &others[..1]), Ok(true));
 }
@@ -142,7 +142,7 @@ fn rejected_removal_is_not_proposed_again_while_another_voter_lags() {
     let mut change = Change::remove(NodeId(2));
     let others = [2, 3].map(|id| record(id, MemberRole::Voter));
     propose(&mut change, &others, Err(rejection()));
-    assert_eq!((read(&mut change, &others), change.is_waiting()), (Ok(false), true));
+    assert_eq!((read(&mut change, &others), change.is_waiting), (Ok(false), true));
     assert_eq!(
         read_at(Instant::ZERO + CATCH_UP_TIMEOUT, &mut change, &others),
         Err(Status::UNHEALTHY)
@@ -162,7 +162,7 @@ fn second_rejection_of_a_removal_is_final() {
 fn pending_removal_is_awaited_and_survives_a_promotion() {
     let leaving = [MemberRecord { goal: Some(Goal::Leave), ..record(2, MemberRole::Reader) }];
     let mut change = Change::remove(NodeId(2));
-    assert_eq!((read(&mut change, &leaving), change.is_waiting()), (Ok(false), true));
+    assert_eq!((read(&mut change, &leaving), change.is_waiting), (Ok(false), true));
     assert_eq!(read(&mut Change::promote(NodeId(2)), &leaving), Err(Status::MEMBER_NOT_FOUND));
     assert_eq!(read(&mut change, &[]), Ok(true));
 }
@@ -198,7 +198,7 @@ fn removal_waits_for_a_pending_one_and_fails_if_the_leader_cancels_it() {
     let voters = [2, 3].map(|id| record(id, MemberRole::Voter));
     let mut pending = voters.clone();
     pending[0].goal = Some(Goal::Leave);
-    assert_eq!((read(&mut change, &pending), change.is_waiting()), (Ok(false), true));
+    assert_eq!((read(&mut change, &pending), change.is_waiting), (Ok(false), true));
     assert_eq!(
         propose(&mut change, &voters, Ok(())),
         MemberChange::Remove { ids: vec![NodeId(3)], force: true }

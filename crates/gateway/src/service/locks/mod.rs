@@ -163,15 +163,15 @@ impl Locks {
             self.pass_to_step(key, Input::Cancelled, unary, watches, turn);
             let call = self.calls.get_mut(&key).expect("a changed call exists");
             let Some(requests) = call.recipe.requests() else {
-                if self.leaving.get(call.recipe.key()) == Some(&key) {
-                    self.leaving.remove(call.recipe.key());
+                if self.leaving.get(&call.recipe.key) == Some(&key) {
+                    self.leaving.remove(&call.recipe.key);
                 }
                 self.calls.remove(&key);
                 continue;
             };
             // `expire` schedules a blocked call again.
             let is_blocked =
-                call.recipe.is_joining() && self.leaving.contains_key(call.recipe.key());
+                call.recipe.is_joining() && self.leaving.contains_key(&call.recipe.key);
             if is_blocked || call.starts_at.take_if(|start| *start <= turn.now).is_none() {
                 continue;
             }
@@ -300,7 +300,7 @@ impl Locks {
         let Some(call) = self.calls.get_mut(&key) else { return };
         call.has_ended = true;
         if call.recipe.abandon(is_sent && call.starts_at.is_none()) {
-            self.leaving.insert(call.recipe.key().clone(), key);
+            self.leaving.insert(call.recipe.key.clone(), key);
         } else {
             call.starts_at = Some(now);
             self.changed.insert(key);

@@ -93,7 +93,7 @@ pub(super) struct Recipe {
     value: Bytes,
     lease: i64,
     /// The caller's key, or the leader's key that an observer was sent last.
-    key: Bytes,
+    pub(super) key: Bytes,
     /// The `create_revision` of the caller's key. A later key with the same name has a different
     /// one.
     token: i64,
@@ -469,11 +469,6 @@ impl Recipe {
             _ => Step::Done,
         };
         false
-    }
-
-    /// Returns the caller's key, or an empty one if the call has none yet.
-    pub(super) fn key(&self) -> &Bytes {
-        &self.key
     }
 
     /// Returns whether the current step writes the caller's key to join the queue.

@@ -65,9 +65,9 @@ pub(super) struct LargeRevisions {
     holdings: Holdings,
     fetch: Option<(WatchId, Scope, Caller, Proof)>,
     /// The streams that may be able to take their revision.
-    ready: VecDeque<CallKey>,
+    pub(super) ready: VecDeque<CallKey>,
     /// The streams that wait until the fetch ends or a copy is dropped.
-    blocked: Vec<CallKey>,
+    pub(super) blocked: Vec<CallKey>,
 }
 
 impl LargeRevisions {
@@ -78,8 +78,13 @@ impl LargeRevisions {
     /// Returns the driver's watches that are receiving a large revision, other than the fetch, with
     /// that revision.
     pub(super) fn find_receivers(&self, driver: &Driver) -> Vec<(WatchId, Revision)> {
-        let partial =
-            || driver.dispatcher.partial_revisions().filter(|(source, ..)| !self.is_fetch(*source));
+        let partial = || {
+            driver
+                .dispatcher
+                .watches
+                .partial_revisions()
+                .filter(|(source, ..)| !self.is_fetch(*source))
+        };
         let total: u64 = partial().map(|(.., bytes)| bytes).sum();
         let large =
             partial().filter(|(.., bytes)| *bytes > LARGE_BYTES || total > LARGE_TOTAL_BYTES);
@@ -119,10 +124,10 @@ impl LargeRevisions {
                 WatchOptions::default().with_from(revision).with_previous(scope.with_previous);
             let source = driver.watch(scope.keys.clone(), options, None);
             let source = source.expect("`Selection` limits the keys");
-            driver.dispatcher.forward_watch(source, head.requester());
+            driver.dispatcher.watches.set_caller(source, head.requester());
             // The history may have dropped the revision, which the nodes then retain only for
             // resumed watches.
-            driver.dispatcher.mark_watch_reopened(source);
+            driver.dispatcher.watches.mark_reopened(source);
             self.fetch = Some((source, scope, head.caller, head.proof()));
         }
         None
@@ -132,7 +137,9 @@ impl LargeRevisions {
     pub(super) fn on_updated(&mut self, driver: &mut Driver) {
         let Some((source, ..)) = self.fetch else { return };
         // A watch has seen events of the revision in this range, so they are the first changes.
-        let Some(changes) = driver.dispatcher.take_changes(source).transpose() else { return };
+        let Some(changes) = driver.dispatcher.watches.take_changes(source).transpose() else {
+            return;
+        };
         let bytes = changes
             .as_ref()
             .map_or(0, |changes| bytes_of(changes) + size_of_val(&changes.events[..]));
@@ -171,27 +178,9 @@ impl LargeRevisions {
         self.fetched.is_empty()
     }
 
-    /// Queues a stream that has capacity for its revision.
-    pub(super) fn enqueue(&mut self, call: CallKey) {
-        self.ready.push_back(call);
-    }
-
-    /// Queues a stream for which [`get`](Self::get) has returned `None`.
-    pub(super) fn block(&mut self, call: CallKey) {
-        self.blocked.push(call);
-    }
-
     pub(super) fn remove(&mut self, call: CallKey) {
         self.ready.retain(|other| *other != call);
         self.blocked.retain(|other| *other != call);
-    }
-
-    pub(super) fn next_ready(&mut self) -> Option<CallKey> {
-        self.ready.pop_front()
-    }
-
-    pub(super) fn has_ready(&self) -> bool {
-        !self.ready.is_empty()
     }
 }
 
@@ -302,14 +291,14 @@ mod tests {
         assert!(is_kept(&mut large, 0) && is_kept(&mut large, 5_000));
         drop(in_use);
         assert!(is_kept(&mut large, 6_000) && is_kept(&mut large, 6_999));
-        large.enqueue(CALLS[0]);
-        assert!(large.has_ready() && is_kept(&mut large, 7_000));
+        large.ready.push_back(CALLS[0]);
+        assert!(!large.ready.is_empty() && is_kept(&mut large, 7_000));
         large.remove(CALLS[0]);
         for call in CALLS {
-            large.block(call);
+            large.blocked.push(call);
         }
         large.remove(CALLS[0]);
-        assert!(!large.has_ready() && !is_kept(&mut large, 7_000));
-        assert_eq!([large.next_ready(), large.next_ready()], [Some(CALLS[1]), None]);
+        assert!(large.ready.is_empty() && !is_kept(&mut large, 7_000));
+        assert_eq!([large.ready.pop_front(), large.ready.pop_front()], [Some(CALLS[1]), None]);
     }
 }

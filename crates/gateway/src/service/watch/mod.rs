@@ -44,7 +44,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use kvstore_client::Revision;
-use kvstore_client::nonblocking::{Instant, WatchId};
+use kvstore_client::nonblocking::{Instant, WatchId, WatchStatus};
 
 use self::large::LargeRevisions;
 use self::stream::Stream;
@@ -121,6 +121,11 @@ impl Context<'_> {
         self.out
             .send(call, WatchResponse { header: self.cluster.header(revision), ..response }.into());
     }
+
+    /// Returns the position and state of the driver's watch `source`.
+    fn status(&self, source: WatchId) -> WatchStatus {
+        self.cluster.driver.dispatcher.watches.status(source)
+    }
 }
 
 impl Watches {
@@ -174,7 +179,7 @@ impl Watches {
     pub(super) fn turn(&mut self, turn: &mut Turn) -> Instant {
         let now = turn.now;
         self.shared.has_opened = false;
-        while let Some(source) = turn.cluster.driver.dispatcher.next_updated_watch() {
+        while let Some(source) = turn.cluster.driver.dispatcher.watches.next_updated() {
             if self.shared.large.is_fetch(source) {
                 self.shared.large.on_updated(&mut turn.cluster.driver);
                 continue;
@@ -190,7 +195,7 @@ impl Watches {
             }
         }
         // Measuring a response visits all of its events, so a turn does that for only one stream.
-        if let Some(call) = self.shared.large.next_ready() {
+        if let Some(call) = self.shared.large.ready.pop_front() {
             self.serve(call, turn, Stream::take_large_revision);
         }
         if self.next_check <= now {
@@ -217,7 +222,7 @@ impl Watches {
         if self.next_refresh <= now && self.refresh_idle_watches(turn) {
             self.next_refresh = now + REFRESH_PAUSE_PER_WATCH * self.shared.watches.used() as u32;
         }
-        if self.shared.has_opened || self.shared.large.has_ready() {
+        if self.shared.has_opened || !self.shared.large.ready.is_empty() {
             now
         } else if self.requiring_leader.is_empty()
             && self.shared.awaiting_progress.is_empty()
@@ -253,7 +258,7 @@ impl Watches {
     /// Sends their progress to the watches that would resume before the horizon. Returns whether it
     /// had to search.
     fn refresh_idle_watches(&mut self, turn: &mut Turn) -> bool {
-        let horizon = turn.cluster.driver.dispatcher.watch_horizon();
+        let horizon = turn.cluster.driver.dispatcher.watches.horizon();
         if self.shared.lowest_resume.is_none_or(|lowest| horizon <= lowest) {
             return false;
         }

@@ -55,7 +55,7 @@ fn watch_ends_only_if_another_cluster_has_all_endpoints_or_a_majority() {
         let watch = script.dispatcher.watch(KeyRange::prefix(""), WatchOptions::default(), None);
         assert!(run(&mut script, foreign, DELAY_MS - 1).is_empty());
         run(&mut script, foreign, 4 * DELAY_MS);
-        match script.dispatcher.take_changes(watch) {
+        match script.dispatcher.watches.take_changes(watch) {
             Err(Error::ClusterReplaced { .. }) if is_replaced => {}
             Ok(None) if !is_replaced => {}
             other => panic!("{endpoints:?}, {foreign:?}: {other:?}"),

@@ -41,7 +41,7 @@ impl Stream {
             return;
         };
         if unread_bytes == 0 {
-            let bytes = context.cluster.driver.dispatcher.watch_status(source).unread_bytes;
+            let bytes = context.status(source).unread_bytes;
             if bytes == 0 || self.backlog.waiting.is_empty() && self.can_send(bytes, context) {
                 return self.forward_changes(id, source, context);
             }
@@ -78,7 +78,7 @@ impl Stream {
         let mut batch = Batch::default();
         let end = loop {
             if let Progress::Barrier { revision, deferred, .. } = &mut self.progress
-                && let status = context.cluster.driver.dispatcher.watch_status(source)
+                && let status = context.status(source)
                 && status.unread_bytes > 0
                 && status.revision >= Some(*revision)
             {
@@ -86,7 +86,7 @@ impl Stream {
                 self.send_batch(id, batch, context);
                 return self.leave_unread(id, source, context);
             }
-            let mut changes = match context.cluster.driver.dispatcher.take_changes(source) {
+            let mut changes = match context.cluster.driver.dispatcher.watches.take_changes(source) {
                 Ok(Some(changes)) => changes,
                 end => break end,
             };
@@ -135,7 +135,7 @@ impl Stream {
     /// Counts the changes that a watch leaves in the driver, and suspends the watch if they exceed
     /// a limit.
     fn leave_unread(&mut self, id: i64, source: WatchId, context: &mut Context) {
-        let status = context.cluster.driver.dispatcher.watch_status(source);
+        let status = context.status(source);
         self.set_unread(id, status.unread_bytes, context);
         let is_total_used = context.shared.unread_bytes > MAX_TOTAL_UNREAD_BYTES;
         if self.backlog.bytes > if is_total_used { SMALL_BYTES } else { MAX_UNREAD_BYTES } {

@@ -129,7 +129,7 @@ impl Stream {
             && self.is_drained(context)
         {
             self.suspended.is_queued = true;
-            context.shared.large.enqueue(self.call);
+            context.shared.large.ready.push_back(self.call);
         }
         if self.requests.is_paused == self.requests.queued.is_empty() {
             self.requests.is_paused = !self.requests.is_paused;
@@ -233,7 +233,7 @@ impl Stream {
     ) -> WatchId {
         let driver = &mut context.cluster.driver;
         let source = driver.watch(keys, options, None).expect("`Selection` limits the keys");
-        driver.dispatcher.forward_watch(source, self.head.requester());
+        driver.dispatcher.watches.set_caller(source, self.head.requester());
         context.shared.owners.insert(source, (self.call, id));
         context.shared.has_opened = true;
         source
@@ -258,13 +258,9 @@ impl Watch {
     /// Returns the revision up to which all events of this watch have been sent.
     fn position(&self, context: &Context) -> Revision {
         match self.source {
-            Source::Open(source) => context
-                .cluster
-                .driver
-                .dispatcher
-                .watch_status(source)
-                .revision
-                .expect("a created watch knows its start"),
+            Source::Open(source) => {
+                context.status(source).revision.expect("a created watch knows its start")
+            }
             Source::Suspended(next) => Revision(next.0 - 1),
         }
     }

@@ -49,7 +49,7 @@ impl Stream {
     /// Sets the barrier once a node has created the probe.
     pub(super) fn continue_probe(&mut self, context: &mut Context) {
         let Progress::Probing(probe) = self.progress else { return };
-        let status = context.cluster.driver.dispatcher.watch_status(probe);
+        let status = context.status(probe);
         if status.revision.is_none() && status.error.is_none() {
             return;
         }
@@ -94,7 +94,7 @@ impl Stream {
         if let Source::Open(source) = watch.source
             && *lagging != Some(id)
         {
-            context.cluster.driver.dispatcher.request_watch_progress(source);
+            context.cluster.driver.dispatcher.watches.request_progress(source);
         }
         *lagging = Some(id);
     }

@@ -133,7 +133,7 @@ impl Stream {
     pub(super) fn continue_create(&mut self, context: &mut Context) -> bool {
         let Some(mut create) = self.requests.creating.pop_front() else { return false };
         let Create { id, source, current, ref selection, .. } = create;
-        let status = context.cluster.driver.dispatcher.watch_status(source);
+        let status = context.status(source);
         let revision = match (current, status.revision, status.error) {
             // If the start is compacted, `forward_changes` says so in a second response, as etcd
             // does.

@@ -96,7 +96,7 @@ impl Stream {
             None => {
                 self.suspended.is_queued = true;
                 context.shared.has_opened = true;
-                return context.shared.large.block(self.call);
+                return context.shared.large.blocked.push(self.call);
             }
         };
         let events = SharedEvents { indexes: 0..all.len(), all, filter };
@@ -126,7 +126,7 @@ impl Stream {
             let watch = &self.watches[&id];
             let source =
                 self.open_watch(id, &watch.selection, watch.position(context).next(), context);
-            context.cluster.driver.dispatcher.mark_watch_reopened(source);
+            context.cluster.driver.dispatcher.watches.mark_reopened(source);
             self.watch_mut(id).source = Source::Open(source);
             self.suspended.reopening.insert(id);
         }
