@@ -21,6 +21,7 @@ use kvstore_protocol::hello::{
     ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello,
 };
 use kvstore_protocol::peer::PeerMessage;
+use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 use kvstore_storage::{FileDisk, inspect};
 use kvstore_store::SessionLimits;
 use serde_json::Value;
@@ -34,7 +35,7 @@ fn for_each_release(check: impl Fn(&Path) -> Result<()>) -> Result<()> {
     let paths =
         fs::read_dir(root)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<PathBuf>>>()?;
     ensure!(paths.iter().any(|path| path.ends_with("0.1.0")), "the first release is missing");
-    let mut releases = paths.iter().filter(|path| path.is_dir() && **path != live_move());
+    let releases = paths.iter().filter(|path| path.is_dir() && **path != live_move());
     for release in releases {
         check(release).with_context(|| release.display().to_string())?;
     }
@@ -155,9 +156,13 @@ fn decode_and_encode(frame: &Frame) -> Result<(String, Writer)> {
         FrameKind::Proof => describe!(Proof::decode(reader)?),
         FrameKind::DialBack => describe!(DialBack::decode(reader)?),
         FrameKind::Confirmation => describe!(Confirmation::decode(reader)?),
-        FrameKind::Survey | FrameKind::SurveyResponse => {
-            anyhow::bail!("only members of kv_etcd take part in surveys")
+        FrameKind::Survey => {
+            let message = describe!(SurveyRequest::decode(reader)?);
+            // `kv_etcd` appends a line end, which is not part of the message.
+            out.put(b"\r\n");
+            message
         }
+        FrameKind::SurveyResponse => describe!(SurveyResponse::decode(payload)?),
         FrameKind::Reject => describe!(Reject::decode(reader)?),
         FrameKind::Message => match PeerMessage::decode(payload)? {
             PeerMessage::Raft(message) => describe!(message),
