@@ -187,7 +187,7 @@ impl fmt::Debug for NodeHandle {
 
 #[cfg(test)]
 mod tests {
-    use kvstore_net::SocketIo;
+    use kvstore_net::Socket;
 
     use super::*;
 

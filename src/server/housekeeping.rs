@@ -4,8 +4,7 @@
 use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_net::{ConnectionId, NodeSocket, PassedConnection, Stream};
-use mio::Token;
+use kvstore_net::{PassedConnection, Socket, Stream};
 
 use super::Server;
 use super::conn::Adopted;
@@ -47,7 +46,7 @@ impl Server {
 
     /// Starts the DNS lookups that the node has asked for.
     pub(super) fn start_look_ups(&mut self, now: Instant) {
-        let bus = self.node.bus_mut();
+        let bus = &mut self.node.bus;
         for address in bus.take_look_ups() {
             let wake = Arc::clone(&self.reactor.wake);
             if let Err(error) = self.reactor.names.look_up(address.clone(), move || wake()) {
@@ -67,19 +66,19 @@ impl Server {
             node.begin_leadership_transfer(now);
         }
         let registry = reactor.poll.registry();
-        let token = |id: ConnectionId| Token(id.to_u64() as usize);
         // A pipe waits until the node is in a cluster, so that its client need not poll for that.
         while node.replica.configuration().is_some()
             && let Some(pipe) = handle.next_connection()
         {
             node.bus.connections.adopt(Adopted::Pipe, |id| {
-                Ok(Stream::connected(NodeSocket::Pipe(pipe.register(registry, token(id))?)))
+                Ok(Stream::connected(Box::new(pipe.register(registry, id.token())?)))
             });
         }
         for (PassedConnection { stream, slot }, is_confined) in requests.passed {
             node.bus.connections.adopt(Adopted::Passed { is_confined, _slot: slot }, |id| {
-                stream
-                    .map_socket(|socket| socket.register(registry, token(id)).map(NodeSocket::Tcp))
+                stream.map_socket(|socket| {
+                    Ok(Box::new(socket.register(registry, id.token())?) as Box<dyn Socket>)
+                })
             });
         }
         for observer in requests.observers {

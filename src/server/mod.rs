@@ -56,7 +56,7 @@ use std::io;
 
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::{self as net, ConnectionId, ListenerKind, NodeSocket, Resolver};
+use kvstore_net::{self as net, ConnectionId, ListenerKind, Resolver};
 use log::{info, warn};
 use mio::{Events, Poll, Token};
 use signal_hook_mio::v1_0::Signals;
@@ -82,7 +82,7 @@ const EVENTS_PER_POLL: usize = 1 << 17;
 pub struct Server {
     clock: Clock,
     reactor: Reactor,
-    node: Node<NodeSocket>,
+    node: Node,
     housekeeping: Housekeeping,
     /// The path of the data directory, for messages.
     directory: String,
@@ -162,8 +162,7 @@ impl Reactor {
     /// yet. Returns the time at which the wait ended.
     fn poll(
         &mut self,
-        node: &mut Node<NodeSocket>,
-
+        node: &mut Node,
         clock: &Clock,
         timeout: Option<Duration>,
     ) -> Result<Instant, RunError> {

@@ -1,7 +1,7 @@
 //! What a node shows about itself: its HTTP pages, the live view and the reports to its handle.
 
 use kvstore_core::time::Instant;
-use kvstore_net::{ConnectionId, Socket};
+use kvstore_net::ConnectionId;
 use kvstore_protocol::client::users::AuthError;
 
 use super::handle::Report;
@@ -12,10 +12,10 @@ use super::node::Node;
 use super::turns::Turns;
 use crate::replica::{ClientConnection, Replica};
 
-impl<S: Socket> Node<S> {
+impl Node {
     /// Responds to a request for a page. While authentication is on, the live view needs a user.
     pub(super) fn serve_page(&mut self, now: Instant, id: ConnectionId, page: HttpRoute) {
-        let Some(visitor) = self.bus.visitor(id) else { return };
+        let Some(visitor) = self.bus.http.visitor(&self.bus.connections, id) else { return };
         let is_admitted = is_admitted(&self.replica, &visitor);
         let response = match page {
             HttpRoute::View(Some(login)) if !is_admitted => {
@@ -92,18 +92,14 @@ fn is_admitted(replica: &Replica, visitor: &Visitor) -> bool {
 }
 
 /// Borrows the parts of a node that the HTTP status pages report on.
-fn view<'a, S: Socket>(
-    replica: &'a Replica,
-    bus: &'a MessageBus<S>,
-    turns: &'a Turns,
-) -> NodeRef<'a> {
+fn view<'a>(replica: &'a Replica, bus: &'a MessageBus, turns: &'a Turns) -> NodeRef<'a> {
     NodeRef {
         replica,
         network: bus,
         now: bus.connections.now(),
         requests: &bus.clients.counts,
         handshakes: &bus.connections.handshake_counts,
-        traffic: bus.links.peer_traffic(),
+        traffic: &bus.links.peer_traffic,
         steps: &bus.steps,
         turns,
     }

@@ -11,7 +11,6 @@
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_core::types::account::Account;
-use kvstore_net::Socket;
 use kvstore_protocol::hello::VotersAt;
 use kvstore_storage::WriteError;
 
@@ -27,8 +26,9 @@ use crate::replica::{ClientConnection, Replica, Transport};
 const CLIENTS_BUDGET: ReadBudget = ReadBudget { bytes: 8 << 20, frames: 1024 };
 
 /// A replica and the message bus that serves it.
-pub struct Node<S: Socket> {
-    pub(super) bus: MessageBus<S>,
+pub struct Node {
+    /// The node's connections. The caller passes readiness events and DNS results to it.
+    pub bus: MessageBus,
     pub(super) replica: Replica,
     pub(super) turns: Turns,
     pub(super) pages: Pages,
@@ -44,10 +44,10 @@ pub struct Node<S: Socket> {
     unfit: Option<String>,
 }
 
-impl<S: Socket> Node<S> {
+impl Node {
     /// Creates a node from its message bus and replica. Turns that take longer than `heartbeat` are
     /// logged.
-    pub fn new(bus: MessageBus<S>, replica: Replica, heartbeat: Duration, now: Instant) -> Self {
+    pub fn new(bus: MessageBus, replica: Replica, heartbeat: Duration, now: Instant) -> Self {
         Self {
             configuration_version: replica.configuration_version(),
             bus,
@@ -158,7 +158,7 @@ impl<S: Socket> Node<S> {
     /// Registers a new client with the replica, and responds to its hello.
     fn on_client_hello(&mut self, now: Instant, client: ClientConnection, account: Account) {
         self.replica.on_client_hello(client, account);
-        if let Some(machine) = self.bus.machine_of(client) {
+        if let Some(machine) = self.bus.clients.machine_of(client) {
             self.replica.charge_to_machine(client, machine);
         }
         if self.bus.is_confined(client) {
@@ -190,7 +190,7 @@ impl<S: Socket> Node<S> {
         let leader = self.replica.leader();
         let is_awaited = match leader {
             Some(leader) => self.bus.has_unread(leader),
-            None => self.bus.may_be_clone(now),
+            None => self.bus.links.peers.may_be_clone(now),
         };
         if is_awaited {
             self.replica.on_unread(now, leader);
@@ -316,16 +316,6 @@ impl<S: Socket> Node<S> {
     /// a cloned data directory.
     pub fn take_unfit(&mut self) -> Option<String> {
         self.unfit.take()
-    }
-
-    /// Returns the message bus, to which the caller passes readiness events and DNS results.
-    pub fn bus_mut(&mut self) -> &mut MessageBus<S> {
-        &mut self.bus
-    }
-
-    /// Returns the message bus, which owns the node's connections.
-    pub fn bus(&self) -> &MessageBus<S> {
-        &self.bus
     }
 
     /// Returns the replica, which owns the Raft state and the store.

@@ -59,13 +59,13 @@ impl Server {
     fn step(&mut self) -> usize {
         let Self { clock, reactor, node, .. } = self;
         let now = reactor.poll(node, clock, Some(Duration::from_millis(10))).unwrap();
-        let ready = node.bus().ready_clients();
+        let ready = node.bus.ready_clients();
         node.turn::<RunError>(now, |_| Ok(()), &mut || now).unwrap();
         ready
     }
 
     fn used(&self, name: &str) -> usize {
-        let resources = self.node.bus().resources();
+        let resources = self.node.bus.resources();
         resources.iter().find(|resource| resource.name == name).unwrap().used as usize
     }
 }
@@ -103,7 +103,7 @@ fn turn_reads_at_most_the_shared_client_byte_budget() {
             .reactor
             .poll(&mut server.node, &server.clock, Some(Duration::from_millis(10)))
             .unwrap();
-        server.node.bus().ready_clients() == CLIENTS
+        server.node.bus.ready_clients() == CLIENTS
     };
     assert!((0..1_000).any(|_| arrived(&mut server)));
     server.step();
@@ -138,7 +138,7 @@ fn one_byte_reads_count_against_the_shared_client_frame_budget() {
             .reactor
             .poll(&mut server.node, &server.clock, Some(Duration::from_millis(10)))
             .unwrap();
-        server.node.bus().ready_clients() == CLIENTS
+        server.node.bus.ready_clients() == CLIENTS
     }));
     server.step();
     assert_eq!(server.used("all_clients_input_bytes"), 1_024);

@@ -25,11 +25,11 @@ use super::node::{Sent, TurnEffects};
 use super::open_tls;
 use super::pipes::{Pipes, SentFrame};
 use super::rng::Rng;
-use super::sockets::{Driver, SimSocket};
+use super::sockets::Driver;
 
 /// A process that runs the server's node.
 pub(crate) struct ByteNode {
-    pub(crate) node: Node<SimSocket>,
+    pub(crate) node: Node,
     pipes: Pipes,
     site: usize,
     names: Names,
@@ -130,10 +130,10 @@ impl ByteNode {
             true => Encryption::new(open_tls::of_node(&pipes.book().advertise(site)), false),
             false => Encryption::default(),
         };
-        let bus = MessageBus::new(driver, peers, limits, encryption, now);
+        let bus = MessageBus::new(Box::new(driver), peers, limits, encryption, now);
         let mut node = Node::new(bus, replica, heartbeat, now);
         let mut names = Names { asked: Vec::new(), rng };
-        names.ask(now, node.bus_mut().take_look_ups());
+        names.ask(now, node.bus.take_look_ups());
         Self { node, pipes, site, names, is_interrupted: false }
     }
 
@@ -159,14 +159,14 @@ impl ByteNode {
             report(&mut self.node, self.pipes.take_events(self.site));
         }
         for (name, found) in self.names.take_found(now, &self.pipes) {
-            self.node.bus_mut().on_looked_up(now, &name, &found);
+            self.node.bus.on_looked_up(now, &name, &found);
         }
-        let poll_again = |node: &mut Node<SimSocket>| {
+        let poll_again = |node: &mut Node| {
             report(node, self.pipes.take_events(self.site));
             Ok::<(), WriteError>(())
         };
         let result = self.node.turn(now, poll_again, &mut clock);
-        self.names.ask(now, self.node.bus_mut().take_look_ups());
+        self.names.ask(now, self.node.bus.take_look_ups());
         let mut effects = TurnEffects {
             syncs: disk.operations().1 - before,
             failed: result.err(),
@@ -176,7 +176,7 @@ impl ByteNode {
             self.note(left, &mut effects);
         }
         self.check_resource_limits();
-        self.node.bus().check_invariants();
+        self.node.bus.check_invariants();
         effects
     }
 
@@ -214,7 +214,7 @@ impl ByteNode {
 
     /// Checks that the connections' resource usage is within its limits.
     fn check_resource_limits(&self) {
-        for resource in kvstore::replica::Transport::resources(self.node.bus()) {
+        for resource in kvstore::replica::Transport::resources(&self.node.bus) {
             if resource.used > resource.limit {
                 violated!(
                     "limits hold",
@@ -229,14 +229,11 @@ impl ByteNode {
     }
 }
 
-fn report(
-    node: &mut Node<SimSocket>,
-    (events, is_listener_ready): (Vec<(ConnectionId, Readiness)>, bool),
-) {
+fn report(node: &mut Node, (events, is_listener_ready): (Vec<(ConnectionId, Readiness)>, bool)) {
     for (id, readiness) in events {
-        node.bus_mut().on_event(id, readiness);
+        node.bus.on_event(id, readiness);
     }
     if is_listener_ready {
-        node.bus_mut().on_listener_ready(kvstore_net::ListenerKind::Main);
+        node.bus.on_listener_ready(kvstore_net::ListenerKind::Main);
     }
 }

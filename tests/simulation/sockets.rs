@@ -1,9 +1,9 @@
 //! The `Socket` implementation that nodes and clients use on simulated connections.
 
-use std::io;
 use std::net::SocketAddr;
+use std::{fmt, io};
 
-use kvstore_net::{ConnectionId, ListenerKind, Socket, SocketIo};
+use kvstore_net::{ConnectionId, ListenerKind, Socket, SocketDriver};
 use rustix::io::Errno;
 
 use super::node::Connection;
@@ -46,26 +46,24 @@ impl SimSocket {
     }
 }
 
-impl Socket for SimSocket {
-    type Driver = Driver;
-
-    fn dial(driver: &mut Driver, id: ConnectionId, address: SocketAddr) -> io::Result<Self> {
-        let mut state = driver.pipes.state();
-        if state.is_exhausted(driver.site) {
+impl SocketDriver for Driver {
+    fn dial(&mut self, id: ConnectionId, address: SocketAddr) -> io::Result<Box<dyn Socket>> {
+        let mut state = self.pipes.state();
+        if state.is_exhausted(self.site) {
             return Err(io::Error::from_raw_os_error(EMFILE));
         }
-        let pipe = state.dial(driver.site, address, Some(id));
-        Ok(Self { pipes: driver.pipes.clone(), pipe, side: 0 })
+        let pipe = state.dial(self.site, address, Some(id));
+        Ok(Box::new(SimSocket { pipes: self.pipes.clone(), pipe, side: 0 }))
     }
 
-    fn accept(driver: &mut Driver, _: ListenerKind, id: ConnectionId) -> io::Result<Self> {
+    fn accept(&mut self, _: ListenerKind, id: ConnectionId) -> io::Result<Box<dyn Socket>> {
         let pipe =
-            driver.pipes.state().accept(driver.site, id).map_err(io::Error::from_raw_os_error)?;
-        Ok(Self { pipes: driver.pipes.clone(), pipe, side: 1 })
+            self.pipes.state().accept(self.site, id).map_err(io::Error::from_raw_os_error)?;
+        Ok(Box::new(SimSocket { pipes: self.pipes.clone(), pipe, side: 1 }))
     }
 }
 
-impl SocketIo for SimSocket {
+impl Socket for SimSocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
         Ok(self.pipes.state().finish_connect(self.pipe)?)
     }
@@ -76,6 +74,12 @@ impl SocketIo for SimSocket {
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         Ok(self.pipes.state().write(self.pipe, self.side, bytes)?)
+    }
+}
+
+impl fmt::Debug for SimSocket {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "side {} of pipe {:?}", self.side, self.pipe)
     }
 }
 

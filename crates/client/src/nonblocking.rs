@@ -71,6 +71,4 @@ pub use super::core::Pager;
 pub use super::core::dispatcher::{
     Absence, CallId, CallResult, Completion, DEFAULT_TIMEOUT, WatchId, WatchStatus,
 };
-pub use super::driver::{
-    ClientSocket, Driver, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER,
-};
+pub use super::driver::{Driver, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER};

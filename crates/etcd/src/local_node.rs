@@ -7,8 +7,8 @@ use std::sync::Arc;
 use kv_gateway::server::LocalNode;
 use kv_gateway::url::Url;
 use kvstore::server::NodeHandle;
-use kvstore_client::nonblocking::{ClientSocket, Network};
-use kvstore_net::PassedConnection;
+use kvstore_client::nonblocking::Network;
+use kvstore_net::{PassedConnection, Socket};
 use kvstore_process::Exposition;
 use mio::net::UnixStream;
 use mio::{Registry, Token};
@@ -66,7 +66,7 @@ struct LocalNetwork {
 }
 
 impl Network for LocalNetwork {
-    fn connect(&self, token: Token, _: SocketAddr) -> io::Result<Box<dyn ClientSocket>> {
+    fn connect(&self, token: Token, _: SocketAddr) -> io::Result<Box<dyn Socket + Send>> {
         Ok(Box::new(self.node.connect()?.register(&self.registry, token)?))
     }
 

@@ -7,13 +7,11 @@
 
 use std::any::Any;
 use std::io::{self, Read, Write};
-use std::net::SocketAddr;
 
-use kvstore_core::time::Duration;
 use mio::unix::pipe::{self, Receiver, Sender};
 use mio::{Interest, Registry, Token};
 
-use super::{ConnectionId, ListenerKind, Socket, SocketIo, Stream, TcpDriver, TcpSocket};
+use super::{Socket, Stream, TcpSocket};
 
 /// The capacity of each pipe. With the default of 64 KiB, a large response would take dozens of
 /// turns. The kernel allocates memory only for the bytes that wait. Only Linux can resize a pipe.
@@ -54,7 +52,7 @@ impl PipeSocket {
     }
 }
 
-impl SocketIo for PipeSocket {
+impl Socket for PipeSocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
         Ok(true)
     }
@@ -79,72 +77,9 @@ pub struct PassedConnection {
     pub slot: Box<dyn Any + Send>,
 }
 
-/// Any connection of a real node.
-#[derive(Debug)]
-pub enum NodeSocket {
-    /// A connection that the node has dialled or accepted, or that was passed to it.
-    Tcp(TcpSocket),
-    /// A connection from another thread of this process.
-    Pipe(PipeSocket),
-}
-
-impl NodeSocket {
-    fn io(&mut self) -> &mut dyn SocketIo {
-        match self {
-            Self::Tcp(socket) => socket,
-            Self::Pipe(socket) => socket,
-        }
-    }
-
-    fn tcp(&self) -> Option<&TcpSocket> {
-        if let Self::Tcp(socket) = self { Some(socket) } else { None }
-    }
-}
-
-impl SocketIo for NodeSocket {
-    fn finish_connect(&mut self) -> io::Result<bool> {
-        self.io().finish_connect()
-    }
-
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.io().read(buffer)
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.io().write(bytes)
-    }
-}
-
-impl Socket for NodeSocket {
-    type Driver = TcpDriver;
-
-    fn dial(driver: &mut TcpDriver, id: ConnectionId, address: SocketAddr) -> io::Result<Self> {
-        TcpSocket::dial(driver, id, address).map(Self::Tcp)
-    }
-
-    fn accept(
-        driver: &mut TcpDriver,
-        listener: ListenerKind,
-        id: ConnectionId,
-    ) -> io::Result<Self> {
-        TcpSocket::accept(driver, listener, id).map(Self::Tcp)
-    }
-
-    fn set_user_timeout(&self, timeout: Duration) -> io::Result<()> {
-        self.tcp().map_or(Ok(()), |socket| socket.set_user_timeout(timeout))
-    }
-
-    fn is_at_loopback(&self) -> bool {
-        self.tcp().is_some_and(Socket::is_at_loopback)
-    }
-
-    fn peer_address(&self) -> Option<SocketAddr> {
-        self.tcp()?.peer_address()
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use kvstore_core::time::Duration;
     use mio::{Events, Poll};
 
     use super::*;

@@ -16,9 +16,10 @@
 //! * A connection id includes a **generation**, so stale events for an earlier connection in the
 //!   same slot are ignored.
 //!
-//! [`Socket`] is a trait so that it can be replaced in tests. [`TcpSocket`] is the real
-//! implementation; the simulator provides another with the same semantics, and runs the same stream
-//! code on it.
+//! [`Socket`] and [`SocketDriver`] are traits so that tests can replace them. [`TcpSocket`] and
+//! [`TcpDriver`] are the real implementations; the simulator provides others with the same
+//! semantics, and runs the same stream code on them. A node uses both as trait objects, because a
+//! virtual call costs far less than the system call behind it.
 
 // The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
 // APIs.
@@ -34,11 +35,13 @@ mod tcp;
 #[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 
+use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
 
-pub use in_process::{NodeSocket, PassedConnection, PipeSocket};
+pub use in_process::{PassedConnection, PipeSocket};
 use kvstore_core::time::Duration;
+use mio::Token;
 pub use names::{Resolver, resolve};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use stream::{Stream, tls_error};
@@ -71,6 +74,11 @@ impl ConnectionId {
         u64::from(self.generation) << 32 | u64::from(self.slot)
     }
 
+    /// Returns the token under which the connection's socket is registered with a poll.
+    pub fn token(self) -> Token {
+        Token(self.to_u64() as usize)
+    }
+
     /// Unpacks an id that [`ConnectionId::to_u64`] produced.
     pub fn from_u64(bits: u64) -> Self {
         Self { generation: (bits >> 32) as u32, slot: bits as u32 }
@@ -101,9 +109,8 @@ pub struct Readiness {
     pub write_closed: bool,
 }
 
-/// The operations that a [`Stream`] needs from a non-blocking socket. Dropping the socket closes
-/// the connection.
-pub trait SocketIo {
+/// A non-blocking socket. Dropping it closes the connection.
+pub trait Socket: Debug {
     /// Returns whether the connection attempt has succeeded, or `false` if it is still in progress.
     ///
     /// # Errors
@@ -123,44 +130,6 @@ pub trait SocketIo {
     /// # Errors
     /// Returns `WouldBlock` if the send buffer is full.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize>;
-}
-
-impl<S: SocketIo + ?Sized> SocketIo for Box<S> {
-    fn finish_connect(&mut self) -> io::Result<bool> {
-        S::finish_connect(self)
-    }
-
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        S::read(self, buffer)
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        S::write(self, bytes)
-    }
-}
-
-/// A socket of a node, which both dials and accepts connections.
-pub trait Socket: SocketIo + Sized {
-    /// The shared state needed to create sockets: the listeners and the event registry.
-    type Driver;
-
-    /// Starts to connect to `address`. When an event for `id` arrives, call
-    /// [`SocketIo::finish_connect`].
-    ///
-    /// # Errors
-    /// The attempt can fail immediately, with the same errors as `finish_connect`.
-    fn dial(driver: &mut Self::Driver, id: ConnectionId, address: SocketAddr) -> io::Result<Self>;
-
-    /// Accepts one pending connection on the given listener, and registers it for events under
-    /// `id`.
-    ///
-    /// # Errors
-    /// Returns `WouldBlock` if no connection is pending. For other errors, see [`is_exhausted`].
-    fn accept(
-        driver: &mut Self::Driver,
-        listener: ListenerKind,
-        id: ConnectionId,
-    ) -> io::Result<Self>;
 
     /// Makes the connection fail if sent data stays unacknowledged for the given time
     /// (`TCP_USER_TIMEOUT`). The default implementation does nothing.
@@ -181,6 +150,51 @@ pub trait Socket: SocketIo + Sized {
     fn peer_address(&self) -> Option<SocketAddr> {
         None
     }
+}
+
+// A method that is not forwarded would silently use its default implementation.
+#[warn(clippy::missing_trait_methods)]
+impl<S: Socket + ?Sized> Socket for Box<S> {
+    fn finish_connect(&mut self) -> io::Result<bool> {
+        S::finish_connect(self)
+    }
+
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        S::read(self, buffer)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        S::write(self, bytes)
+    }
+
+    fn set_user_timeout(&self, timeout: Duration) -> io::Result<()> {
+        S::set_user_timeout(self, timeout)
+    }
+
+    fn is_at_loopback(&self) -> bool {
+        S::is_at_loopback(self)
+    }
+
+    fn peer_address(&self) -> Option<SocketAddr> {
+        S::peer_address(self)
+    }
+}
+
+/// Dials and accepts the connections of a node, and registers their sockets for events.
+pub trait SocketDriver {
+    /// Starts to connect to `address`. When an event for `id` arrives, call
+    /// [`Socket::finish_connect`].
+    ///
+    /// # Errors
+    /// The attempt can fail immediately, with the same errors as `finish_connect`.
+    fn dial(&mut self, id: ConnectionId, address: SocketAddr) -> io::Result<Box<dyn Socket>>;
+
+    /// Accepts one pending connection on the given listener, and registers it for events under
+    /// `id`.
+    ///
+    /// # Errors
+    /// Returns `WouldBlock` if no connection is pending. For other errors, see [`is_exhausted`].
+    fn accept(&mut self, listener: ListenerKind, id: ConnectionId) -> io::Result<Box<dyn Socket>>;
 }
 
 /// Returns whether `error` from a connect or accept means that file descriptors or memory have run

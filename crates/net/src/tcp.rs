@@ -1,4 +1,4 @@
-//! The TCP implementation of the socket trait.
+//! The TCP implementation of the socket traits.
 //!
 //! mio registers all sockets as edge-triggered. `TCP_NODELAY` is set because each iteration of the
 //! event loop already batches its output. Keep-alive and the user timeout only clean up connections
@@ -15,7 +15,7 @@ use mio::net::{TcpListener, TcpStream, UnixListener};
 use mio::{Interest, Registry, Token};
 use socket2::{Domain, SockRef, TcpKeepalive, Type};
 
-use super::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
+use super::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver};
 
 /// The event token of the main listener. It cannot collide with a connection's token, because
 /// connection slots count up from 0 and never get this high.
@@ -126,6 +126,42 @@ impl TcpDriver {
         self.side = Some(listener);
         Ok(())
     }
+
+    /// Accepts a connection like [`SocketDriver::accept`], for a caller that needs the methods of
+    /// [`TcpSocket`].
+    ///
+    /// # Errors
+    /// Returns `WouldBlock` if no connection is waiting.
+    pub fn accept_tcp(
+        &mut self,
+        listener_kind: ListenerKind,
+        id: ConnectionId,
+    ) -> io::Result<TcpSocket> {
+        let listeners = match listener_kind {
+            ListenerKind::Main => self.listeners.as_mut_slice(),
+            ListenerKind::Http => self.side.as_mut_slice(),
+        };
+        for _ in 0..listeners.len() {
+            let accepted = listeners[0].accept();
+            // Take turns, so that a flood on one listener cannot starve the others.
+            listeners.rotate_left(1);
+            if !accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
+                return TcpSocket { stream: accepted?.0, is_unix: false }
+                    .register(&self.registry, id.token());
+            }
+        }
+        Err(io::ErrorKind::WouldBlock.into())
+    }
+}
+
+impl SocketDriver for TcpDriver {
+    fn dial(&mut self, id: ConnectionId, address: SocketAddr) -> io::Result<Box<dyn Socket>> {
+        Ok(Box::new(TcpSocket::connect(&self.registry, id.token(), address)?))
+    }
+
+    fn accept(&mut self, listener: ListenerKind, id: ConnectionId) -> io::Result<Box<dyn Socket>> {
+        Ok(Box::new(self.accept_tcp(listener, id)?))
+    }
 }
 
 /// Duplicates `file` to a descriptor number above those of connections. Returns `None` if the open
@@ -162,7 +198,7 @@ impl TcpSocket {
         id: ConnectionId,
     ) -> io::Result<Self> {
         let stream = OwnedFd::from(listener.accept()?.0).into();
-        Self { stream, is_unix: true }.register(registry, token(id))
+        Self { stream, is_unix: true }.register(registry, id.token())
     }
 
     /// Starts to connect to `address`, and registers the socket for events under `token`.
@@ -242,31 +278,16 @@ impl AsFd for TcpSocket {
 }
 
 impl Socket for TcpSocket {
-    type Driver = TcpDriver;
-
-    fn dial(driver: &mut TcpDriver, id: ConnectionId, address: SocketAddr) -> io::Result<Self> {
-        Self::connect(&driver.registry, token(id), address)
+    fn finish_connect(&mut self) -> io::Result<bool> {
+        finish_connect(&self.stream)
     }
 
-    fn accept(
-        driver: &mut TcpDriver,
-        listener_kind: ListenerKind,
-        id: ConnectionId,
-    ) -> io::Result<Self> {
-        let listeners = match listener_kind {
-            ListenerKind::Main => driver.listeners.as_mut_slice(),
-            ListenerKind::Http => driver.side.as_mut_slice(),
-        };
-        for _ in 0..listeners.len() {
-            let accepted = listeners[0].accept();
-            // Take turns, so that a flood on one listener cannot starve the others.
-            listeners.rotate_left(1);
-            if !accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-                return Self { stream: accepted?.0, is_unix: false }
-                    .register(&driver.registry, token(id));
-            }
-        }
-        Err(io::ErrorKind::WouldBlock.into())
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.stream.read(buffer)
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.stream.write(bytes)
     }
 
     #[cfg(target_os = "linux")]
@@ -291,20 +312,6 @@ impl Socket for TcpSocket {
     }
 }
 
-impl SocketIo for TcpSocket {
-    fn finish_connect(&mut self) -> io::Result<bool> {
-        finish_connect(&self.stream)
-    }
-
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.stream.read(buffer)
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.stream.write(bytes)
-    }
-}
-
 /// Ignores the errors with which macOS rejects any option on a connection that was already refused
 /// or reset. The next use of the socket reports the real cause, which matters: a refused dial shows
 /// that a leader is dead.
@@ -317,10 +324,6 @@ fn ignore_if_reset(result: io::Result<()>) -> io::Result<()> {
         }
         _ => Err(error),
     })
-}
-
-fn token(id: ConnectionId) -> Token {
-    Token(id.to_u64() as usize)
 }
 
 /// Returns whether a non-blocking connect has succeeded. A writable event can also mean failure, or
@@ -448,7 +451,7 @@ mod tests {
             let mut place = None;
             self.wait(|this| {
                 let id = this.next_id();
-                let socket = TcpSocket::accept(&mut this.driver, ListenerKind::Main, id);
+                let socket = this.driver.accept_tcp(ListenerKind::Main, id);
                 place = socket.ok().map(|socket| this.streams.insert(Stream::connected(socket)));
                 place.is_some()
             });
@@ -458,7 +461,7 @@ mod tests {
         /// Connects to `address` and returns the connection's slot.
         fn dial(&mut self, address: SocketAddr) -> io::Result<usize> {
             let id = self.next_id();
-            let socket = TcpSocket::dial(&mut self.driver, id, address)?;
+            let socket = TcpSocket::connect(self.poll.registry(), id.token(), address)?;
             let place = self.streams.insert(Stream::dialled(socket));
             let mut end = Ok(false);
             self.wait(|this| {
@@ -506,7 +509,7 @@ mod tests {
     fn sockets_have_nodelay_keepalive_and_a_user_timeout() {
         let mut this = Loop::new();
         let id = this.next_id();
-        let dialled = TcpSocket::dial(&mut this.driver, id, this.address).unwrap();
+        let dialled = TcpSocket::connect(this.poll.registry(), id.token(), this.address).unwrap();
         let accepted = this.accept();
         let accepted = this.streams[accepted].socket();
         for stream in [&dialled.stream, &accepted.stream] {
@@ -547,7 +550,7 @@ mod tests {
     fn accept_without_a_pending_connection_would_block() {
         let mut this = Loop::new();
         let id = this.next_id();
-        let error = TcpSocket::accept(&mut this.driver, ListenerKind::Main, id).unwrap_err();
+        let error = this.driver.accept_tcp(ListenerKind::Main, id).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::WouldBlock);
     }
 

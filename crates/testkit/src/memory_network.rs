@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
-use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
+use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver};
 
 /// The number of bytes that each direction of a connection can buffer.
 const CAPACITY: usize = 256 << 10;
@@ -167,13 +167,11 @@ fn would_block<T>() -> io::Result<T> {
     Err(ErrorKind::WouldBlock.into())
 }
 
-impl Socket for MemorySocket {
-    type Driver = Host;
-
-    fn dial(host: &mut Host, id: ConnectionId, address: SocketAddr) -> io::Result<Self> {
-        let socket = host.network.connect(address)?;
-        let mut state = host.network.0.borrow_mut();
-        state.pipes[socket.pipe][0].owner = Some((host.address, id));
+impl SocketDriver for Host {
+    fn dial(&mut self, id: ConnectionId, address: SocketAddr) -> io::Result<Box<dyn Socket>> {
+        let socket = self.network.connect(address)?;
+        let mut state = self.network.0.borrow_mut();
+        state.pipes[socket.pipe][0].owner = Some((self.address, id));
         let read_closed = state.pipes[socket.pipe][0].is_other_gone;
         state.notify(
             socket.pipe,
@@ -181,22 +179,22 @@ impl Socket for MemorySocket {
             Readiness { writable: true, read_closed, ..Readiness::default() },
         );
         drop(state);
-        Ok(socket)
+        Ok(Box::new(socket))
     }
 
-    fn accept(host: &mut Host, _: ListenerKind, id: ConnectionId) -> io::Result<Self> {
-        let mut state = host.network.0.borrow_mut();
-        let Some(listener) = state.listeners.get_mut(&host.address) else { return would_block() };
+    fn accept(&mut self, _: ListenerKind, id: ConnectionId) -> io::Result<Box<dyn Socket>> {
+        let mut state = self.network.0.borrow_mut();
+        let Some(listener) = state.listeners.get_mut(&self.address) else { return would_block() };
         if let Some(error) = listener.errors.pop_front() {
             return Err(io::Error::from_raw_os_error(error));
         }
         let Some(pipe) = listener.backlog.pop_front() else { return would_block() };
-        state.pipes[pipe][1].owner = Some((host.address, id));
-        Ok(Self { network: host.network.clone(), pipe, side: 1 })
+        state.pipes[pipe][1].owner = Some((self.address, id));
+        Ok(Box::new(MemorySocket { network: self.network.clone(), pipe, side: 1 }))
     }
 }
 
-impl SocketIo for MemorySocket {
+impl Socket for MemorySocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
         Ok(true)
     }

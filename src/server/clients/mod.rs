@@ -42,7 +42,7 @@ use kvstore_core::wire::layout::to_bytes;
 use kvstore_core::wire::{
     DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, USUAL_FRAME_BYTES,
 };
-use kvstore_net::{ConnectionId, Socket, Stream};
+use kvstore_net::{ConnectionId, Stream};
 use kvstore_process::slow_log::describe_caller;
 use kvstore_protocol::client::properties::Flag;
 use kvstore_protocol::client::{
@@ -168,7 +168,7 @@ struct InputTurn {
 
 impl InputTurn {
     /// Returns whether the client is open, and is either sending fast enough or waiting to be read.
-    fn continues(self, connections: &Connections<impl Socket>) -> bool {
+    fn continues(self, connections: &Connections) -> bool {
         let Some(connection) = connections.get(self.id) else { return false };
         let mebibytes = connection.stream.arriving().saturating_sub(self.earlier_bytes) >> 20;
         let is_slow =
@@ -281,8 +281,8 @@ impl Clients {
 
     /// Returns the account of a client's machine, if the client is charged to that for lack of a
     /// certificate.
-    pub(super) fn machine_of(&self, id: ConnectionId) -> Option<Account> {
-        let client = self.clients.get(id)?;
+    pub(super) fn machine_of(&self, client: ClientConnection) -> Option<Account> {
+        let client = self.clients.get(ConnectionId::from_u64(client.0))?;
         (client.account != client.certified.account).then_some(client.account)
     }
 
@@ -296,11 +296,7 @@ impl Clients {
     }
 
     /// Returns how many bytes may be read from a client in this turn of the event loop.
-    pub(super) fn input_allowance(
-        &self,
-        connections: &Connections<impl Socket>,
-        id: ConnectionId,
-    ) -> usize {
+    pub(super) fn input_allowance(&self, connections: &Connections, id: ConnectionId) -> usize {
         if !self.is_input_scarce()
             || self.input_turn.is_some_and(|turn| turn.id == id)
             || connections.is_in_process(id)
@@ -324,18 +320,14 @@ impl Clients {
     }
 
     /// Handles `ConnectionTimer::WaitingClients`.
-    pub(super) fn on_timer(
-        &mut self,
-        connections: &mut Connections<impl Socket>,
-        inbox: &mut Inbox,
-    ) {
+    pub(super) fn on_timer(&mut self, connections: &mut Connections, inbox: &mut Inbox) {
         self.is_timer_set = false;
         self.resume_waiting(connections, inbox);
     }
 
     /// Resumes the clients that no longer have to wait for memory. Sets a timer if others remain,
     /// because no event announces that the client they wait for has stalled.
-    fn resume_waiting(&mut self, connections: &mut Connections<impl Socket>, inbox: &mut Inbox) {
+    fn resume_waiting(&mut self, connections: &mut Connections, inbox: &mut Inbox) {
         let now = connections.now();
         let is_scarce = self.is_input_scarce();
         self.input_turn.take_if(|turn| !is_scarce || !turn.continues(connections));
@@ -358,17 +350,13 @@ impl Clients {
         let is_any_waiting = !(self.waiting_frames.is_empty() && self.paused_streams.is_empty());
         if is_any_waiting && !self.is_timer_set {
             self.is_timer_set = true;
-            connections.schedule(now + FINISHING_TIMEOUT, ConnectionTimer::WaitingClients);
+            connections.timers.insert(now + FINISHING_TIMEOUT, ConnectionTimer::WaitingClients);
         }
     }
 
     /// Returns when a client will time out, either because its connection makes no progress or
     /// because it is idle.
-    pub(super) fn due(
-        &self,
-        connections: &Connections<impl Socket>,
-        id: ConnectionId,
-    ) -> Option<Instant> {
+    pub(super) fn due(&self, connections: &Connections, id: ConnectionId) -> Option<Instant> {
         let client = self.clients.get(id)?;
         // A client with a request in flight is never idle.
         let active_at = if client.unanswered > 0 { connections.now() } else { client.active_at };
@@ -379,7 +367,7 @@ impl Clients {
     /// through `inbox`.
     pub(super) fn on_hello(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
@@ -420,7 +408,7 @@ impl Clients {
     /// The request has no id to respond to.
     pub(super) fn on_request(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
@@ -462,7 +450,7 @@ impl Clients {
     /// Releases the state of a closed client connection and notifies the node through `inbox`.
     pub(super) fn on_gone(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         inbox: &mut Inbox,
         id: ConnectionId,
     ) {
@@ -481,7 +469,7 @@ impl Clients {
     /// Updates a client's buffered input after a read. While the total exceeds its limit, the
     /// account with the most input loses its connection with the oldest incomplete frame. Healthy
     /// clients finish a frame within milliseconds.
-    pub(super) fn on_read(&mut self, connections: &mut Connections<impl Socket>, id: ConnectionId) {
+    pub(super) fn on_read(&mut self, connections: &mut Connections, id: ConnectionId) {
         let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else {
             return;
         };
@@ -513,7 +501,7 @@ impl Clients {
     /// response: it is queued unencoded until the client has read more.
     pub(super) fn respond(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         id: ConnectionId,
         response: &Response,
     ) {
@@ -549,12 +537,7 @@ impl Clients {
 
     /// Finishes a request by appending its response to the client's output, or an error if there is
     /// no space for it.
-    fn encode(
-        &mut self,
-        connections: &mut Connections<impl Socket>,
-        id: ConnectionId,
-        response: &Response,
-    ) {
+    fn encode(&mut self, connections: &mut Connections, id: ConnectionId, response: &Response) {
         let bytes = held_bytes(response).min(MAX_RESPONSE_BYTES);
         while !self.has_space(id, bytes) && self.close_stalled(connections) {}
         let error = (!self.has_space(id, bytes)).then(|| retry_error(response));
@@ -595,7 +578,7 @@ impl Clients {
 
     /// Closes the client with the most output among those that have stopped reading. Returns
     /// whether there was one.
-    fn close_stalled(&mut self, connections: &mut Connections<impl Socket>) -> bool {
+    fn close_stalled(&mut self, connections: &mut Connections) -> bool {
         let stalled = self.output.largest_first().take(MAX_STALL_CHECKS).find(|id| {
             connections
                 .get(*id)
@@ -629,7 +612,7 @@ impl Clients {
     /// Encodes a frame that does not finish a request into a client's output buffer.
     pub(super) fn stream(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         id: ConnectionId,
         response: &Response,
     ) {
@@ -649,7 +632,7 @@ impl Clients {
 
     /// Schedules a flush after a client's output has grown, or closes the connection if it has too
     /// much.
-    fn on_output(&mut self, connections: &mut Connections<impl Socket>, id: ConnectionId) {
+    fn on_output(&mut self, connections: &mut Connections, id: ConnectionId) {
         let Some((connection, client)) = connections.get(id).zip(self.clients.get_mut(id)) else {
             return;
         };
@@ -665,7 +648,7 @@ impl Clients {
 
     /// Writes queued output to clients, up to about `FLUSH_BYTES`. Clients postponed by an earlier
     /// flush go first.
-    pub(super) fn flush(&mut self, connections: &mut Connections<impl Socket>, inbox: &mut Inbox) {
+    pub(super) fn flush(&mut self, connections: &mut Connections, inbox: &mut Inbox) {
         let mut left_bytes = FLUSH_BYTES;
         // Visit only the clients that are already in `postponed`. A client that this loop postpones
         // again waits for the next flush.
@@ -697,12 +680,7 @@ impl Clients {
 
     /// Writes a client's output to its socket, then uses the freed buffer space to encode queued
     /// responses or resume reading. Returns the bytes to count towards `FLUSH_BYTES`.
-    fn write(
-        &mut self,
-        connections: &mut Connections<impl Socket>,
-        inbox: &mut Inbox,
-        id: ConnectionId,
-    ) -> u64 {
+    fn write(&mut self, connections: &mut Connections, inbox: &mut Inbox, id: ConnectionId) -> u64 {
         let sent = connections.flush(id);
         let written = sent.max(LEAST_WRITE_BYTES);
         let Some((ConnectionSlot { stream, .. }, client)) =
@@ -734,11 +712,7 @@ impl Clients {
     }
 
     /// Takes a client's oldest withheld response if its output buffer is not full.
-    fn next_withheld(
-        &mut self,
-        connections: &Connections<impl Socket>,
-        id: ConnectionId,
-    ) -> Option<Response> {
+    fn next_withheld(&mut self, connections: &Connections, id: ConnectionId) -> Option<Response> {
         if connections.get(id)?.stream.unsent() > SOFT_OUTPUT_BYTES {
             return None;
         }
@@ -758,7 +732,7 @@ impl Clients {
 
     /// Defers a client's output to the next flush, and counts that output towards
     /// `Budget::output_bytes`.
-    fn postpone(&mut self, connections: &mut Connections<impl Socket>, id: ConnectionId) {
+    fn postpone(&mut self, connections: &mut Connections, id: ConnectionId) {
         let Some(connection) = connections.get_mut(id) else { return };
         connection.defer_flush();
         if let Some(client) = self.clients.get_mut(id) {
@@ -769,12 +743,7 @@ impl Clients {
 
     /// Closes a client's connection, and immediately subtracts its memory from the totals of all
     /// clients.
-    fn give_up(
-        &mut self,
-        connections: &mut Connections<impl Socket>,
-        id: ConnectionId,
-        why: &'static str,
-    ) {
+    fn give_up(&mut self, connections: &mut Connections, id: ConnectionId, why: &'static str) {
         self.forget(id);
         connections.fail(id, CloseCause::Local(why));
     }
@@ -814,7 +783,7 @@ impl Clients {
 
 /// Makes space for `needed` more bytes of output. The buffer doubles as usual, but not beyond what
 /// it can hold before responses are withheld.
-fn reserve_output(stream: &mut Stream<impl Socket>, needed: usize) {
+fn reserve_output(stream: &mut Stream, needed: usize) {
     let usable = SOFT_OUTPUT_BYTES.saturating_sub(stream.unsent());
     let out = stream.output();
     if out.capacity() - out.len() < needed {

@@ -5,7 +5,7 @@ use std::io;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::wire::frame::FrameError;
-use kvstore_net::{self as net, ConnectionId, Socket, Stream};
+use kvstore_net::{self as net, ConnectionId, Stream};
 use kvstore_protocol::hello::{PeerHello, Process, Proof, Reject};
 use kvstore_tls::TlsError;
 use thiserror::Error;
@@ -61,9 +61,9 @@ pub(crate) enum Priority {
 
 /// A stream and the state that the event loop keeps for it.
 #[derive(Debug)]
-pub(crate) struct ConnectionSlot<S> {
+pub(crate) struct ConnectionSlot {
     pub(super) id: ConnectionId,
-    pub(crate) stream: Stream<S>,
+    pub(crate) stream: Stream,
     /// `None` if the node has dialled or accepted the connection itself.
     pub(crate) adopted: Option<Adopted>,
     pub(super) kind: ConnectionKind,
@@ -101,10 +101,10 @@ pub(crate) enum KeyExchange {
     Proven(Process, Proof),
 }
 
-impl<S: Socket> ConnectionSlot<S> {
+impl ConnectionSlot {
     pub(super) fn new(
         id: ConnectionId,
-        stream: Stream<S>,
+        stream: Stream,
         kind: ConnectionKind,
         now: Instant,
     ) -> Self {

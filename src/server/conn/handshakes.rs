@@ -6,7 +6,7 @@
 //! older ones belong to clients that have given up.
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_net::{ConnectionId, Socket};
+use kvstore_net::ConnectionId;
 use kvstore_tls::Tls;
 
 use super::{CloseCause, ConnectionKind, Connections};
@@ -51,11 +51,7 @@ impl Handshakes {
 
     /// Queues a connection if its next TLS handshake step is expensive and the input for that step
     /// has arrived.
-    pub(crate) fn postpone(
-        &mut self,
-        connections: &mut Connections<impl Socket>,
-        id: ConnectionId,
-    ) {
+    pub(crate) fn postpone(&mut self, connections: &mut Connections, id: ConnectionId) {
         let Some(connection) = connections.get(id) else { return };
         let Some(tls) = connection.stream.tls() else { return };
         if !is_costly(connections, id) || !(connection.stream.is_readable() || tls.is_greeted()) {
@@ -70,7 +66,7 @@ impl Handshakes {
     }
 
     /// Closes the connections that have waited too long for a handshake step.
-    pub(crate) fn close_late(&mut self, connections: &mut Connections<impl Socket>) {
+    pub(crate) fn close_late(&mut self, connections: &mut Connections) {
         let now = connections.now();
         for queue in [&mut self.nodes, &mut self.others] {
             let late = queue.iter().take_while(|(since, _)| now.since(*since) > TIMEOUT).count();
@@ -87,7 +83,7 @@ impl Handshakes {
     /// may have arrived with it.
     pub(crate) fn next(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         queue: Queue,
     ) -> Option<ConnectionId> {
         let queue = match queue {
@@ -109,14 +105,14 @@ impl Handshakes {
 }
 
 /// Returns whether a connection must wait for an expensive TLS handshake step before it is read.
-pub(crate) fn is_costly(connections: &Connections<impl Socket>, id: ConnectionId) -> bool {
+pub(crate) fn is_costly(connections: &Connections, id: ConnectionId) -> bool {
     connections.tls(id).is_some_and(Tls::is_costly)
         && connections.kind(id) != Some(ConnectionKind::Closing)
 }
 
 /// Closes a connection during its TLS handshake. The connection is not identified yet, so no other
 /// module has to be notified.
-fn give_up(connections: &mut Connections<impl Socket>, id: ConnectionId, why: &'static str) {
+fn give_up(connections: &mut Connections, id: ConnectionId, why: &'static str) {
     connections.handshake_counts.given_up += 1;
     connections.close(id, &CloseCause::Local(why));
 }

@@ -7,7 +7,7 @@
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_http::{MAX_HEAD_BYTES, Responder, Response};
-use kvstore_net::{ConnectionId, ListenerKind, Socket};
+use kvstore_net::{ConnectionId, ListenerKind};
 
 use super::protocol::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin};
 use crate::server::conn::{
@@ -62,7 +62,7 @@ struct HttpConnection {
 impl HttpConnection {
     /// Returns when the connection times out. Called when its timer fires, so an incomplete TLS
     /// handshake counts as overdue and yields `now`.
-    fn due(&self, connection: &ConnectionSlot<impl Socket>, now: Instant) -> Option<Instant> {
+    fn due(&self, connection: &ConnectionSlot, now: Instant) -> Option<Instant> {
         // On the `--http` listener, a connection counts as HTTP even before its TLS handshake
         // completes.
         if connection.stream.tls().is_some_and(|tls| !tls.may_seal()) {
@@ -92,7 +92,7 @@ impl HttpConnections {
     /// on the `--http` listener.
     pub(crate) fn begin(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         id: ConnectionId,
         listener: ListenerKind,
     ) {
@@ -119,7 +119,7 @@ impl HttpConnections {
     /// Returns the cause if the connection must be closed.
     pub(crate) fn read(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         id: ConnectionId,
     ) -> Result<Option<HttpRoute>, CloseCause> {
         let Some((ConnectionSlot { stream, .. }, http)) = self.get_mut(connections, id) else {
@@ -167,7 +167,7 @@ impl HttpConnections {
     /// route, or the response that rejects it.
     fn read_request(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         id: ConnectionId,
     ) -> Result<Option<Result<HttpRoute, Response>>, CloseCause> {
         let mut read_bytes = 0;
@@ -220,7 +220,7 @@ impl HttpConnections {
     /// stream, registers the connection as a viewer, which receives live updates.
     pub(crate) fn respond(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         id: ConnectionId,
         response: &HttpResponse,
     ) {
@@ -249,7 +249,7 @@ impl HttpConnections {
     /// the steps later, unless `steps` has dropped them by then.
     pub(crate) fn update_viewers(
         &mut self,
-        connections: &mut Connections<impl Socket>,
+        connections: &mut Connections,
         steps: &ElectionSteps,
         state: Option<&str>,
     ) {
@@ -287,11 +287,7 @@ impl HttpConnections {
     }
 
     /// Returns what a connection has shown about its user, or `None` if it is closed.
-    pub(crate) fn visitor(
-        &self,
-        connections: &Connections<impl Socket>,
-        id: ConnectionId,
-    ) -> Option<Visitor> {
+    pub(crate) fn visitor(&self, connections: &Connections, id: ConnectionId) -> Option<Visitor> {
         let user = connections.identify(id).unwrap_or_default().user;
         // The address is unknown only if the connection has already been reset.
         let address =
@@ -304,20 +300,16 @@ impl HttpConnections {
     }
 
     /// Returns when a connection times out. See [`HttpConnection::due`].
-    pub(crate) fn due(
-        &self,
-        connections: &Connections<impl Socket>,
-        id: ConnectionId,
-    ) -> Option<Instant> {
+    pub(crate) fn due(&self, connections: &Connections, id: ConnectionId) -> Option<Instant> {
         self.states.get(id)?.due(connections.get(id)?, connections.now())
     }
 
     /// Returns a connection and its HTTP state, or `None` if it is closed or closing.
-    fn get_mut<'a, S: Socket>(
+    fn get_mut<'a>(
         &'a mut self,
-        connections: &'a mut Connections<S>,
+        connections: &'a mut Connections,
         id: ConnectionId,
-    ) -> Option<(&'a mut ConnectionSlot<S>, &'a mut HttpConnection)> {
+    ) -> Option<(&'a mut ConnectionSlot, &'a mut HttpConnection)> {
         let connection = connections
             .get_mut(id)
             .filter(|connection| connection.kind() == ConnectionKind::Http)?;
@@ -326,7 +318,7 @@ impl HttpConnections {
 }
 
 /// Responds to a plain-text request on a port that requires TLS, and closes the connection.
-pub(crate) fn reject_plain_text(connections: &mut Connections<impl Socket>, id: ConnectionId) {
+pub(crate) fn reject_plain_text(connections: &mut Connections, id: ConnectionId) {
     let Some(connection) = connections.get_mut(id) else { return };
     HttpResponse::tls_only().encode(Responder::LAST, connection.stream.output());
     connections.dismiss(id);
@@ -334,10 +326,7 @@ pub(crate) fn reject_plain_text(connections: &mut Connections<impl Socket>, id: 
 
 /// Reads and discards the input of an `/events` connection. Reading is needed to detect that the
 /// browser has disconnected.
-fn read_viewer(
-    connections: &mut Connections<impl Socket>,
-    id: ConnectionId,
-) -> Result<(), CloseCause> {
+fn read_viewer(connections: &mut Connections, id: ConnectionId) -> Result<(), CloseCause> {
     connections.read(id, DISCARD_BYTES)?;
     if let Some(connection) = connections.get_mut(id) {
         connection.stream.input.clear();

@@ -26,11 +26,10 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::LogIndex;
-use kvstore_core::types::account::Account;
 use kvstore_core::wire::entry::{HighWaterMark, Member};
 use kvstore_core::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
-use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket};
+use kvstore_net::{ConnectionId, ListenerKind, Readiness, SocketDriver};
 use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_protocol::hello::{Reject, RejectReason, ServerHello};
 use kvstore_protocol::peer::PeerMessage;
@@ -92,8 +91,8 @@ impl ReadBudget {
 /// * Each accepted client produces exactly one `ClientHello` and one `ClientGone`.
 /// * For each member, `LinkUp` and `LinkDown` alternate, except that `LinkUp` repeats when another
 ///   connection replaces the link or the member's address is verified.
-pub struct MessageBus<S: Socket> {
-    pub(super) connections: Connections<S>,
+pub struct MessageBus {
+    pub(super) connections: Connections,
     pub(super) links: Links,
     pub(super) clients: Clients,
     pub(super) http: HttpConnections,
@@ -109,11 +108,11 @@ pub struct MessageBus<S: Socket> {
     fired: Vec<(TimerKey, ConnectionTimer)>,
 }
 
-impl<S: Socket> MessageBus<S> {
+impl MessageBus {
     /// Creates a bus that accepts connections from `driver`, and immediately starts dialling the
     /// addresses in `peers`.
     pub fn new(
-        driver: S::Driver,
+        driver: Box<dyn SocketDriver>,
         peers: Peers,
         limits: Limits,
         encryption: Encryption,
@@ -141,7 +140,7 @@ impl<S: Socket> MessageBus<S> {
     /// Takes each `HOST:PORT` that needs a DNS lookup. The caller passes the results to
     /// [`MessageBus::on_looked_up`] when they arrive.
     pub fn take_look_ups(&mut self) -> Vec<String> {
-        self.links.take_look_ups()
+        std::mem::take(&mut self.links.look_ups)
     }
 
     /// Handles the result of the DNS lookup for `address`.
@@ -303,13 +302,14 @@ impl<S: Socket> MessageBus<S> {
     /// Returns the latest time at which [`MessageBus::fire_timers`] must be called, or `None` if no
     /// timer is set.
     pub fn next_wake(&self) -> Option<Instant> {
-        self.connections.next_wake()
+        self.connections.timers.next_wake()
     }
 
     /// Handles all timers that are due at `now`.
     pub fn fire_timers(&mut self, now: Instant) {
         let mut fired = std::mem::take(&mut self.fired);
-        self.connections.advance_timers(now, &mut fired);
+        self.connections.set_now(now);
+        self.connections.timers.advance(now, &mut fired);
         for (key, timer) in fired.drain(..) {
             match timer {
                 ConnectionTimer::Connection(id) => self.on_connection_timer(id, key),
@@ -338,12 +338,6 @@ impl<S: Socket> MessageBus<S> {
         });
     }
 
-    /// Returns the account of a client's machine, if the client is charged to that for lack of a
-    /// certificate.
-    pub(super) fn machine_of(&self, client: ClientConnection) -> Option<Account> {
-        self.clients.machine_of(ConnectionId::from_u64(client.0))
-    }
-
     /// Returns whether a client can reach no other member.
     pub(super) fn is_confined(&self, client: ClientConnection) -> bool {
         self.connections
@@ -355,12 +349,6 @@ impl<S: Socket> MessageBus<S> {
     /// arriving.
     pub(super) fn has_unread(&self, node: Member) -> bool {
         self.links.has_unread(&self.connections, node)
-    }
-
-    /// Returns whether this node still has to rule out that its data directory was cloned from a
-    /// running node.
-    pub(super) fn may_be_clone(&mut self, now: Instant) -> bool {
-        self.links.peers.may_be_clone(now)
     }
 
     /// Returns what this node responds to a survey.
@@ -407,15 +395,11 @@ impl<S: Socket> MessageBus<S> {
         self.http.respond(&mut self.connections, id, response);
     }
 
-    /// Returns what an HTTP connection has shown about its user, or `None` if it is closed.
-    pub(super) fn visitor(&self, id: ConnectionId) -> Option<Visitor> {
-        self.http.visitor(&self.connections, id)
-    }
-
     /// Closes the event streams whose visitors `is_admitted` rejects.
     pub(super) fn close_viewers_unless(&mut self, is_admitted: impl Fn(&Visitor) -> bool) {
         for id in self.connections.limits.viewers.clone() {
-            if self.visitor(id).is_some_and(|visitor| !is_admitted(&visitor)) {
+            let visitor = self.http.visitor(&self.connections, id);
+            if visitor.is_some_and(|visitor| !is_admitted(&visitor)) {
                 self.end(id, CloseCause::Local("the viewer needs a new login"));
             }
         }
@@ -556,7 +540,7 @@ impl<S: Socket> MessageBus<S> {
         let role = self.connections.role(id);
         let is_allowed = stream.tls().is_some()
             || self.connections.is_adopted(id)
-            || !self.connections.encryption().rejects_plain();
+            || !self.connections.encryption.rejects_plain();
         match (http::is_first_byte(first), is_allowed) {
             (false, true) => return Ok(true),
             (true, _) if let Err(rejection) = role.admit(true) => self.end(id, rejection.into()),
@@ -701,7 +685,7 @@ fn is_loading(rejection: &[u8]) -> bool {
 }
 
 #[cfg(any(test, feature = "test-util"))]
-impl<S: Socket> MessageBus<S> {
+impl MessageBus {
     /// Asserts the invariants of [`Peers`]. Call it between turns.
     ///
     /// # Panics
@@ -711,7 +695,7 @@ impl<S: Socket> MessageBus<S> {
     }
 }
 
-impl<S: Socket> Transport for MessageBus<S> {
+impl Transport for MessageBus {
     fn send(&mut self, to: Member, message: &PeerMessage) {
         self.links.send(&mut self.connections, &mut self.steps, to, message);
     }
@@ -785,7 +769,7 @@ impl<S: Socket> Transport for MessageBus<S> {
     }
 
     fn security(&self) -> SecurityStatus {
-        self.connections.encryption().status()
+        self.connections.encryption.status()
     }
 
     fn waiting_for(&self) -> String {
@@ -793,7 +777,7 @@ impl<S: Socket> Transport for MessageBus<S> {
     }
 }
 
-impl<S: Socket> NetworkMetrics for MessageBus<S> {
+impl NetworkMetrics for MessageBus {
     fn hears(&self, member: Member) -> bool {
         self.links.hears(&self.connections, member)
     }

@@ -8,7 +8,7 @@ use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_core::wire::frame::Frame;
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
-use kvstore_net::SocketIo;
+use kvstore_net::Socket;
 use kvstore_protocol::client::{Outcome, Request, RequestBody, RequestError, ResponseBody};
 use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
 use kvstore_tls::Credential;
@@ -67,7 +67,7 @@ struct World {
 struct TestNode {
     id: u64,
     at: SocketAddr,
-    bus: MessageBus<MemorySocket>,
+    bus: MessageBus,
     inbound: Vec<Inbound>,
 }
 
@@ -149,7 +149,8 @@ impl World {
             [(id + 16 * boot) as u8; 32],
         );
         let host: Host = self.network.listen(address(place));
-        let bus = MessageBus::new(host, peers, self.limits, self.encryption(place), self.now);
+        let bus =
+            MessageBus::new(Box::new(host), peers, self.limits, self.encryption(place), self.now);
         self.nodes.push(TestNode { id, at: address(place), bus, inbound: Vec::new() });
     }
 

@@ -13,7 +13,7 @@ use kvstore_core::wire::DecodeError;
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
-use kvstore_net::{ConnectionId, Socket};
+use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::{Confirmation, DialBack, PeerHello, Proof, Reject};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_tls::Tls;
@@ -51,19 +51,19 @@ const BOOTSTRAP_LOG_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) struct Links {
     pub(crate) peers: Peers,
     /// Each `HOST:PORT` that is waiting for a DNS lookup to start.
-    look_ups: Vec<String>,
+    pub(crate) look_ups: Vec<String>,
     /// The timer for the next dial of each address book entry, if one is scheduled.
     redials: Vec<Option<TimerKey>>,
     has_bootstrap_timer: bool,
     /// When this node last logged why it has no cluster yet.
     bootstrap_logged_at: Instant,
     plain_fallback: PlainFallback,
-    peer_traffic: PeerTraffic,
+    pub(crate) peer_traffic: PeerTraffic,
 }
 
 impl Links {
     /// Creates the set of links, initially empty, and starts dialling every address in `peers`.
-    pub(crate) fn start<S: Socket>(connections: &mut Connections<S>, peers: Peers) -> Self {
+    pub(crate) fn start(connections: &mut Connections, peers: Peers) -> Self {
         let now = connections.now();
         let mut links = Self {
             peers,
@@ -71,7 +71,7 @@ impl Links {
             redials: Vec::new(),
             has_bootstrap_timer: false,
             bootstrap_logged_at: now,
-            plain_fallback: PlainFallback::new(connections.encryption().takes_plain()),
+            plain_fallback: PlainFallback::new(connections.encryption.takes_plain()),
             peer_traffic: PeerTraffic::default(),
         };
         links.drive_bootstrap(connections);
@@ -79,23 +79,14 @@ impl Links {
         links
     }
 
-    /// Takes each `HOST:PORT` that needs a DNS lookup.
-    pub(crate) fn take_look_ups(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.look_ups)
-    }
-
     /// Applies a change of the members to the links.
-    pub(crate) fn set_membership<S: Socket>(
+    pub(crate) fn set_membership(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         membership: MembershipView,
     ) {
         self.peers.set_membership(connections.now(), membership);
         self.drive_bootstrap(connections);
-    }
-
-    pub(crate) fn peer_traffic(&self) -> &PeerTraffic {
-        &self.peer_traffic
     }
 
     /// Describes what this node is waiting for before it can join or bootstrap a cluster.
@@ -108,9 +99,9 @@ impl Links {
 
     /// Runs the effects that [`Peers`] has queued, which may queue more. Returns whether there were
     /// any.
-    pub(crate) fn run_effects<S: Socket>(
+    pub(crate) fn run_effects(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         inbox: &mut Inbox,
         steps: &mut ElectionSteps,
     ) -> bool {
@@ -124,9 +115,9 @@ impl Links {
         true
     }
 
-    fn run_effect<S: Socket>(
+    fn run_effect(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         inbox: &mut Inbox,
         steps: &mut ElectionSteps,
         effect: Effect,
@@ -141,7 +132,9 @@ impl Links {
             }
             Effect::DialBack(entry) => self.start_dial_back(connections, entry),
             Effect::DialBackAfter(entry, pause) => {
-                connections.schedule(connections.now() + pause, ConnectionTimer::DialBack(entry));
+                connections
+                    .timers
+                    .insert(connections.now() + pause, ConnectionTimer::DialBack(entry));
             }
             Effect::Accept(id) => become_peer(connections, id),
             Effect::Close(id) => {
@@ -184,7 +177,7 @@ impl Links {
         }
     }
 
-    fn dial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+    fn dial(&mut self, connections: &mut Connections, entry: usize) {
         if !self.peers.can_dial(entry) {
             return;
         }
@@ -199,9 +192,9 @@ impl Links {
     /// Logs a failed dial, with a rate limit, and passes it to [`Peers`]. I/O errors are not logged
     /// before the bootstrap, because the periodic "no cluster yet" line already names the missing
     /// nodes.
-    fn on_dial_failed<S: Socket>(
+    fn on_dial_failed(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         id: ConnectionId,
         entry: usize,
         cause: &CloseCause,
@@ -227,9 +220,9 @@ impl Links {
     }
 
     /// Handles the closing of a connection to another node, including a dial or a dial-back.
-    pub(crate) fn on_gone<S: Socket>(
+    pub(crate) fn on_gone(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         id: ConnectionId,
         kind: ConnectionKind,
         cause: &CloseCause,
@@ -251,19 +244,14 @@ impl Links {
         }
     }
 
-    fn end<S: Socket>(
-        &mut self,
-        connections: &mut Connections<S>,
-        id: ConnectionId,
-        cause: CloseCause,
-    ) {
+    fn end(&mut self, connections: &mut Connections, id: ConnectionId, cause: CloseCause) {
         if let Some((kind, cause)) = connections.end(id, cause) {
             self.on_gone(connections, id, kind, &cause);
         }
     }
 
     /// Opens a separate connection to `entry` for a dial-back.
-    fn start_dial_back<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+    fn start_dial_back(&mut self, connections: &mut Connections, entry: usize) {
         let address = self.peers.on_dial_back_started(entry);
         if connect(connections, address, ConnectionKind::DialBack(entry)).is_err() {
             self.peers.on_dial_back_ended(connections.now(), entry, false);
@@ -272,9 +260,9 @@ impl Links {
 
     /// Handles the result of the DNS lookup for `address`. A failure is logged, with a rate limit,
     /// because the name may be mistyped.
-    pub(crate) fn on_looked_up<S: Socket>(
+    pub(crate) fn on_looked_up(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         address: &str,
         found: &Result<Vec<SocketAddr>, String>,
     ) {
@@ -293,35 +281,31 @@ impl Links {
         self.peers.on_looked_up(now, address, found);
     }
 
-    fn cancel_redial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+    fn cancel_redial(&mut self, connections: &mut Connections, entry: usize) {
         if let Some(timer) = self.redials.get_mut(entry).and_then(Option::take) {
-            connections.cancel(timer);
+            connections.timers.cancel(timer);
         }
     }
 
-    fn dial_after<S: Socket>(
-        &mut self,
-        connections: &mut Connections<S>,
-        entry: usize,
-        pause: Duration,
-    ) {
+    fn dial_after(&mut self, connections: &mut Connections, entry: usize, pause: Duration) {
         self.cancel_redial(connections, entry);
         self.redials.resize(self.redials.len().max(entry + 1), None);
-        self.redials[entry] =
-            Some(connections.schedule(connections.now() + pause, ConnectionTimer::Redial(entry)));
+        self.redials[entry] = Some(
+            connections.timers.insert(connections.now() + pause, ConnectionTimer::Redial(entry)),
+        );
     }
 
     /// Handles the end of the pause before the next dial of `entry`.
-    pub(crate) fn on_redial<S: Socket>(&mut self, connections: &mut Connections<S>, entry: usize) {
+    pub(crate) fn on_redial(&mut self, connections: &mut Connections, entry: usize) {
         self.redials[entry] = None;
         self.peers.on_dial_timer(connections.now(), entry);
     }
 
     /// Checks whether a non-blocking connect has finished. If it succeeded, queues this node's
     /// hello or its dial-back request.
-    pub(crate) fn finish_connect<S: Socket>(
+    pub(crate) fn finish_connect(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         id: ConnectionId,
     ) -> io::Result<()> {
         let Some(connection) = connections.get_mut(id) else { return Ok(()) };
@@ -351,9 +335,9 @@ impl Links {
 
     /// Handles a peer hello frame. `entry` is the address book entry that this node dialled, or
     /// `None` for an incoming connection.
-    pub(crate) fn on_hello<S: Socket>(
+    pub(crate) fn on_hello(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         id: ConnectionId,
         entry: Option<usize>,
         payload: Bytes,
@@ -381,9 +365,9 @@ impl Links {
     }
 
     /// Handles the other node's proof of its key. `proof.rs` describes the exchange.
-    pub(crate) fn on_proof<S: Socket>(
+    pub(crate) fn on_proof(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Reject> {
@@ -413,12 +397,7 @@ impl Links {
     }
 
     /// Adds to `hello` what its sender has proven on this connection.
-    fn add_proven<S: Socket>(
-        &self,
-        connections: &Connections<S>,
-        id: ConnectionId,
-        hello: &mut PeerHello,
-    ) {
+    fn add_proven(&self, connections: &Connections, id: ConnectionId, hello: &mut PeerHello) {
         let exchange =
             connections.get(id).and_then(|connection| connection.key_exchange.as_deref());
         if let Some(KeyExchange::Proven(process, proof)) = exchange
@@ -435,9 +414,9 @@ impl Links {
     }
 
     /// Passes a hello to [`Peers`], together with the key that its sender has proven.
-    fn judge_hello<S: Socket>(
+    fn judge_hello(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         id: ConnectionId,
         entry: Option<usize>,
         mut hello: PeerHello,
@@ -465,9 +444,9 @@ impl Links {
 
     /// Responds to another node's dial-back with the dials that this node confirms, and closes the
     /// connection.
-    pub(crate) fn on_dial_back<S: Socket>(
+    pub(crate) fn on_dial_back(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         id: ConnectionId,
         payload: Bytes,
     ) -> Result<(), Reject> {
@@ -480,9 +459,9 @@ impl Links {
     }
 
     /// Handles the response to a dial-back to `entry`, and closes the connection.
-    pub(crate) fn on_confirmation<S: Socket>(
+    pub(crate) fn on_confirmation(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         id: ConnectionId,
         entry: usize,
         payload: Bytes,
@@ -495,9 +474,9 @@ impl Links {
 
     /// Logs a rejection by another node and closes the connection. [`Peers::on_rejection`] decides
     /// on any further action.
-    pub(crate) fn on_reject_frame<S: Socket>(
+    pub(crate) fn on_reject_frame(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
@@ -532,9 +511,9 @@ impl Links {
     }
 
     /// Decodes a message from another node and queues it for the replica.
-    pub(crate) fn on_message<S: Socket>(
+    pub(crate) fn on_message(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         inbox: &mut Inbox,
         steps: &mut ElectionSteps,
         id: ConnectionId,
@@ -569,9 +548,9 @@ impl Links {
     }
 
     /// Queues a message for a member, if there is a link to it.
-    pub(crate) fn send<S: Socket>(
+    pub(crate) fn send(
         &mut self,
-        connections: &mut Connections<S>,
+        connections: &mut Connections,
         steps: &mut ElectionSteps,
         to: Member,
         message: &PeerMessage,
@@ -601,7 +580,7 @@ impl Links {
     /// Returns whether `node` is connected and has sent input recently. An open connection alone
     /// proves little, because it stays open if the remote process is stopped or the network is
     /// partitioned.
-    pub(crate) fn hears<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
+    pub(crate) fn hears(&self, connections: &Connections, node: Member) -> bool {
         let link = self.peers.link(node).and_then(|id| connections.get(id));
         // A link between two followers carries no heartbeats, but it does carry a status message at
         // least every ten heartbeat intervals. So a longer timeout applies to such links.
@@ -615,7 +594,7 @@ impl Links {
     }
 
     /// Returns whether the link to `node` has unread input, or a frame that is still arriving.
-    pub(crate) fn has_unread<S: Socket>(&self, connections: &Connections<S>, node: Member) -> bool {
+    pub(crate) fn has_unread(&self, connections: &Connections, node: Member) -> bool {
         let link = self.peers.link(node).and_then(|id| connections.get(id));
         link.is_some_and(|link| {
             link.has_input() || link.may_end_soon(connections.now(), self.peers.heartbeat())
@@ -625,7 +604,7 @@ impl Links {
     /// Handles the bootstrap timer, which fires every [`MAX_PAUSE`] while it is needed. Advances
     /// the bootstrap delay, logs why there is no cluster yet, and resends `JoinAccept` to members
     /// that have not received it.
-    pub(crate) fn on_bootstrap_timer<S: Socket>(&mut self, connections: &mut Connections<S>) {
+    pub(crate) fn on_bootstrap_timer(&mut self, connections: &mut Connections) {
         self.has_bootstrap_timer = false;
         self.peers.on_redial_pause_elapsed();
         let waiting = self.peers.waiting();
@@ -644,16 +623,16 @@ impl Links {
     }
 
     /// Starts the bootstrap timer, unless it is already running.
-    fn drive_bootstrap<S: Socket>(&mut self, connections: &mut Connections<S>) {
+    fn drive_bootstrap(&mut self, connections: &mut Connections) {
         if !self.has_bootstrap_timer {
             self.has_bootstrap_timer = true;
-            connections.schedule(connections.now() + MAX_PAUSE, ConnectionTimer::Bootstrap);
+            connections.timers.insert(connections.now() + MAX_PAUSE, ConnectionTimer::Bootstrap);
         }
     }
 }
 
-fn connect<S: Socket>(
-    connections: &mut Connections<S>,
+fn connect(
+    connections: &mut Connections,
     address: SocketAddr,
     kind: ConnectionKind,
 ) -> io::Result<()> {
@@ -662,17 +641,13 @@ fn connect<S: Socket>(
     Ok(())
 }
 
-fn set_key_exchange<S: Socket>(
-    connections: &mut Connections<S>,
-    id: ConnectionId,
-    state: KeyExchange,
-) {
+fn set_key_exchange(connections: &mut Connections, id: ConnectionId, state: KeyExchange) {
     if let Some(connection) = connections.get_mut(id) {
         connection.key_exchange = Some(Box::new(state));
     }
 }
 
-fn become_peer<S: Socket>(connections: &mut Connections<S>, id: ConnectionId) {
+fn become_peer(connections: &mut Connections, id: ConnectionId) {
     let Some(connection) = connections.get(id) else { return };
     if connection.kind() == ConnectionKind::Peer {
         return;

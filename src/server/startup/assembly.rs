@@ -7,7 +7,7 @@ use kvstore_core::raft;
 use kvstore_core::time::{Clock, Instant};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::worker::Wake;
-use kvstore_net::{self as net, NodeSocket, Resolver, TcpDriver};
+use kvstore_net::{self as net, Resolver, TcpDriver};
 use kvstore_storage::{Recovered, Storage};
 use log::{info, warn};
 use mio::{Events, Interest, Poll, Registry, Waker};
@@ -94,7 +94,7 @@ fn create_node(
     seed: [u8; 32],
     clock: &Clock,
     registry: &Registry,
-) -> Result<Node<NodeSocket>, StartError> {
+) -> Result<Node, StartError> {
     let mut random = StdRng::from_seed(seed);
     let key = NodeKey::new(storage.private_key(random.random())?);
     let high_water_mark = recovered.peers.clone();
@@ -152,7 +152,7 @@ fn create_node(
     if config.join {
         peers.forbid_bootstrap();
     }
-    let mut bus = MessageBus::new(driver, peers, limits, ports.encryption, now);
+    let mut bus = MessageBus::new(Box::new(driver), peers, limits, ports.encryption, now);
     bus.connections.port_role = config.role;
     bus.handle = config.handle.clone();
     bus.steps = ElectionSteps::new(boot, clock.unix_origin());

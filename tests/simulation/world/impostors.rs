@@ -216,7 +216,7 @@ impl World {
         let first = self.nodes[0].member();
         let members = self.members();
         let is_linked = |process: &Process| match &process.engine {
-            Engine::Bytes(bytes) => !process.leaving && bytes.node.bus().link(first).is_some(),
+            Engine::Bytes(bytes) => !process.leaving && bytes.node.bus.link(first).is_some(),
             Engine::Messages(_) => false,
         };
         let mut later = members.iter().filter(|node| **node >= self.plan.nodes - self.plan.spares);

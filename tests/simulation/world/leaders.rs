@@ -28,7 +28,7 @@ impl World {
         let leader = raft.leader().filter(|leader| *leader != self.nodes[node].member());
         let engine = &self.nodes[node].process.as_ref().expect("the process is running").engine;
         let link = match (engine, leader) {
-            (Engine::Bytes(bytes), Some(leader)) => bytes.node.bus().link(leader),
+            (Engine::Bytes(bytes), Some(leader)) => bytes.node.bus.link(leader),
             _ => None,
         };
         let unread =

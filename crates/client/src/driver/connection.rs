@@ -6,7 +6,7 @@ use std::io;
 
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
-use kvstore_net::{SocketIo, Stream};
+use kvstore_net::{Socket, Stream};
 use kvstore_protocol::client::{Request, Response};
 use kvstore_protocol::hello::{Reject, ServerHello};
 
@@ -41,7 +41,7 @@ pub struct NodeConnection<S> {
     has_server_hello: bool,
 }
 
-impl<S: SocketIo> NodeConnection<S> {
+impl<S: Socket> NodeConnection<S> {
     /// Wraps `stream`, and queues the client hello as its first output.
     pub fn new(mut stream: Stream<S>) -> Self {
         stream.output().put(hello().as_slice());

@@ -12,15 +12,15 @@ use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_net::{Readiness, Stream, resolve};
+use kvstore_net::{Readiness, Socket, Stream, resolve};
 use kvstore_protocol::client::Request;
 use kvstore_tls::{Credential, Tls};
 use mio::Token;
 use mio::net::UnixStream;
 
+use super::Registration;
 use super::connection::{NodeConnection, ServerFrame};
 use super::lookups::Lookups;
-use super::{ClientSocket, Registration};
 use crate::core::DIAL_LIMIT;
 
 /// The size of the read buffer.
@@ -85,7 +85,7 @@ enum Stage {
 /// A socket that is connecting or connected.
 #[derive(Debug)]
 struct Open {
-    connection: NodeConnection<Box<dyn ClientSocket>>,
+    connection: NodeConnection<Box<dyn Socket + Send>>,
     /// The name's remaining addresses, each with its time limit. They are kept until the node sends
     /// something, because the kernel accepts connections even for a stopped process.
     untried: VecDeque<(SocketAddr, Duration)>,

@@ -24,7 +24,7 @@ use mio::event::Event;
 
 use self::connection::ServerFrame;
 use self::link::{Dialler, Link, LinkEvent};
-pub use self::network::{ClientSocket, Network};
+pub use self::network::Network;
 use super::core::dispatcher::{Action, CallId, CallResult, Dispatcher};
 use super::core::{LinkId, Result};
 

@@ -9,7 +9,7 @@ use std::{fmt, fs, io};
 
 use anyhow::Context;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_net::{self as net, ConnectionId, ListenerKind, Port, Socket, TcpDriver, TcpSocket};
+use kvstore_net::{self as net, ConnectionId, ListenerKind, Port, TcpDriver, TcpSocket};
 use mio::net::{UnixListener, UnixStream};
 use mio::{Interest, Registry};
 
@@ -108,7 +108,7 @@ impl Source {
 
     fn accept(&mut self, id: ConnectionId) -> io::Result<TcpSocket> {
         match self {
-            Self::Tcp(driver) => TcpSocket::accept(driver, ListenerKind::Main, id),
+            Self::Tcp(driver) => driver.accept_tcp(ListenerKind::Main, id),
             Self::Unix { listener, registry, .. } => TcpSocket::accept_unix(listener, registry, id),
         }
     }

@@ -6,11 +6,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::BytesMut;
-use kvstore_client::nonblocking::{ClientSocket, Network};
+use kvstore_client::nonblocking::Network;
 use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, NodeId, Revision, Term};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
-use kvstore_net::SocketIo;
+use kvstore_net::Socket;
 use kvstore_protocol::client::{
     DiskStatus, NodeStatus, QuotaStatus, Request, RequestBody, RequestError, Response,
     ResponseBody, RoleName, SecurityStatus, Warning,
@@ -155,7 +155,7 @@ impl SharedNode {
 }
 
 impl Network for SharedNode {
-    fn connect(&self, token: Token, _: SocketAddr) -> io::Result<Box<dyn ClientSocket>> {
+    fn connect(&self, token: Token, _: SocketAddr) -> io::Result<Box<dyn Socket + Send>> {
         let mut node = self.lock();
         node.is_active = true;
         node.connections.push(Connection {
@@ -164,7 +164,7 @@ impl Network for SharedNode {
             output: VecDeque::new(),
             is_closed: false,
         });
-        Ok(Box::new(Socket { node: self.clone(), connection: node.connections.len() - 1 }))
+        Ok(Box::new(FakeSocket { node: self.clone(), connection: node.connections.len() - 1 }))
     }
 
     fn register_lookup(&self, _: Token, _: &mut UnixStream) -> io::Result<()> {
@@ -173,12 +173,12 @@ impl Network for SharedNode {
 }
 
 #[derive(Debug)]
-struct Socket {
+struct FakeSocket {
     node: SharedNode,
     connection: usize,
 }
 
-impl SocketIo for Socket {
+impl Socket for FakeSocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
         Ok(true)
     }

@@ -6,7 +6,7 @@ use bytes::BytesMut;
 use kvstore_core::wire::Writer;
 use kvstore_tls::{Tls, TlsError};
 
-use super::{Readiness, SocketIo};
+use super::{Readiness, Socket};
 
 /// The largest capacity, in bytes, of an empty output buffer that is kept for reuse. The limit is
 /// small because there can be thousands of streams.
@@ -16,13 +16,14 @@ const KEPT_BYTES: usize = 1 << 10;
 const SEALED_BYTES: usize = 64 << 10;
 
 /// A socket with input and output buffers and its readiness state. The stream does not interpret
-/// the bytes. With TLS, both buffers hold plaintext.
+/// the bytes. With TLS, both buffers hold plaintext. An owner names the socket's type `S` if it
+/// needs that type's other methods, or moves the stream to another thread.
 ///
 /// Invariants: `readable` and `writable` are false only if the last read or write showed that the
 /// socket is not ready, and no event has arrived since. `read_closed` and `write_closed` are never
 /// cleared. Bytes are sent in the order in which they were queued.
 #[derive(Debug)]
-pub struct Stream<S> {
+pub struct Stream<S = Box<dyn Socket>> {
     socket: S,
     is_connected: bool,
     readable: bool,
@@ -50,7 +51,7 @@ struct TlsLayer {
     sealed: usize,
 }
 
-impl<S: SocketIo> Stream<S> {
+impl<S: Socket> Stream<S> {
     /// Wraps a connected socket. It is assumed to be ready until a read or write shows otherwise.
     pub fn connected(socket: S) -> Self {
         Self { is_connected: true, readable: true, writable: true, ..Self::dialled(socket) }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
-use crate::{ConnectionId, ListenerKind, Socket, SocketIo};
+use crate::{ConnectionId, ListenerKind, Socket, SocketDriver};
 
 /// A socket that returns the queued results in order. When a queue is empty, the operation would
 /// block.
@@ -25,19 +25,21 @@ pub fn would_block() -> io::Error {
     ErrorKind::WouldBlock.into()
 }
 
-impl Socket for ScriptedSocket {
-    type Driver = ();
+/// A driver whose dials never finish, and which has no connection to accept.
+#[derive(Debug)]
+pub struct IdleDriver;
 
-    fn dial(_: &mut (), _: ConnectionId, _: SocketAddr) -> io::Result<Self> {
-        Ok(Self::default())
+impl SocketDriver for IdleDriver {
+    fn dial(&mut self, _: ConnectionId, _: SocketAddr) -> io::Result<Box<dyn Socket>> {
+        Ok(Box::new(ScriptedSocket::default()))
     }
 
-    fn accept(_: &mut (), _: ListenerKind, _: ConnectionId) -> io::Result<Self> {
+    fn accept(&mut self, _: ListenerKind, _: ConnectionId) -> io::Result<Box<dyn Socket>> {
         Err(would_block())
     }
 }
 
-impl SocketIo for ScriptedSocket {
+impl Socket for ScriptedSocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
         self.connects.pop_front().unwrap_or(Ok(false))
     }

@@ -4,23 +4,18 @@
 use std::io;
 
 use kvstore_core::types::account::Certified;
-use kvstore_net::{ConnectionId, Socket};
+use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::{Reject, RejectReason};
 use kvstore_tls::Tls;
 
 use super::Connections;
 use crate::server::conn::{CloseCause, ConnectionSlot};
-use crate::server::encryption::Encryption;
 
 /// The maximum number of connections closed per turn because their certificate is no longer
 /// accepted. Each close needs a write, and tens of thousands of connections may be affected.
 pub(crate) const EVICTIONS_PER_TURN: usize = 64;
 
-impl<S: Socket> Connections<S> {
-    pub(crate) fn encryption(&self) -> &Encryption {
-        &self.encryption
-    }
-
+impl Connections {
     /// Starts TLS on a connection that this node has dialled, unless this node runs without TLS.
     pub(crate) fn start_tls(&mut self, id: ConnectionId, address: &str) -> io::Result<()> {
         match (self.encryption.dial(address)?, self.get_mut(id)) {

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::Account;
 use kvstore_core::wire::frame::{FrameError, FrameKind};
-use kvstore_net::{self as net, ConnectionId, ListenerKind, Socket, Stream};
+use kvstore_net::{self as net, ConnectionId, ListenerKind, Stream};
 use kvstore_protocol::hello::{Reject, RejectReason};
 use kvstore_tls::TlsError;
 use log::debug;
@@ -26,7 +26,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// thousands of connections may end together.
 const CLOSES_PER_TURN: usize = 1024;
 
-impl<S: Socket> Connections<S> {
+impl Connections {
     /// Returns the ID that the next connection will get. A socket is registered with the poll under
     /// its ID, so the ID is needed before the connection exists.
     pub(crate) fn next_id(&self) -> ConnectionId {
@@ -35,7 +35,7 @@ impl<S: Socket> Connections<S> {
         ConnectionId { generation: self.next_generation, slot }
     }
 
-    fn insert(&mut self, stream: Stream<S>, kind: ConnectionKind) -> ConnectionId {
+    fn insert(&mut self, stream: Stream, kind: ConnectionKind) -> ConnectionId {
         let id = self.next_id();
         self.next_generation = self.next_generation.wrapping_add(1);
         self.slots.insert(ConnectionSlot::new(id, stream, kind, self.now));
@@ -50,7 +50,7 @@ impl<S: Socket> Connections<S> {
         kind: ConnectionKind,
     ) -> io::Result<ConnectionId> {
         let id = self.next_id();
-        let stream = Stream::dialled(S::dial(&mut self.driver, id, address)?);
+        let stream = Stream::dialled(self.driver.dial(id, address)?);
         Ok(self.insert(stream, kind))
     }
 
@@ -60,7 +60,7 @@ impl<S: Socket> Connections<S> {
     pub(crate) fn adopt(
         &mut self,
         adopted: Adopted,
-        register: impl FnOnce(ConnectionId) -> io::Result<Stream<S>>,
+        register: impl FnOnce(ConnectionId) -> io::Result<Stream>,
     ) {
         match register(self.next_id()) {
             Ok(stream) => {
@@ -107,7 +107,7 @@ impl<S: Socket> Connections<S> {
             && let Some(&listener) = self.waiting.front()
         {
             let id = self.next_id();
-            match S::accept(&mut self.driver, listener, id) {
+            match self.driver.accept(listener, id) {
                 Ok(socket) => {
                     self.insert(Stream::connected(socket), ConnectionKind::Unknown);
                     self.enlist(id);

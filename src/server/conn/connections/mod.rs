@@ -14,7 +14,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, Stream};
+use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver, Stream};
 use kvstore_process::RateLimitedLog;
 use kvstore_tls::Tls;
 use slab::Slab;
@@ -60,23 +60,25 @@ pub(crate) enum ConnectionTimer {
 /// * A connection that may have input is in the ready queue for its priority, unless the module
 ///   that serves it has paused reading.
 /// * A connection with new output is in a `dirty` list until the next flush.
-pub(crate) struct Connections<S: Socket> {
-    driver: S::Driver,
+pub(crate) struct Connections {
+    driver: Box<dyn SocketDriver>,
     /// Whom the main listeners of `driver` serve.
     pub(crate) port_role: ListenerRole,
     /// The current time, as last passed in by the caller.
     now: Instant,
-    slots: Slab<ConnectionSlot<S>>,
+    slots: Slab<ConnectionSlot>,
     next_generation: u32,
     /// Sockets of closed connections that have not been released yet.
-    ended: VecDeque<S>,
+    ended: VecDeque<Box<dyn Socket>>,
     /// Connections that the message bus must close, each with the cause.
     failed: Vec<(ConnectionId, CloseCause)>,
     /// Connections that may have input, by priority.
     ready: [VecDeque<ConnectionId>; 2],
     /// Connections with new output since the last flush, by priority.
     dirty: [Vec<ConnectionId>; 2],
-    timers: TimerWheel<ConnectionTimer>,
+    /// The timers, which the message bus fires. Use [`Connections::set_timer`] for the timer of a
+    /// connection.
+    pub(crate) timers: TimerWheel<ConnectionTimer>,
     /// Listeners that may have connections waiting to be accepted.
     waiting: VecDeque<ListenerKind>,
     /// Whether accepting is paused because the process ran out of file descriptors.
@@ -86,7 +88,7 @@ pub(crate) struct Connections<S: Socket> {
     /// The message bus resets it before it reads a connection.
     pub(crate) work: usize,
     pub(crate) limits: ConnectionLimits,
-    encryption: Encryption,
+    pub(crate) encryption: Encryption,
     /// Connections that must still be closed because their certificate or its CA is no longer
     /// accepted.
     unwanted: Vec<(ConnectionId, &'static str)>,
@@ -96,11 +98,11 @@ pub(crate) struct Connections<S: Socket> {
     log: RateLimitedLog,
 }
 
-impl<S: Socket> Connections<S> {
+impl Connections {
     /// Creates an empty table. The main listener starts out ready, because connections may have
     /// arrived before it was polled.
     pub(crate) fn new(
-        driver: S::Driver,
+        driver: Box<dyn SocketDriver>,
         limits: Limits,
         encryption: Encryption,
         now: Instant,
@@ -140,12 +142,12 @@ impl<S: Socket> Connections<S> {
     }
 
     /// Returns the connection with this ID, or `None` if it was closed.
-    pub(crate) fn get(&self, id: ConnectionId) -> Option<&ConnectionSlot<S>> {
+    pub(crate) fn get(&self, id: ConnectionId) -> Option<&ConnectionSlot> {
         self.slots.get(id.slot as usize).filter(|connection| connection.id == id)
     }
 
     /// Returns the connection with this ID mutably, or `None` if it was closed.
-    pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut ConnectionSlot<S>> {
+    pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut ConnectionSlot> {
         self.slots.get_mut(id.slot as usize).filter(|connection| connection.id == id)
     }
 
@@ -208,7 +210,7 @@ impl<S: Socket> Connections<S> {
     pub(crate) fn read(&mut self, id: ConnectionId, most: usize) -> io::Result<usize> {
         let Some(connection) = self.slots.get_mut(id.slot as usize) else { return Ok(0) };
         let window = most.min(self.scratch.len());
-        let work = |stream: &Stream<S>| stream.tls().map_or(0, Tls::work);
+        let work = |stream: &Stream| stream.tls().map_or(0, Tls::work);
         let before = work(&connection.stream);
         let result = connection.stream.read(&mut self.scratch[..window]);
         let work = (work(&connection.stream) - before).max(*result.as_ref().unwrap_or(&0));
@@ -316,30 +318,6 @@ impl<S: Socket> Connections<S> {
             .is_some()
     }
 
-    /// Starts a timer that [`Connections::advance_timers`] returns once `at` has passed.
-    pub(crate) fn schedule(&mut self, at: Instant, timer: ConnectionTimer) -> TimerKey {
-        self.timers.insert(at, timer)
-    }
-
-    pub(crate) fn cancel(&mut self, timer: TimerKey) {
-        self.timers.cancel(timer);
-    }
-
-    /// Returns when [`Connections::advance_timers`] must be called at the latest.
-    pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.timers.next_wake()
-    }
-
-    /// Sets the time, and appends the timers that are due to `fired`.
-    pub(crate) fn advance_timers(
-        &mut self,
-        now: Instant,
-        fired: &mut Vec<(TimerKey, ConnectionTimer)>,
-    ) {
-        self.now = now;
-        self.timers.advance(now, fired);
-    }
-
     /// Returns whether work is pending that no poll event will announce. Unread client input does
     /// not count.
     pub(crate) fn has_work(&self) -> bool {
@@ -353,12 +331,12 @@ impl<S: Socket> Connections<S> {
 mod tests {
     use std::net::SocketAddr;
 
-    use kvstore_net::test_util::ScriptedSocket;
+    use kvstore_net::test_util::IdleDriver;
 
     use super::*;
 
-    impl<S: Socket> Connections<S> {
-        pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnectionId, &ConnectionSlot<S>)> {
+    impl Connections {
+        pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnectionId, &ConnectionSlot)> {
             self.slots.iter().map(|(_, connection)| (connection.id, connection))
         }
 
@@ -370,8 +348,13 @@ mod tests {
     const ADDRESS: SocketAddr =
         SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9001);
 
-    fn connections() -> Connections<ScriptedSocket> {
-        Connections::new((), Limits::for_descriptors(1024, 2), Encryption::default(), Instant::ZERO)
+    fn connections() -> Connections {
+        Connections::new(
+            Box::new(IdleDriver),
+            Limits::for_descriptors(1024, 2),
+            Encryption::default(),
+            Instant::ZERO,
+        )
     }
 
     #[test]
@@ -395,9 +378,9 @@ mod tests {
         connections.set_timer(id, Instant::from_millis(10));
         connections.set_timer(id, Instant::from_millis(20));
         let mut fired = Vec::new();
-        connections.advance_timers(Instant::from_millis(15), &mut fired);
+        connections.timers.advance(Instant::from_millis(15), &mut fired);
         assert!(fired.is_empty());
-        connections.advance_timers(Instant::from_millis(25), &mut fired);
+        connections.timers.advance(Instant::from_millis(25), &mut fired);
         let (key, _) = fired[0];
         assert!(
             fired.len() == 1 && connections.on_timer(id, key) && !connections.on_timer(id, key)

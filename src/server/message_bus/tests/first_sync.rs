@@ -57,11 +57,11 @@ fn cluster_is_named_only_after_the_first_sync() {
 
     // An interrupted turn polls again after it has read the sockets, and before it syncs.
     node.on_interrupted();
-    let before_sync = |node: &mut Node<MemorySocket>| {
-        assert_eq!(node.bus().ready_clients(), 1, "only the client's hello has been read");
-        node.bus_mut().flush();
+    let before_sync = |node: &mut Node| {
+        assert_eq!(node.bus.ready_clients(), 1, "only the client's hello has been read");
+        node.bus.flush();
         assert!(client.receive().is_empty());
-        assert_eq!(node.bus().survey_response(node.replica().raft()).configuration, None);
+        assert_eq!(node.bus.survey_response(node.replica().raft()).configuration, None);
         Ok(())
     };
     node.turn::<WriteError>(now, before_sync, &mut || now).unwrap();
@@ -72,5 +72,5 @@ fn cluster_is_named_only_after_the_first_sync() {
     assert_eq!(kinds, [FrameKind::ServerHello, FrameKind::Response]);
     let hello = ServerHello::decode(&mut Reader::new(frames[0].payload.clone())).unwrap();
     assert_eq!(hello.cluster, Some(cluster_of(&[1]).cluster));
-    assert!(node.bus().survey_response(node.replica().raft()).configuration.is_some());
+    assert!(node.bus.survey_response(node.replica().raft()).configuration.is_some());
 }

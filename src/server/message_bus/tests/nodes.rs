@@ -358,7 +358,10 @@ fn clone_of_the_only_voter_exits_while_the_original_runs() {
         world.start(1, 2, &[], Some(cluster_of(&[1])));
         only_voter_elsewhere(&mut world, list);
         let now = world.now;
-        assert!(world.node(2).bus.may_be_clone(now) && !world.node(1).bus.may_be_clone(now));
+        assert!(
+            world.node(2).bus.links.peers.may_be_clone(now)
+                && !world.node(1).bus.links.peers.may_be_clone(now)
+        );
         world.pass(10);
         let inbound = world.inbound(2);
         let is_reported = |reported: &str| {
@@ -404,7 +407,7 @@ fn moved_only_voter_waits_until_its_old_address_refuses_or_two_seconds_pass() {
         let _idle = is_idle.then(|| world.network.listen(address(1)));
         only_voter_elsewhere(&mut world, &[]);
         let began = world.now;
-        while world.nodes[0].bus.may_be_clone(world.now) {
+        while world.nodes[0].bus.links.peers.may_be_clone(world.now) {
             world.pass(1);
         }
         assert_eq!(world.now.since(began).as_millis(), wait);

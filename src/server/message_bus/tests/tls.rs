@@ -410,7 +410,7 @@ fn revocation_closes_only_connections_with_that_certificate() {
 fn revocation_of_a_node_closes_its_link_and_prevents_another() {
     let (mut world, files) = with_files(3);
     let stolen =
-        world.node(2).bus.connections.encryption().credential().unwrap().certificate().unwrap();
+        world.node(2).bus.connections.encryption.credential().unwrap().certificate().unwrap();
     files.replace("crl", &world.ca().revocation_list(&[&stolen.serial]));
     world.pass(2_000);
     assert!(

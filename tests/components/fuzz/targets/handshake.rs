@@ -17,7 +17,7 @@ use kvstore_core::wire::Writer;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketIo};
+use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver};
 use kvstore_protocol::client::{Request, RequestBody};
 use kvstore_protocol::hello::{Confirmation, DialNumber, PeerHello, Process, Proof};
 
@@ -29,6 +29,7 @@ const CLUSTER: ClusterId = ClusterId(9);
 const OWNED_DIALS: u64 = 200;
 
 /// The next action of a connection's remote end.
+#[derive(Debug)]
 enum Move {
     Bytes(Vec<u8>),
     End,
@@ -36,6 +37,7 @@ enum Move {
 }
 
 /// A socket whose remote end follows a script.
+#[derive(Debug)]
 struct Scripted(VecDeque<Move>);
 
 /// The connections that wait to be accepted, and the ids of those already accepted.
@@ -44,28 +46,26 @@ struct Outside {
     accepted: Rc<RefCell<Vec<ConnectionId>>>,
 }
 
-impl Socket for Scripted {
-    type Driver = Outside;
-
+impl SocketDriver for Outside {
     /// Responds to a dial-back by confirming all dials up to `OWNED_DIALS`.
-    fn dial(_: &mut Self::Driver, _: ConnectionId, address: SocketAddr) -> io::Result<Self> {
+    fn dial(&mut self, _: ConnectionId, address: SocketAddr) -> io::Result<Box<dyn Socket>> {
         let SocketAddr::V4(address) = address else { unreachable!("all addresses are IPv4") };
         let Member { id: node, incarnation } = member(u64::from(address.ip().octets()[3]));
         let dials = (1..=OWNED_DIALS).map(DialNumber).collect();
         let confirmation = Confirmation { node, incarnation, boot: BootNumber(3), dials };
         let mut out = Writer::new();
         frame::encode(FrameKind::Confirmation, &mut out, |out| confirmation.encode(out));
-        Ok(Self(VecDeque::from([Move::Bytes(out.into_bytes().to_vec())])))
+        Ok(Box::new(Scripted(VecDeque::from([Move::Bytes(out.into_bytes().to_vec())]))))
     }
 
-    fn accept(outside: &mut Outside, _: ListenerKind, id: ConnectionId) -> io::Result<Self> {
-        let socket = outside.waiting.pop_front().ok_or(ErrorKind::WouldBlock)?;
-        outside.accepted.borrow_mut().push(id);
-        Ok(socket)
+    fn accept(&mut self, _: ListenerKind, id: ConnectionId) -> io::Result<Box<dyn Socket>> {
+        let socket = self.waiting.pop_front().ok_or(ErrorKind::WouldBlock)?;
+        self.accepted.borrow_mut().push(id);
+        Ok(Box::new(socket))
     }
 }
 
-impl SocketIo for Scripted {
+impl Socket for Scripted {
     fn finish_connect(&mut self) -> io::Result<bool> {
         Ok(true)
     }
@@ -95,7 +95,7 @@ fn member(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id * 100) }
 }
 
-fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus<Scripted> {
+fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus {
     let address = |id: u64| SocketAddr::from(([10, 0, 0, id as u8], 9000));
     let configuration = Configuration::bootstrap(
         CLUSTER,
@@ -136,7 +136,7 @@ fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus<Scripted> {
         [1; 32],
     );
     let limits = Limits { clients: 4, unknown: 4, ..Limits::for_descriptors(1000, 2) };
-    MessageBus::new(outside, peers, limits, Encryption::default(), Instant::ZERO)
+    MessageBus::new(Box::new(outside), peers, limits, Encryption::default(), Instant::ZERO)
 }
 
 /// Runs the target. The first byte selects whether the cluster is bootstrapped, and the rest

@@ -10,9 +10,9 @@ use kv_gateway::api::{Response, Status};
 use kv_gateway::call::{self, CallKey, Input};
 use kv_gateway::service::{Service, ServiceConfig, Tuning};
 use kv_gateway::shares::Limits;
-use kvstore::client::nonblocking::{ClientSocket, Network, Registration};
+use kvstore::client::nonblocking::{Network, Registration};
 use kvstore_core::time::Instant;
-use kvstore_net::{ConnectionId, SocketIo};
+use kvstore_net::{ConnectionId, Socket};
 use mio::Token;
 use mio::net::UnixStream;
 
@@ -44,9 +44,9 @@ impl Network for Site {
         &self,
         Token(token): Token,
         address: SocketAddr,
-    ) -> io::Result<Box<dyn ClientSocket>> {
+    ) -> io::Result<Box<dyn Socket + Send>> {
         let id = ConnectionId::from_u64(token as u64);
-        Ok(Box::new(Socket(pipes().state().dial(self.0, address, Some(id)))))
+        Ok(Box::new(GatewaySocket(pipes().state().dial(self.0, address, Some(id)))))
     }
 
     fn register_lookup(&self, _: Token, _: &mut UnixStream) -> io::Result<()> {
@@ -56,9 +56,9 @@ impl Network for Site {
 
 /// The end of a pipe that dialled.
 #[derive(Debug)]
-struct Socket(Connection);
+struct GatewaySocket(Connection);
 
-impl SocketIo for Socket {
+impl Socket for GatewaySocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
         Ok(pipes().state().finish_connect(self.0)?)
     }
@@ -72,7 +72,7 @@ impl SocketIo for Socket {
     }
 }
 
-impl Drop for Socket {
+impl Drop for GatewaySocket {
     fn drop(&mut self) {
         pipes().state().leave(self.0, 0);
     }

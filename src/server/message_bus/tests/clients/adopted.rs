@@ -14,8 +14,7 @@ fn adopt(world: &mut World, adopted: Adopted, more: &[u8]) -> (TestClient, Clien
     if !more.is_empty() {
         client.send_bytes(more);
     }
-    let accept =
-        |id| MemorySocket::accept(&mut listener, ListenerKind::Main, id).map(Stream::connected);
+    let accept = |id| listener.accept(ListenerKind::Main, id).map(Stream::connected);
     world.node(1).bus.connections.adopt(adopted, accept);
     world.settle();
     let hello = world.inbound(1).pop();
