@@ -127,7 +127,10 @@ impl Node {
                 Inbound::Request(client, request) => self.replica.on_request(now, client, request),
                 Inbound::ClientHello(client, account) => self.on_client_hello(now, client, account),
                 Inbound::ClientDrained(client) => self.replica.on_client_drained(client),
-                Inbound::ClientGone(client) => self.replica.on_client_gone(client),
+                Inbound::ClientGone(client) => {
+                    self.ungreeted.retain(|other| *other != client);
+                    self.replica.on_client_gone(client);
+                }
                 Inbound::Http(id, page) => self.serve_page(now, id, page),
                 Inbound::Survey(id) => self.bus.respond_to_survey(id, self.replica.raft()),
                 Inbound::LinkUp(node, boot, address, versions) => {
