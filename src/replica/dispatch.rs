@@ -348,8 +348,8 @@ impl Replica {
     ///
     /// If the result is already recorded, it is committed and is returned immediately. If an
     /// earlier attempt is in the log, the client waits for that entry. Otherwise the write is
-    /// proposed, unless it is expensive and must wait for its turn. `has_turn` says that it has
-    /// done so.
+    /// proposed, unless it is expensive and must wait in the pacer's queue. `has_waited` says that
+    /// it has done so.
     ///
     /// Named sessions are an exception. A closed name can be reused with the same sequence numbers,
     /// and a deposed leader may not know about the close. So their recorded results are returned
@@ -360,7 +360,7 @@ impl Replica {
         mut waiter: Waiter,
         write: Write,
         mut pending: PendingRequest,
-        has_turn: bool,
+        has_waited: bool,
     ) -> Result<(), RequestError> {
         kvstore_store::check_write(&write)?;
         // The check above also runs on old log entries, so it must accept this operation.
@@ -389,7 +389,7 @@ impl Replica {
         self.requests.check_log_share(waiter, &self.raft)?;
         let work_bytes =
             self.state.estimate_write(&write.operation, self.pacer.new_keys(self.raft.log()));
-        if !has_turn && self.pacer.must_wait(now, work_bytes) {
+        if !has_waited && self.pacer.must_wait(now, work_bytes) {
             pending.work_bytes = work_bytes;
             return self.pacer.push(pending);
         }

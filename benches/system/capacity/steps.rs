@@ -195,9 +195,14 @@ impl Run<'_> {
         // three nodes on one machine cannot all use.
         let limit_mib = self.options.history_mib.map_or(data.mib(data.keys), f64::from).max(1.0);
         client.set_history_limit((limit_mib * MIB) as u64)?;
-        // The history is full once it drops revisions.
+        // The history is full once it drops revisions near its limit. Dropping alone does not
+        // show that, because revisions also expire.
         let oldest = client.history()?.value.oldest;
-        while client.history()?.value.oldest == oldest {
+        loop {
+            let history = client.history()?.value;
+            if history.oldest != oldest && history.bytes as f64 / MIB >= 0.9 * limit_mib {
+                break;
+            }
             let count = data.keys / 20;
             data.change_randomly(self.deployment, count, data.txn_puts, |key| data.put(key))?;
         }

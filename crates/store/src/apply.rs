@@ -311,7 +311,7 @@ impl StateMachine {
         let budget = plan.budget.rest();
         self.execute(index, timestamp, plan, |state| {
             let receipt = Receipt { revision, summary };
-            match state.sessions.record(
+            match state.sessions.record_if_new(
                 caller.account,
                 &write,
                 &receipt,
@@ -320,6 +320,7 @@ impl StateMachine {
             ) {
                 SessionCheck::New => Ok(Report::Written(write.operation, receipt, budget)),
                 SessionCheck::Recorded(receipt) => {
+                    // The retry succeeds. `Err` only tells `execute` not to run the plan again.
                     Err(state.written(&write.operation, receipt, true, budget))
                 }
                 SessionCheck::Rejected(error) => Err(Applied::Rejected(error)),
@@ -357,8 +358,8 @@ impl StateMachine {
             Operation::Txn(txn) => {
                 Plan::txn(&self.keyspace, txn, &mut |id| self.leases.check_access(id, writable))
             }
-            // Closing the writer's session always succeeds, because this write first opens that
-            // session if it does not exist.
+            // Closing the writer's session never reports `NotFound`. If that session does not
+            // exist, the session check either opens it first or rejects this write.
             Operation::CloseSession { client }
                 if *client == write.client || self.sessions.is_open(client) =>
             {

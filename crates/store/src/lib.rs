@@ -26,9 +26,9 @@
 //!
 //! A leader may respond to a retry immediately if its result is recorded, because a recorded result
 //! is committed. (A named session needs a linearizable read first, since a closed name can be
-//! reused.) The leader must not reject a write based on the current state, because an entry that is
-//! still in flight could change that state. So [`StateMachine::recorded`] returns only results, and
-//! [`check_write`] inspects only the request.
+//! reused.) The leader must not reject a write based on the current state of its session, because
+//! an entry that is still in flight could change that state. So [`StateMachine::recorded`] returns
+//! only results, and [`check_write`] inspects only the request.
 //!
 //! # Snapshots
 //!
@@ -401,8 +401,8 @@ impl StateMachine {
             + closed
     }
 
-    /// Returns whether `write` has a recorded result or is the entry in progress, without computing
-    /// that result.
+    /// Returns whether `write` has a recorded result, without computing that result. A large write
+    /// that is applied in several steps counts as recorded from the first step on.
     pub fn is_recorded(&self, write: &Write) -> bool {
         self.sessions.recorded(write).is_some()
     }

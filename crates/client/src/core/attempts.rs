@@ -1,12 +1,12 @@
 //! Tracks the attempts of one request, and decides whether a failed request may have been applied.
 //!
-//! A request can have several attempts in flight. The first table shows which attempts may have
-//! reached a node's log.
+//! A request can have several attempts in flight. The first table shows which attempts may take
+//! effect, or already have. A rejected attempt can be in the log, but applying it changes no key.
 //!
-//! | state of the attempt | may be in a log |
+//! | state of the attempt | may take effect |
 //! |---|---|
 //! | not completely written to the socket | no |
-//! | rejected with any error except `LeadershipLost` | no, and never will be |
+//! | rejected with any error except `LeadershipLost` | no, and never will |
 //! | rejected with `LeadershipLost` | yes |
 //! | its connection was lost or abandoned | yes |
 //! | still waiting for a response | yes |
@@ -18,7 +18,7 @@
 //! *other* attempts. A write's id is "generated" if the dispatcher assigned it. It is "given" if
 //! the caller supplied it, in which case another process may have sent the write before.
 //!
-//! | response | no other attempt may be in a log | another attempt may be |
+//! | response | no other attempt may take effect | another attempt may |
 //! |---|---|---|
 //! | `Written` | success | success |
 //! | `NotLeader`, `NoLeader`, `NoCluster`, `LeadershipLost` | retry | retry |

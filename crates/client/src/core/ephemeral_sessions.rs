@@ -51,8 +51,9 @@ struct EphemeralSession {
     /// Whether the session takes no more writes. It is then left to expire.
     is_retired: bool,
     /// Whether the session must be left to expire instead of being closed. An attempt whose
-    /// connection was lost may still arrive, and without the session's cached results the cluster
-    /// would apply it again.
+    /// connection was lost may have been applied or may still arrive. After a close, the cluster
+    /// would reject a retry instead of returning the cached result, so the outcome would stay
+    /// unknown.
     never_close: bool,
 }
 

@@ -13,15 +13,23 @@
 //!
 //! Three rules make entry 9 harmless (Raft paper section 8, thesis 6.3):
 //!
-//! 1. Every attempt of a write has the same client id and sequence number.
-//! 2. Before the state machine changes a key, it calls [`Sessions::record`]. For entry 7, that
-//!    stores the result in A's [session](SessionState) under number 1. For entry 9, it finds that
-//!    result. The client receives it, and no key changes.
+//! 1. Every attempt of a write has the same client id and sequence number. The client changes them
+//!    only when it is certain that no earlier attempt took effect or ever will.
+//! 2. Before the state machine changes a key, it calls [`Sessions::record_if_new`]. For entry 7,
+//!    that stores the result in A's [session](SessionState) under number 1. For entry 9, it finds
+//!    that result. The client receives it, and no key changes.
 //! 3. Sessions are replicated state, like the keys. Every node builds them from the same log and
 //!    saves them in its snapshots, so a new leader or a restarted node also recognizes the retry.
 //!
 //! Memory is limited, so results and sessions are eventually discarded. A retry that arrives after
-//! that is rejected, because it might be a duplicate. The table shows each case:
+//! that is rejected, because it might be a duplicate. There are two exceptions, in which it can be
+//! applied again: its named session was closed, or the cluster was restored from a backup, which
+//! has no sessions.
+//!
+//! A session is *named* if the user chose its id. Otherwise it is *ephemeral*, and its id consists
+//! of a random number and a creation time, `born`. Such an id is recent for 30 seconds, and its
+//! session expires after ten idle minutes. A session keeps at most 256 results, and has discarded
+//! those below the sequence number called its *floor*. The table shows each case:
 //!
 //! ```text
 //! session             sequence number                   response
@@ -39,9 +47,8 @@
 //!
 //! # When a session ends
 //!
-//! A session is *named* if the user chose its id. Otherwise it is *ephemeral*, and its id consists
-//! of a random number and a creation time, `born`. All nodes must end a session at the same entry,
-//! so they measure time by the timestamps in the log, and never by their clocks.
+//! All nodes must end a session at the same entry, so they measure time by the timestamps in the
+//! log, and never by their clocks.
 //!
 //! **An ephemeral id opens at most one session.** Otherwise a late retry would look like the first
 //! write of a new client. An id can open a session only until the end of the
@@ -214,7 +221,7 @@ impl Sessions {
     ///
     /// The write's acknowledgement is processed even if the write is rejected, so a client at its
     /// limit can still free space.
-    pub(super) fn record(
+    pub(super) fn record_if_new(
         &mut self,
         account: Account,
         write: &Write,
@@ -347,8 +354,9 @@ impl Sessions {
     /// Closes a session at a client's request.
     ///
     /// A retry of the session's last write may still be in flight and must not reopen the session.
-    /// So an ephemeral id is remembered as closed, unless it is older than the lifetime and so too
-    /// old to open one.
+    /// So an ephemeral id is remembered as closed, unless it is older than the lifetime. The
+    /// shorter grace period would be enough for safety, because an older id cannot open a session.
+    /// But the later ids are forgotten, the more old ids can be proven unused.
     pub(super) fn close(&mut self, client: &ClientId, timestamp: ClusterTime) {
         let Some(session) = self.table_mut(client).remove(client) else { return };
         let Some(id) = EphemeralId::of(client) else { return };

@@ -36,9 +36,8 @@ const EPHEMERAL_PREFIX: &str = "library:";
 const AFTER_HELP: &str = "\
 Exit status:
   0  success
-  1  negative result: key or lease not found, mismatch, `txn` ran --else, the lock is held \
-     (--no-wait),
-     or `status` found no leader or no node
+  1  negative result: key or lease not found, mismatch, `txn` ran --else, the lock is held
+     (--no-wait), or `status` found no leader or no node
   2  usage error
   3  outcome unknown: the write may have been applied or may still be (or the result could not be
      written to standard output)
@@ -46,12 +45,11 @@ Exit status:
      and --seq may have been applied (failed reads also exit with 4)
 `lock` and `elect` exit with the status of their command, or with 3 if the lock was lost.
 
-If the outcome of a write is unknown, repeat the command with the --client-id and --seq from the \
-error
-message. The write is applied only once, and the retry prints the original result.
-An id of the form library:<32 hex digits> belongs to an ephemeral session, which the cluster keeps \
-for
-ten minutes after its last write. Any other id names a session that is kept until `session close`.
+If the outcome of a write is unknown, repeat the command with the --client-id and --seq from the
+error message. The write is applied only once, and the retry prints the original result.
+An id of the form library:<32 hex digits> belongs to an ephemeral session, which the cluster keeps
+for ten minutes after its last write. Any other id names a session that is kept until
+`session close`.
 
 Arguments after `--` are taken literally: kv_client --port 9001 put -- -k - stores a dash.
 KVSTORE_ENDPOINTS=9001,9002 replaces --port in every command; it has the format of --endpoints.

@@ -19,7 +19,8 @@
 //! A write goes to the leader, if a server hello or a `NotLeader` redirect has named one. Otherwise
 //! it goes to any node, which holds it for up to 150 ms while waiting for a leader. A read goes to
 //! the first of the caller's endpoints that responds. Every attempt of a write has the same client
-//! id and sequence number, so the write is applied once however many attempts arrive.
+//! id and sequence number, so the write is applied once however many attempts arrive. A write gets
+//! a new id only if no attempt under the old one took effect or ever will.
 //!
 //! If a node does not respond within the *hedge delay*, the dispatcher also sends the request to
 //! all other nodes ("fans out").

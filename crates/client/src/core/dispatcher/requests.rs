@@ -350,6 +350,7 @@ impl Dispatcher {
             && !pending.is_in_doubt()
             && self.ephemeral.release_if_stale(slot, cluster_time)
         {
+            // No earlier attempt took effect or ever will, so a new id cannot cause a duplicate.
             pending.identity = None;
         }
         if pending.identity.is_none() {
