@@ -20,7 +20,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::wire::cluster_version::USERS;
 use kvstore_protocol::client::properties::{Flag, Subject, Timing};
 use kvstore_protocol::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
-use kvstore_protocol::client::{Command, RequestBody, RequestError, ResponseBody};
+use kvstore_protocol::client::{Command, RequestBody, RequestError, RequestResult, ResponseBody};
 use kvstore_protocol::peer::PeerMessage;
 
 use super::Replica;
@@ -61,7 +61,7 @@ impl Replica {
     }
 
     /// Checks a request against the users that this node has applied.
-    pub(super) fn authorize(&self, pending: &PendingRequest) -> Result<(), RequestError> {
+    pub(super) fn authorize(&self, pending: &PendingRequest) -> RequestResult {
         let PendingRequest { requester, author, request, .. } = pending;
         let awaits_root = self.awaits_root();
         if !self.state.users().is_enabled() && !awaits_root {
@@ -95,10 +95,7 @@ impl Replica {
 
     /// Checks a request that needs no read index for its result. Returns whether it needs one for
     /// this check.
-    pub(super) fn authorize_on_arrival(
-        &mut self,
-        pending: &PendingRequest,
-    ) -> Result<bool, RequestError> {
+    pub(super) fn authorize_on_arrival(&mut self, pending: &PendingRequest) -> RequestResult<bool> {
         let body = &pending.request.body;
         match self.authorize(pending) {
             Err(_) if self.leader().is_some() && !self.raft.status().is_quarantined => Ok(true),
@@ -177,7 +174,7 @@ impl Replica {
         now: Instant,
         pending: PendingRequest,
         hash: Secret,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         let waiter = pending.waiter();
         let RequestBody::LogIn { name, token, .. } = pending.request.body else {
             self.respond(waiter, ResponseBody::Users(UserReport::Hash(hash)));

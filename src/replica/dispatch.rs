@@ -17,7 +17,8 @@ use kvstore_protocol::client::properties::{Flag, Properties, Route, Timing};
 use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
     Command, ExportStep, ITEM_BYTES, MemberChange, Operation, Range, RangeResult, RequestBody,
-    RequestError, ResponseBody, SeenMembers, StoreError, Txn, UnresponsiveLeader, Write,
+    RequestError, RequestResult, ResponseBody, SeenMembers, StoreError, StoreResult, Txn,
+    UnresponsiveLeader, Write,
 };
 use kvstore_protocol::peer::RelayRequest;
 use kvstore_store::{Recorded, StateMachine};
@@ -53,7 +54,7 @@ impl Replica {
         now: Instant,
         waiter: Waiter,
         mut pending: PendingRequest,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         if self.raft.status().is_quarantined && !pending.request.body.has(Flag::Unjoined) {
             return Err(self.not_leader());
         }
@@ -105,7 +106,7 @@ impl Replica {
 
     /// Rejects a request that a member of an older release could not decode, or removes the fields
     /// that such a member does not know.
-    fn fit_to_cluster_version(&self, pending: &mut PendingRequest) -> Result<(), RequestError> {
+    fn fit_to_cluster_version(&self, pending: &mut PendingRequest) -> RequestResult {
         if !self.supports_users() {
             if pending.request.body.has(Flag::NeedsUsers) {
                 return Err(RequestError::Malformed(
@@ -135,7 +136,7 @@ impl Replica {
         waiter: Waiter,
         pending: PendingRequest,
         work_bytes: &mut u64,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         use RequestBody as R;
         let max_bytes = pending.max_result_bytes;
         // An arm that returns has no response yet, or none at all.
@@ -223,7 +224,7 @@ impl Replica {
         body: ResponseBody,
         max_bytes: usize,
         work_bytes: &mut u64,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         let result_bytes = body.payload_bytes();
         *work_bytes += result_bytes as u64;
         if result_bytes > max_bytes && !matches!(body, ResponseBody::Error(_)) {
@@ -306,7 +307,7 @@ impl Replica {
 
     /// Reports the progress of a connection's watches: after their events, or immediately if it has
     /// none.
-    fn on_watch_progress(&mut self, waiter: Waiter) -> Result<(), RequestError> {
+    fn on_watch_progress(&mut self, waiter: Waiter) -> RequestResult {
         if self.watches.request_progress(waiter) {
             return Ok(());
         }
@@ -320,7 +321,7 @@ impl Replica {
     }
 
     /// Starts a linearizable read.
-    fn on_read(&mut self, now: Instant, mut pending: PendingRequest) -> Result<(), RequestError> {
+    fn on_read(&mut self, now: Instant, mut pending: PendingRequest) -> RequestResult {
         if is_joining(&self.raft) {
             return Err(self.not_leader());
         }
@@ -329,11 +330,7 @@ impl Replica {
     }
 
     /// Starts a read that needs no read index.
-    fn on_stale_read(
-        &mut self,
-        now: Instant,
-        mut pending: PendingRequest,
-    ) -> Result<(), RequestError> {
+    fn on_stale_read(&mut self, now: Instant, mut pending: PendingRequest) -> RequestResult {
         pending.trace.start(now, Progress::Confirmed(now));
         self.requests.reads.push_stale(self.raft.log().applied(), self.with_estimate(pending))
     }
@@ -361,7 +358,7 @@ impl Replica {
         write: Write,
         mut pending: PendingRequest,
         has_waited: bool,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         kvstore_store::check_write(&write)?;
         // The check above also runs on old log entries, so it must accept this operation.
         if matches!(write.operation, Operation::Follow { .. }) {
@@ -443,12 +440,7 @@ impl Replica {
     }
 
     /// Adds a renewal to this turn's log entry.
-    fn on_renewal(
-        &mut self,
-        now: Instant,
-        pending: PendingRequest,
-        id: LeaseId,
-    ) -> Result<(), RequestError> {
+    fn on_renewal(&mut self, now: Instant, pending: PendingRequest, id: LeaseId) -> RequestResult {
         if self.raft.status().transferring_to.is_some() {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
@@ -531,7 +523,7 @@ impl Replica {
         now: Instant,
         pending: PendingRequest,
         step: ExportStep,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         // An export belongs to its account. A node that has restarted without a leader cannot check
         // users, so it must be impossible to get this account without the same token or
         // certificate.
@@ -588,7 +580,7 @@ impl Replica {
     }
 
     /// Responds with the leader's view of the members.
-    fn on_members(&mut self, now: Instant, waiter: Waiter) -> Result<(), RequestError> {
+    fn on_members(&mut self, now: Instant, waiter: Waiter) -> RequestResult {
         let progress = |member| self.snapshots.sender.progress(member);
         if let Some(list) = self.membership.list(now, &self.raft, &self.space, progress) {
             self.respond(waiter, ResponseBody::Members(list));
@@ -604,7 +596,7 @@ impl Replica {
         waiter: Waiter,
         seen: SeenMembers,
         change: &MemberChange,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         if seen != seen_members(&self.raft) {
             return Err(RequestError::MembersMoved);
         }
@@ -616,12 +608,7 @@ impl Replica {
     }
 
     /// Starts a leadership transfer to another node.
-    fn on_transfer(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        to: NodeId,
-    ) -> Result<(), RequestError> {
+    fn on_transfer(&mut self, now: Instant, waiter: Waiter, to: NodeId) -> RequestResult {
         self.leadership_transfer.request(now, waiter, to, &mut self.raft, &self.membership)
     }
 
@@ -671,7 +658,7 @@ impl Replica {
         txn: &Txn,
         max_bytes: usize,
         work_bytes: &mut u64,
-    ) -> Result<ResponseBody, RequestError> {
+    ) -> RequestResult<ResponseBody> {
         let body =
             self.state.read_counted(txn, max_bytes, work_bytes).unwrap_or_else(ResponseBody::Error);
         if let ResponseBody::Outline(_) = body {
@@ -689,7 +676,7 @@ impl Replica {
         &self,
         revision: Revision,
         work_bytes: &mut u64,
-    ) -> Result<ResponseBody, RequestError> {
+    ) -> RequestResult<ResponseBody> {
         let hash = self.state.hash_at(revision, work_bytes).map_err(RequestError::Store)?;
         Ok(ResponseBody::Hash { hash, compacted: self.state.changes().compacted() })
     }
@@ -708,7 +695,7 @@ impl Replica {
         &mut self,
         now: Instant,
         range: &Range,
-        page: Result<RangeResult, StoreError>,
+        page: StoreResult<RangeResult>,
     ) -> ResponseBody {
         if page.as_ref().is_ok_and(|page| page.more && page.pairs.len() as u64 != range.limit) {
             self.hold_revision_of(now, range);

@@ -2,7 +2,7 @@
 
 use kvstore_core::raft::{Envelope, Mark, Ready};
 use kvstore_core::time::Instant;
-use kvstore_storage::{Batch, WriteError};
+use kvstore_storage::{Batch, WriteResult};
 
 use super::{LONG_TURN_BYTES, MAX_APPLY_ENTRIES, Replica, Transport, send};
 
@@ -43,7 +43,7 @@ impl Replica {
         now: Instant,
         clock: &mut dyn FnMut() -> Instant,
         transport: &mut dyn Transport,
-    ) -> Result<(), WriteError> {
+    ) -> WriteResult {
         let mut turn = self.begin_turn(now, clock);
         self.send_entries_and_heartbeats(&mut turn, transport);
         self.apply_already_committed(&mut turn, clock, transport);
@@ -114,7 +114,7 @@ impl Replica {
         &mut self,
         turn: &Turn,
         clock: &mut dyn FnMut() -> Instant,
-    ) -> Result<(), WriteError> {
+    ) -> WriteResult {
         let Some(Ready { hard_state, ref entries, mark, .. }) = turn.ready else { return Ok(()) };
         assert!(self.batch.is_none(), "only one batch may be in flight");
         let is_empty = hard_state.is_none() && entries.is_empty();
@@ -183,7 +183,7 @@ impl Replica {
         now: Instant,
         clock: &mut dyn FnMut() -> Instant,
         transport: &mut dyn Transport,
-    ) -> Result<(), WriteError> {
+    ) -> WriteResult {
         self.membership.step(now, &mut self.raft, &self.space);
         self.manage_space(now);
         self.slowness.check(now, &mut self.raft, &self.space);
@@ -225,7 +225,7 @@ impl Replica {
 
     /// Drops the entries that a snapshot covers, reads back those that Raft needs again, and frees
     /// old history. Then records in the log any sync that the background work has done.
-    fn maintain_log_and_memory(&mut self, now: Instant) -> Result<(), WriteError> {
+    fn maintain_log_and_memory(&mut self, now: Instant) -> WriteResult {
         if self.has_state() {
             self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
             self.release_memory(now);

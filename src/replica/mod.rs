@@ -79,7 +79,7 @@ use kvstore_core::wire::entry::{
 };
 use kvstore_protocol::client::{Command, Request, ResponseBody};
 use kvstore_protocol::peer::{JoinRequest, PeerMessage};
-use kvstore_storage::{Recovered, Storage, StorageEvent, WriteError};
+use kvstore_storage::{Recovered, Storage, StorageEvent, WriteResult};
 use leases::LeaseKeeper;
 pub use membership::{Contact, ContactOf};
 use membership::{LeadershipTransfers, Membership, Removal};
@@ -461,7 +461,7 @@ impl Replica {
     ///
     /// # Panics
     /// If a log write is in flight. Wait until [`Replica::has_unsynced`] returns `false`.
-    pub fn on_removed(&mut self, index: LogIndex) -> Result<Option<LogIndex>, WriteError> {
+    pub fn on_removed(&mut self, index: LogIndex) -> WriteResult<Option<LogIndex>> {
         match self.membership.join.on_removed(index, &mut self.storage)? {
             Removal::Ignored => Ok(None),
             Removal::JoinCancelled => {
@@ -806,7 +806,7 @@ impl Replica {
         now: Instant,
         clock: &mut dyn FnMut() -> Instant,
         transport: &mut dyn Transport,
-    ) -> Result<(), WriteError> {
+    ) -> WriteResult {
         self.snapshots.begin_turn();
         if self.has_snapshot_work(now) {
             self.snapshots.mark_busy(clock);

@@ -42,7 +42,7 @@ impl Replica {
 
     /// Returns the latest cluster configuration, or `None` if this node has none yet.
     pub fn configuration(&self) -> Option<&Configuration> {
-        self.raft.log().configuration()
+        self.raft.configuration()
     }
 
     /// Returns the deadline for the next call to `tick`, or `None` if no timer is set.

@@ -10,7 +10,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::users::Secret;
-use kvstore_protocol::client::{Request, RequestBody, RequestError};
+use kvstore_protocol::client::{Request, RequestBody, RequestResult};
 use ring::hmac;
 
 use super::requests::PendingRequest;
@@ -24,7 +24,7 @@ const PURPOSE: &[u8] = b"kvstore live view";
 const MIN_HASH_BYTES: usize = 53;
 
 /// A browser's connection, and its ticket or the reason why its login has failed.
-pub(crate) type ViewerLogin = (ClientConnection, Result<String, RequestError>);
+pub(crate) type ViewerLogin = (ClientConnection, RequestResult<String>);
 
 impl Replica {
     /// Returns whether a browser may see the live view. `certified` is the user that its
@@ -64,7 +64,7 @@ impl Replica {
     pub(super) fn on_viewer_checked(
         &mut self,
         pending: &PendingRequest,
-        verdict: Result<Secret, RequestError>,
+        verdict: RequestResult<Secret>,
     ) {
         let RequestBody::LogIn { name, .. } = &pending.request.body else {
             unreachable!("a viewer only logs in")

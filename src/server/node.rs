@@ -12,7 +12,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_core::types::account::Account;
 use kvstore_protocol::hello::VotersAt;
-use kvstore_storage::WriteError;
+use kvstore_storage::{WriteError, WriteResult};
 
 use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
@@ -218,11 +218,7 @@ impl Node {
 
     /// Carries out the replica's effects for this turn, then passes its new state and membership to
     /// the message bus and flushes the output.
-    fn process_ready(
-        &mut self,
-        now: Instant,
-        clock: &mut dyn FnMut() -> Instant,
-    ) -> Result<(), WriteError> {
+    fn process_ready(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) -> WriteResult {
         self.replica.process_ready(now, clock, &mut self.bus)?;
         self.bus.set_peer_status(
             self.replica.durable_index(),
@@ -301,7 +297,7 @@ impl Node {
     ///
     /// # Errors
     /// Fails if the removal cannot be written to disk.
-    pub fn take_removal(&mut self) -> Result<Option<LogIndex>, WriteError> {
+    pub fn take_removal(&mut self) -> WriteResult<Option<LogIndex>> {
         if self.replica.has_unsynced() {
             return Ok(None);
         }

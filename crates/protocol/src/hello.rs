@@ -26,7 +26,7 @@ use kvstore_core::types::{
 };
 use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::codec::{DecodeError, Reader, Writer};
+use kvstore_core::wire::codec::{DecodeError, DecodeResult, Reader, Writer};
 use kvstore_core::wire::entry::{Member, PublicKey};
 use kvstore_core::wire::layout::{Field, Omitted, UpTo, formats, layout, put, take};
 use thiserror::Error;
@@ -40,7 +40,7 @@ impl Field for DialNumber {
         put(&value.0, out);
     }
 
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Self, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Self> {
         take(bytes, name).map(Self)
     }
 }
@@ -214,7 +214,7 @@ pub struct ClientHello;
 
 impl ClientHello {
     /// Decodes the hello, which has no fields. Skips any fields that a later release has added.
-    pub fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
+    pub fn decode(bytes: &mut Reader) -> DecodeResult<Self> {
         bytes.rest();
         Ok(Self)
     }
@@ -268,7 +268,7 @@ impl ServerHello {
     }
 
     /// Decodes the hello. Skips any fields that a later release has added.
-    pub fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
+    pub fn decode(bytes: &mut Reader) -> DecodeResult<Self> {
         let hello = take(bytes, "hello")?;
         bytes.rest();
         Ok(hello)
@@ -334,6 +334,9 @@ impl RejectReason {
     ];
 }
 
+/// The result of a step that may reject a connection.
+pub type ConnectionResult<T = ()> = Result<T, Reject>;
+
 /// The last frame on a rejected connection. It explains the rejection, so that the receiver can log
 /// it.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -385,7 +388,7 @@ impl Reject {
     }
 
     /// Decodes a rejection. Any bytes after its fixed fields must be the sender's hello.
-    pub fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
+    pub fn decode(bytes: &mut Reader) -> DecodeResult<Self> {
         let tag = bytes.u8()?;
         let reason = RejectReason::ALL.into_iter().find(|reason| *reason as u8 == tag);
         let reason = reason.ok_or(DecodeError::UnknownTag { what: "rejection reason", tag })?;

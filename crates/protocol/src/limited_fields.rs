@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use kvstore_core::wire::layout::Field;
-use kvstore_core::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
+use kvstore_core::wire::{
+    DecodeError, DecodeResult, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer,
+};
 
 use crate::hello::Reject;
 
@@ -16,7 +18,7 @@ impl Field<Bytes> for Key {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<Bytes, DecodeError> {
+    fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Bytes> {
         let key = bytes.byte_string("key", MAX_KEY_BYTES)?;
         if key.is_empty() {
             Err(DecodeError::Invalid("key: it must have 1 byte to 4 KiB"))
@@ -36,7 +38,7 @@ impl Field<Bytes> for Value {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<Bytes, DecodeError> {
+    fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Bytes> {
         bytes.byte_string("value", MAX_VALUE_BYTES)
     }
 }
@@ -52,7 +54,7 @@ impl Field<String> for Line {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<String, DecodeError> {
+    fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<String> {
         bytes.string("message", Reject::MAX_MESSAGE_BYTES)
     }
 }

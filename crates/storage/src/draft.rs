@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvstore_core::wire::entry::{Snapshot, SnapshotId};
 
 use super::jobs::{JobOutcome, free};
-use super::{Disk, FileHandle, StorageOptions, WriteError, wal};
+use super::{Disk, FileHandle, StorageOptions, WriteResult, wal};
 
 /// The temporary name of a snapshot file until it is complete and synced.
 pub(super) const UNFINISHED_SNAPSHOT: &str = "snapshot.tmp";
@@ -81,7 +81,7 @@ impl Draft {
         disk: &mut dyn Disk,
         options: StorageOptions,
         needed_bytes: u64,
-    ) -> Result<JobOutcome, WriteError> {
+    ) -> WriteResult<JobOutcome> {
         // If the free space is unknown, assume that there is enough.
         let has_space = disk.free_space().map_or(true, |free| free >= needed_bytes);
         let is_written = has_space
@@ -100,11 +100,7 @@ impl Draft {
         Ok(JobOutcome::Written(self))
     }
 
-    fn write_part(
-        &mut self,
-        disk: &mut dyn Disk,
-        options: StorageOptions,
-    ) -> Result<(), WriteError> {
+    fn write_part(&mut self, disk: &mut dyn Disk, options: StorageOptions) -> WriteResult {
         let file = match &mut self.file {
             Some(file) => file,
             none => none.insert(wal::create(disk, UNFINISHED_SNAPSHOT)?),
@@ -128,11 +124,7 @@ impl Draft {
     }
 
     /// Removes the file and drops the bytes that were not written.
-    pub(super) fn discard(
-        self,
-        disk: &mut dyn Disk,
-        options: StorageOptions,
-    ) -> Result<(), WriteError> {
+    pub(super) fn discard(self, disk: &mut dyn Disk, options: StorageOptions) -> WriteResult {
         let name = match &self.name {
             Some(name) if self.is_named() => name,
             _ => UNFINISHED_SNAPSHOT,

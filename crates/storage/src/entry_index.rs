@@ -18,7 +18,7 @@ use super::jobs::{JobOutcome, JobWork};
 use super::segment::{RecordKind, Salt, SegmentHeader, record_at, record_bytes};
 use super::state::StoredBatch;
 use super::wal::{self, segment_name};
-use super::{Storage, StorageEvent, WriteError};
+use super::{Storage, StorageEvent, WriteError, WriteResult};
 
 /// The maximum number of reads of entries in flight: one for the state machine and one for each
 /// other member.
@@ -98,7 +98,7 @@ pub(super) fn indexes_of(entries: &[Entry]) -> Range<LogIndex> {
 pub(super) struct EntryRead(Vec<(Span, Range<LogIndex>)>);
 
 /// Consecutive batches of entries, or the reason why the next one cannot be read.
-type Batches<'a> = &'a mut dyn Iterator<Item = Result<Vec<Entry>, WriteError>>;
+type Batches<'a> = &'a mut dyn Iterator<Item = WriteResult<Vec<Entry>>>;
 pub(super) type Replay = Box<dyn FnOnce(Batches<'_>) + Send>;
 
 impl EntryRead {
@@ -124,7 +124,7 @@ impl EntryRead {
     pub(super) fn batches(
         &self,
         disk: &mut dyn Disk,
-    ) -> impl Iterator<Item = Result<Vec<Entry>, WriteError>> {
+    ) -> impl Iterator<Item = WriteResult<Vec<Entry>>> {
         self.0.iter().map(move |(span, indexes)| {
             let name = segment_name(span.salt.segment);
             span.read(disk, &name, indexes)
@@ -200,7 +200,7 @@ impl Storage {
     pub fn replay_entries<T: Send + 'static>(
         &mut self,
         from: LogIndex,
-        replay: impl FnOnce(Batches<'_>) -> Result<T, WriteError> + Send + 'static,
+        replay: impl FnOnce(Batches<'_>) -> WriteResult<T> + Send + 'static,
     ) -> Receiver<T> {
         let (sender, result) = mpsc::channel();
         let replay: Replay = Box::new(move |batches| match replay(batches) {
@@ -215,8 +215,8 @@ impl Storage {
     pub(super) fn on_entries_read(
         &mut self,
         read: &EntryRead,
-        entries: Result<Vec<Entry>, WriteError>,
-    ) -> Result<Option<StorageEvent>, WriteError> {
+        entries: WriteResult<Vec<Entry>>,
+    ) -> WriteResult<Option<StorageEvent>> {
         let (span, indexes) = &read.0[0];
         self.entry_reads.remove(&indexes.start);
         // A segment that was released during the read may have been renamed or overwritten, which

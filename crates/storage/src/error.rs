@@ -25,6 +25,12 @@ pub struct WriteError {
     pub is_full: bool,
 }
 
+/// The result of a step in opening a data directory.
+pub type OpenResult<T = ()> = Result<T, OpenError>;
+
+/// The result of an operation on open storage.
+pub type WriteResult<T = ()> = Result<T, WriteError>;
+
 /// The reason why a data directory cannot be opened. Each message says what the operator should do.
 #[derive(Debug, Error)]
 pub enum OpenError {

@@ -14,13 +14,13 @@ use super::segment::{RecordKind, torn_tail};
 use super::snapshot_file::is_snapshot_name;
 use super::spares::{SPARE, is_recycled_name};
 use super::state::StoredBatch;
-use super::{MAX_SEGMENT_BYTES, OpenError, Recovered, StorageOptions, recovered, wal};
+use super::{MAX_SEGMENT_BYTES, OpenResult, Recovered, StorageOptions, recovered, wal};
 
 /// The report that [`inspect`] returns.
 #[derive(Debug)]
 pub struct Inspection {
     /// A report for each segment in order, or the error that prevented reading it.
-    pub segments: Vec<Result<SegmentReport, OpenError>>,
+    pub segments: Vec<OpenResult<SegmentReport>>,
     /// All files that are not segments, sorted by name.
     pub files: Vec<FileReport>,
     /// The state replayed from the readable part of the log, or `None` if there is no log. Its boot
@@ -31,7 +31,7 @@ pub struct Inspection {
     /// Whether a node could start from this directory and, if not, the error that it would report.
     /// Success comes with the incomplete write that recovery would drop from the last segment, if
     /// any.
-    pub verdict: Result<Option<TornTail>, OpenError>,
+    pub verdict: OpenResult<Option<TornTail>>,
 }
 
 /// A summary of one log segment.
@@ -146,7 +146,7 @@ fn begin_start(
     disk: &mut dyn Disk,
     options: StorageOptions,
     survey: &mut Option<Survey>,
-) -> Result<Option<TornTail>, OpenError> {
+) -> OpenResult<Option<TornTail>> {
     recovery::check_restored(disk)?;
     recovery::survey(disk, None, options.versions, usize::MAX, None, survey)?;
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);

@@ -16,7 +16,7 @@ use super::entry_index::{EntryRead, Replay};
 use super::loading::{self, Decode, Rebuild};
 use super::reading::SnapshotRead;
 use super::wal::{self, LogWrite, Obsolete};
-use super::{Disk, FileHandle, StorageOptions, WriteError, evidence, spares};
+use super::{Disk, FileHandle, StorageOptions, WriteResult, evidence, spares};
 
 /// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for
 /// each freed block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but
@@ -50,7 +50,7 @@ pub enum JobKind {
 
 /// The result of a completed [`Job`].
 #[derive(Debug)]
-pub struct FinishedJob(pub(super) Result<JobOutcome, WriteError>);
+pub struct FinishedJob(pub(super) WriteResult<JobOutcome>);
 
 pub(super) enum JobWork {
     /// Makes one log record durable.
@@ -99,7 +99,7 @@ pub(super) enum JobOutcome {
     Read(Sender<Bytes>, Bytes),
     /// A read of log entries and its result. An error is fatal only if the log still has the
     /// segment.
-    Entries(EntryRead, Result<Vec<Entry>, WriteError>),
+    Entries(EntryRead, WriteResult<Vec<Entry>>),
     /// The job has no result to report.
     Nothing,
 }
@@ -127,7 +127,7 @@ impl Job {
         FinishedJob(self.try_run(disk))
     }
 
-    fn try_run(self, disk: &mut dyn Disk) -> Result<JobOutcome, WriteError> {
+    fn try_run(self, disk: &mut dyn Disk) -> WriteResult<JobOutcome> {
         let options = self.options;
         match self.work {
             JobWork::Log(write) => return write.run(disk, options).map(JobOutcome::Logged),
@@ -161,11 +161,7 @@ impl Job {
 }
 
 /// Frees the blocks of an unlinked snapshot file in small steps.
-pub(super) fn free(
-    disk: &mut dyn Disk,
-    options: StorageOptions,
-    file: &FileHandle,
-) -> Result<(), WriteError> {
+pub(super) fn free(disk: &mut dyn Disk, options: StorageOptions, file: &FileHandle) -> WriteResult {
     while file.shorten(FREED_BYTES) {
         match wal::sync(disk, options, "", file) {
             Err(error) if !error.is_full => return Err(error),

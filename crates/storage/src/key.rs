@@ -1,6 +1,6 @@
 //! The private key with which a node proves that it runs on this data directory.
 
-use super::{OpenError, Storage, disk, recovery, wal};
+use super::{OpenResult, Storage, disk, recovery, wal};
 
 /// The name of the file, which holds only the 32 bytes of the key.
 pub(super) const KEY: &str = "key";
@@ -13,7 +13,7 @@ impl Storage {
     ///
     /// # Errors
     /// Fails if the file cannot be read or written.
-    pub fn private_key(&mut self, random: [u8; 32]) -> Result<[u8; 32], OpenError> {
+    pub fn private_key(&mut self, random: [u8; 32]) -> OpenResult<[u8; 32]> {
         let options = self.wal.options();
         let disk = &mut *self.disk;
         if !recovery::list(disk)?.iter().any(|name| name == KEY) {

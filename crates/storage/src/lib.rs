@@ -69,7 +69,7 @@ pub use backup::{BackupError, BackupWriter};
 use bytes::Bytes;
 pub use disk::{Disk, DiskFile, FileDisk, FileHandle};
 use entry_index::{EntryIndex, indexes_of};
-pub use error::{OpenError, WriteError};
+pub use error::{OpenError, OpenResult, WriteError, WriteResult};
 pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, TornTail, has_joined, inspect};
 pub use jobs::{FinishedJob, Job, JobKind};
 use jobs::{JobOutcome, JobWork};
@@ -274,7 +274,7 @@ impl Storage {
         node: NodeId,
         options: StorageOptions,
         incarnation: Incarnation,
-    ) -> Result<(Self, Recovered), OpenError> {
+    ) -> OpenResult<(Self, Recovered)> {
         recovery::check_restored(&mut disk)?;
         Self::open_any(Box::new(disk), node, options, incarnation, None)
     }
@@ -290,7 +290,7 @@ impl Storage {
         member: Member,
         options: StorageOptions,
         snapshot: Snapshot,
-    ) -> Result<(Self, Recovered), OpenError> {
+    ) -> OpenResult<(Self, Recovered)> {
         let known = RecoveredSnapshot { snapshot, state: Vec::new() };
         Self::open_any(Box::new(disk), member.id, options, member.incarnation, Some(known))
     }
@@ -303,7 +303,7 @@ impl Storage {
         options: StorageOptions,
         incarnation: Incarnation,
         known: Option<RecoveredSnapshot>,
-    ) -> Result<(Self, Recovered), OpenError> {
+    ) -> OpenResult<(Self, Recovered)> {
         let options = options.rounded();
         let mut survey = None;
         recovery::survey(
@@ -368,7 +368,7 @@ impl Storage {
     /// Panics if the batch contradicts the stored state: a gap in the entries, a decreasing term,
     /// an entry with a term above the hard state's, a second vote in one term, or an entry 1 that
     /// is not a configuration. Also panics if a write is [in flight](Storage::is_writing).
-    pub fn persist(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
+    pub fn persist(&mut self, batch: &Batch<'_>) -> WriteResult {
         if batch.is_empty() {
             return self.usable();
         }
@@ -386,7 +386,7 @@ impl Storage {
     ///
     /// # Panics
     /// The same as for [`Storage::persist`].
-    pub fn begin_persist(&mut self, batch: &Batch<'_>) -> Result<(), WriteError> {
+    pub fn begin_persist(&mut self, batch: &Batch<'_>) -> WriteResult {
         let mut write = self.append_batch(batch)?;
         write.marker = self.wal.next_marker();
         self.begin_log_write(write)
@@ -397,7 +397,7 @@ impl Storage {
         self.wal.is_writing()
     }
 
-    fn append_batch(&mut self, batch: &Batch<'_>) -> Result<LogWrite, WriteError> {
+    fn append_batch(&mut self, batch: &Batch<'_>) -> WriteResult<LogWrite> {
         self.usable()?;
         let contradiction = self.summary.contradiction(batch);
         assert!(contradiction.is_none(), "this must never be stored: {contradiction:?}");
@@ -410,14 +410,14 @@ impl Storage {
     }
 
     /// Carries out a log write on this thread.
-    fn write_log(&mut self, write: LogWrite) -> Result<(), WriteError> {
+    fn write_log(&mut self, write: LogWrite) -> WriteResult {
         let file = self.write(|wal, disk| write.run(disk, wal.options()))?;
         self.on_logged(file);
         Ok(())
     }
 
     /// Starts a log write as a job, which a healthy disk completes before this call returns.
-    fn begin_log_write(&mut self, write: LogWrite) -> Result<(), WriteError> {
+    fn begin_log_write(&mut self, write: LogWrite) -> WriteResult {
         let job = Job { options: self.wal.options(), work: JobWork::Log(write) };
         let outcome =
             self.write(|_, disk| disk.begin(job).map(|finished| finished.0).transpose())?;
@@ -460,7 +460,7 @@ impl Storage {
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
-    pub fn mark_synced(&mut self) -> Result<(), WriteError> {
+    pub fn mark_synced(&mut self) -> WriteResult {
         self.write(|wal, disk| wal.mark_synced(disk))
     }
 
@@ -503,7 +503,7 @@ impl Storage {
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
-    pub fn next_event(&mut self) -> Result<Option<StorageEvent>, WriteError> {
+    pub fn next_event(&mut self) -> WriteResult<Option<StorageEvent>> {
         self.usable()?;
         self.close_replaced();
         while let Some(FinishedJob(outcome)) =
@@ -556,15 +556,15 @@ impl Storage {
     }
 
     /// Returns the error of an earlier write, if one has failed.
-    fn usable(&self) -> Result<(), WriteError> {
+    fn usable(&self) -> WriteResult {
         self.failed.clone().map_or(Ok(()), Err)
     }
 
     /// Runs `act` unless an earlier write has failed. If `act` fails, so do all later writes.
     fn write<T>(
         &mut self,
-        act: impl FnOnce(&mut Wal, &mut dyn Disk) -> Result<T, WriteError>,
-    ) -> Result<T, WriteError> {
+        act: impl FnOnce(&mut Wal, &mut dyn Disk) -> WriteResult<T>,
+    ) -> WriteResult<T> {
         self.usable()?;
         let result = act(&mut self.wal, &mut *self.disk);
         self.failed = result.as_ref().err().cloned();

@@ -12,7 +12,7 @@ use kvstore_core::wire::entry::{Entry, SnapshotId};
 use super::disk::{self, Disk};
 use super::jobs::JobWork;
 use super::snapshot_file::{SnapshotCheck, snapshot_name};
-use super::{RecoveredSnapshot, Storage, WriteError, salvage, wal};
+use super::{RecoveredSnapshot, Storage, WriteResult, salvage, wal};
 
 /// The number of bytes to read at a time.
 const SLICE_BYTES: u64 = 256 << 10;
@@ -77,7 +77,7 @@ pub(super) fn decode(disk: &mut dyn Disk, id: SnapshotId, decode: Decode) {
 
 /// Passes the directory's snapshot and entries to `rebuild`. The event loop may be storing a vote
 /// meanwhile, so the end of the log can look damaged, which [`salvage()`] tolerates.
-pub(super) fn reread(disk: &mut dyn Disk, rebuild: Rebuild) -> Result<(), WriteError> {
+pub(super) fn reread(disk: &mut dyn Disk, rebuild: Rebuild) -> WriteResult {
     let found = salvage(disk).map_err(|error| error.to_string());
     let rebuilt = found.and_then(|found| rebuild(found.snapshot, found.entries));
     rebuilt.map_err(|why| wal::failed(disk, "reload", "", &io::Error::other(why)))

@@ -11,7 +11,7 @@ use kvstore_core::wire::entry::SnapshotId;
 use super::disk::{self, Disk, FileHandle};
 use super::jobs::{JobOutcome, JobWork};
 use super::snapshot_file::{SnapshotCheck, SnapshotFileError, snapshot_name};
-use super::{Storage, WriteError, wal};
+use super::{Storage, WriteResult, wal};
 
 /// The maximum number of snapshot reads in flight. The limit exceeds the number of readers, because
 /// one reader can have several reads in flight. On a slow disk, a transfer can start again before
@@ -40,7 +40,7 @@ pub(super) struct SnapshotRead {
 }
 
 impl SnapshotRead {
-    pub(super) fn read(self, disk: &mut dyn Disk) -> Result<JobOutcome, WriteError> {
+    pub(super) fn read(self, disk: &mut dyn Disk) -> WriteResult<JobOutcome> {
         let bytes = disk::read_exact(&self.file, self.offset, self.bytes)
             .map_err(|cause| wal::failed(disk, "read", &snapshot_name(self.index), &cause))?;
         Ok(JobOutcome::Read(self.to, bytes.into()))
@@ -82,7 +82,7 @@ impl Storage {
     /// # Errors
     /// Fails if the file cannot be opened. The log depends on this file, so the process must exit
     /// as after a failed write.
-    pub fn open_snapshot(&mut self) -> Result<Option<OpenSnapshot>, WriteError> {
+    pub fn open_snapshot(&mut self) -> WriteResult<Option<OpenSnapshot>> {
         let Some(id) = self.summary.state.snapshot else { return Ok(None) };
         let file = self.snapshot_file(id.index);
         let file = self.write(|_, disk| {
@@ -113,7 +113,7 @@ impl Storage {
         snapshot: &mut OpenSnapshot,
         offset: u64,
         max_bytes: usize,
-    ) -> Result<Option<Bytes>, WriteError> {
+    ) -> WriteResult<Option<Bytes>> {
         let left = snapshot.id.bytes.saturating_sub(offset);
         let bytes = max_bytes.min(usize::try_from(left).unwrap_or(usize::MAX));
         if bytes == 0 {

@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 use kvstore_core::types::{LogIndex, Term};
-use kvstore_core::wire::DecodeError;
+use kvstore_core::wire::DecodeResult;
 use kvstore_core::wire::entry::{Entry, SnapshotId};
 use kvstore_core::wire::layout::take_whole;
 
@@ -22,7 +22,7 @@ use super::segment::{PAGE_BYTES, RecordKind, Salt, SegmentHeader, guess_salt, sc
 use super::snapshot_file::snapshot_index;
 use super::state::{DurableState, StoredBatch};
 use super::wal::segment_name;
-use super::{OpenError, RecoveredSnapshot};
+use super::{OpenError, OpenResult, RecoveredSnapshot};
 
 /// The snapshot and log entries that [`salvage`] could read from a damaged data directory.
 #[derive(Debug)]
@@ -90,7 +90,7 @@ struct ReadableLog {
 /// # Errors
 /// Fails if the operating system cannot read a file, or if an intact file has a format that this
 /// program does not support.
-pub fn salvage(disk: &mut dyn Disk) -> Result<Salvaged, OpenError> {
+pub fn salvage(disk: &mut dyn Disk) -> OpenResult<Salvaged> {
     let mut remains = ReadableLog::default();
     for number in segment_numbers(disk)? {
         remains.read_segment(disk, number)?;
@@ -162,7 +162,7 @@ impl Salvaged {
 }
 
 impl ReadableLog {
-    fn read_segment(&mut self, disk: &mut dyn Disk, number: u64) -> Result<(), OpenError> {
+    fn read_segment(&mut self, disk: &mut dyn Disk, number: u64) -> OpenResult {
         let name = segment_name(number);
         let (file, size_bytes) = open(disk, &name)?;
         let bytes = disk::read_exact(&file, 0, size_bytes as usize)
@@ -224,7 +224,7 @@ impl ReadableLog {
 
     /// Decodes an intact record into its effect on the log entries. Returns `None` if it has no
     /// such effect.
-    fn decode(&mut self, kind: RecordKind, payload: Bytes) -> Result<Option<Change>, DecodeError> {
+    fn decode(&mut self, kind: RecordKind, payload: Bytes) -> DecodeResult<Option<Change>> {
         Ok(match kind {
             RecordKind::State => {
                 let DurableState { last: (index, term), snapshot, .. } =

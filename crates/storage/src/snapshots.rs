@@ -30,7 +30,7 @@ use super::jobs::JobWork;
 use super::segment::RecordKind;
 use super::snapshot_file::{self, SnapshotCheck, SnapshotFileError, snapshot_name};
 use super::wal::{LogWrite, Obsolete};
-use super::{AfterWrite, JobKind, Storage, StorageEvent, WriteError};
+use super::{AfterWrite, JobKind, Storage, StorageEvent, WriteResult};
 
 /// A node stops accepting snapshot chunks once this many received bytes are waiting to be written
 /// to disk. The last accepted chunk may exceed the limit.
@@ -169,7 +169,7 @@ impl Storage {
     /// # Panics
     /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, if the snapshot does not
     /// match this log, or if a log write is in flight.
-    pub fn save_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
+    pub fn save_snapshot(&mut self) -> WriteResult<(SnapshotId, Snapshot)> {
         let (id, snapshot) = self.take_written();
         let write = self.record_snapshot(id, false)?;
         self.begin_log_write(write)?;
@@ -186,7 +186,7 @@ impl Storage {
     /// Panics if [`StorageEvent::SnapshotWritten`] has not been reported, if the snapshot is not
     /// newer than the current one, if its term is above the hard state's, or if a log write is in
     /// flight.
-    pub fn install_snapshot(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
+    pub fn install_snapshot(&mut self) -> WriteResult<(SnapshotId, Snapshot)> {
         let (id, snapshot) = self.take_written();
         let write = self.record_snapshot(id, true)?;
         self.write_log(write)?;
@@ -201,7 +201,7 @@ impl Storage {
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
-    pub fn install_snapshot_keeping_log(&mut self) -> Result<(SnapshotId, Snapshot), WriteError> {
+    pub fn install_snapshot_keeping_log(&mut self) -> WriteResult<(SnapshotId, Snapshot)> {
         let (id, snapshot) = self.take_written();
         let write = self.record_snapshot(id, false)?;
         self.write_log(write)?;
@@ -353,11 +353,7 @@ impl Storage {
     }
 
     /// Returns the write that appends the record for a snapshot whose file is durable.
-    fn record_snapshot(
-        &mut self,
-        id: SnapshotId,
-        resets_log: bool,
-    ) -> Result<LogWrite, WriteError> {
+    fn record_snapshot(&mut self, id: SnapshotId, resets_log: bool) -> WriteResult<LogWrite> {
         self.usable()?;
         let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
         assert!(contradiction.is_none(), "this must never be recorded: {contradiction:?}");

@@ -4,7 +4,7 @@
 //! A background job ([`super::jobs`]) prepares the next spare long before the log needs it.
 
 use super::wal::{create, remove, rename, sync, write};
-use super::{Disk, StorageOptions, WriteError};
+use super::{Disk, StorageOptions, WriteResult};
 
 /// The file name of a blank spare: a zero-filled file that will become a log segment.
 pub(super) const SPARE: &str = "spare.wal";
@@ -107,7 +107,7 @@ pub(super) fn make(
     disk: &mut dyn Disk,
     options: StorageOptions,
     part_bytes: u64,
-) -> Result<Option<String>, WriteError> {
+) -> WriteResult<Option<String>> {
     match fill(disk, options, part_bytes) {
         Ok(()) => {
             rename(disk, options, UNFINISHED_SPARE, SPARE)?;
@@ -120,7 +120,7 @@ pub(super) fn make(
     }
 }
 
-fn fill(disk: &mut dyn Disk, options: StorageOptions, part_bytes: u64) -> Result<(), WriteError> {
+fn fill(disk: &mut dyn Disk, options: StorageOptions, part_bytes: u64) -> WriteResult {
     let file = create(disk, UNFINISHED_SPARE)?;
     for start in (0..options.segment_bytes).step_by(part_bytes as usize) {
         let end = options.segment_bytes.min(start + part_bytes) as usize;

@@ -28,7 +28,7 @@ use super::segment::{
 };
 use super::spares::{SPARE, Spares, recycled_name};
 use super::state::LogSummary;
-use super::{StorageOptions, WriteError};
+use super::{StorageOptions, WriteError, WriteResult};
 
 /// The temporary name of a segment that is created on demand, because no preallocated file is ready
 /// or a batch is too large for one.
@@ -125,7 +125,7 @@ pub(super) fn clear(
     disk: &mut dyn Disk,
     options: StorageOptions,
     obsolete: Vec<Obsolete>,
-) -> Result<Vec<String>, WriteError> {
+) -> WriteResult<Vec<String>> {
     let mut spares = Vec::new();
     for file in obsolete {
         match file {
@@ -171,7 +171,7 @@ impl LogWrite {
         self,
         disk: &mut dyn Disk,
         options: StorageOptions,
-    ) -> Result<FileHandle, WriteError> {
+    ) -> WriteResult<FileHandle> {
         let (file, name) = match self.target {
             Target::Active(file) => (file, self.name.as_str()),
             Target::Spare(ref name) => (
@@ -224,7 +224,7 @@ impl Wal {
         options: StorageOptions,
         summary: &LogSummary,
         mut spares: Spares,
-    ) -> Result<Self, WriteError> {
+    ) -> WriteResult<Self> {
         let opening =
             Opening { options, segment: 1, chain: RecordChain { checksum: 0, last: 0 }, synced: 0 };
         let (mut active, chain, write) = opening.begin(&mut spares, summary, None);
@@ -319,7 +319,7 @@ impl Wal {
         disk: &mut dyn Disk,
         from: usize,
         records: &[u8],
-    ) -> Result<(), WriteError> {
+    ) -> WriteResult {
         assert_eq!(
             from + records.len(),
             self.active.offset,
@@ -330,7 +330,7 @@ impl Wal {
     }
 
     /// Carries out `write` on this thread.
-    pub(super) fn run(&mut self, disk: &mut dyn Disk, write: LogWrite) -> Result<(), WriteError> {
+    pub(super) fn run(&mut self, disk: &mut dyn Disk, write: LogWrite) -> WriteResult {
         self.on_written(write.run(disk, self.options)?);
         Ok(())
     }
@@ -377,7 +377,7 @@ impl Wal {
 
     /// Writes a marker record that says how far the log is synced, unless the log already contains
     /// that position. The marker itself is not synced.
-    pub(super) fn mark_synced(&mut self, disk: &mut dyn Disk) -> Result<(), WriteError> {
+    pub(super) fn mark_synced(&mut self, disk: &mut dyn Disk) -> WriteResult {
         if !self.is_writing()
             && let Some((offset, page)) = self.next_marker()
             && let Some(file) = &self.active.file
@@ -509,7 +509,7 @@ fn padded_to_page(out: Writer) -> Vec<u8> {
     bytes
 }
 
-pub(super) fn create(disk: &mut dyn Disk, name: &str) -> Result<FileHandle, WriteError> {
+pub(super) fn create(disk: &mut dyn Disk, name: &str) -> WriteResult<FileHandle> {
     disk.create(name).map_err(|cause| failed(disk, "create", name, &cause))
 }
 
@@ -519,7 +519,7 @@ pub(super) fn write(
     file: &FileHandle,
     offset: usize,
     bytes: &[u8],
-) -> Result<(), WriteError> {
+) -> WriteResult {
     disk::write_all(file, offset as u64, bytes).map_err(|cause| failed(disk, "write", name, &cause))
 }
 
@@ -528,13 +528,13 @@ pub(super) fn sync(
     options: StorageOptions,
     name: &str,
     file: &FileHandle,
-) -> Result<(), WriteError> {
+) -> WriteResult {
     let synced = if options.sync { file.sync() } else { Ok(()) };
     synced.map_err(|cause| failed(disk, "sync", name, &cause))
 }
 
 /// Removes a file that the log does not depend on. A missing file is not an error.
-pub(super) fn remove(disk: &mut dyn Disk, name: &str) -> Result<(), WriteError> {
+pub(super) fn remove(disk: &mut dyn Disk, name: &str) -> WriteResult {
     match disk.remove(name) {
         Err(cause) if cause.kind() != io::ErrorKind::NotFound => {
             Err(failed(disk, "remove", name, &cause))
@@ -544,7 +544,7 @@ pub(super) fn remove(disk: &mut dyn Disk, name: &str) -> Result<(), WriteError> 
 }
 
 /// Syncs the directory, unless syncing is disabled.
-pub(super) fn sync_names(disk: &mut dyn Disk, options: StorageOptions) -> Result<(), WriteError> {
+pub(super) fn sync_names(disk: &mut dyn Disk, options: StorageOptions) -> WriteResult {
     let synced = if options.sync { disk.sync_dir() } else { Ok(()) };
     synced.map_err(|cause| failed(disk, "sync the directory of", SPARE, &cause))
 }
@@ -554,7 +554,7 @@ pub(super) fn rename(
     options: StorageOptions,
     from: &str,
     to: &str,
-) -> Result<(), WriteError> {
+) -> WriteResult {
     disk.rename(from, to).map_err(|cause| failed(disk, "rename", from, &cause))?;
     sync_names(disk, options)
 }

@@ -10,7 +10,9 @@ use kvstore_core::types::{
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_protocol::client::properties::Effect;
 use kvstore_protocol::client::users::{Author, UserCommand};
-use kvstore_protocol::client::{Command, Operation, Outcome, RequestError, StoreError, Write};
+use kvstore_protocol::client::{
+    Command, Operation, Outcome, RequestError, RequestResult, StoreError, Write,
+};
 
 use super::keyspace::Budget;
 use super::lease::Payer;
@@ -194,11 +196,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// Fails, and changes nothing, if `author` would get an error for this write.
-    pub fn apply_imported(
-        &mut self,
-        author: &Author,
-        operation: Operation,
-    ) -> Result<(), RequestError> {
+    pub fn apply_imported(&mut self, author: &Author, operation: Operation) -> RequestResult {
         let client = ClientId::Ephemeral { born: self.cluster_time, nonce: 0 };
         let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
         check_write(&write)?;

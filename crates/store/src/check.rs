@@ -8,7 +8,7 @@ use kvstore_core::types::{ClientId, Sequence};
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
 use kvstore_protocol::client::{
     KeyRange, MAX_BOUND_BYTES, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, Op, Operation, RangeEnd,
-    RequestError, StoreError, Txn, Write,
+    RequestError, RequestResult, StoreError, StoreResult, Txn, Write,
 };
 
 use super::store::{Span, Spans};
@@ -24,7 +24,7 @@ use super::store::{Span, Spans};
 /// - the sequence number is 0 or the key is empty,
 /// - the write acknowledges its own response, which the client cannot have received, or
 /// - a named session closes itself (a retry would reopen it).
-pub fn check_write(write: &Write) -> Result<(), RequestError> {
+pub fn check_write(write: &Write) -> RequestResult {
     let malformed = |message: &str| Err(RequestError::Malformed(message.into()));
     if write.sequence == Sequence(0) {
         return malformed("invalid sequence number 0: number writes from 1");
@@ -72,7 +72,7 @@ pub fn check_write(write: &Write) -> Result<(), RequestError> {
 ///
 /// # Errors
 /// [`RequestError::TooLarge`] if one has.
-pub fn check_write_size(operation: &Operation, limit: usize) -> Result<(), RequestError> {
+pub fn check_write_size(operation: &Operation, limit: usize) -> RequestResult {
     match operation {
         Operation::Put { value, .. } => check_size("value", value.len(), limit),
         Operation::CompareAndSet { expected, new, .. } => {
@@ -89,14 +89,14 @@ pub fn check_write_size(operation: &Operation, limit: usize) -> Result<(), Reque
 /// [`RequestError::TooLarge`] if a key or the whole transaction is too large.
 /// [`RequestError::Store`] if the transaction has too many operations or levels, has an empty key,
 /// or could write a key twice.
-pub fn check_txn(txn: &Txn) -> Result<(), RequestError> {
+pub fn check_txn(txn: &Txn) -> RequestResult {
     txn.check_limits().map_err(RequestError::Store)?;
     check_size("transaction", txn.payload_bytes(), MAX_REQUEST_BYTES)?;
     Writes::of_txn(txn).map(drop)
 }
 
 /// Rejects a range that consists of the empty key.
-pub fn check_not_empty(keys: &KeyRange) -> Result<(), StoreError> {
+pub fn check_not_empty(keys: &KeyRange) -> StoreResult {
     if keys.end == RangeEnd::Single && keys.start.is_empty() {
         Err(StoreError::EmptyKey)
     } else {
@@ -104,7 +104,7 @@ pub fn check_not_empty(keys: &KeyRange) -> Result<(), StoreError> {
     }
 }
 
-fn check_keys(keys: &KeyRange) -> Result<(), RequestError> {
+fn check_keys(keys: &KeyRange) -> RequestResult {
     check_not_empty(keys).map_err(RequestError::Store)?;
     match &keys.end {
         RangeEnd::Single => check_size("key", keys.start.len(), MAX_KEY_BYTES),
@@ -115,7 +115,7 @@ fn check_keys(keys: &KeyRange) -> Result<(), RequestError> {
     }
 }
 
-fn check_size(what: &str, bytes: usize, limit: usize) -> Result<(), RequestError> {
+fn check_size(what: &str, bytes: usize, limit: usize) -> RequestResult {
     if bytes > limit {
         return Err(RequestError::TooLarge(format!(
             "the {what} has {bytes} bytes, but the limit is {limit}"
@@ -132,7 +132,7 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    fn of_txn(txn: &'a Txn) -> Result<Self, RequestError> {
+    fn of_txn(txn: &'a Txn) -> RequestResult<Self> {
         for compare in &txn.compares {
             check_keys(&compare.keys)?;
         }
@@ -146,7 +146,7 @@ impl<'a> Writes<'a> {
         Ok(writes)
     }
 
-    fn of_branch(ops: &'a [Op]) -> Result<Self, RequestError> {
+    fn of_branch(ops: &'a [Op]) -> RequestResult<Self> {
         let mut writes = Self::default();
         for op in ops {
             match op {
@@ -178,7 +178,7 @@ impl<'a> Writes<'a> {
 
     /// Adds the writes of one more operation. Deletes may overlap each other, but a put may overlap
     /// nothing.
-    fn add(&mut self, puts: &[&'a [u8]], deletes: Vec<Span>) -> Result<(), RequestError> {
+    fn add(&mut self, puts: &[&'a [u8]], deletes: Vec<Span>) -> RequestResult {
         let covers_a_put = |span: &Span| {
             let mut later =
                 self.puts.range::<[u8], _>((Bound::Included(&span.start[..]), Bound::Unbounded));

@@ -17,7 +17,9 @@ use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex};
 use kvstore_core::wire::layout::layout;
 use kvstore_protocol::client::quota::attachment_bytes;
-use kvstore_protocol::client::{DEFAULT_MAX_LEASES, KeyRange, RangeEnd, ResourceUsage, StoreError};
+use kvstore_protocol::client::{
+    DEFAULT_MAX_LEASES, KeyRange, RangeEnd, ResourceUsage, StoreError, StoreResult,
+};
 
 use super::store::{Hash64, Keyed, Leaves, Tree};
 
@@ -198,11 +200,7 @@ impl Leases {
 
     /// Checks that a caller may attach a key to a lease, or revoke it. `writable` lists the key
     /// prefixes that the caller may write, or is `None` if it may write every key.
-    pub(super) fn check_access(
-        &self,
-        id: LeaseId,
-        writable: Option<&[Bytes]>,
-    ) -> Result<(), StoreError> {
+    pub(super) fn check_access(&self, id: LeaseId, writable: Option<&[Bytes]>) -> StoreResult {
         match writable {
             _ if !self.contains(id) => Err(StoreError::LeaseNotFound(id)),
             Some(prefixes) if !self.has_keys_only_within(id, prefixes) => {
@@ -219,7 +217,7 @@ impl Leases {
 
     /// Rejects a grant if the table is full or has `max_leases`, or `payer` has used one of its
     /// shares.
-    pub(super) fn check_capacity(&self, payer: Payer, max_leases: u64) -> Result<(), StoreError> {
+    pub(super) fn check_capacity(&self, payer: Payer, max_leases: u64) -> StoreResult {
         let limit = self.limit.min(max_leases);
         let free = limit.saturating_sub(self.len() as u64);
         let allowance = payer.shares().fold(free, |free, (account, share)| {
@@ -238,7 +236,7 @@ impl Leases {
         requested: LeaseId,
         cluster: ClusterId,
         index: LogIndex,
-    ) -> Result<LeaseId, StoreError> {
+    ) -> StoreResult<LeaseId> {
         if requested != LeaseId::NONE {
             return if self.contains(requested) {
                 Err(StoreError::LeaseExists(requested))

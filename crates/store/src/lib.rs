@@ -73,8 +73,8 @@ pub use keyspace::{Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::{
-    Following, HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, ResourceUsage,
-    ResponseBody, SessionInfo, StorageLimits, StoreError, Txn, Write,
+    Following, HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, RequestResult,
+    ResourceUsage, ResponseBody, SessionInfo, StorageLimits, StoreResult, Txn, Write,
 };
 pub use lease::{LeaseRecord, Leases};
 pub use sessions::{Quota, SessionLimits};
@@ -269,7 +269,7 @@ impl StateMachine {
     /// # Errors
     /// If the key is empty, the revision is compacted or in the future, or the read would examine
     /// more than [`MAX_EXAMINED`] keys and changes.
-    pub fn range(&self, range: &Range) -> Result<RangeResult, StoreError> {
+    pub fn range(&self, range: &Range) -> StoreResult<RangeResult> {
         self.range_counted(range, usize::MAX, &mut 0)
     }
 
@@ -280,7 +280,7 @@ impl StateMachine {
         range: &Range,
         max_bytes: usize,
         work_bytes: &mut u64,
-    ) -> Result<RangeResult, StoreError> {
+    ) -> StoreResult<RangeResult> {
         self.readable().range(range, self.oldest_revision(), max_bytes, work_bytes)
     }
 
@@ -291,7 +291,7 @@ impl StateMachine {
         range: &Range,
         max_bytes: usize,
         work_bytes: &mut u64,
-    ) -> Result<RangeResult, StoreError> {
+    ) -> StoreResult<RangeResult> {
         self.readable().range(range, self.changes().oldest_retained(), max_bytes, work_bytes)
     }
 
@@ -311,7 +311,7 @@ impl StateMachine {
     /// The errors of [`check_txn`]. [`RequestError::Store`] if a revision is unavailable or the
     /// compares examine too many keys, and [`RequestError::Malformed`] if the transaction can
     /// write.
-    pub fn read(&self, txn: &Txn) -> Result<ResponseBody, RequestError> {
+    pub fn read(&self, txn: &Txn) -> RequestResult<ResponseBody> {
         self.read_counted(txn, usize::MAX, &mut 0)
     }
 
@@ -322,7 +322,7 @@ impl StateMachine {
         txn: &Txn,
         max_bytes: usize,
         work_bytes: &mut u64,
-    ) -> Result<ResponseBody, RequestError> {
+    ) -> RequestResult<ResponseBody> {
         *work_bytes += txn::fixed_work_bytes(txn);
         check_txn(txn)?;
         if !txn.is_read_only() {
@@ -452,7 +452,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// If the revision is compacted or in the future.
-    pub fn hash_at(&self, revision: Revision, work_bytes: &mut u64) -> Result<u64, StoreError> {
+    pub fn hash_at(&self, revision: Revision, work_bytes: &mut u64) -> StoreResult<u64> {
         Ok(Hash64::new(STATE_DOMAIN)
             .number(self.keyspace.digest_at(revision, work_bytes)?)
             .finish())

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use kvstore_core::types::LeaseId;
 use kvstore_core::wire::USUAL_FRAME_BYTES;
-use kvstore_protocol::client::{FollowStep, StorageLimits, StoreError, quota};
+use kvstore_protocol::client::{FollowStep, StorageLimits, StoreError, StoreResult, quota};
 
 use super::StateMachine;
 use super::store::Pair;
@@ -77,7 +77,7 @@ impl StateMachine {
     }
 
     /// Rejects `plan` if it grows the live data, and the result exceeds the quota.
-    pub(super) fn check_quota(&self, plan: &Plan) -> Result<(), StoreError> {
+    pub(super) fn check_quota(&self, plan: &Plan) -> StoreResult {
         let added = plan.steps.iter().map(|step| match step {
             Step::Put { key, value, lease } => quota::pair_bytes(key, value, *lease),
             Step::GrantLease { .. } => LEASE_BYTES,

@@ -51,7 +51,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Revision};
 use kvstore_core::wire::layout::{layout, put, take, to_bytes};
-use kvstore_core::wire::{DecodeError, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer};
+use kvstore_core::wire::{
+    DecodeError, DecodeResult, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer,
+};
 use kvstore_protocol::client::SESSION_WINDOW;
 use kvstore_protocol::client::users::TokenId;
 use thiserror::Error;
@@ -593,7 +595,7 @@ fn require(condition: bool, contradiction: &'static str) -> Result<(), SnapshotE
 
 /// Splits the first length-prefixed snapshot item off `bytes`. Returns `None` if the item is
 /// incomplete.
-fn next_item<'a>(bytes: &mut &'a [u8]) -> Result<Option<&'a [u8]>, DecodeError> {
+fn next_item<'a>(bytes: &mut &'a [u8]) -> DecodeResult<Option<&'a [u8]>> {
     let Some((length, rest)) = bytes.split_first_chunk() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;
     if length > MAX_ITEM_BYTES {

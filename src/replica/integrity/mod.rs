@@ -203,6 +203,6 @@ fn is_comparing(raft: &Raft) -> bool {
 }
 
 fn other_members(raft: &Raft) -> Vec<Member> {
-    let members = raft.log().configuration().into_iter().flat_map(Configuration::members);
+    let members = raft.configuration().into_iter().flat_map(Configuration::members);
     members.filter(|member| *member != raft.member()).collect()
 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::types::account::Usage;
 use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Term};
-use kvstore_protocol::client::{Command, RequestError, ResponseBody, StoreError};
+use kvstore_protocol::client::{Command, RequestError, RequestResult, ResponseBody, StoreError};
 
 use crate::replica::transport::{Responder, Waiter, busy};
 
@@ -37,7 +37,7 @@ impl Renewals {
     }
 
     /// Adds a renewal to the next entry, unless its identity has used its share of `max_waiting`.
-    pub(crate) fn add(&mut self, waiter: Waiter, id: LeaseId) -> Result<(), RequestError> {
+    pub(crate) fn add(&mut self, waiter: Waiter, id: LeaseId) -> RequestResult {
         if !self.usage.allows(waiter.account, 1, self.max_waiting) {
             return Err(busy("too many lease renewals are in progress"));
         }

@@ -20,7 +20,7 @@ use kvstore_core::raft::Raft;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Configuration, JoinRecord, Member};
 use kvstore_protocol::peer::JoinAccept;
-use kvstore_storage::{Batch, Storage, WriteError};
+use kvstore_storage::{Batch, Storage, WriteResult};
 
 use super::members::Members;
 
@@ -92,7 +92,7 @@ impl JoinState {
 
     /// Writes to disk which cluster this node belongs to. That record is normally stored with the
     /// first log entries, so this call is needed when the node's first data arrives as a snapshot.
-    pub(crate) fn store(&mut self, storage: &mut Storage) -> Result<(), WriteError> {
+    pub(crate) fn store(&mut self, storage: &mut Storage) -> WriteResult {
         storage.persist(&Batch { join_record: self.unstored(), ..Batch::default() })?;
         self.on_stored();
         Ok(())
@@ -175,7 +175,7 @@ impl JoinState {
     /// joining.
     pub(super) fn known_members<'a>(&'a self, raft: &'a Raft) -> Option<&'a Configuration> {
         let joined = self.joined.as_ref().map(|(_, configuration, _)| configuration);
-        raft.log().configuration().or(joined)
+        raft.configuration().or(joined)
     }
 
     /// Returns the configurations whose members this node stays connected to: the last committed
@@ -219,7 +219,7 @@ impl JoinState {
         &mut self,
         index: LogIndex,
         storage: &mut Storage,
-    ) -> Result<Removal, WriteError> {
+    ) -> WriteResult<Removal> {
         if self
             .join_record()
             .is_none_or(|join_record| join_record.index.max(self.member_at) >= index)

@@ -5,7 +5,7 @@ use kvstore_core::raft::{Config, Raft, TransferError};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{NodeId, Term};
 use kvstore_core::wire::entry::{Member, MemberRecord, MemberRole};
-use kvstore_protocol::client::{RequestError, ResponseBody};
+use kvstore_protocol::client::{RequestError, RequestResult, ResponseBody};
 
 use super::Membership;
 use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
@@ -106,8 +106,8 @@ impl LeadershipTransfers {
         to: NodeId,
         raft: &mut Raft,
         membership: &Membership,
-    ) -> Result<(), RequestError> {
-        let record = raft.log().configuration().and_then(|members| members.record(to));
+    ) -> RequestResult {
+        let record = raft.configuration().and_then(|members| members.record(to));
         let hint = match record {
             Some(record) if record.role == MemberRole::Reader => {
                 format!("to make it a voter, run: member promote {to}")

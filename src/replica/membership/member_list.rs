@@ -25,7 +25,7 @@ pub(super) fn member_list(
     space: &Space,
     snapshot_progress: impl Fn(Member) -> Option<(u64, u64, Instant)>,
 ) -> Option<MemberList> {
-    let configuration = raft.log().configuration()?;
+    let configuration = raft.configuration()?;
     let info = |record: &MemberRecord| {
         let member = record.member();
         let is_responsive = facts.is_responsive(member);

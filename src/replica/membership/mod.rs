@@ -30,7 +30,7 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRole};
-use kvstore_protocol::client::{MemberList, RequestError, Roster, SeenMembers};
+use kvstore_protocol::client::{MemberList, RequestError, RequestResult, Roster, SeenMembers};
 use kvstore_protocol::peer::PeerStatus;
 use kvstore_storage::{Recovered, Storage};
 pub(super) use leadership_transfer::LeadershipTransfers;
@@ -103,7 +103,7 @@ impl Membership {
         raft: &Raft,
         space: &mut Space,
     ) {
-        let Some(configuration) = raft.log().configuration() else { return };
+        let Some(configuration) = raft.configuration() else { return };
         let is_known = configuration.member(from.id) == Some(from);
         // Also accept the status of a connected peer that is not a known member. If this node's log
         // is far behind, its configuration may list none of the current members.
@@ -208,7 +208,7 @@ impl Membership {
         stale: bool,
         raft: &Raft,
         space: &Space,
-    ) -> Result<Box<Roster>, RequestError> {
+    ) -> RequestResult<Box<Roster>> {
         let log = raft.log();
         let facts = self.reconfiguration.facts(now, raft, &self.members, space);
         let index = if stale { log.last_index() } else { log.committed() };
@@ -233,7 +233,7 @@ impl Membership {
 /// Returns whether this node is still joining, according to its log. A joining node may be far
 /// behind, so it redirects reads to the leader.
 pub(super) fn is_joining(raft: &Raft) -> bool {
-    let record = raft.log().configuration().and_then(|all| all.record(raft.member().id));
+    let record = raft.configuration().and_then(|all| all.record(raft.member().id));
     record.is_none_or(|record| {
         record.member() != Some(raft.member()) || record.role == MemberRole::Joining
     })

@@ -11,7 +11,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
 use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, PublicKey};
-use kvstore_protocol::client::{MemberChange, RequestError};
+use kvstore_protocol::client::{MemberChange, RequestError, RequestResult};
 use kvstore_protocol::peer::{JoinRequest, PeerMessage, SpaceLevel};
 
 use super::goals::{ChangePlan, is_finished_replacement, plan};
@@ -89,8 +89,8 @@ impl Reconfiguration {
         change: &MemberChange,
         facts: &ClusterFacts,
         raft: &mut Raft,
-    ) -> Result<LogIndex, RequestError> {
-        let configuration = raft.log().configuration().ok_or(RequestError::MembersMoved)?;
+    ) -> RequestResult<LogIndex> {
+        let configuration = raft.configuration().ok_or(RequestError::MembersMoved)?;
         let planned = if is_finished_replacement(raft.log(), facts, change) {
             ChangePlan::Nothing
         } else {
@@ -181,7 +181,7 @@ impl Reconfiguration {
             self.commits.pop_front();
         }
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
-        let Some(configuration) = raft.log().configuration() else { return };
+        let Some(configuration) = raft.configuration() else { return };
         // A member cannot move until its key is recorded, so this comes first, and needs no facts
         // about the members.
         if let Some((keys, secret)) = &self.unrecorded_keys
@@ -241,7 +241,7 @@ impl Reconfiguration {
         if now < not_before || raft.status().transferring_to.is_some() {
             return;
         }
-        let configuration = raft.log().configuration();
+        let configuration = raft.configuration();
         // Do not transfer to a member that is leaving. A member that is being replaced is
         // acceptable, because its replacement may take a long time to join.
         let may_lead = |member: Member| {
@@ -270,7 +270,7 @@ impl Reconfiguration {
         let program = |since, versions| Program { versions, runs_for: now.since(since) };
         let upgrade = Upgrade {
             local: program(self.started, self.versions),
-            next: raft.log().configuration().and_then(|known| after(known.cluster_version)),
+            next: raft.configuration().and_then(|known| after(known.cluster_version)),
             after: self.upgrade_after,
         };
         let second_ago = self.commits.front().map_or(LogIndex::ZERO, |(_, length)| *length);
@@ -305,8 +305,7 @@ impl Reconfiguration {
         let is_found = join_requests
             .get(&local.id)
             .is_some_and(|join_request| Some(&join_request.address) == address);
-        let record =
-            raft.log().configuration().and_then(|configuration| configuration.record(local.id));
+        let record = raft.configuration().and_then(|configuration| configuration.record(local.id));
         let is_alone = others.values().all(|fact| !fact.is_responsive)
             && record.is_some_and(|record| record.metadata.is_empty());
         let local_address = if is_found || is_alone { address.cloned() } else { None };

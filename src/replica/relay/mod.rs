@@ -27,7 +27,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::BootNumber;
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::entry::Member;
-use kvstore_protocol::client::{Request, RequestError, Response, ResponseBody};
+use kvstore_protocol::client::{Request, RequestError, RequestResult, Response, ResponseBody};
 use kvstore_protocol::peer::{PeerMessage, RelayRequest, RelayResponse};
 use outbox::Outbox;
 
@@ -85,7 +85,7 @@ impl Relay {
         now: Instant,
         leader: Member,
         pending: PendingRequest,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         let waiter = pending.waiter();
         let id = self.take_id();
         let (account, request) = pending.into_original();

@@ -23,7 +23,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::Member;
-use kvstore_protocol::client::{Command, Request, RequestBody, RequestError};
+use kvstore_protocol::client::{Command, Request, RequestBody, RequestResult};
 pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
 use parking::Parking;
 pub(super) use pending::{PendingRequest, digest_of};
@@ -163,11 +163,7 @@ impl Requests {
 // Writes.
 impl Requests {
     /// Rejects a write that exceeds its account's share of the uncommitted log.
-    pub(super) fn check_log_share(
-        &mut self,
-        waiter: Waiter,
-        raft: &Raft,
-    ) -> Result<(), RequestError> {
+    pub(super) fn check_log_share(&mut self, waiter: Waiter, raft: &Raft) -> RequestResult {
         if self.writes.throttle(waiter, free_uncommitted_bytes(raft)) {
             return Err(busy(
                 "too many writes from this identity are waiting for a majority of nodes to store \

@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 use kvstore_core::raft::{Log, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_protocol::client::RequestError;
+use kvstore_protocol::client::{RequestError, RequestResult};
 
 use super::fair_queue::{EXPENSIVE_BYTES, FairQueue};
 use super::pending::{Backlog, PendingRequest};
@@ -100,7 +100,7 @@ impl Pacer {
     }
 
     /// Queues a write whose `work_bytes` is set, or rejects it if too many are waiting.
-    pub(crate) fn push(&mut self, mut write: PendingRequest) -> Result<(), RequestError> {
+    pub(crate) fn push(&mut self, mut write: PendingRequest) -> RequestResult {
         let divisor = if write.work_bytes < EXPENSIVE_BYTES { 1 } else { 2 };
         let limit = QueueLimit {
             requests: self.limit.requests / divisor,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
-use kvstore_protocol::client::RequestError;
+use kvstore_protocol::client::{RequestError, RequestResult};
 use slab::Slab;
 
 use super::pending::{Backlog, PendingRequest};
@@ -44,7 +44,7 @@ impl Parking {
         now: Instant,
         mut pending: PendingRequest,
         timers: &mut Timers,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         if !self.backlog.allows(pending.waiter(), self.limit) {
             return Err(busy("too many requests are waiting for a leader"));
         }

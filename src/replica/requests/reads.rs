@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use kvstore_core::raft::{Raft, ReadState};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
-use kvstore_protocol::client::RequestError;
+use kvstore_protocol::client::RequestResult;
 
 use super::fair_queue::FairQueue;
 use super::pending::{Backlog, PendingRequest};
@@ -59,7 +59,7 @@ impl Reads {
 
     /// Queues a linearizable read. All reads queued in one turn of the event loop share one read
     /// index.
-    pub(crate) fn push(&mut self, mut read: PendingRequest) -> Result<(), RequestError> {
+    pub(crate) fn push(&mut self, mut read: PendingRequest) -> RequestResult {
         self.count_in(&mut read)?;
         self.turn.push(read);
         Ok(())
@@ -71,7 +71,7 @@ impl Reads {
         &mut self,
         applied: LogIndex,
         mut read: PendingRequest,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         self.count_in(&mut read)?;
         self.confirm(applied, read);
         Ok(())
@@ -192,7 +192,7 @@ impl Reads {
 
     /// Counts `read` towards the limits, or rejects it if it exceeds them or its client's share of
     /// them.
-    fn count_in(&mut self, read: &mut PendingRequest) -> Result<(), RequestError> {
+    fn count_in(&mut self, read: &mut PendingRequest) -> RequestResult {
         // Scans that still wait for their read index do not count towards this limit.
         if !self.scans.allows(read) {
             return Err(busy("too many reads that examine many keys are waiting"));

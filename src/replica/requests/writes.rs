@@ -6,7 +6,7 @@ use kvstore_core::raft::Log;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, LogIndex, Term};
 use kvstore_core::wire::entry::{Entry, Payload};
-use kvstore_protocol::client::{Command, RequestError, ResponseBody, Write};
+use kvstore_protocol::client::{Command, RequestError, RequestResult, ResponseBody, Write};
 use smallvec::{SmallVec, smallvec};
 
 use super::pending::Backlog;
@@ -73,7 +73,7 @@ impl Writes {
     }
 
     /// Rejects a write that would exceed `max_waiters`, or its account's share of that.
-    pub(crate) fn check_limit(&self, account: Account) -> Result<(), RequestError> {
+    pub(crate) fn check_limit(&self, account: Account) -> RequestResult {
         if self.backlog.requests.allows(account, 1, self.max_waiters) {
             Ok(())
         } else {

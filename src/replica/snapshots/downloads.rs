@@ -20,7 +20,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_protocol::client::users::AuthError;
-use kvstore_protocol::client::{ExportId, RequestError, StoreError};
+use kvstore_protocol::client::{ExportId, RequestError, RequestResult, StoreError};
 use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
 
@@ -39,7 +39,7 @@ const IDLE: Duration = Duration::from_secs(1);
 
 enum Stage {
     /// A background job has the encoder.
-    Encoding(Receiver<Result<Encoder, RequestError>>),
+    Encoding(Receiver<RequestResult<Encoder>>),
     Ready(Encoder),
 }
 
@@ -124,7 +124,7 @@ impl Downloads {
         verification: Verification,
         state: &StateMachine,
         storage: &mut Storage,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         self.check_capacity(now, waiter.account)?;
         let number = self.exports_begun;
         self.exports_begun += 1;
@@ -170,7 +170,7 @@ impl Downloads {
     }
 
     /// Fails unless there is a slot and memory for another download of `account`.
-    fn check_capacity(&self, now: Instant, account: Account) -> Result<(), RequestError> {
+    fn check_capacity(&self, now: Instant, account: Account) -> RequestResult {
         if !account.may_join(self.slots(), MAX_DOWNLOADS) {
             let count = self.slots().count();
             return Err(RequestError::Busy(format!(
@@ -189,12 +189,7 @@ impl Downloads {
 
     /// Queues a request for the chunk of `id` at `offset`, which must be the latest chunk or the
     /// next one.
-    pub(crate) fn read(
-        &mut self,
-        waiter: Waiter,
-        id: ExportId,
-        offset: u64,
-    ) -> Result<(), RequestError> {
+    pub(crate) fn read(&mut self, waiter: Waiter, id: ExportId, offset: u64) -> RequestResult {
         let has_chunk = |download: &&mut Download| {
             download
                 .chunk_of(waiter, id)

@@ -19,7 +19,7 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 use kvstore_core::raft::{InstallResult, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
-use kvstore_storage::{Storage, WriteError};
+use kvstore_storage::{Storage, WriteResult};
 use kvstore_store::{SnapshotReader, StateMachine};
 
 use super::receiving::ReceivedSnapshot;
@@ -74,8 +74,8 @@ impl Snapshots {
         raft: &mut Raft,
         storage: &mut Storage,
         state: &mut StateMachine,
-        before_install: impl FnOnce(&mut Storage) -> Result<(), WriteError>,
-    ) -> Result<(), WriteError> {
+        before_install: impl FnOnce(&mut Storage) -> WriteResult,
+    ) -> WriteResult {
         if let SnapshotWork::Restoring(job) = &self.work
             && let Ok(restored) = job.try_recv()
         {

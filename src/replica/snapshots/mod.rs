@@ -26,8 +26,8 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
 use kvstore_core::wire::entry::{Entry, Member, Snapshot, SnapshotId};
-use kvstore_protocol::client::{RequestError, ResponseBody};
-use kvstore_storage::{Storage, WriteError};
+use kvstore_protocol::client::{RequestError, RequestResult, ResponseBody};
+use kvstore_storage::{Storage, WriteResult};
 use loading::Loading;
 use receiving::ReceivedSnapshot;
 use sending::Sender;
@@ -237,7 +237,7 @@ impl Snapshots {
         storage: &mut Storage,
         transport: &mut dyn Transport,
         responder: &mut Responder<'_>,
-    ) -> Result<(), WriteError> {
+    ) -> WriteResult {
         for input in raft.snapshot_transfers().take_inputs() {
             self.mark_busy(clock);
             match input {
@@ -390,7 +390,7 @@ impl Snapshots {
         may_be_unconfirmed: bool,
         raft: &mut Raft,
         storage: &mut Storage,
-    ) -> Result<(), WriteError> {
+    ) -> WriteResult {
         if let SnapshotWork::Writing { index, is_written: true, .. } = self.work
             && index <= raft.log().stable()
             && (index <= self.verification.confirmed || may_be_unconfirmed)
@@ -527,11 +527,7 @@ impl Snapshots {
 impl Snapshots {
     /// Makes `waiter` wait for a snapshot of the current state, or for the snapshot that is already
     /// being written.
-    pub(super) fn request_snapshot(
-        &mut self,
-        waiter: Waiter,
-        applied: LogIndex,
-    ) -> Result<(), RequestError> {
+    pub(super) fn request_snapshot(&mut self, waiter: Waiter, applied: LogIndex) -> RequestResult {
         if !waiter
             .account
             .may_join(self.waiters.iter().map(|(waiter, _)| waiter.account), MAX_WAITERS)

@@ -17,7 +17,7 @@ use kvstore_core::raft::{
 use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::peer::PeerMessage;
-use kvstore_storage::{OpenSnapshot, Storage, WriteError};
+use kvstore_storage::{OpenSnapshot, Storage, WriteResult};
 
 use crate::replica::transport::Transport;
 
@@ -124,7 +124,7 @@ impl Sender {
         raft: &mut Raft,
         storage: &mut Storage,
         transport: &mut dyn Transport,
-    ) -> Result<(), WriteError> {
+    ) -> WriteResult {
         let receivers: Vec<SnapshotReceiver> = self.receivers(raft).collect();
         // Drop transfers that are no longer needed, or whose snapshot is now too old for the
         // follower.
@@ -153,7 +153,7 @@ impl Sender {
         raft: &mut Raft,
         storage: &mut Storage,
         transport: &mut dyn Transport,
-    ) -> Result<(), WriteError> {
+    ) -> WriteResult {
         let to = receiver.id;
         let transfer = match self.transfers.entry(to) {
             Entry::Occupied(entry) => entry.into_mut(),

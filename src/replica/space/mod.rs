@@ -25,7 +25,7 @@ use kvstore_core::types::{NodeId, mebibytes};
 use kvstore_core::wire::USUAL_FRAME_BYTES;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::properties::Effect;
-use kvstore_protocol::client::{DiskStatus, Operation, RequestError};
+use kvstore_protocol::client::{DiskStatus, Operation, RequestError, RequestResult};
 use kvstore_protocol::peer::{DiskSpace, PeerStatus, SpaceLevel};
 use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
@@ -241,7 +241,7 @@ impl Space {
         bytes: usize,
         raft: &Raft,
         state: &StateMachine,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         // A higher limit on the history lets it store more data later.
         let adds_data = match *operation {
             Operation::SetHistoryLimit { max_bytes } => max_bytes > state.history().max_bytes,
@@ -286,11 +286,7 @@ impl Space {
     }
 
     /// Rejects a lease renewal if this leader, or too many voters, lack the disk space for it.
-    pub(super) fn check_renewal(
-        &self,
-        raft: &Raft,
-        state: &StateMachine,
-    ) -> Result<(), RequestError> {
+    pub(super) fn check_renewal(&self, raft: &Raft, state: &StateMachine) -> RequestResult {
         match self.disk_that_blocks_leases(raft) {
             None => Ok(()),
             Some((id, space)) if space.level == SpaceLevel::None => {

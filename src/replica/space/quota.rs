@@ -185,7 +185,7 @@ impl Space {
     /// Returns each voter with its capacity, or with `None` if it has not reported or has been
     /// disconnected for long.
     fn voter_capacities(&self, raft: &Raft) -> impl Iterator<Item = (Member, Option<Capacity>)> {
-        let voters = raft.log().configuration().into_iter().flat_map(Configuration::voters);
+        let voters = raft.configuration().into_iter().flat_map(Configuration::voters);
         voters.map(|voter| {
             if voter == raft.member() {
                 (voter, Some(self.capacity()))

@@ -16,7 +16,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::users::{AuthError, MAX_PASSWORD_BYTES, MAX_USERS_AND_ROLES, Secret};
-use kvstore_protocol::client::{RequestBody, RequestError};
+use kvstore_protocol::client::{RequestBody, RequestResult};
 use kvstore_storage::{JobKind, Storage};
 use kvstore_store::Users;
 
@@ -50,7 +50,7 @@ pub fn hash_password(password: &[u8], cost: u32, salt: u128) -> Result<Secret, A
 }
 
 /// The hash that belongs to a request's password, or the reason why there is none.
-type Verdict = Result<Secret, RequestError>;
+type Verdict = RequestResult<Secret>;
 
 /// The work for one request.
 struct Check {
@@ -111,7 +111,7 @@ impl Passwords {
     }
 
     /// Queues a `LogIn` or a `HashPassword`, unless that would exceed a limit.
-    pub(crate) fn push(&mut self, pending: PendingRequest) -> Result<(), RequestError> {
+    pub(crate) fn push(&mut self, pending: PendingRequest) -> RequestResult {
         let caller = caller_of(&pending);
         if self.is_full_for(&pending) {
             return Err(busy("too many logins are waiting"));

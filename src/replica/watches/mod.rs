@@ -69,7 +69,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_core::types::account::Usage;
 use kvstore_protocol::client::users::{Author, TokenId};
-use kvstore_protocol::client::{KeyRange, RequestError, ResponseBody, StoreError};
+use kvstore_protocol::client::{KeyRange, RequestError, RequestResult, ResponseBody, StoreError};
 use kvstore_store::{History, Span, StateMachine, check_not_empty};
 use leader_check::LeaderCheck;
 use output::{Output, STEP_WORK};
@@ -169,7 +169,7 @@ impl Watches {
         waiter: Waiter,
         NewWatch { keys, author, from, previous, credit, resumed }: NewWatch,
         history: &History,
-    ) -> Result<(), RequestError> {
+    ) -> RequestResult {
         let Waiter { client, account, request, .. } = waiter;
         // The error carries the id of the earlier watch too, so that watch must end.
         if self.cancel(client, request) {

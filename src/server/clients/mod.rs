@@ -48,7 +48,7 @@ use kvstore_protocol::client::properties::Flag;
 use kvstore_protocol::client::{
     Outcome, Request, RequestDecodeError, RequestError, Response, ResponseBody, StoreError,
 };
-use kvstore_protocol::hello::{ClientHello, Reject};
+use kvstore_protocol::hello::{ClientHello, ConnectionResult};
 use kvstore_tls::MAX_RECORD_BYTES;
 
 use self::shares::AccountShares;
@@ -371,7 +371,7 @@ impl Clients {
         inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         let certified = connections.identify(id)?;
         decode_all("client hello", payload, ClientHello::decode)?;
         let address = connections.peer_address(id);
@@ -412,7 +412,7 @@ impl Clients {
         inbox: &mut Inbox,
         id: ConnectionId,
         payload: Bytes,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         let Some(client) = self.clients.get_mut(id) else { return Ok(()) };
         client.active_at = connections.now();
         self.input_turn.take_if(|turn| turn.id == id);

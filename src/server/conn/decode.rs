@@ -1,8 +1,8 @@
 //! Turns payloads that cannot be decoded into rejections.
 
 use bytes::Bytes;
-use kvstore_core::wire::{DecodeError, Reader};
-use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_core::wire::{DecodeResult, Reader};
+use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 
 /// Returns the rejection for input that cannot be decoded.
 pub(crate) fn malformed(message: String) -> Reject {
@@ -14,8 +14,8 @@ pub(crate) fn malformed(message: String) -> Reject {
 pub(crate) fn decode_all<T>(
     what: &str,
     payload: Bytes,
-    decode: impl FnOnce(&mut Reader) -> Result<T, DecodeError>,
-) -> Result<T, Reject> {
+    decode: impl FnOnce(&mut Reader) -> DecodeResult<T>,
+) -> ConnectionResult<T> {
     let mut bytes = Reader::new(payload);
     let value = decode(&mut bytes).and_then(|value| bytes.finish().map(|()| value));
     value.map_err(|error| malformed(format!("{what}: {error}")))

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 
-use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 
 /// Whom a listener serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub enum ListenerRole {
 impl ListenerRole {
     /// Checks that the listener serves a connection from a client or, if `is_client` is `false`,
     /// from another node.
-    pub(crate) fn admit(self, is_client: bool) -> Result<(), Reject> {
+    pub(crate) fn admit(self, is_client: bool) -> ConnectionResult {
         let why = match (self, is_client) {
             (Self::Peers, true) => "this port serves only cluster members: use the client port",
             (Self::Clients, false) => "this port serves only clients: use the peer port",

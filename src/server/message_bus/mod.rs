@@ -31,7 +31,7 @@ use kvstore_core::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, SocketDriver};
 use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
-use kvstore_protocol::hello::{Reject, RejectReason, ServerHello};
+use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason, ServerHello};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_protocol::survey::SurveyResponse;
 use kvstore_tls::Tls;
@@ -357,7 +357,7 @@ impl MessageBus {
         // find one that a crash could still erase.
         let is_durable = raft.log().stable() > LogIndex::ZERO;
         SurveyResponse {
-            configuration: if is_durable { raft.log().configuration().cloned() } else { None },
+            configuration: if is_durable { raft.configuration().cloned() } else { None },
             last_entry: (raft.log().last().term, raft.log().last_index()),
             is_leader: raft.is_leader(),
             high_water_marks: self.links.peers.high_water_marks(),
@@ -559,7 +559,7 @@ impl MessageBus {
     }
 
     /// Passes a frame to the module that serves its connection.
-    fn on_frame(&mut self, id: ConnectionId, Frame { kind, payload }: Frame) -> Result<(), Reject> {
+    fn on_frame(&mut self, id: ConnectionId, Frame { kind, payload }: Frame) -> ConnectionResult {
         let Self { connections, links, clients, inbox, steps, .. } = self;
         let Some(connection_kind) = connections.kind(id) else { return Ok(()) };
         if connection_kind == ConnectionKind::Unknown {

@@ -33,7 +33,7 @@ use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::{
-    Confirmation, DialBack, DialNumber, PeerHello, Reject, RejectReason,
+    Confirmation, ConnectionResult, DialBack, DialNumber, PeerHello, Reject, RejectReason,
 };
 use rand::rngs::StdRng;
 
@@ -404,7 +404,7 @@ impl AddressBook {
         view: &ClusterView,
         entry: usize,
         hello: &PeerHello,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         let member = hello.member();
         let id = member.id;
         let may_have_moved =

@@ -17,7 +17,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{ConnectionResult, DialNumber, PeerHello, Reject, RejectReason};
 
 use super::Peers;
 use super::address_book::AlternateAddresses;
@@ -45,7 +45,7 @@ impl Peers {
         now: Instant,
         connection: ConnectionId,
         hello: PeerHello,
-    ) -> Result<Vec<usize>, Reject> {
+    ) -> ConnectionResult<Vec<usize>> {
         let is_shown =
             self.links.hellos().chain(self.claimants()).any(|other| other.dial == hello.dial);
         if hello.dial == DialNumber::NONE || is_shown {

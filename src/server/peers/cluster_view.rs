@@ -8,7 +8,7 @@ use kvstore_core::wire::cluster_version::{MEMBER_KEYS, VersionRange};
 use kvstore_core::wire::entry::{
     Configuration, HighWaterMark, Member, MemberRecord, MemberRole, PublicKey, RollbackEvidence,
 };
-use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{ConnectionResult, DialNumber, PeerHello, Reject, RejectReason};
 
 use super::membership::MembershipView;
 use super::proof::NodeKey;
@@ -213,7 +213,7 @@ impl ClusterView {
 
     /// Rejects a node that has not proven the key that is recorded for the member that it claims to
     /// be. Only a node of release 0.1 may have proven none.
-    pub(super) fn check_key(&self, hello: &PeerHello) -> Result<(), Reject> {
+    pub(super) fn check_key(&self, hello: &PeerHello) -> ConnectionResult {
         if hello.key.is_none() && hello.versions.highest >= MEMBER_KEYS {
             let message = format!(
                 "node {} has not proven a key; run the same release on all members",
@@ -234,7 +234,7 @@ impl ClusterView {
 
     /// Rejects a node whose boot number or log is behind what was observed earlier, which means
     /// that its data directory was rolled back.
-    pub(super) fn check_no_rollback(&self, hello: &PeerHello) -> Result<(), Reject> {
+    pub(super) fn check_no_rollback(&self, hello: &PeerHello) -> ConnectionResult {
         let PeerHello { node, boot, last_index, .. } = hello;
         let seen = self.high_water_mark.get(&hello.member()).copied().unwrap_or_default();
         let (reason, what) = match seen.forgotten_by(*boot, *last_index) {
@@ -259,7 +259,7 @@ impl ClusterView {
 
     /// Rejects a node of this cluster whose log has diverged from the local log, as shown by the
     /// committed set of voters in its hello.
-    pub(super) fn check_history(&self, hello: &PeerHello) -> Result<(), Reject> {
+    pub(super) fn check_history(&self, hello: &PeerHello) -> ConnectionResult {
         let local = self.local_member();
         let (Some(ours), Some(theirs)) = (self.membership.join_record, &hello.committed_voters)
         else {
@@ -285,7 +285,7 @@ impl ClusterView {
     }
 
     /// Rejects a node that does not support this cluster's version.
-    pub(super) fn check_cluster_version(&self, hello: &PeerHello) -> Result<(), Reject> {
+    pub(super) fn check_cluster_version(&self, hello: &PeerHello) -> ConnectionResult {
         let check = |version| {
             hello.versions.check(version).map_err(|error| {
                 let message = format!("node {} cannot take part: {error}", hello.node);

@@ -8,7 +8,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::Member;
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{ConnectionResult, DialNumber, PeerHello, Reject, RejectReason};
 
 use super::addresses::ProbeResult;
 use super::clone_check::CloneCheck;
@@ -31,7 +31,7 @@ impl Peers {
         connection: ConnectionId,
         entry: Option<usize>,
         hello: PeerHello,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         if self.is_handshaken(connection) {
             return self.on_hello_again(connection, &hello);
         }
@@ -57,7 +57,7 @@ impl Peers {
         connection: ConnectionId,
         entry: usize,
         hello: PeerHello,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         self.on_seen(now, entry, ProbeResult::Node(hello.member()));
         self.exit_if_proven_stale(entry, &hello);
         self.may_link(Some(entry), &hello)?;
@@ -88,7 +88,7 @@ impl Peers {
         now: Instant,
         connection: ConnectionId,
         hello: PeerHello,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         // If no known member is left to introduce a newer one, its hello is the only way to learn
         // its address. The same holds if the member that vouches for it lags too.
         let is_vouched_for =
@@ -146,11 +146,7 @@ impl Peers {
             || !self.is_member() && answered.is_some_and(|address| advertise.parse() == Ok(address))
     }
 
-    fn on_hello_again(
-        &mut self,
-        connection: ConnectionId,
-        hello: &PeerHello,
-    ) -> Result<(), Reject> {
+    fn on_hello_again(&mut self, connection: ConnectionId, hello: &PeerHello) -> ConnectionResult {
         self.links.update_hello(connection, hello)?;
         link_rules::belongs(&self.view, &self.book, hello)?;
         self.book.learn_again(hello);
@@ -171,7 +167,7 @@ impl Peers {
         connection: ConnectionId,
         entry: Option<usize>,
         hello: &PeerHello,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         let Some(entry) = entry else {
             // Respond, so that the dialling end learns that it has reached itself. Then close the
             // connection, because the sender could also be an attacker that replays this node's

@@ -3,7 +3,7 @@
 
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Member, MemberRecord};
-use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{ConnectionResult, PeerHello, Reject, RejectReason};
 
 use super::Peers;
 use super::address_book::AddressBook;
@@ -15,7 +15,7 @@ use super::membership::MembershipView;
 impl Peers {
     /// Checks that the sender of `hello` may connect as a peer. `entry` is the address book entry
     /// that this node dialled, if any.
-    pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> Result<(), Reject> {
+    pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> ConnectionResult {
         let Self { view, book, clone_check, .. } = self;
         if hello.node == view.local_id() {
             let message = format!(
@@ -54,7 +54,7 @@ pub(super) fn may_stay(
     book: &AddressBook,
     previous: &MembershipView,
     hello: &PeerHello,
-) -> Result<(), Reject> {
+) -> ConnectionResult {
     belongs(view, book, hello)?;
     let member = hello.member();
     let is_trusted = if previous.join_record.is_none() {
@@ -84,7 +84,7 @@ pub(super) fn belongs(
     view: &ClusterView,
     book: &AddressBook,
     hello: &PeerHello,
-) -> Result<(), Reject> {
+) -> ConnectionResult {
     if hello.cluster.is_none() {
         // Check a new node's version first, so that the operator is not advised to invite a node
         // that cannot take part.
@@ -99,7 +99,7 @@ fn is_member_of_cluster(
     view: &ClusterView,
     book: &AddressBook,
     hello: &PeerHello,
-) -> Result<(), Reject> {
+) -> ConnectionResult {
     let Some(join_record) = view.membership.join_record else { return Ok(()) };
     let cluster = join_record.cluster;
     let member = hello.member();
@@ -143,7 +143,7 @@ pub(super) fn check_listed_id(
     view: &ClusterView,
     dialler: &Dialler,
     id: NodeId,
-) -> Result<(), Reject> {
+) -> ConnectionResult {
     let Some(expected) =
         dialler.expected().filter(|expected| *expected != id && !view.has_joined())
     else {
@@ -163,7 +163,7 @@ fn check_dialled(
     entry: usize,
     member: Member,
     advertise: &str,
-) -> Result<(), Reject> {
+) -> ConnectionResult {
     check_listed_id(view, &book[entry], member.id)?;
     let address = book[entry].address();
     for (other, twin) in book.iter().enumerate() {

@@ -8,7 +8,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, LogIndex, NodeId};
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{ConnectionResult, PeerHello, Reject, RejectReason};
 use kvstore_protocol::peer::JoinAccept;
 
 use super::address_book::AddressBook;
@@ -149,7 +149,7 @@ impl LinkTable {
         &self,
         view: &ClusterView,
         hello: &PeerHello,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         if hello.cluster.is_some() {
             // A member is still found at its address in the log, so a wrong advertised address must
             // not lock it out.
@@ -189,7 +189,7 @@ impl LinkTable {
         &mut self,
         connection: ConnectionId,
         hello: &PeerHello,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         let handshaken = self
             .handshaken
             .get_mut(&connection)

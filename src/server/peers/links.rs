@@ -9,12 +9,12 @@ use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::Term;
-use kvstore_core::wire::DecodeError;
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
+use kvstore_core::wire::{DecodeError, DecodeResult};
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{Confirmation, DialBack, PeerHello, Proof, Reject};
+use kvstore_protocol::hello::{Confirmation, ConnectionResult, DialBack, PeerHello, Proof, Reject};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_tls::Tls;
 use log::{debug, info};
@@ -341,7 +341,7 @@ impl Links {
         id: ConnectionId,
         entry: Option<usize>,
         payload: Bytes,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         let hello = decode_all("peer hello", payload, PeerHello::decode)?;
         connections.identify_node(id, Some(&hello.advertise))?;
         match connections.get(id).and_then(|connection| connection.key_exchange.as_deref()) {
@@ -370,7 +370,7 @@ impl Links {
         connections: &mut Connections,
         id: ConnectionId,
         payload: Bytes,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         let proof = decode_all("proof", payload, Proof::decode)?;
         let key = &self.peers.view.identity.key;
         let binding = connections.tls(id).and_then(Tls::channel_binding);
@@ -420,7 +420,7 @@ impl Links {
         id: ConnectionId,
         entry: Option<usize>,
         mut hello: PeerHello,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         self.add_proven(connections, id, &mut hello);
         let result = self.peers.on_hello(connections.now(), id, entry, hello);
         result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
@@ -449,7 +449,7 @@ impl Links {
         connections: &mut Connections,
         id: ConnectionId,
         payload: Bytes,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         let dial_back = decode_all("dial-back", payload, DialBack::decode)?;
         connections.identify_node(id, None)?;
         let confirmation = self.peers.confirmation(&dial_back);
@@ -465,7 +465,7 @@ impl Links {
         id: ConnectionId,
         entry: usize,
         payload: Bytes,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         let confirmation = decode_all("confirmation", payload, Confirmation::decode)?;
         self.peers.on_confirmation(connections.now(), entry, &confirmation);
         self.end(connections, id, CloseCause::Local("the dial-back is complete"));
@@ -518,7 +518,7 @@ impl Links {
         steps: &mut ElectionSteps,
         id: ConnectionId,
         payload: Bytes,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         let bytes = payload.len() as u64;
         let decoded = PeerMessage::decode(payload);
         if let Some(hint) = upgrade_hint(&decoded) {
@@ -661,7 +661,7 @@ fn become_peer(connections: &mut Connections, id: ConnectionId) {
 
 /// Returns an upgrade hint if `message` contains an entry that this binary cannot read. This is
 /// checked before the entry is stored, because it cannot be rejected once it has to be applied.
-fn upgrade_hint(message: &Result<PeerMessage, DecodeError>) -> Option<String> {
+fn upgrade_hint(message: &DecodeResult<PeerMessage>) -> Option<String> {
     match message {
         Err(DecodeError::ClusterVersion(error)) => Some(error.to_string()),
         Ok(PeerMessage::Raft(Message::AppendEntries(append))) => {

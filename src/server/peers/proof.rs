@@ -22,7 +22,7 @@
 
 use kvstore_core::wire::entry::{ClusterSecret, PublicKey};
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_protocol::hello::{PeerHello, Process, Proof, Reject, RejectReason};
+use kvstore_protocol::hello::{ConnectionResult, PeerHello, Process, Proof, Reject, RejectReason};
 use ring::hmac;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
@@ -79,7 +79,7 @@ impl NodeKey {
         hello: &PeerHello,
         challenge: &Proof,
         binding: ChannelBinding,
-    ) -> Result<Proof, Reject> {
+    ) -> ConnectionResult<Proof> {
         verify(&transcript(ACCEPTING, hello, challenge, binding), challenge)?;
         let signature = self.sign(&transcript(DIALLING, hello, challenge, binding));
         Ok(Proof { key: self.public(), signature, endorsement: None, ..challenge.clone() })
@@ -103,7 +103,7 @@ pub(super) fn check_response(
     challenge: &Proof,
     response: &Proof,
     binding: ChannelBinding,
-) -> Result<(), Reject> {
+) -> ConnectionResult {
     verify(&transcript(DIALLING, hello, challenge, binding), response)
 }
 
@@ -129,7 +129,7 @@ fn transcript(
         .concat()
 }
 
-fn verify(transcript: &[u8], proof: &Proof) -> Result<(), Reject> {
+fn verify(transcript: &[u8], proof: &Proof) -> ConnectionResult {
     UnparsedPublicKey::new(&ED25519, proof.key.0).verify(transcript, &proof.signature).map_err(|_| {
         let message =
             "the signature of the handshake is invalid; a proxy between members must not terminate \

@@ -461,6 +461,11 @@ impl Raft {
         &self.core.log
     }
 
+    /// Returns the [latest configuration](Log::configuration) in the log.
+    pub fn configuration(&self) -> Option<&Configuration> {
+        self.core.log.configuration()
+    }
+
     /// Returns the log, so that the caller can take committed entries and discard applied ones.
     /// Only Raft itself can append, truncate or commit entries.
     pub fn log_mut(&mut self) -> &mut Log {

@@ -8,6 +8,9 @@ use thiserror::Error;
 
 use super::cluster_version::ClusterVersionError;
 
+/// The result of decoding bytes.
+pub type DecodeResult<T = ()> = Result<T, DecodeError>;
+
 /// The reason why bytes cannot be decoded. Invalid input always produces this error, never a panic.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
@@ -74,13 +77,13 @@ impl Reader {
 
     /// Consumes the reader, and fails if any bytes are unread.
     #[inline]
-    pub fn finish(self) -> Result<(), DecodeError> {
+    pub fn finish(self) -> DecodeResult {
         if self.bytes.is_empty() { Ok(()) } else { Err(DecodeError::Trailing(self.bytes.len())) }
     }
 
     /// Reads exactly `count` raw bytes.
     #[inline]
-    pub fn take(&mut self, count: usize) -> Result<Bytes, DecodeError> {
+    pub fn take(&mut self, count: usize) -> DecodeResult<Bytes> {
         if count > self.bytes.len() {
             return Err(DecodeError::Truncated { needed: count, left: self.bytes.len() });
         }
@@ -94,7 +97,7 @@ impl Reader {
 
     /// Reads the bytes of an integer. They are copied, which avoids updating the buffer's reference
     /// count.
-    fn number<const BYTES: usize>(&mut self) -> Result<[u8; BYTES], DecodeError> {
+    fn number<const BYTES: usize>(&mut self) -> DecodeResult<[u8; BYTES]> {
         let Some(number) = self.bytes.first_chunk().copied() else {
             return Err(DecodeError::Truncated { needed: BYTES, left: self.bytes.len() });
         };
@@ -111,29 +114,29 @@ impl Reader {
 
     /// Reads one byte.
     #[inline]
-    pub fn u8(&mut self) -> Result<u8, DecodeError> {
+    pub fn u8(&mut self) -> DecodeResult<u8> {
         self.number::<1>().map(|[byte]| byte)
     }
 
     /// Reads a little-endian `u32`.
     #[inline]
-    pub fn u32(&mut self) -> Result<u32, DecodeError> {
+    pub fn u32(&mut self) -> DecodeResult<u32> {
         self.number().map(u32::from_le_bytes)
     }
 
     /// Reads a little-endian `u64`.
     #[inline]
-    pub fn u64(&mut self) -> Result<u64, DecodeError> {
+    pub fn u64(&mut self) -> DecodeResult<u64> {
         self.number().map(u64::from_le_bytes)
     }
 
     /// Reads a little-endian `u128`.
-    pub fn u128(&mut self) -> Result<u128, DecodeError> {
+    pub fn u128(&mut self) -> DecodeResult<u128> {
         self.number().map(u128::from_le_bytes)
     }
 
     /// Reads a byte that must be 0 or 1. `what` names the field in errors.
-    pub fn bool(&mut self, what: &'static str) -> Result<bool, DecodeError> {
+    pub fn bool(&mut self, what: &'static str) -> DecodeResult<bool> {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
@@ -143,7 +146,7 @@ impl Reader {
 
     /// Reads a `u32` length of at most `limit`, followed by that many bytes.
     #[inline]
-    pub fn byte_string(&mut self, what: &'static str, limit: usize) -> Result<Bytes, DecodeError> {
+    pub fn byte_string(&mut self, what: &'static str, limit: usize) -> DecodeResult<Bytes> {
         let length = self.u32()? as usize;
         if length > limit {
             return Err(DecodeError::TooLong { what, length, limit });
@@ -152,7 +155,7 @@ impl Reader {
     }
 
     /// Reads a length-prefixed string, which must be valid UTF-8.
-    pub fn string(&mut self, what: &'static str, limit: usize) -> Result<String, DecodeError> {
+    pub fn string(&mut self, what: &'static str, limit: usize) -> DecodeResult<String> {
         let bytes = self.byte_string(what, limit)?;
         String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Invalid(what))
     }
@@ -161,8 +164,8 @@ impl Reader {
     /// so a false count cannot force a large allocation.
     pub fn list<T>(
         &mut self,
-        mut read: impl FnMut(&mut Self) -> Result<T, DecodeError>,
-    ) -> Result<Vec<T>, DecodeError> {
+        mut read: impl FnMut(&mut Self) -> DecodeResult<T>,
+    ) -> DecodeResult<Vec<T>> {
         let count = self.u32()?;
         (0..count).map(|_| read(self)).collect()
     }

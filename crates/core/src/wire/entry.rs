@@ -25,7 +25,7 @@ use std::fmt;
 use bytes::Bytes;
 
 use super::cluster_version::{ClusterVersionError, MEMBER_KEYS, MEMBER_METADATA, VersionRange};
-use super::codec::{DecodeError, Reader, Writer};
+use super::codec::{DecodeError, DecodeResult, Reader, Writer};
 pub use super::high_water_mark::{HighWaterMark, RollbackEvidence};
 use super::layout::{Field, Omitted, formats, layout, put, take};
 use super::{MAX_CLIENT_FRAME_BYTES, MAX_MEMBERS};
@@ -132,7 +132,7 @@ impl Field<Option<Goal>> for Goal {
         }
     }
 
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<Option<Goal>, DecodeError> {
+    fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Option<Goal>> {
         Ok(match bytes.u8()? {
             0 => None,
             1 => Some(Goal::Leave),
@@ -350,7 +350,7 @@ impl Field for Configuration {
 
     /// Decodes a configuration. Fails if its cluster version is too new for this build, because the
     /// remaining fields may have an unknown format.
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
+    fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Self> {
         let cluster = take(bytes, "cluster")?;
         let cluster_version = bytes.u32()?;
         if cluster_version > VersionRange::SUPPORTED.highest {
@@ -402,7 +402,7 @@ impl Field<Configuration> for WithoutSecret {
         put(&Configuration { secret: None, ..configuration.clone() }, out);
     }
 
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Configuration, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Configuration> {
         let configuration: Configuration = take(bytes, name)?;
         if configuration.secret.is_some() {
             Err(DecodeError::Invalid(name))
@@ -539,7 +539,7 @@ impl Entry {
     }
 
     /// Decodes an entry that must fill all of `encoded`.
-    pub fn decode(encoded: Bytes) -> Result<Self, DecodeError> {
+    pub fn decode(encoded: Bytes) -> DecodeResult<Self> {
         let mut bytes = Reader::new(encoded.clone());
         let index = LogIndex(bytes.u64()?);
         let term = Term(bytes.u64()?);
@@ -564,7 +564,7 @@ impl Field<Vec<Entry>> for Entries {
         out.list(entries.iter(), |out, entry| out.byte_string(entry.encoded()));
     }
 
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<Vec<Entry>, DecodeError> {
+    fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Vec<Entry>> {
         bytes.list(|bytes| Entry::decode(bytes.byte_string("entry", MAX_ENTRY_BYTES)?))
     }
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::MAX_ADDRESS_BYTES;
-use super::codec::{DecodeError, Reader, Writer};
+use super::codec::{DecodeError, DecodeResult, Reader, Writer};
 use super::entry::PublicKey;
 use crate::types::account::{Account, Caller};
 use crate::types::{
@@ -31,7 +31,7 @@ pub trait Field<T = Self> {
     fn put(value: &T, out: &mut Writer);
 
     /// Decodes a value. `name` is the field's name, for error messages.
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<T, DecodeError>;
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<T>;
 }
 
 /// Implements `Field` for a struct or enum. See [the module documentation](crate::wire::layout) for
@@ -163,13 +163,13 @@ pub fn to_bytes<T: Field>(value: &T) -> Bytes {
 
 /// Decodes a value with its type's default codec.
 #[inline]
-pub fn take<T: Field>(bytes: &mut Reader, name: &'static str) -> Result<T, DecodeError> {
+pub fn take<T: Field>(bytes: &mut Reader, name: &'static str) -> DecodeResult<T> {
     T::take(bytes, name)
 }
 
 /// Decodes a value that must fill all of `payload`.
 #[inline]
-pub fn take_whole<T: Field>(payload: Bytes) -> Result<T, DecodeError> {
+pub fn take_whole<T: Field>(payload: Bytes) -> DecodeResult<T> {
     let mut bytes = Reader::new(payload);
     let value = T::take(&mut bytes, "value");
     if value.is_ok() {
@@ -190,7 +190,7 @@ macro_rules! fields {
             }
 
             #[inline]
-            fn take($bytes: &mut Reader, $name: &'static str) -> Result<Self, DecodeError> {
+            fn take($bytes: &mut Reader, $name: &'static str) -> DecodeResult<Self> {
                 $take
             }
         }
@@ -242,7 +242,7 @@ impl<const N: usize> Field for [u8; N] {
         out.put(value);
     }
 
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
+    fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Self> {
         let mut value = [0; N];
         value.copy_from_slice(&bytes.take(N)?);
         Ok(value)
@@ -260,7 +260,7 @@ impl<T, F: Field<T>> Field<Option<T>> for Option<F> {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Option<T>, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Option<T>> {
         if bytes.bool(name)? { F::take(bytes, name).map(Some) } else { Ok(None) }
     }
 }
@@ -272,7 +272,7 @@ impl<T, F: Field<T>> Field<Vec<T>> for Vec<F> {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Vec<T>, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Vec<T>> {
         bytes.list(|bytes| F::take(bytes, name))
     }
 }
@@ -287,7 +287,7 @@ impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Self, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Self> {
         Ok(take::<Vec<(K, V)>>(bytes, name)?.into_iter().collect())
     }
 }
@@ -300,7 +300,7 @@ impl<A, B, FA: Field<A>, FB: Field<B>> Field<(A, B)> for (FA, FB) {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<(A, B), DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<(A, B)> {
         Ok((FA::take(bytes, name)?, FB::take(bytes, name)?))
     }
 }
@@ -316,7 +316,7 @@ impl<T, E, FT: Field<T>, FE: Field<E>> Field<Result<T, E>> for Result<FT, FE> {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Result<T, E>, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Result<T, E>> {
         Ok(if bytes.bool(name)? { Ok(FT::take(bytes, name)?) } else { Err(FE::take(bytes, name)?) })
     }
 }
@@ -328,7 +328,7 @@ impl<T: Field> Field for Box<T> {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Self, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Self> {
         take(bytes, name).map(Box::new)
     }
 }
@@ -343,7 +343,7 @@ impl<const MOST: usize> Field<Bytes> for UpTo<MOST> {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Bytes, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Bytes> {
         bytes.byte_string(name, MOST)
     }
 }
@@ -355,7 +355,7 @@ impl<T: Field, const MOST: usize> Field<Vec<T>> for UpTo<MOST> {
     }
 
     #[inline]
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Vec<T>, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Vec<T>> {
         // An element can be much larger in memory than on the wire, so stop at the first one beyond
         // the limit.
         let mut count = 0;
@@ -372,7 +372,7 @@ pub struct Omitted;
 impl<T: Default> Field<T> for Omitted {
     fn put(_: &T, _: &mut Writer) {}
 
-    fn take(_: &mut Reader, _: &'static str) -> Result<T, DecodeError> {
+    fn take(_: &mut Reader, _: &'static str) -> DecodeResult<T> {
         Ok(T::default())
     }
 }

@@ -20,7 +20,7 @@ mod high_water_mark;
 pub mod layout;
 pub mod raft;
 
-pub use codec::{DecodeError, Reader, Writer};
+pub use codec::{DecodeError, DecodeResult, Reader, Writer};
 
 /// The maximum length of a key, in bytes. Keys must not be empty.
 pub const MAX_KEY_BYTES: usize = 4 << 10;

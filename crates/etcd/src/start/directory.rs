@@ -26,8 +26,8 @@ use kvstore_core::types::{Incarnation, NodeId, Term};
 use kvstore_core::wire::entry::{Configuration, Entry, Member, MemberRecord, Payload};
 use kvstore_core::wire::layout::{Field, take_whole, to_bytes};
 use kvstore_storage::{
-    FileDisk, OpenError, Recovered, RecoveredSnapshot, Salvaged, Storage, StorageOptions, inspect,
-    is_node_file_name, salvage,
+    FileDisk, OpenError, OpenResult, Recovered, RecoveredSnapshot, Salvaged, Storage,
+    StorageOptions, inspect, is_node_file_name, salvage,
 };
 use kvstore_store::StateMachine;
 
@@ -275,7 +275,7 @@ impl Directory {
         u64::from_str_radix(text.trim(), 16).map_or(NodeId::MIN, NodeId)
     }
 
-    fn open_store(&self, id: NodeId) -> Result<Store, OpenError> {
+    fn open_store(&self, id: NodeId) -> OpenResult<Store> {
         let disk = FileDisk::open(&self.store_path())?;
         let (storage, recovered) =
             Storage::open(disk, id, self.options, Incarnation(rand::random()))?;

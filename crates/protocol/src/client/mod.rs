@@ -41,13 +41,14 @@ pub use range::{
 };
 pub use request::{Request, RequestBody, RequestDecodeError, UnresponsiveLeader};
 pub use response::{
-    HistoryInfo, LeaseInfo, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, Response, ResponseBody,
+    HistoryInfo, LeaseInfo, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, RequestResult, Response,
+    ResponseBody,
 };
 pub use status::{
     DiskStatus, NodeStatus, QuotaStatus, ResourceUsage, SecurityStatus, SessionInfo, Warning,
     WarningKind,
 };
-pub use store_error::StoreError;
+pub use store_error::{StoreError, StoreResult};
 pub use txn::{Compare, CompareTarget, DeleteRange, Op, OpResult, Put, Relation, Txn, TxnResult};
 
 pub use kvstore_core::wire::raft::RoleName;

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{LeaseId, NodeId, Revision, Term};
-use kvstore_core::wire::codec::{DecodeError, Reader, Writer};
+use kvstore_core::wire::codec::{DecodeError, DecodeResult, Reader, Writer};
 use kvstore_core::wire::layout::{Field, UpTo, layout, put, take, take_whole};
 
 use super::command::{Operation, Write};
@@ -364,7 +364,7 @@ impl Field<Box<RequestBody>> for UserRequest {
         put(body, out);
     }
 
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Box<RequestBody>, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Box<RequestBody>> {
         match bytes.peek() {
             Some(AS_USER_TAG) => {
                 Err(DecodeError::Invalid("request of a user: it must not contain another one"))
@@ -382,7 +382,7 @@ impl Field<Box<RequestBody>> for LimitedRead {
         put(body, out);
     }
 
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Box<RequestBody>, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Box<RequestBody>> {
         let body: Option<Box<RequestBody>> = match bytes.peek() {
             Some(AS_USER_TAG | LIMITED_TAG) => None,
             _ => Some(take(bytes, name)?),

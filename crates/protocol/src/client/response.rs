@@ -186,6 +186,9 @@ impl LeaseInfo {
 
 layout! { struct LeaseInfo { id, ttl_ms, remaining_ms, keys: Vec<Key>, more } }
 
+/// The result of a step that may reject a client's request.
+pub type RequestResult<T = ()> = Result<T, RequestError>;
+
 /// The reason why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RequestError {

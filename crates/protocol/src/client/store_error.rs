@@ -7,6 +7,9 @@ use thiserror::Error;
 use super::limits::{MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS};
 use super::users::AuthError;
 
+/// The result of an operation that the store may reject.
+pub type StoreResult<T = ()> = Result<T, StoreError>;
+
 /// The reason why the store rejected a request. The request changed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum StoreError {

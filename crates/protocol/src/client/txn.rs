@@ -5,13 +5,13 @@
 
 use bytes::Bytes;
 use kvstore_core::types::{LeaseId, Revision, setters};
-use kvstore_core::wire::codec::{DecodeError, Reader, Writer};
+use kvstore_core::wire::codec::{DecodeError, DecodeResult, Reader, Writer};
 use kvstore_core::wire::layout::{Field, UpTo, layout, put, take};
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_REQUEST_BYTES};
 
 use super::limits::{MAX_TXN_DEPTH, MAX_TXN_ITEMS};
 use super::range::{ITEM_BYTES, KeyRange, KeyValue, Range, RangeResult, detach};
-use super::store_error::StoreError;
+use super::store_error::{StoreError, StoreResult};
 use crate::limited_fields::Value;
 
 /// An atomic request: if all compares hold, `then` runs, and otherwise `otherwise` does.
@@ -116,12 +116,12 @@ impl Txn {
     ///
     /// # Errors
     /// Fails with [`StoreError::TooDeep`] or [`StoreError::TooManyOperations`].
-    pub fn check_limits(&self) -> Result<(), StoreError> {
+    pub fn check_limits(&self) -> StoreResult {
         self.check_depth(MAX_TXN_DEPTH)?;
         if self.item_count() > MAX_TXN_ITEMS { Err(StoreError::TooManyOperations) } else { Ok(()) }
     }
 
-    fn check_depth(&self, levels: usize) -> Result<(), StoreError> {
+    fn check_depth(&self, levels: usize) -> StoreResult {
         let levels = levels.checked_sub(1).ok_or(StoreError::TooDeep)?;
         for op in self.ops() {
             if let Op::Txn(nested) = op {
@@ -471,7 +471,7 @@ impl Field for Txn {
         }
     }
 
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
+    fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Self> {
         let txn = Decoder::default().txn(bytes, 1)?;
         match txn.payload_bytes() {
             0..=MAX_REQUEST_BYTES => Ok(txn),
@@ -496,7 +496,7 @@ impl Field for TxnResult {
         });
     }
 
-    fn take(bytes: &mut Reader, _: &'static str) -> Result<Self, DecodeError> {
+    fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Self> {
         Decoder::default().result(bytes, 1)
     }
 }
@@ -519,8 +519,8 @@ impl Decoder {
         &mut self,
         bytes: &mut Reader,
         depth: usize,
-        mut item: impl FnMut(&mut Self, &mut Reader) -> Result<T, DecodeError>,
-    ) -> Result<Vec<T>, DecodeError> {
+        mut item: impl FnMut(&mut Self, &mut Reader) -> DecodeResult<T>,
+    ) -> DecodeResult<Vec<T>> {
         if depth > MAX_TXN_DEPTH {
             return Err(DecodeError::TooDeep);
         }
@@ -534,7 +534,7 @@ impl Decoder {
         })
     }
 
-    fn txn(&mut self, bytes: &mut Reader, depth: usize) -> Result<Txn, DecodeError> {
+    fn txn(&mut self, bytes: &mut Reader, depth: usize) -> DecodeResult<Txn> {
         let op = |decoder: &mut Self, bytes: &mut Reader| match bytes.u8()? {
             RANGE => take(bytes, "range").map(Op::Range),
             PUT => take(bytes, "put").map(Op::Put),
@@ -549,7 +549,7 @@ impl Decoder {
         })
     }
 
-    fn result(&mut self, bytes: &mut Reader, depth: usize) -> Result<TxnResult, DecodeError> {
+    fn result(&mut self, bytes: &mut Reader, depth: usize) -> DecodeResult<TxnResult> {
         let succeeded = bytes.bool("succeeded")?;
         let results = self.list(bytes, depth, |decoder, bytes| match bytes.u8()? {
             RANGE => take(bytes, "range").map(OpResult::Range),

@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use kvstore_core::wire::layout::{Field, UpTo, layout};
-use kvstore_core::wire::{DecodeError, MAX_ADDRESS_BYTES, Reader, Writer};
+use kvstore_core::wire::{DecodeResult, MAX_ADDRESS_BYTES, Reader, Writer};
 use thiserror::Error;
 
 use super::{KeyRange, RequestBody};
@@ -62,7 +62,7 @@ impl Field for Secret {
         out.byte_string(&secret.0);
     }
 
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Self, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Self> {
         bytes.byte_string(name, Self::MAX_BYTES).map(Self::new)
     }
 }

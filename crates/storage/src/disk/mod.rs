@@ -23,7 +23,7 @@ use rustix::process::{Pid, test_kill_process};
 use self::node_files::{check_files, make_private};
 use self::workers::Workers;
 use super::error::io_error_hint;
-use super::{BackupError, FinishedJob, Job, OpenError};
+use super::{BackupError, FinishedJob, Job, OpenError, OpenResult};
 
 /// One flat directory of files. File names contain no path separators.
 ///
@@ -204,7 +204,7 @@ impl FileDisk {
     /// - [`OpenError::Directory`] if `path` is not a directory or is not accessible.
     /// - [`OpenError::Read`] if the lock file is not accessible.
     /// - [`OpenError::NoFile`] if something other than a regular file has the name of a data file.
-    pub fn open(path: &Path) -> Result<Self, OpenError> {
+    pub fn open(path: &Path) -> OpenResult<Self> {
         let rejected = |cause| directory_error(path, &cause);
         create_durably(path).map_err(rejected)?;
         check_access(path).map_err(rejected)?;
@@ -227,7 +227,7 @@ impl FileDisk {
     ///
     /// # Errors
     /// The same as for [`FileDisk::open`].
-    pub fn read_only(path: &Path) -> Result<Self, OpenError> {
+    pub fn read_only(path: &Path) -> OpenResult<Self> {
         let rejected = |cause| directory_error(path, &cause);
         if !fs::metadata(path).map_err(rejected)?.is_dir() {
             return Err(rejected(ErrorKind::NotADirectory.into()));
@@ -272,10 +272,7 @@ impl FileDisk {
     ///
     /// # Errors
     /// Returns the error that a node would report if it started in this directory.
-    pub fn check_writable<'a>(
-        path: &Path,
-        names: impl Iterator<Item = &'a str>,
-    ) -> Result<(), OpenError> {
+    pub fn check_writable<'a>(path: &Path, names: impl Iterator<Item = &'a str>) -> OpenResult {
         let rejected = |cause| directory_error(path, &cause);
         check_access(path).map_err(rejected)?;
         // Sync the directory to detect a file system that has switched to read-only after an error,
@@ -301,7 +298,7 @@ fn check_access(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
 }
 
-fn take_lock(path: &Path, taken: Result<(), TryLockError>) -> Result<(), OpenError> {
+fn take_lock(path: &Path, taken: Result<(), TryLockError>) -> OpenResult {
     match taken {
         Ok(()) => Ok(()),
         Err(TryLockError::WouldBlock) => Err(locked_error(path)),
@@ -311,7 +308,7 @@ fn take_lock(path: &Path, taken: Result<(), TryLockError>) -> Result<(), OpenErr
 
 /// Checks the result of locking the directory itself. Some file systems, such as NFS, cannot lock
 /// directories; there only the lock file protects it.
-fn lock_directory(path: &Path, taken: Result<(), TryLockError>) -> Result<(), OpenError> {
+fn lock_directory(path: &Path, taken: Result<(), TryLockError>) -> OpenResult {
     match taken {
         Err(TryLockError::WouldBlock) => Err(locked_error(path)),
         _ => Ok(()),

@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::DecodeError;
+use kvstore_core::wire::DecodeResult;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Entry, Payload, SnapshotId};
 use kvstore_core::wire::layout::take_whole;
@@ -42,7 +42,8 @@ use super::wal::{
     self, Active, RecordChain, Tail, UNFINISHED_SEGMENT, Wal, segment_name, segment_number,
 };
 use super::{
-    Batch, OpenError, RecoveredSnapshot, StorageOptions, WriteError, segment, snapshot_file,
+    Batch, OpenError, OpenResult, RecoveredSnapshot, StorageOptions, WriteResult, segment,
+    snapshot_file,
 };
 
 /// The names of temporary files. The log never depends on them, so recovery removes them.
@@ -98,7 +99,7 @@ pub(super) fn sort_files(
     disk: &mut dyn Disk,
     options: StorageOptions,
     snapshot: Option<SnapshotId>,
-) -> Result<ClassifiedFiles, OpenError> {
+) -> OpenResult<ClassifiedFiles> {
     let named = snapshot.map(|snapshot| snapshot_name(snapshot.index));
     let mut spares = Spares::default();
     let mut useless = Vec::new();
@@ -120,7 +121,7 @@ pub(super) fn sort_files(
 }
 
 /// Removes the named files, ignoring any that do not exist.
-pub(super) fn remove(disk: &mut dyn Disk, names: &[String]) -> Result<(), WriteError> {
+pub(super) fn remove(disk: &mut dyn Disk, names: &[String]) -> WriteResult {
     for name in names {
         wal::remove(disk, name)?;
     }
@@ -128,7 +129,7 @@ pub(super) fn remove(disk: &mut dyn Disk, names: &[String]) -> Result<(), WriteE
 }
 
 /// Returns the numbers of all segment files in ascending order.
-pub(super) fn segment_numbers(disk: &mut dyn Disk) -> Result<Vec<u64>, OpenError> {
+pub(super) fn segment_numbers(disk: &mut dyn Disk) -> OpenResult<Vec<u64>> {
     let mut numbers: Vec<u64> =
         list(disk)?.iter().filter_map(|name| segment_number(name)).collect();
     numbers.sort_unstable();
@@ -146,7 +147,7 @@ pub(super) fn survey(
     entry_bytes: usize,
     known: Option<RecoveredSnapshot>,
     survey: &mut Option<Survey>,
-) -> Result<(), OpenError> {
+) -> OpenResult {
     for number in segment_numbers(disk)? {
         let node = node.or(survey.as_ref().map(|survey| survey.last.header.node));
         let segment = read_segment(disk, number, node)?;
@@ -167,7 +168,7 @@ pub(super) fn survey(
 
 /// Checks that a directory without log segments is really new. A snapshot or an old segment kept
 /// for reuse proves that a log existed, so the directory is then reported as damaged.
-fn check_new(disk: &mut dyn Disk) -> Result<(), OpenError> {
+fn check_new(disk: &mut dyn Disk) -> OpenResult {
     let names = list(disk)?;
     if let Some(name) = names.iter().filter(|name| is_snapshot_name(name)).max() {
         let what = "the log that continues after this snapshot is missing";
@@ -187,7 +188,7 @@ pub(super) fn resume(
     survey: Survey,
     spares: Spares,
     drawn: u64,
-) -> Result<(Wal, LogSummary), WriteError> {
+) -> WriteResult<(Wal, LogSummary)> {
     let Survey {
         mut summary,
         last: Segment { name, file, header, bytes, scan },
@@ -229,7 +230,7 @@ pub(super) fn read_segment(
     disk: &mut dyn Disk,
     number: u64,
     node: Option<NodeId>,
-) -> Result<Segment, OpenError> {
+) -> OpenResult<Segment> {
     let name = segment_name(number);
     let (file, size_bytes) = open(disk, &name)?;
     if size_bytes < PAGE_BYTES as u64 {
@@ -264,7 +265,7 @@ pub(super) fn read_segment(
 }
 
 /// Starts a survey at the oldest segment, whose records the caller must replay next.
-fn begin(disk: &dyn Disk, segment: Segment, entry_bytes: usize) -> Result<Survey, OpenError> {
+fn begin(disk: &dyn Disk, segment: Segment, entry_bytes: usize) -> OpenResult<Survey> {
     let summary = if segment.header.segment == 1 {
         LogSummary::new(DurableState::new(segment.header.node, segment.header.incarnation))
     } else {
@@ -284,7 +285,7 @@ fn begin(disk: &dyn Disk, segment: Segment, entry_bytes: usize) -> Result<Survey
 
 /// Decodes the state record at the start of the oldest segment, where replay begins.
 /// `join_snapshot` checks later that a snapshot covers the entries before this segment.
-fn oldest_state(disk: &dyn Disk, segment: &Segment) -> Result<LogSummary, OpenError> {
+fn oldest_state(disk: &dyn Disk, segment: &Segment) -> OpenResult<LogSummary> {
     let first =
         segment.scan.records.first().filter(|record| record.header.kind == RecordKind::State);
     let Some(record) = first else { return Err(stateless(disk, &segment.name)) };
@@ -303,7 +304,7 @@ fn stateless(disk: &dyn Disk, name: &str) -> OpenError {
 }
 
 /// Checks that `next` continues the last segment of `survey`, and replays its records.
-fn follow(disk: &dyn Disk, survey: &mut Survey, next: Segment) -> Result<(), OpenError> {
+fn follow(disk: &dyn Disk, survey: &mut Survey, next: Segment) -> OpenResult {
     let last = std::mem::replace(&mut survey.last, next);
     let next = &survey.last;
     let continues = next.header.segment == last.header.segment + 1
@@ -337,7 +338,7 @@ impl Survey {
     }
 
     /// Applies the records of the most recently read segment.
-    fn replay(&mut self, disk: &dyn Disk) -> Result<(), OpenError> {
+    fn replay(&mut self, disk: &dyn Disk) -> OpenResult {
         let records = std::mem::take(&mut self.last.scan.records);
         if records.first().is_none_or(|first| first.header.kind != RecordKind::State) {
             return Err(stateless(disk, &self.last.name));
@@ -361,7 +362,7 @@ impl Survey {
         Ok(())
     }
 
-    fn replay_state(&mut self, payload: Bytes) -> Result<Option<String>, DecodeError> {
+    fn replay_state(&mut self, payload: Bytes) -> DecodeResult<Option<String>> {
         let state = DurableState::decode(payload)?;
         let known = &self.summary.state;
         if state.node != known.node
@@ -379,11 +380,7 @@ impl Survey {
         Ok(contradiction)
     }
 
-    fn replay_batch(
-        &mut self,
-        offset: usize,
-        payload: Bytes,
-    ) -> Result<Option<String>, DecodeError> {
+    fn replay_batch(&mut self, offset: usize, payload: Bytes) -> DecodeResult<Option<String>> {
         let bytes = offset..offset + record_bytes(payload.len());
         let stored = StoredBatch::decode(payload)?;
         let contradiction = self.summary.contradiction(&stored.as_batch());
@@ -398,7 +395,7 @@ impl Survey {
         Ok(contradiction)
     }
 
-    fn replay_snapshot(&mut self, payload: Bytes) -> Result<Option<String>, DecodeError> {
+    fn replay_snapshot(&mut self, payload: Bytes) -> DecodeResult<Option<String>> {
         // `resets_log` means that the snapshot replaces all earlier entries.
         let (id, resets_log): (SnapshotId, bool) = take_whole(payload)?;
         let contradiction = self.summary.snapshot_contradiction(&id, resets_log);
@@ -419,7 +416,7 @@ impl Survey {
         &mut self,
         disk: &mut dyn Disk,
         known: Option<RecoveredSnapshot>,
-    ) -> Result<(), OpenError> {
+    ) -> OpenResult {
         let snapshot = self.summary.state.snapshot;
         let start = snapshot.map_or(LogIndex::ZERO, |snapshot| snapshot.index);
         let oldest = segment_name(self.held[0].segment);
@@ -447,11 +444,7 @@ impl Survey {
 
     /// Checks that this build supports the cluster version in the latest configuration. A build
     /// that no longer supports that version would write data that the other members cannot read.
-    fn check_cluster_version(
-        &self,
-        disk: &dyn Disk,
-        versions: VersionRange,
-    ) -> Result<(), OpenError> {
+    fn check_cluster_version(&self, disk: &dyn Disk, versions: VersionRange) -> OpenResult {
         let of_entry = |entry: &Entry| match &entry.payload {
             Payload::Configuration(configuration) => Some(configuration.cluster_version),
             Payload::NoOp { .. } | Payload::Command(_) => None,
@@ -472,7 +465,7 @@ impl Survey {
 
 /// Returns an error if the directory contains `restore.part`, the file that marks an unfinished
 /// restore.
-pub(super) fn check_restored(disk: &mut dyn Disk) -> Result<(), OpenError> {
+pub(super) fn check_restored(disk: &mut dyn Disk) -> OpenResult {
     if list(disk)?.iter().any(|name| name == UNFINISHED_RESTORE) {
         return Err(OpenError::UnfinishedRestore { path: disk.path_of("") });
     }
@@ -480,10 +473,7 @@ pub(super) fn check_restored(disk: &mut dyn Disk) -> Result<(), OpenError> {
 }
 
 /// Reads the snapshot `id` and checks that the file matches that id.
-fn read_named_snapshot(
-    disk: &mut dyn Disk,
-    id: &SnapshotId,
-) -> Result<RecoveredSnapshot, OpenError> {
+fn read_named_snapshot(disk: &mut dyn Disk, id: &SnapshotId) -> OpenResult<RecoveredSnapshot> {
     let name = snapshot_name(id.index);
     if !list(disk)?.contains(&name) {
         return Err(damaged(disk, &name, 0, "the snapshot that the log depends on is missing"));
@@ -500,7 +490,7 @@ fn read_named_snapshot(
 pub(super) fn read_snapshot(
     disk: &mut dyn Disk,
     name: &str,
-) -> Result<(RecoveredSnapshot, SnapshotId), OpenError> {
+) -> OpenResult<(RecoveredSnapshot, SnapshotId)> {
     const SLICE_BYTES: u64 = 256 << 10;
     let (file, size_bytes) = open(disk, name)?;
     let mut check = SnapshotCheck::default();
@@ -529,12 +519,12 @@ fn snapshot_error(disk: &dyn Disk, name: &str, error: SnapshotFileError) -> Open
     }
 }
 
-pub(super) fn list(disk: &mut dyn Disk) -> Result<Vec<String>, OpenError> {
+pub(super) fn list(disk: &mut dyn Disk) -> OpenResult<Vec<String>> {
     disk.list().map_err(|cause| unreadable(disk, "", cause))
 }
 
 /// Opens the file `name`, and returns it with its size in bytes.
-pub(super) fn open(disk: &mut dyn Disk, name: &str) -> Result<(FileHandle, u64), OpenError> {
+pub(super) fn open(disk: &mut dyn Disk, name: &str) -> OpenResult<(FileHandle, u64)> {
     let opened = disk.open(name).and_then(|file| file.size().map(|size_bytes| (file, size_bytes)));
     opened.map_err(|cause| unreadable(disk, name, cause))
 }

@@ -8,7 +8,7 @@ use kvstore_core::wire::entry::{
     Entries, Entry, HardState, HighWaterMark, JoinRecord, Member, Payload, SnapshotId,
 };
 use kvstore_core::wire::layout::{layout, put, take_whole, to_bytes};
-use kvstore_core::wire::{DecodeError, Writer};
+use kvstore_core::wire::{DecodeResult, Writer};
 
 use super::Batch;
 
@@ -51,7 +51,7 @@ impl DurableState {
         to_bytes(self)
     }
 
-    pub(super) fn decode(payload: Bytes) -> Result<Self, DecodeError> {
+    pub(super) fn decode(payload: Bytes) -> DecodeResult<Self> {
         take_whole(payload)
     }
 
@@ -87,7 +87,7 @@ layout! { struct StoredBatch { hard_state, join_record, peers, entries: Entries 
 
 impl StoredBatch {
     /// Decodes a batch. Its entries share memory with `payload`.
-    pub(super) fn decode(payload: Bytes) -> Result<Self, DecodeError> {
+    pub(super) fn decode(payload: Bytes) -> DecodeResult<Self> {
         take_whole(payload)
     }
 

@@ -9,7 +9,7 @@ pub use chunk::Change;
 pub(super) use history::HistoryLimits;
 pub use history::{DEFAULT_HISTORY_AGE_MS, History};
 use kvstore_core::types::{ClusterTime, LeaseId, Revision};
-use kvstore_protocol::client::{Range, RangeResult, StoreError};
+use kvstore_protocol::client::{Range, RangeResult, StoreError, StoreResult};
 pub use view::MAX_EXAMINED;
 pub(super) use view::{
     Budget, CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, PageLimits, SKIPPED_VALUE_BYTES, View,
@@ -88,18 +88,14 @@ impl Keyspace {
     }
 
     /// Returns the keys as they were at `revision`, where 0 means now.
-    pub(super) fn at(&self, revision: Revision) -> Result<View<'_>, StoreError> {
+    pub(super) fn at(&self, revision: Revision) -> StoreResult<View<'_>> {
         self.view(revision, self.history.oldest())
     }
 
     /// Returns the digest that the store had at `revision`, where 0 means now. The digest is a sum,
     /// so it is enough to subtract what later changes added. That reads the pairs of at most one
     /// chunk, which it adds to `work_bytes`.
-    pub(super) fn digest_at(
-        &self,
-        revision: Revision,
-        work_bytes: &mut u64,
-    ) -> Result<u64, StoreError> {
+    pub(super) fn digest_at(&self, revision: Revision, work_bytes: &mut u64) -> StoreResult<u64> {
         let revision = if revision == Revision(0) { self.revision() } else { revision };
         self.at(revision)?;
         *work_bytes += chunk::MAX_PACKED_BYTES as u64;
@@ -107,7 +103,7 @@ impl Keyspace {
         Ok(later.map(chunk::Tail::digest_change).fold(self.store.digest(), u64::wrapping_sub))
     }
 
-    fn view(&self, revision: Revision, readable: Revision) -> Result<View<'_>, StoreError> {
+    fn view(&self, revision: Revision, readable: Revision) -> StoreResult<View<'_>> {
         let current = self.revision();
         let revision = if revision == Revision(0) { current } else { revision };
         if revision > current {
@@ -127,7 +123,7 @@ impl Keyspace {
         readable: Revision,
         max_bytes: usize,
         work_bytes: &mut u64,
-    ) -> Result<RangeResult, StoreError> {
+    ) -> StoreResult<RangeResult> {
         super::check::check_not_empty(&range.keys)?;
         let mut budget = Budget::default().limited_to(max_bytes);
         let page =

@@ -12,7 +12,7 @@ use std::collections::BinaryHeap;
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{
     ITEM_BYTES, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, Range, RangeEnd, RangeResult, SortTarget,
-    StoreError,
+    StoreError, StoreResult,
 };
 
 use super::Keyspace;
@@ -72,16 +72,16 @@ impl Budget {
     }
 
     /// Counts one key or change, of which `compared_bytes` are compared.
-    pub(crate) fn examine(&mut self, compared_bytes: usize) -> Result<(), StoreError> {
+    pub(crate) fn examine(&mut self, compared_bytes: usize) -> StoreResult {
         self.spend(work_of_examining(compared_bytes))
     }
 
     /// Counts one pair that is too new, of which only `key` is compared.
-    fn skip(&mut self, key: &[u8]) -> Result<(), StoreError> {
+    fn skip(&mut self, key: &[u8]) -> StoreResult {
         self.spend(work_of_examining(key.len()) / SKIPPED_PAIRS_PER_KEY)
     }
 
-    fn spend(&mut self, work_bytes: u64) -> Result<(), StoreError> {
+    fn spend(&mut self, work_bytes: u64) -> StoreResult {
         self.work_bytes += work_bytes;
         if self.earlier_bytes + self.work_bytes > MAX_EXAMINED * EXAMINED_KEY_BYTES {
             Err(StoreError::TooExpensive)
@@ -91,11 +91,7 @@ impl Budget {
     }
 
     /// Counts one pair in the store, of whose value `compared_bytes` are compared.
-    pub(crate) fn examine_stored(
-        &mut self,
-        pair: Pair<'_>,
-        compared_bytes: usize,
-    ) -> Result<(), StoreError> {
+    pub(crate) fn examine_stored(&mut self, pair: Pair<'_>, compared_bytes: usize) -> StoreResult {
         self.examine(pair.key.len() + pair.value.len().min(compared_bytes.max(SKIPPED_VALUE_BYTES)))
     }
 
@@ -153,7 +149,7 @@ impl<'a> View<'a> {
         range: &Range,
         limits: PageLimits,
         budget: &mut Budget,
-    ) -> Result<RangeResult, StoreError> {
+    ) -> StoreResult<RangeResult> {
         let Keyspace { store, history } = self.keyspace;
         let keys = &range.keys;
         let ranks = store.ranks(&range.keys);
@@ -215,7 +211,7 @@ impl<'a> View<'a> {
         mut remaining: u64,
         page: &mut Page<'a, '_>,
         budget: &mut Budget,
-    ) -> Result<(), StoreError> {
+    ) -> StoreResult {
         let mut count = 0;
         let mut bytes = 0;
         let mut skipped = 0;
@@ -307,7 +303,7 @@ impl<'a, 'r> Page<'a, 'r> {
     }
 
     /// Considers `pair` for the page, and returns whether it passes the range's filters.
-    fn offer(&mut self, pair: Pair<'a>, budget: &mut Budget) -> Result<bool, StoreError> {
+    fn offer(&mut self, pair: Pair<'a>, budget: &mut Budget) -> StoreResult<bool> {
         let range = self.range;
         if !range.create.contains(pair.create_revision)
             || !range.modified.contains(pair.mod_revision)
@@ -332,7 +328,7 @@ impl<'a, 'r> Page<'a, 'r> {
 
     /// Counts the work of comparing each candidate `passes` times. A sort cannot be interrupted, so
     /// this comes first and assumes the worst case: pairs that differ only in their last byte.
-    fn count_ordering(&self, passes: u32, budget: &mut Budget) -> Result<(), StoreError> {
+    fn count_ordering(&self, passes: u32, budget: &mut Budget) -> StoreResult {
         let compared = |pair: &Pair<'_>| {
             if self.range.sort == SortTarget::Value { pair.data_bytes() } else { pair.key.len() }
         };
@@ -349,7 +345,7 @@ impl<'a, 'r> Page<'a, 'r> {
         pairs > self.limits.pairs || pairs > 1 && bytes > self.limits.bytes
     }
 
-    fn finish(mut self, count: u64, budget: &mut Budget) -> Result<RangeResult, StoreError> {
+    fn finish(mut self, count: u64, budget: &mut Budget) -> StoreResult<RangeResult> {
         if !self.candidates.is_sorted_by(|a, b| order(self.range, a, b).is_le()) {
             self.count_ordering(self.candidates.len().ilog2(), budget)?;
             self.candidates.sort_unstable_by(|a, b| order(self.range, a, b));

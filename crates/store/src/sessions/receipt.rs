@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::layout::{Field, layout, to_bytes};
-use kvstore_core::wire::{DecodeError, Reader, Writer};
+use kvstore_core::wire::{DecodeResult, Reader, Writer};
 use kvstore_protocol::client::{MAX_MISMATCH_BYTES, MAX_TXN_ITEMS, StoreError};
 
 use crate::store::Hash64;
@@ -103,7 +103,7 @@ impl<const MAX: usize> Field<Bytes> for Kept<MAX> {
         out.byte_string(value);
     }
 
-    fn take(bytes: &mut Reader, name: &'static str) -> Result<Bytes, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Bytes> {
         bytes.byte_string(name, MAX).map(|kept| Bytes::copy_from_slice(&kept))
     }
 }

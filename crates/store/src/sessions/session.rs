@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use kvstore_core::types::{ClientId, ClusterTime, Revision, Sequence};
 use kvstore_core::wire::layout::{layout, put, take, to_bytes};
-use kvstore_core::wire::{DecodeError, Reader, Writer};
+use kvstore_core::wire::{DecodeResult, Reader, Writer};
 use kvstore_protocol::client::{Operation, SessionInfo, Write};
 
 use super::ledger::Holder;
@@ -217,7 +217,7 @@ impl SessionState {
 
     /// Decodes a session from a snapshot. The invariants are not checked, because the caller
     /// verifies the digest of the whole state.
-    pub(crate) fn decode(bytes: &mut Reader) -> Result<Self, DecodeError> {
+    pub(crate) fn decode(bytes: &mut Reader) -> DecodeResult<Self> {
         let mut session = Self {
             client: take(bytes, "client id")?,
             holder: take(bytes, "holder")?,

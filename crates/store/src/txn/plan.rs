@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, LeaseId, Revision};
 use kvstore_protocol::client::{
-    Compare, CompareTarget, FollowStep, Op, Put, RangeEnd, Relation, StoreError, Txn,
+    Compare, CompareTarget, FollowStep, Op, Put, RangeEnd, Relation, StoreError, StoreResult, Txn,
 };
 use smallvec::SmallVec;
 
@@ -92,7 +92,7 @@ impl Plan {
     pub(crate) fn txn(
         keyspace: &Keyspace,
         txn: &Txn,
-        check_lease: &mut dyn FnMut(LeaseId) -> Result<(), StoreError>,
+        check_lease: &mut dyn FnMut(LeaseId) -> StoreResult,
     ) -> (Self, Summary) {
         let mut planner = Planner {
             keyspace,
@@ -151,7 +151,7 @@ impl Plan {
 /// key that is put.
 struct Planner<'a> {
     keyspace: &'a Keyspace,
-    check_lease: &'a mut dyn FnMut(LeaseId) -> Result<(), StoreError>,
+    check_lease: &'a mut dyn FnMut(LeaseId) -> StoreResult,
     plan: Plan,
     /// See [`Summary::Txn`].
     trace: Vec<u8>,
@@ -163,7 +163,7 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn txn(&mut self, txn: &Txn) -> Result<(), StoreError> {
+    fn txn(&mut self, txn: &Txn) -> StoreResult {
         let mut succeeded = true;
         for compare in &txn.compares {
             succeeded = succeeded && self.holds(compare)?;
@@ -184,7 +184,7 @@ impl Planner<'_> {
 
     /// Returns whether `compare` holds for every key in its range. An empty range acts as one
     /// missing key, whose numbers are all 0 and whose value fails every comparison.
-    fn holds(&mut self, compare: &Compare) -> Result<bool, StoreError> {
+    fn holds(&mut self, compare: &Compare) -> StoreResult<bool> {
         let store = &self.keyspace.store;
         let keys = &compare.keys;
         let compared_bytes =
@@ -209,7 +209,7 @@ impl Planner<'_> {
                 && holds_for(compare, Pair::default()))
     }
 
-    fn put(&mut self, put: &Put) -> Result<(), StoreError> {
+    fn put(&mut self, put: &Put) -> StoreResult {
         let store = &self.keyspace.store;
         let key = put.key.clone();
         let value = put

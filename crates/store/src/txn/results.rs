@@ -3,8 +3,8 @@
 use kvstore_core::types::Revision;
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_protocol::client::{
-    KeyRange, KeyValue, Op, OpResult, Operation, Outcome, Range, RangeResult, StoreError, Txn,
-    TxnResult,
+    KeyRange, KeyValue, Op, OpResult, Operation, Outcome, Range, RangeResult, StoreError,
+    StoreResult, Txn, TxnResult,
 };
 
 use crate::keyspace::{Budget, Change, Keyspace, PageLimits, View};
@@ -131,13 +131,13 @@ impl<'a> Replay<'a> {
     }
 
     /// Returns the changes from the current operation onwards.
-    fn changes(&self) -> Result<impl Iterator<Item = Change<'a>> + use<'a>, StoreError> {
+    fn changes(&self) -> StoreResult<impl Iterator<Item = Change<'a>> + use<'a>> {
         self.check_history()?;
         Ok(self.keyspace.history.since(self.next, self.done))
     }
 
     /// Checks that the history still has the transaction's changes and all later ones.
-    fn check_history(&self) -> Result<(), StoreError> {
+    fn check_history(&self) -> StoreResult {
         self.keyspace.at(self.revision)?;
         let oldest = self.keyspace.history.watchable();
         if self.next < oldest { Err(StoreError::Compacted { oldest }) } else { Ok(()) }

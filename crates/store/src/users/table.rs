@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kvstore_core::wire::layout::{Field, layout, put, take, to_bytes};
-use kvstore_core::wire::{DecodeError, Reader, Writer};
+use kvstore_core::wire::{DecodeResult, Reader, Writer};
 use kvstore_protocol::client::users::{
     Access, AuthError, Grant, MAX_USER_TABLE_BYTES, MAX_USERS_AND_ROLES, ROOT, Secret, UserChange,
     is_valid_name,
@@ -75,10 +75,7 @@ impl Field<BTreeMap<String, Arc<Role>>> for Role {
         });
     }
 
-    fn take(
-        bytes: &mut Reader,
-        name: &'static str,
-    ) -> Result<BTreeMap<String, Arc<Role>>, DecodeError> {
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<BTreeMap<String, Arc<Role>>> {
         let roles: Vec<(String, Vec<Grant>)> = take(bytes, name)?;
         Ok(roles.into_iter().map(|(name, grants)| (name, Role::new(grants))).collect())
     }

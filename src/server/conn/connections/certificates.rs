@@ -5,7 +5,7 @@ use std::io;
 
 use kvstore_core::types::account::Certified;
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 use kvstore_tls::Tls;
 
 use super::Connections;
@@ -44,7 +44,7 @@ impl Connections {
 
     /// Returns what the certificate of a connection's remote end has proven. Without TLS, that is
     /// nothing.
-    pub(crate) fn identify(&self, id: ConnectionId) -> Result<Certified, Reject> {
+    pub(crate) fn identify(&self, id: ConnectionId) -> ConnectionResult<Certified> {
         let certified = self.tls(id).map_or(Ok(Certified::default()), Tls::identify);
         certified.map_err(|why| Reject::new(RejectReason::Certificate, why))
     }
@@ -63,7 +63,7 @@ impl Connections {
         &self,
         id: ConnectionId,
         advertised: Option<&str>,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         self.identify(id)?;
         match self.tls(id).zip(advertised) {
             Some((tls, address))

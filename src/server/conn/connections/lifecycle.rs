@@ -7,7 +7,7 @@ use kvstore_core::time::Duration;
 use kvstore_core::types::account::Account;
 use kvstore_core::wire::frame::{FrameError, FrameKind};
 use kvstore_net::{self as net, ConnectionId, ListenerKind, Stream};
-use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 use kvstore_tls::TlsError;
 use log::debug;
 
@@ -180,7 +180,7 @@ impl Connections {
         &mut self,
         id: ConnectionId,
         account: Account,
-    ) -> Result<(), Reject> {
+    ) -> ConnectionResult {
         if !self.limits.accept_client(account) {
             let most = self.limits.max.clients;
             let message = if self.limits.clients() < most {
