@@ -1,8 +1,7 @@
 //! Divides a fifth of a node's memory among the buffers and queues that clients can fill.
 //!
 //! Each limit is a fixed share of the memory, up to a maximum. [`Budget::for_memory`] has the
-//! shares, and `docs/reference/bounds.md` repeats them. Sessions are replicated, so their share
-//! comes from the quota instead.
+//! shares. Sessions are replicated, so their share comes from the quota instead.
 
 /// A node with less memory gets the limits for this many bytes, because smaller ones could not hold
 /// the largest usual request or response.

@@ -1,6 +1,6 @@
 //! Formats a node's metrics in the Prometheus text format, version 0.0.4.
 //!
-//! `docs/reference/metrics.md` documents each metric, and a test checks that the two match. Every
+//! `docs/reference/metrics.md` lists each metric, and a test checks that the two match. Every
 //! label value creates a time series, so labels have few possible values and never contain a client
 //! name.
 
