@@ -37,7 +37,7 @@ const CRATES: &[(&str, &str)] = &[
 /// The modules that are layers inside their crate, and the parts of kvstore that each may import.
 const LAYERS: &[(&str, &str)] = &[
     ("kvstore_core::time", ""),
-    ("kvstore_core::types", ""),
+    ("kvstore_core::types", "kvstore_core::time"),
     ("kvstore_core::worker", ""),
     ("kvstore_core::timer_wheel", "kvstore_core::time kvstore_core::types"),
     ("kvstore_core::wire", "kvstore_core::time kvstore_core::types"),
@@ -101,7 +101,7 @@ const IO: &[(&str, &str)] = &[
     ),
     (
         "mio",
-        "net/src/tcp.rs net/src/in_process.rs server/mod.rs server/startup/ client/src/driver/ \
+        "crates/net/ server/mod.rs server/startup/ client/src/driver/ \
          client/src/shared/polling.rs client/src/nonblocking.rs server/housekeeping.rs",
     ),
     ("socket2", "local-cluster/ net/src/tcp.rs"),

@@ -17,8 +17,8 @@ use crate::layers::sources;
 
 /// The number of tokens at commit ba2065bd. Count that commit again if the way of counting changes.
 const BASELINE: usize = 662_278;
-/// The maximum number of tokens, which is 97.6 % of the baseline.
-const LIMIT: usize = BASELINE * 976 / 1000;
+/// The maximum number of tokens, which is 96 % of the baseline.
+const LIMIT: usize = BASELINE * 96 / 100;
 
 /// The attributes that mark code for tests, without their spaces.
 pub(crate) const TEST_ATTRIBUTES: [&str; 2] =

@@ -215,6 +215,7 @@ impl MessageNode {
                 self.replica.on_request(now, ClientConnection(connection.0), request);
             }
             Input::ClientGone { connection } => {
+                self.ungreeted.retain(|other| *other != connection);
                 self.replica.on_client_gone(ClientConnection(connection.0))
             }
             Input::Bootstrap(configuration) => {

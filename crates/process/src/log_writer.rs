@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn panic_reaches_each_output_and_stderr_once() {
-        const NAME: &str = "terminal::log_writer::tests::panic_reaches_each_output_and_stderr_once";
+        const NAME: &str = "log_writer::tests::panic_reaches_each_output_and_stderr_once";
         if let Ok(has_stderr) = env::var("PANICS_WITH_STDERR") {
             init_with(
                 LevelFilter::Info,

@@ -151,7 +151,7 @@ mod tests {
     fn shell_reports_whether_a_signal_is_ignored() {
         use signal_hook::consts::{SIGHUP, SIGTERM};
 
-        const NAME: &str = "process::tests::shell_reports_whether_a_signal_is_ignored";
+        const NAME: &str = "resources::tests::shell_reports_whether_a_signal_is_ignored";
         assert!(!shell_ignores_signal(SIGTERM));
         if std::env::var_os("UNDER_NOHUP").is_some() {
             assert!(shell_ignores_signal(SIGHUP));

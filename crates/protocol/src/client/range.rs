@@ -63,7 +63,7 @@ layout! {
 /// A set of keys that are adjacent in byte order.
 ///
 /// ```
-/// # use crate::client::KeyRange;
+/// # use kvstore_protocol::client::KeyRange;
 ///
 /// assert!(KeyRange::prefix("jobs/").contains(b"jobs/7"));
 /// assert!(!KeyRange::between("a", "c").contains(b"c"));

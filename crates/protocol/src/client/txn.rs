@@ -20,7 +20,7 @@ use crate::limited_fields::Value;
 /// order, and each sees the writes before it. All changes share one revision.
 ///
 /// ```
-/// # use crate::client::{Compare, KeyRange, Put, Range, Relation, Txn};
+/// # use kvstore_protocol::client::{Compare, KeyRange, Put, Range, Relation, Txn};
 ///
 /// let create_or_read = Txn::default()
 ///     .when(Compare::version("owner", Relation::Equal, 0))

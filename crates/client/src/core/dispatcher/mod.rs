@@ -376,10 +376,17 @@ impl Dispatcher {
         self.begin_call_as(id, now, deadline, Call::Other(body), None);
     }
 
+    /// Records a dial of node `index`, and returns the action that performs it.
+    fn dial(&mut self, index: usize, now: Instant) -> Action {
+        let link = self.known.dial(index, now);
+        Action::Dial { link, address: self.known.nodes[index].address.clone() }
+    }
+
     /// Dials the first endpoint once, without waiting for a call that needs it.
     pub fn connect(&mut self, now: Instant) {
         if self.known.nodes[0].link == LinkState::Down {
-            self.link_actions.push_back(self.known.dial(0, now));
+            let dial = self.dial(0, now);
+            self.link_actions.push_back(dial);
         }
     }
 

@@ -150,7 +150,7 @@ impl Dispatcher {
             return Some(Step::Fail(pending.early_error(error)));
         }
         if let Some(index) = self.known.next_to_check() {
-            return Some(Step::Act(self.known.dial(index, now)));
+            return Some(Step::Act(self.dial(index, now)));
         }
         let since = self.known.checking_since()?;
         let until = since + ENDPOINT_CHECK_TIMEOUT.min(pending.deadline.since(pending.began) / 4);
@@ -172,7 +172,7 @@ impl Dispatcher {
                     None => Step::Wait(Wake::NOW),
                 }
             }
-            LinkState::Down => Step::Act(self.known.dial(index, now)),
+            LinkState::Down => Step::Act(self.dial(index, now)),
             LinkState::Dialling { .. } => self.wait(pending, now),
         }
     }
@@ -202,7 +202,10 @@ impl Dispatcher {
                 self.queue(link).abandon(call, request.id, now + GIVE_UP);
                 self.link_actions.push_back(Action::Send { link, request });
             }
-            LinkState::Down => self.link_actions.push_back(self.known.dial(index, now)),
+            LinkState::Down => {
+                let dial = self.dial(index, now);
+                self.link_actions.push_back(dial);
+            }
             LinkState::Dialling { .. } => {}
         }
     }
@@ -249,7 +252,7 @@ impl Dispatcher {
         {
             self.schedule_spare(now);
             if let Some(index) = self.known.unconnected(now) {
-                return Step::Act(self.known.dial(index, now));
+                return Step::Act(self.dial(index, now));
             }
         }
         let is_expected = |node: &KnownNode| node.is_blocked(now, true) && pending.may_try(node);

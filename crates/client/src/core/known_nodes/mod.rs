@@ -21,7 +21,6 @@ use kvstore_protocol::hello::{MemberAddress, ServerHello};
 use self::detour::Detour;
 pub use self::replacement::REPLACEMENT_DELAY;
 pub(super) use self::round::Round;
-use super::dispatcher::Action;
 use super::error::Error;
 use super::last_error::{LastError, none_reachable};
 
@@ -275,14 +274,14 @@ impl KnownNodes {
         self.nodes.iter().position(|node| is_sound(node) && !is_known(node.id))
     }
 
-    /// Records a dial of node `index`, and returns the action that performs it.
-    pub(super) fn dial(&mut self, index: usize, now: Instant) -> Action {
+    /// Records a dial of node `index`, and returns the id of its link.
+    pub(super) fn dial(&mut self, index: usize, now: Instant) -> LinkId {
         let link = LinkId(self.next_link);
         self.next_link += 1;
         assert_eq!(self.nodes[index].link, LinkState::Down, "a node has at most one connection");
         self.nodes[index].link = LinkState::Dialling { link, since: now };
         self.nodes[index].recheck_at = now + DEMOTION;
-        Action::Dial { link, address: self.nodes[index].address.clone() }
+        link
     }
 
     /// Records a completed handshake, and returns whether it revealed a newer leader. Returns
