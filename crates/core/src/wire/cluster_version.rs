@@ -16,7 +16,8 @@
 //! * Never change data that is decoded before the version is known: peer hellos, rejections, the
 //!   snapshot header, and a configuration up to its version field.
 //!
-//! The uses of [`DIGESTS`] show how code waits for a version.
+//! The uses of [`LARGE_REQUESTS`] show how a write waits for a version, and those of [`DIGESTS`]
+//! show how a message between nodes does.
 
 use std::fmt;
 

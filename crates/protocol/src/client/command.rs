@@ -1,7 +1,7 @@
 //! Writes, the log commands that carry them, and their outcomes.
 //!
-//! These encodings are also stored on disk: commands in log entries, and outcomes as a session's
-//! cached results.
+//! Commands are also stored on disk, in log entries. Outcomes are not: a session keeps only a
+//! summary, from which the store rebuilds the outcome for a retry.
 
 use bytes::Bytes;
 use kvstore_core::time::Duration;
