@@ -2,7 +2,8 @@
 
 .PHONY: all book deb dist test test-all planted mutants demo soak careless fuzz compare capacity conversion slow churn conformance machines ci clean
 
-# The duration of each part of `make soak`: the three simulator modes, then real processes (see docs/internals/testing.md).
+# The duration of each part of `make soak`: the three simulator modes, then real processes (see
+# docs/internals/testing.md).
 SOAK_SECONDS ?= 600
 # How long `make fuzz` runs each target.
 FUZZ_SECONDS ?= 60
@@ -29,7 +30,8 @@ dist: deb
 test:
 	cargo test
 
-# Also runs the slow tests, in parallel. Needs cargo-nextest. `make test-all NAME=moving` runs the tests with that in their name.
+# Also runs the slow tests, in parallel. Needs cargo-nextest. `make test-all NAME=moving` runs the
+# tests with that in their name.
 test-all:
 	tests/run $(NAME)
 
@@ -38,7 +40,8 @@ test-all:
 planted:
 	tests/planted/run $(NAME)
 
-# Runs the tests against the mutants of the files in tests/mutants/scope.toml. See docs/internals/testing.md.
+# Runs the tests against the mutants of the files in tests/mutants/scope.toml. See
+# docs/internals/testing.md.
 mutants:
 	rm -f $${CARGO_TARGET_DIR:-target}/mutants/state.json
 	tests/mutants/run
@@ -50,37 +53,39 @@ soak:
 	SIM_JUDGE_SPEED=1 SIM_FROM=$$(date +%s) SIM_SECONDS=$(SOAK_SECONDS) cargo test --release --test simulation many -- --ignored --nocapture
 	SOAK_SECONDS=$(SOAK_SECONDS) cargo test --release --test soak under_long_load -- --nocapture
 
-# Plays a careless operator on kv_etcd, with fresh seeds, and downloads etcd for it. SIM_FROM selects the first seed,
-# STEPS replaces the generated steps, and PROGRAM tests another binary. See docs/internals/testing.md.
+# Plays a careless operator on kv_etcd, with fresh seeds, and downloads etcd for it. SIM_FROM
+# selects the first seed, STEPS replaces the generated steps, and PROGRAM tests another binary. See
+# docs/internals/testing.md.
 careless:
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH SIM_FROM=$${SIM_FROM:-$$(date +%s)000} CARELESS_SEEDS=$(SEEDS) \
 		$(if $(STEPS),CARELESS_STEPS='$(STEPS)') $(if $(PROGRAM),CARELESS_PROGRAM='$(abspath $(PROGRAM))') \
 		cargo test --test launch careless::fresh_seeds -- --nocapture
 
-# Needs cargo-fuzz. The sanitizer is off because the crate has no unsafe code. RUSTC_BOOTSTRAP allows the unstable
-# compiler flags that cargo-fuzz passes.
+# Needs cargo-fuzz. The sanitizer is off because the crate has no unsafe code. RUSTC_BOOTSTRAP
+# allows the unstable compiler flags that cargo-fuzz passes.
 fuzz:
 	for target in $$(cargo fuzz list); do \
 		RUSTC_BOOTSTRAP=1 cargo fuzz run -s none $$target -- -max_total_time=$(FUZZ_SECONDS) || exit 1; \
 	done
 
-# Runs etcd's Go client against etcd, kvstore behind kv_gateway, and kv_etcd, and plots a leader kill. Needs the Debian
-# packages golang-go, golang-etcd-server-dev and python3-matplotlib, and downloads etcd. Naming the bench in the first
-# command gives both commands the same features, so that nothing is compiled twice.
+# Runs etcd's Go client against etcd, kvstore behind kv_gateway, and kv_etcd, and plots a leader
+# kill. Needs the Debian packages golang-go, golang-etcd-server-dev and python3-matplotlib, and
+# downloads etcd. Naming the bench in the first command gives both commands the same features, so
+# that nothing is compiled twice.
 compare:
 	cargo build --release --bin kv_gateway --bin kv_etcd --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --etcd-kills 10 --rounds 8
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --kv-etcd --etcd-kills 10 --rounds 8
 	python3 benches/system/plot.py docs/plots/leader-kill.jsonl
 
-# Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it downloads.
-# `make capacity OPTIONS=--help` lists the steps and sizes. See docs/performance.md.
+# Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it
+# downloads. `make capacity OPTIONS=--help` lists the steps and sizes. See docs/performance.md.
 capacity:
 	cargo build --release --bin kv_gateway --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- capacity $(OPTIONS)
 
-# Compares the pause of a conversion with that of a restart of etcd, which it downloads, at 10 MiB, 100 MiB and 1 GiB.
-# `make conversion OPTIONS=--help` lists the options. See docs/performance.md.
+# Compares the pause of a conversion with that of a restart of etcd, which it downloads, at 10 MiB,
+# 100 MiB and 1 GiB. `make conversion OPTIONS=--help` lists the options. See docs/performance.md.
 conversion:
 	cargo build --release --bin kv_etcd --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- conversion $(OPTIONS)
@@ -91,23 +96,25 @@ slow:
 	cargo build --release --bin kv_gateway --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- slow $(OPTIONS)
 
-# Checks for two hours that the memory of kv_etcd stops growing under a churn of connections, watches and leases.
-# `make churn OPTIONS=--help` lists the options. See docs/performance.md.
+# Checks for two hours that the memory of kv_etcd stops growing under a churn of connections,
+# watches and leases. `make churn OPTIONS=--help` lists the options. See docs/performance.md.
 churn:
 	cargo build --release --bin kv_etcd --bench system
 	cargo bench --bench system -- churn $(OPTIONS)
 
-# Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client against kv_gateway,
-# and etcd's end-to-end tests against kv_etcd. Without NAME, it then moves 100,000 keys from etcd and back.
-# `make conformance BINARIES=target/debug` uses binaries that are already built. See docs/internals/testing.md.
-# `make conformance ETCD_3_6=FOLDER` first converts the data of etcd 3.6 in that folder.
+# Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client
+# against kv_gateway, and etcd's end-to-end tests against kv_etcd. Without NAME, it then moves
+# 100,000 keys from etcd and back. `make conformance BINARIES=target/debug` uses binaries that are
+# already built. See docs/internals/testing.md. `make conformance ETCD_3_6=FOLDER` first converts
+# the data of etcd 3.6 in that folder.
 conformance: $(if $(BINARIES),,all)
 	$(if $(ETCD_3_6),tests/conformance/etcd-3.6 $(ETCD_3_6),@echo "ETCD_3_6 is not set, so no data of etcd 3.6 is converted")
 	tests/conformance/run $(NAME)
 	$(if $(NAME),,SNAPSHOT_KEYS=100000 tests/run move_from_etcd_and_back)
 
-# Builds the package and the image, boots machines with systemd and kubelets, and runs the guides' commands on them.
-# Needs root. `make machines NAME=debian` runs one part, and `make machines OPTIONS=--help` lists the others.
+# Builds the package and the image, boots machines with systemd and kubelets, and runs the guides'
+# commands on them. Needs root. `make machines NAME=debian` runs one part, and
+# `make machines OPTIONS=--help` lists the others.
 machines: $(if $(BINARIES),,all)
 	tests/machines/run $(if $(BINARIES),--binaries $(BINARIES)) $(OPTIONS) $(NAME)
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import matplotlib.pyplot as plt
 
 plt.style.use("tableau-colorblind10")
-# Keep text as text, and make the output reproducible, so that the files stay small and diffs meaningful.
+# Keep text as text, and make the output reproducible, so that the files stay small and diffs
+# meaningful.
 plt.rcParams.update({"svg.fonttype": "none", "svg.hashsalt": "kvstore"})
 
 

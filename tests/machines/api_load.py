@@ -86,7 +86,8 @@ class Client:
         assert all(earlier < later for earlier, later in pairwise(self.revisions)), self.revisions
         lost = self._missing()
         assert not lost, f"acknowledged writes were lost: {lost}"
-        # This list comes from the API server's cache, which stays incomplete if its watch has missed a change.
+        # This list comes from the API server's cache, which stays incomplete if its watch has
+        # missed a change.
         wait_until(f"a complete cache on {self.machine.name}", lambda: not self._missing("&resourceVersion=0"))
 
     def check_watch(self):

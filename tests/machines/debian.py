@@ -222,7 +222,8 @@ def limit_memory(lab):
     filling = lab.workstation.attempt(with_exports(f"{bench} --keys 1000000"))
     assert filling.returncode == 1 and "quota" in filling.stdout + filling.stderr, filling
 
-    # The full cluster must stay ready, and serve reads and deletes, although the writer keeps trying.
+    # The full cluster must stay ready, and serve reads and deletes, although the writer keeps
+    # trying.
     writer = lab.workstation.start(with_exports(f"until [ -e stop ]; do {bench} --keys 1000000 &>/dev/null || true; done"))
     wait_for_success(lab.workstation, "pgrep -x kv_client")
     wait_for_members(lab)

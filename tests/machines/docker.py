@@ -10,7 +10,8 @@ from guide import adapted, blocks
 from lab import ROOT, fetched, shell, step
 
 BUILD_TIMEOUT_SECONDS = 3600
-# Takes the place of cargo if the Dockerfile is not to compile. The licence notices still need the real one.
+# Takes the place of cargo if the Dockerfile is not to compile. The licence notices still need the
+# real one.
 COPYING_CARGO = """\
 #!/bin/sh
 [ "$1" = build ] || exec /opt/rust/bin/cargo "$@"

@@ -17,9 +17,11 @@ OUR_REPOSITORY = "registry.example/kvstore"
 # A tag of that image which kubeadm takes for a later release of etcd.
 NEXT_TAG = "3.6.99-0"
 KUBEADM_API = "kubeadm.k8s.io/v1beta4"
-# The checks of the kernel and the CPUs would examine the host, and pods must be able to run on a control plane.
+# The checks of the kernel and the CPUs would examine the host, and pods must be able to run on a
+# control plane.
 REGISTRATION = {"imagePullPolicy": "Never", "taints": [], "ignorePreflightErrors": ["SystemVerification", "NumCPU"]}
-# Lowering an OOM score needs a capability that the host may lack, and the host's disk may be almost full.
+# Lowering an OOM score needs a capability that the host may lack, and the host's disk may be almost
+# full.
 KUBELET = {
     "apiVersion": "kubelet.config.k8s.io/v1beta1",
     "kind": "KubeletConfiguration",
@@ -29,7 +31,8 @@ KUBELET = {
     "imageGCHighThresholdPercent": 100,
     "evictionHard": {"memory.available": "0%", "nodefs.available": "0%", "imagefs.available": "0%"},
 }
-# kube-proxy is privileged. With other `conntrack` settings, it would resize the host's connection table.
+# kube-proxy is privileged. With other `conntrack` settings, it would resize the host's connection
+# table.
 KUBE_PROXY = {
     "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
     "kind": "KubeProxyConfiguration",
@@ -37,7 +40,8 @@ KUBE_PROXY = {
     "oomScoreAdj": 0,
     "conntrack": {"maxPerCore": 0, "tcpEstablishedTimeout": "0s", "tcpCloseWaitTimeout": "0s"},
 }
-# This is the unit of Kubernetes' packages, except that it restarts sooner and collects statistics less often.
+# This is the unit of Kubernetes' packages, except that it restarts sooner and collects statistics
+# less often.
 KUBELET_UNIT = """\
 [Unit]
 After=containerd.service
@@ -159,7 +163,8 @@ def prepare(machine):
 
     The machine's pods get addresses in 10.244.N.0/24, where N is its number. The switch routes between those subnets.
     """
-    # Layers never change, so all machines share them through hard links. Each needs a copy of the databases.
+    # Layers never change, so all machines share them through hard links. Each needs a copy of the
+    # databases.
     shell(f"""
         cd {_image_store(machine.lab)}
         cp -a --link . {machine.disk}/containerd
@@ -210,7 +215,8 @@ def configure_kubectl(control_plane, *others):
 
 def start_dns(machine):
     """Adapts kubeadm's CoreDNS to the lab, and waits until it is ready."""
-    # Our CoreDNS is too old for the options of `cache`, and the lab has no upstream server to forward to.
+    # Our CoreDNS is too old for the options of `cache`, and the lab has no upstream server to
+    # forward to.
     machine.run(r"""
         kubectl -n kube-system get configmap coredns --output json |
             jq '.data.Corefile |= (sub("cache 30 {[^}]*}"; "cache 30") | sub("forward [^}]*}"; ""))' |

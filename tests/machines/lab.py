@@ -116,7 +116,8 @@ def remove_cgroups(cgroups):
 
 def in_cgroups(cgroups):
     """Returns the arguments that make the command after them run in `cgroups`."""
-    # Moving the shell's only thread through `tasks` is much faster than moving its process through `cgroup.procs`.
+    # Moving the shell's only thread through `tasks` is much faster than moving its process through
+    # `cgroup.procs`.
     moves = "".join(f"echo 0 >{shlex.quote(str(cgroup))}/tasks; " for cgroup in cgroups)
     return ["sh", "-ec", moves + 'exec "$@"', "sh"]
 
@@ -184,7 +185,8 @@ class Machine:
     def start(self, script, **options):
         """Starts `script` in bash, as root in /root, and returns its `Popen`, which gets `options`."""
         assert self.pid, f"{self.name} is off"
-        # systemd removes empty cgroups that it does not know, so commands share the cgroups of the machine's root.
+        # systemd removes empty cgroups that it does not know, so commands share the cgroups of the
+        # machine's root.
         enter = in_cgroups(self.cgroups) + f"nsenter --target {self.pid} -m -u -i -n -p -C -r -w".split()
         bash = ["/usr/bin/env", "-i", "-C", "/root", *ENVIRONMENT, "bash", "-eo", "pipefail", "-c", script]
         return subprocess.Popen(enter + bash, **{"text": True, "stdin": subprocess.DEVNULL} | options)
@@ -270,7 +272,8 @@ class Lab:
             cp {fetched("etcd")}/bin/* {fetched("tools")}/bin/kube{{adm,let,ctl}} usr/local/bin
             cd etc/systemd/system
             for unit in {" ".join(MASKED_UNITS)}; do ln -s /dev/null $unit; done
-            # These devices hide the links in the layer below, which disables the engines until a test needs them.
+            # These devices hide the links in the layer below, which disables the engines until a
+            # test needs them.
             for link in multi-user.target.wants/{{containerd,docker}}.service sockets.target.wants/docker.socket; do
                 mknod $link c 0 0
             done""")

@@ -165,7 +165,8 @@ def start(operator):
     operator.follow("Start a cluster")
     check_cluster(operator)
     assert allowed_evictions(operator, 3) == 1
-    # This delay matters most when several DNS caches expire at different times, but the lab has only one.
+    # This delay matters most when several DNS caches expire at different times, but the lab has
+    # only one.
     assert operator.pod("kv-0")["spec"]["containers"][0]["readinessProbe"]["initialDelaySeconds"] > DNS_CACHE_SECONDS
 
 

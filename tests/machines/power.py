@@ -7,7 +7,8 @@ import time
 import debian
 from lab import ROOT, TIMEOUT_SECONDS, in_parallel, print_table, shell, step
 
-# etcd runs beside kvstore on the same machines, so that both go through the same failure and the same noise.
+# etcd runs beside kvstore on the same machines, so that both go through the same failure and the
+# same noise.
 ETCD_PORT, ETCD_PEER_PORT = 12379, 12380
 UNITS = "kvstore etcd"
 GATEWAY = "kv_etcd, loopback gateway"
@@ -157,7 +158,8 @@ def power(lab):
                 assert report["FailedCalls"] == report["LostSessions"] == 0, case
                 assert report["LongestStall"] <= MAX_STALL_SECONDS, case
             elif failure != "killed":
-                # Otherwise this test would also pass with a failure that has no effect, or that closes connections.
+                # Otherwise this test would also pass with a failure that has no effect, or that
+                # closes connections.
                 assert report["LongestCall"] > MAX_STALL_SECONDS, case
 
 

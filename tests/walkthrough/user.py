@@ -36,7 +36,8 @@ class User:
 
     def set_up(self, repository):
         """Creates or updates the clone, which includes the uncommitted changes to tracked files."""
-        # This resets the clone and gives away every file, so it must not touch a directory with other content.
+        # This resets the clone and gives away every file, so it must not touch a directory with
+        # other content.
         is_used = self.home.exists() and any(self.home.iterdir())
         assert not is_used or self.home.stat().st_uid == USER_ID, f"{self.home} is not empty; name a new directory"
         if is_used:
@@ -157,7 +158,8 @@ class Terminal(contextlib.AbstractContextManager):
             return
         os.killpg(self.shell.pid, signal.SIGKILL)
         self.shell.wait()
-        # In a PID namespace, this process inherits the shell's children. Their ports are free once they exit.
+        # In a PID namespace, this process inherits the shell's children. Their ports are free once
+        # they exit.
         with contextlib.suppress(ChildProcessError):
             while True:
                 os.waitpid(-self.shell.pid, 0)

@@ -20,7 +20,8 @@ import urllib.parse
 WORKERS = 4
 OBJECTS_PER_WORKER = 5
 PAGE_SIZE = 2
-# A worker's pause between requests. During a fault it does not pause, so that the fault hits requests in flight.
+# A worker's pause between requests. During a fault it does not pause, so that the fault hits
+# requests in flight.
 PAUSE_SECONDS = 0.1
 TIMEOUT_SECONDS = 240
 # kube-apiserver compares each cache with the store after five minutes.
@@ -143,7 +144,8 @@ class Worker(threading.Thread):
             try:
                 page = self.call("list", "GET", CONFIG_MAPS, **query)
             except RequestFailed as failure:
-                # On a slow machine, a list's revision can be compacted before its last page is read.
+                # On a slow machine, a list's revision can be compacted before its last page is
+                # read.
                 if failure.status == 410 and time.monotonic() - start >= options.compaction_seconds:
                     self.requests["list that outlasted the compaction interval"] += 1
                     return
