@@ -50,7 +50,8 @@ const WAITING_LINE_PERIOD: Duration = Duration::from_secs(5);
 
 /// One node of a replicated key-value store.
 #[derive(Debug, Parser)]
-#[command(version, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+#[command(name = "kvstore", version)]
+#[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 struct Cli {
     #[command(flatten)]
     node: Option<Flags>,
