@@ -98,7 +98,7 @@ impl Replica {
     pub(super) fn authorize_on_arrival(&mut self, pending: &PendingRequest) -> RequestResult<bool> {
         let body = &pending.request.body;
         match self.authorize(pending) {
-            Err(_) if self.leader().is_some() && !self.raft.status().is_quarantined => Ok(true),
+            Err(_) if self.leader().is_some() && !self.raft.status().is_quarantined() => Ok(true),
             // The token may be from a login that this node has not applied, and a new login would
             // need a leader.
             Err(error) if error == AuthError::InvalidToken.into() => Err(RequestError::NoLeader),

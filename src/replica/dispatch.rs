@@ -55,7 +55,7 @@ impl Replica {
         waiter: Waiter,
         mut pending: PendingRequest,
     ) -> RequestResult {
-        if self.raft.status().is_quarantined && !pending.request.body.has(Flag::Unjoined) {
+        if self.raft.status().is_quarantined() && !pending.request.body.has(Flag::Unjoined) {
             return Err(self.not_leader());
         }
         self.fit_to_cluster_version(&mut pending)?;
@@ -441,7 +441,7 @@ impl Replica {
 
     /// Adds a renewal to this turn's log entry.
     fn on_renewal(&mut self, now: Instant, pending: PendingRequest, id: LeaseId) -> RequestResult {
-        if self.raft.status().transferring_to.is_some() {
+        if self.raft.status().is_transferring() {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
         self.space.check_renewal(&self.raft, &self.state)?;
@@ -788,7 +788,7 @@ impl Replica {
     }
 
     pub(super) fn not_leader(&self) -> RequestError {
-        if self.raft.status().is_quarantined && self.raft.is_leader() {
+        if self.raft.status().is_quarantined() && self.raft.is_leader() {
             RequestError::NotLeader { term: self.raft.term(), leader: None }
         } else {
             self.membership.not_leader(&self.raft)

@@ -35,9 +35,9 @@ impl Replica {
         {
             self.quarantine(now, &fault, transport);
         }
-        if !self.raft.status().is_quarantined {
+        if !self.raft.status().is_quarantined() {
             self.prepare_repairs(now);
-        } else if self.raft.status().transferring_to.is_none() {
+        } else if !self.raft.status().is_transferring() {
             self.raft.resign(now);
         }
         self.integrity.evict_old_entries(now, &mut self.raft);
@@ -68,8 +68,8 @@ impl Replica {
     pub(super) fn should_restart_to_repair(&self) -> bool {
         let has_intact_leader = self
             .leader()
-            .is_some_and(|leader| !self.raft.status().quarantined.contains_key(&leader));
-        self.raft.status().is_quarantined
+            .is_some_and(|leader| !self.raft.status().quarantined().contains_key(&leader));
+        self.raft.status().is_quarantined()
             && self.snapshots.verification.has_found_corruption()
             && !has_intact_leader
     }
@@ -79,7 +79,7 @@ impl Replica {
     /// atomically.
     fn prepare_repairs(&mut self, now: Instant) {
         let last = self.raft.log().last_index();
-        if self.raft.status().quarantined.values().any(|applied| *applied == last) {
+        if self.raft.status().quarantined().values().any(|applied| *applied == last) {
             let timestamp = self.cluster_time(now);
             // Only the leader succeeds. If it cannot propose now, the next turn tries again.
             let _ =

@@ -26,7 +26,7 @@ impl Replica {
     /// Returns `false` while this node has freed its data in order to load a snapshot. Reads and
     /// watches then wait. Also returns `false` while its data is quarantined.
     pub fn has_state(&self) -> bool {
-        self.snapshots.has_state() && !self.raft.status().is_quarantined
+        self.snapshots.has_state() && !self.raft.status().is_quarantined()
     }
 
     /// Returns whether this node is known to have applied every entry that was committed before it
@@ -42,7 +42,7 @@ impl Replica {
 
     /// Returns the latest cluster configuration, or `None` if this node has none yet.
     pub fn configuration(&self) -> Option<&Configuration> {
-        self.raft.configuration()
+        self.raft.log().configuration()
     }
 
     /// Returns the deadline for the next call to `tick`, or `None` if no timer is set.
@@ -75,7 +75,7 @@ impl Replica {
 
     /// Returns whether the log on disk is behind the state in memory.
     pub fn has_unsynced(&self) -> bool {
-        self.is_writing() || self.raft.status().has_unsynced
+        self.is_writing() || self.raft.status().has_unsynced()
     }
 
     /// Returns whether the server should read requests from its clients.
@@ -185,7 +185,7 @@ impl Replica {
                 .join_record()
                 .map(|join_record| join_record.cluster)
                 .ok_or_else(String::new),
-            role: self.raft.status().role,
+            role: self.raft.status().role(),
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.id),
             commit: log.committed(),
@@ -223,7 +223,7 @@ impl Replica {
     /// Returns why a liveness probe should fail, if this node has a problem that only a restart can
     /// end.
     pub fn restart_reason(&self, now: Instant) -> Option<&'static str> {
-        if self.raft.status().write_latency.is_hung(now) {
+        if self.raft.status().write_latency().is_hung(now) {
             return Some("disk hangs");
         }
         self.should_restart_to_repair().then_some("quarantined")
@@ -238,7 +238,7 @@ impl Replica {
                 self.raft.log().uncommitted_bytes(),
                 config.max_uncommitted_bytes,
             ),
-            ("in_flight_bytes", self.raft.followers().in_flight_bytes(), config.window_bytes),
+            ("in_flight_bytes", self.raft.status().in_flight_bytes(), config.window_bytes),
         ];
         let limits = raft
             .into_iter()

@@ -157,7 +157,7 @@ impl Slowness {
         self.checked_at = now;
         self.observations.retain(|_, observation| now.since(observation.seen_at) < WARNING_TTL);
         self.unresponsive_at.retain(|_, at| now.since(*at) < WARNING_TTL);
-        let syncs = raft.status().write_latency;
+        let syncs = raft.status().write_latency();
         self.check_writes(
             now,
             raft.member(),
@@ -169,10 +169,10 @@ impl Slowness {
         for member in raft.log().members() {
             self.check_follower(now, raft, member);
         }
-        if let Some(Stall { member, length, .. }) = raft.status().recurring_stall {
+        if let Some(Stall { member, length, .. }) = raft.status().recurring_stall() {
             let local = raft.member();
             let ms = length.as_millis();
-            let timeout_ms = raft.status().election_min.as_millis();
+            let timeout_ms = raft.status().election_min().as_millis();
             let reason = format!(
                 "it was repeatedly {ms} ms late, so node {local} has raised its election timeout \
                  to {timeout_ms} ms"
@@ -187,11 +187,11 @@ impl Slowness {
     /// responding to heartbeats, but a disconnected one does not, so only the time during which it
     /// has responded counts.
     fn check_follower(&mut self, now: Instant, raft: &Raft, member: Member) {
-        let Some(MemberProgress { heard_at, latency, .. }) = raft.followers().progress_of(member)
+        let Some(MemberProgress { heard_at, latency, .. }) = raft.status().progress_of(member)
         else {
             return;
         };
-        if now.since(heard_at) >= raft.status().election_min {
+        if now.since(heard_at) >= raft.status().election_min() {
             self.unresponsive_at.insert(member.id, now);
         }
         let responsive_since = self.unresponsive_at.get(&member.id).copied().unwrap_or_default();
@@ -233,16 +233,16 @@ impl Slowness {
     }
 
     fn step_aside(&mut self, now: Instant, elapsed: Duration, raft: &mut Raft, space: &Space) {
-        let local = raft.status().write_latency.current(now);
+        let local = raft.status().write_latency().current(now);
         let voters = raft.log().voters();
         let is_faster = |member: Member| {
-            raft.followers().progress_of(member).is_some_and(|progress| {
+            raft.status().progress_of(member).is_some_and(|progress| {
                 // A new leader has timed too few writes for a median, which is then zero.
                 let typical = Some(progress.latency.typical()).filter(|typical| !typical.is_zero());
                 let latency = typical
                     .unwrap_or(progress.latency.latest(now))
                     .max(progress.latency.pending(now));
-                now.since(progress.heard_at) < raft.status().election_min
+                now.since(progress.heard_at) < raft.status().election_min()
                     && latency * SLOWER_FACTOR <= local
             })
         };
@@ -255,10 +255,9 @@ impl Slowness {
         self.slower_for = SLOWER_FOR.min(self.slower_for + elapsed);
         // A successor that is low on space would transfer leadership back.
         if self.slower_for == SLOWER_FOR
-            && raft.status().write_latency.pending(now) >= SLOW_SYNC / 2
-            && let Some(to) = raft
-                .followers()
-                .successor(|member| is_faster(member) && space.peer_has_space(member))
+            && raft.status().write_latency().pending(now) >= SLOW_SYNC / 2
+            && let Some(to) =
+                raft.status().successor(|member| is_faster(member) && space.peer_has_space(member))
             && raft.transfer_leadership(now, to).is_ok()
         {
             self.slower_for = Duration::ZERO;

@@ -240,7 +240,7 @@ impl Checker {
     /// Records what a turn has made durable, and checks each message against the disk at the time
     /// when it was sent.
     fn check_promises(&mut self, node: Member, raft: &Raft, effects: &TurnEffects) {
-        self.books(node).mirror.hard_state = raft.status().hard_state;
+        self.books(node).mirror.hard_state = raft.status().hard_state();
         for sent in effects.sends.iter().filter(|sent| sent.syncs == 0) {
             self.check_send(node, sent);
         }
@@ -430,7 +430,7 @@ impl Checker {
     /// "if a log entry is committed in a given term, then that entry will be present in the logs of
     /// the leaders for all higher-numbered terms".
     fn check_leader(&mut self, node: Member, raft: &Raft, before: Option<&InvariantState>) {
-        if raft.status().role != RoleName::Leader {
+        if raft.status().role() != RoleName::Leader {
             return;
         }
         let term = raft.term();
@@ -554,7 +554,7 @@ impl Checker {
         if index != replica.raft().log().applied().0 {
             violated!("the state follows the log", "node {} is at {index}", node);
         }
-        let mut quarantined = replica.raft().status().quarantined.keys();
+        let mut quarantined = replica.raft().status().quarantined().keys();
         if self.damaged.map_or_else(
             || replica.has_corruption_alarm(),
             |damaged| quarantined.any(|other| *other != damaged),
@@ -597,7 +597,7 @@ fn check_log_limit(node: Member, raft: &Raft) {
         last.term == raft.term()
             && Command::decode(command.clone()).is_ok_and(|command| command.as_write().is_some())
     };
-    if raft.status().role == RoleName::Leader
+    if raft.status().role() == RoleName::Leader
         && used > raft.config().max_uncommitted_bytes + slack
         && raft.log().entry(raft.log().last_index()).is_some_and(is_accepted_write)
     {

@@ -145,7 +145,7 @@ impl Integrity {
             self.next_report = now + period;
         }
         if is_comparing(raft) {
-            let quarantined_at = raft.status().quarantined.get(&raft.member()).copied();
+            let quarantined_at = raft.status().quarantined().get(&raft.member()).copied();
             let digests = self.comparison.report(raft.log().applied());
             let message =
                 PeerMessage::DigestReport(DigestReport { is_urgent, quarantined_at, ..digests });
@@ -174,7 +174,7 @@ impl Integrity {
             member: member.id,
             message,
         };
-        let quarantined = raft.status().quarantined.keys().map(move |&member| {
+        let quarantined = raft.status().quarantined().keys().map(move |&member| {
             let message = format!(
                 "node {member} has corrupt data, and serves no clients until it is repaired or \
                  restarted"
@@ -203,6 +203,6 @@ fn is_comparing(raft: &Raft) -> bool {
 }
 
 fn other_members(raft: &Raft) -> Vec<Member> {
-    let members = raft.configuration().into_iter().flat_map(Configuration::members);
+    let members = raft.log().configuration().into_iter().flat_map(Configuration::members);
     members.filter(|member| *member != raft.member()).collect()
 }

@@ -138,10 +138,7 @@ impl LeaseKeeper {
         let is_pending = self
             .last_expiry
             .is_some_and(|(index, term)| term == raft.term() && index > log.applied());
-        if is_pending
-            || raft.status().transferring_to.is_some()
-            || !space.has_space_for_leases(raft)
-        {
+        if is_pending || raft.status().is_transferring() || !space.has_space_for_leases(raft) {
             return None;
         }
         let interval = log.last_timestamp().since(started) / TENURE_DIVISOR;
@@ -169,7 +166,7 @@ impl LeaseKeeper {
 pub(super) fn lease_state(raft: &Raft, state: &StateMachine, space: &Space) -> LeaseState {
     if state.leases().is_empty() {
         LeaseState::None
-    } else if space.has_space_for_leases(raft) && raft.status().transferring_to.is_none() {
+    } else if space.has_space_for_leases(raft) && !raft.status().is_transferring() {
         LeaseState::Renewable
     } else {
         LeaseState::Unrenewable

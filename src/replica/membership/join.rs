@@ -175,7 +175,7 @@ impl JoinState {
     /// joining.
     pub(super) fn known_members<'a>(&'a self, raft: &'a Raft) -> Option<&'a Configuration> {
         let joined = self.joined.as_ref().map(|(_, configuration, _)| configuration);
-        raft.configuration().or(joined)
+        raft.log().configuration().or(joined)
     }
 
     /// Returns the configurations whose members this node stays connected to: the last committed

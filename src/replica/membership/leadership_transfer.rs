@@ -57,18 +57,19 @@ impl LeadershipTransfers {
         // The last writes may need five syncs: two for the entries, two for the successor's votes,
         // and one for its no-op.
         let followers =
-            raft.log().voters().iter().filter_map(|voter| raft.followers().progress_of(voter));
+            raft.log().voters().iter().filter_map(|voter| raft.status().progress_of(voter));
         let sync = followers
             .map(|progress| progress.latency.typical())
-            .fold(raft.status().write_latency.latest(now), Ord::max);
-        self.exit_at = Some(now + raft.status().election_max + sync.min(Config::SLOWEST_SYNC) * 5);
+            .fold(raft.status().write_latency().latest(now), Ord::max);
+        self.exit_at =
+            Some(now + raft.status().election_max() + sync.min(Config::SLOWEST_SYNC) * 5);
         self.resign(now, raft, membership);
     }
 
     /// Retries the leadership transfer during shutdown, after it failed or no follower was
     /// connected.
     pub(crate) fn resign_again(&mut self, now: Instant, raft: &mut Raft, membership: &Membership) {
-        if self.exit_at.is_some() && raft.status().transferring_to.is_none() {
+        if self.exit_at.is_some() && !raft.status().is_transferring() {
             self.resign(now, raft, membership);
         }
     }
@@ -107,7 +108,7 @@ impl LeadershipTransfers {
         raft: &mut Raft,
         membership: &Membership,
     ) -> RequestResult {
-        let record = raft.configuration().and_then(|members| members.record(to));
+        let record = raft.log().member_record(to);
         let hint = match record {
             Some(record) if record.role == MemberRole::Reader => {
                 format!("to make it a voter, run: member promote {to}")
@@ -135,7 +136,7 @@ impl LeadershipTransfers {
     /// still become leader or may have led briefly, so the client gets `LeadershipLost`.
     pub(crate) fn respond_to_transfers(&mut self, raft: &Raft, responder: &mut Responder<'_>) {
         let leader = raft.leader();
-        let in_flight = raft.status().transferring_to;
+        let in_flight = raft.status().transferring_to();
         let is_open = |asked: &TransferRequest| leader.is_none() || in_flight == Some(asked.to);
         for TransferRequest { waiter, to, term } in
             self.asked.extract_if(.., |asked| !is_open(asked))
@@ -144,7 +145,7 @@ impl LeadershipTransfers {
                 responder.respond(waiter, ResponseBody::Transferred);
             } else if !raft.is_leader()
                 || term != raft.term()
-                || raft.followers().has_confirmed_transfer(to)
+                || raft.status().has_confirmed_transfer(to)
             {
                 responder.reject(waiter, RequestError::LeadershipLost);
             } else {

@@ -25,14 +25,14 @@ pub(super) fn member_list(
     space: &Space,
     snapshot_progress: impl Fn(Member) -> Option<(u64, u64, Instant)>,
 ) -> Option<MemberList> {
-    let configuration = raft.configuration()?;
+    let configuration = raft.log().configuration()?;
     let info = |record: &MemberRecord| {
         let member = record.member();
         let is_responsive = facts.is_responsive(member);
         let matched = match member {
             Some(member) if member == raft.member() => Some(raft.log().committed()),
             _ => member
-                .and_then(|member| raft.followers().progress_of(member))
+                .and_then(|member| raft.status().progress_of(member))
                 .map(|known| known.match_index),
         };
         let lag = match matched {

@@ -97,7 +97,7 @@ impl Members {
     /// Returns the nodes to which other members report having a connection. Only reports from
     /// current members and connected peers count.
     pub(crate) fn vouched(&self, raft: &Raft) -> BTreeSet<Member> {
-        let members = raft.configuration().into_iter().flat_map(Configuration::members);
+        let members = raft.log().configuration().into_iter().flat_map(Configuration::members);
         members.chain(self.linked()).flat_map(|member| self.links_of(member)).collect()
     }
 
@@ -201,7 +201,7 @@ impl Members {
 
     /// Returns a member's port for log lines, or `?` if it is unknown.
     pub(crate) fn port<'a>(&'a self, member: Member, raft: &'a Raft) -> &'a str {
-        let noted = || Some(&raft.configuration()?.record(member.id)?.address);
+        let noted = || Some(&raft.log().member_record(member.id)?.address);
         let address = self.found_address(member).or_else(noted);
         address.and_then(|address| Some(address.rsplit_once(':')?.1)).unwrap_or("?")
     }
@@ -210,7 +210,7 @@ impl Members {
     /// Before bootstrap, returns this node and its connected peers, unless clients use other
     /// addresses.
     pub(crate) fn all_addresses(&self, raft: &Raft) -> Vec<MemberAddress> {
-        let Some(configuration) = raft.configuration() else {
+        let Some(configuration) = raft.log().configuration() else {
             if self.contact_of.is_some() {
                 return Vec::new();
             }

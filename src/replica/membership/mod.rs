@@ -103,7 +103,7 @@ impl Membership {
         raft: &Raft,
         space: &mut Space,
     ) {
-        let Some(configuration) = raft.configuration() else { return };
+        let Some(configuration) = raft.log().configuration() else { return };
         let is_known = configuration.member(from.id) == Some(from);
         // Also accept the status of a connected peer that is not a known member. If this node's log
         // is far behind, its configuration may list none of the current members.
@@ -124,7 +124,7 @@ impl Membership {
     /// Raises each follower's high-water mark (furthest known progress) to the index that it has
     /// acknowledged to this leader.
     pub(super) fn note_acknowledged(&mut self, raft: &Raft) {
-        for (id, index) in raft.followers().acknowledged() {
+        for (id, index) in raft.status().acknowledged() {
             self.members.on_acknowledged(id, index);
         }
     }
@@ -233,7 +233,7 @@ impl Membership {
 /// Returns whether this node is still joining, according to its log. A joining node may be far
 /// behind, so it redirects reads to the leader.
 pub(super) fn is_joining(raft: &Raft) -> bool {
-    let record = raft.configuration().and_then(|all| all.record(raft.member().id));
+    let record = raft.log().member_record(raft.member().id);
     record.is_none_or(|record| {
         record.member() != Some(raft.member()) || record.role == MemberRole::Joining
     })

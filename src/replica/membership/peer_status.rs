@@ -144,7 +144,7 @@ fn is_worth_reporting(before: DiskSpace, now: DiskSpace) -> bool {
 /// different address. The leader cannot test its address itself, so it relies on this report.
 fn report_address_to_leader(raft: &Raft, members: &Members, transport: &mut dyn Transport) {
     let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) else { return };
-    let noted = raft.configuration().and_then(|configuration| configuration.record(leader.id));
+    let noted = raft.log().member_record(leader.id);
     if let Some(address) = members.found_address(leader)
         && noted.is_some_and(|record| record.address != *address)
     {

@@ -90,7 +90,7 @@ impl Reconfiguration {
         facts: &ClusterFacts,
         raft: &mut Raft,
     ) -> RequestResult<LogIndex> {
-        let configuration = raft.configuration().ok_or(RequestError::MembersMoved)?;
+        let configuration = raft.log().configuration().ok_or(RequestError::MembersMoved)?;
         let planned = if is_finished_replacement(raft.log(), facts, change) {
             ChangePlan::Nothing
         } else {
@@ -181,7 +181,7 @@ impl Reconfiguration {
             self.commits.pop_front();
         }
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
-        let Some(configuration) = raft.configuration() else { return };
+        let Some(configuration) = raft.log().configuration() else { return };
         // A member cannot move until its key is recorded, so this comes first, and needs no facts
         // about the members.
         if let Some((keys, secret)) = &self.unrecorded_keys
@@ -203,7 +203,7 @@ impl Reconfiguration {
         // goes on once all members have responded.
         let can_finish_removal =
             is_removing && configuration.members().all(|member| facts.is_in_sync(member));
-        let is_too_early = now.since(since) < raft.status().election_min && !can_finish_removal;
+        let is_too_early = now.since(since) < raft.status().election_min() && !can_finish_removal;
         if raft.log().has_uncommitted_configuration() || is_too_early {
             return;
         }
@@ -238,17 +238,16 @@ impl Reconfiguration {
     /// removal in its log and completes it.
     fn transfer_before_leaving(&mut self, now: Instant, raft: &mut Raft, members: &Members) {
         let (not_before, pause) = self.leadership_transfer.unwrap_or((now, TRANSFER_PAUSE));
-        if now < not_before || raft.status().transferring_to.is_some() {
+        if now < not_before || raft.status().is_transferring() {
             return;
         }
-        let configuration = raft.configuration();
         // Do not transfer to a member that is leaving. A member that is being replaced is
         // acceptable, because its replacement may take a long time to join.
         let may_lead = |member: Member| {
-            let record = configuration.and_then(|all| all.record(member.id));
+            let record = raft.log().member_record(member.id);
             record.is_some_and(|record| record.goal != Some(Goal::Leave))
         };
-        if let Some(to) = raft.followers().successor(may_lead)
+        if let Some(to) = raft.status().successor(may_lead)
             && raft.transfer_leadership(now, to).is_ok()
         {
             log::info!(
@@ -270,15 +269,15 @@ impl Reconfiguration {
         let program = |since, versions| Program { versions, runs_for: now.since(since) };
         let upgrade = Upgrade {
             local: program(self.started, self.versions),
-            next: raft.configuration().and_then(|known| after(known.cluster_version)),
+            next: log.configuration().and_then(|known| after(known.cluster_version)),
             after: self.upgrade_after,
         };
         let second_ago = self.commits.front().map_or(LogIndex::ZERO, |(_, length)| *length);
         let fact = |member: Member| {
-            let progress = raft.followers().progress_of(member)?;
+            let progress = raft.status().progress_of(member)?;
             let has_space = space.peers.disk_space(member).level == SpaceLevel::Enough
                 && space.insufficient_quota(member).is_none();
-            let was_heard = now.since(progress.heard_at) < raft.status().election_min;
+            let was_heard = now.since(progress.heard_at) < raft.status().election_min();
             let fact = MemberFacts {
                 is_responsive: was_heard && members.is_linked(member),
                 is_current: progress.match_index >= second_ago.max(log.configured_at()),
@@ -305,7 +304,7 @@ impl Reconfiguration {
         let is_found = join_requests
             .get(&local.id)
             .is_some_and(|join_request| Some(&join_request.address) == address);
-        let record = raft.configuration().and_then(|configuration| configuration.record(local.id));
+        let record = log.member_record(local.id);
         let is_alone = others.values().all(|fact| !fact.is_responsive)
             && record.is_some_and(|record| record.metadata.is_empty());
         let local_address = if is_found || is_alone { address.cloned() } else { None };

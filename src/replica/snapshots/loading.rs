@@ -61,7 +61,7 @@ impl Snapshots {
         self.downloads.end_all();
         storage.drop_in_background(state.take_data(self.limits));
         self.verification = Verification::default();
-        let applied = (!raft.status().is_quarantined).then(|| state.index());
+        let applied = (!raft.status().is_quarantined()).then(|| state.index());
         let stage = Stage::EndingDownloads;
         self.work = SnapshotWork::Loading(Loading { received, applied, stage });
     }
@@ -86,7 +86,7 @@ impl Snapshots {
             *state = restored;
             self.work = SnapshotWork::None;
         }
-        if raft.status().is_quarantined && raft.is_leader() {
+        if raft.status().is_quarantined() && raft.is_leader() {
             return Ok(()); // This node is about to resign.
         }
         let Some((ReceivedSnapshot { id, from }, decoded)) = self.poll_decoded(storage) else {
@@ -106,7 +106,7 @@ impl Snapshots {
                 } else {
                     storage.install_snapshot()?
                 };
-                if raft.status().is_quarantined {
+                if raft.status().is_quarantined() {
                     log::warn!("this node is repaired with a snapshot from node {from}");
                 }
                 raft.snapshot_transfers().on_installed(snapshot);

@@ -300,7 +300,7 @@ impl Snapshots {
             0
         };
         let needed_after =
-            raft.followers().wanted_after(now).max(storage.index_before_last(needed_bytes));
+            raft.status().wanted_after(now).max(storage.index_before_last(needed_bytes));
         raft.log_mut().compact(needed_after.min(storage.index_before_last(latest_bytes)));
         storage.release_log(raft.log().base().index);
     }
@@ -335,13 +335,13 @@ impl Snapshots {
         let is_wanted = log_bytes.max(self.work_bytes / WORK_PER_LOG_BYTE)
             >= self.threshold(raft.member().id)
             || self.has_shrunk(state)
-            || raft.is_leader() && raft.status().quarantined.values().any(needs_repair)
+            || raft.is_leader() && raft.status().quarantined().values().any(needs_repair)
             || space.would_free_space(log_bytes, storage, state)
             || self.waiters.iter().any(|(_, index)| !covers(storage.snapshot_id(), *index));
         matches!(self.work, SnapshotWork::None)
             && self.recording.is_none()
             && is_wanted
-            && !raft.status().is_quarantined
+            && !raft.status().is_quarantined()
             && !state.is_busy()
             && !self.is_waiting_for_space(now)
             && raft.log().next_snapshot().is_some()

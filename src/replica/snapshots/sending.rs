@@ -91,7 +91,7 @@ impl Sender {
     /// reduced, if necessary, so that at most `window_messages` chunks are in flight.
     fn receivers(&self, raft: &Raft) -> impl Iterator<Item = SnapshotReceiver> {
         let most_bytes = raft.config().window_messages.saturating_mul(self.chunk_bytes);
-        raft.followers().snapshot_receivers().map(move |receiver| SnapshotReceiver {
+        raft.status().snapshot_receivers().map(move |receiver| SnapshotReceiver {
             window_bytes: receiver.window_bytes.min(most_bytes),
             ..receiver
         })
@@ -185,7 +185,7 @@ impl Sender {
         // it finishes.
         let Some(chunk) = read else { return Ok(()) };
         transfer.sent += chunk.len() as u64;
-        transfer.ask_at = now + raft.status().election_max;
+        transfer.ask_at = now + raft.status().election_max();
         raft.snapshot_transfers().on_chunks(to, transfer.in_flight());
         let term = raft.term();
         let snapshot = transfer.snapshot.id();
@@ -206,7 +206,7 @@ impl Sender {
         let InstallResult::Received { chunk, offset } = response.result else { return };
         if response.snapshot == transfer.snapshot.id() && offset <= response.snapshot.bytes {
             transfer.on_response(chunk, offset);
-            transfer.ask_at = now + raft.status().election_max;
+            transfer.ask_at = now + raft.status().election_max();
             raft.snapshot_transfers().on_chunks(from, transfer.in_flight());
         }
     }

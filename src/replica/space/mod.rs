@@ -322,7 +322,7 @@ impl Space {
         }
         let quorum = voters.majority();
         let (with_space, without) = self.count_by_space(raft, has_space);
-        let is_local = !has_space(self.disk_space) && raft.status().transferring_to.is_none();
+        let is_local = !has_space(self.disk_space) && !raft.status().is_transferring();
         let is_majority = with_space < quorum && with_space + without >= quorum;
         if !is_local && !is_majority {
             return None;
@@ -351,7 +351,7 @@ impl Space {
         let is_low = self.disk_space.level != SpaceLevel::Enough;
         let pause = raft.config().election_max * TRANSFER_TIMEOUTS;
         let is_early = self.last_transfer.is_some_and(|(then, _)| now.since(then) < pause);
-        if !is_low || is_early || raft.status().transferring_to.is_some() {
+        if !is_low || is_early || raft.status().is_transferring() {
             return;
         }
         if self.count_by_space(raft, |space| space.level == SpaceLevel::Enough).0
@@ -363,8 +363,8 @@ impl Space {
         // Prefer a different target after a failed attempt, since the last one may be unreachable
         // or frozen.
         let tried = self.last_transfer.map(|(_, to)| to);
-        let another = raft.followers().successor(|id| has_space(id) && Some(id) != tried);
-        if let Some(to) = another.or_else(|| raft.followers().successor(has_space))
+        let another = raft.status().successor(|id| has_space(id) && Some(id) != tried);
+        if let Some(to) = another.or_else(|| raft.status().successor(has_space))
             && raft.transfer_leadership(now, to).is_ok()
         {
             self.last_transfer = Some((now, to));

@@ -14,7 +14,7 @@
 use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, Term, mebibytes};
-use kvstore_core::wire::entry::{Configuration, Member};
+use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{Command, QuotaStatus, StorageLimits};
 use kvstore_protocol::peer::Capacity;
 use kvstore_store::StateMachine;
@@ -185,8 +185,7 @@ impl Space {
     /// Returns each voter with its capacity, or with `None` if it has not reported or has been
     /// disconnected for long.
     fn voter_capacities(&self, raft: &Raft) -> impl Iterator<Item = (Member, Option<Capacity>)> {
-        let voters = raft.configuration().into_iter().flat_map(Configuration::voters);
-        voters.map(|voter| {
+        raft.log().voters().iter().map(|voter| {
             if voter == raft.member() {
                 (voter, Some(self.capacity()))
             } else {
@@ -209,9 +208,9 @@ impl Space {
         let now = self.looked_at?;
         // A frozen follower keeps its link, but never withdraws its report.
         let is_responsive = |voter| {
-            raft.followers()
+            raft.status()
                 .progress_of(voter)
-                .is_none_or(|progress| now.since(progress.heard_at) < raft.status().election_max)
+                .is_none_or(|progress| now.since(progress.heard_at) < raft.status().election_max())
         };
         let (id, _) = self.voter_capacities(raft).find(|(voter, capacity)| {
             capacity.is_some_and(|capacity| capacity.is_low_on_memory) && is_responsive(*voter)

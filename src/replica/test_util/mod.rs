@@ -22,7 +22,7 @@ impl Replica {
         if self.clock.started().is_some() {
             assert!(is_leader, "only a leader's cluster clock may run");
             assert!(
-                !self.raft.status().is_quarantined,
+                !self.raft.status().is_quarantined(),
                 "a quarantined node's cluster clock must stop"
             );
         }

@@ -58,6 +58,6 @@ impl LeaderCheck {
             raft.read_index(BATCH);
         }
         now.since(*self.trying_since.get_or_insert(now))
-            >= raft.status().election_max * ELECTION_TIMEOUTS
+            >= raft.status().election_max() * ELECTION_TIMEOUTS
     }
 }

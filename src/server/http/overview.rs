@@ -45,7 +45,7 @@ pub(super) fn state(node: &NodeRef<'_>) -> Value {
         "last": status.last_index.0,
         "terms": terms.map(|term| term.0).collect::<Vec<_>>(),
         "deadline_us": deadline.map(|at| node.steps.micros_at(at)),
-        "patience_us": raft.status().election_max.as_micros(),
+        "patience_us": raft.status().election_max().as_micros(),
         "commits": commits.count(),
         "commits_up_to_us": classes.collect::<Vec<_>>(),
         "members": members(node, &status),
@@ -55,7 +55,7 @@ pub(super) fn state(node: &NodeRef<'_>) -> Value {
 }
 
 fn members(node: &NodeRef<'_>, status: &NodeStatus) -> Vec<Value> {
-    let acknowledged: Vec<_> = node.replica.raft().followers().acknowledged().collect();
+    let acknowledged: Vec<_> = node.replica.raft().status().acknowledged().collect();
     let member = |known: &MemberAddress| {
         let record =
             node.replica.configuration().and_then(|configuration| configuration.record(known.id));

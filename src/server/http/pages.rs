@@ -56,7 +56,7 @@ impl Pages {
                 let raft = node.replica.raft();
                 let is_leader = raft.is_leader()
                     && raft.status().is_sticky(now)
-                    && !raft.status().is_quarantined;
+                    && !raft.status().is_quarantined();
                 yes_or_no((!is_leader).then_some("not leader"))
             }
             HttpRoute::Metrics => {
@@ -125,7 +125,7 @@ impl Pages {
             Some("leaving")
         } else if replica.join_record().is_none() {
             Some("not bootstrapped")
-        } else if raft.status().is_quarantined {
+        } else if raft.status().is_quarantined() {
             Some("quarantined")
         } else if replica.leader().is_none() {
             Some("no leader")

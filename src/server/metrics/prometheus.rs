@@ -178,7 +178,7 @@ fn members(out: &mut Exposition, node: &NodeRef<'_>) -> BTreeMap<NodeId, PeerMet
     for (id, peer) in &peers {
         out.histogram(&format!("member=\"{id}\""), &peer.round_trips);
     }
-    let acknowledged: Vec<_> = node.replica.raft().followers().acknowledged().collect();
+    let acknowledged: Vec<_> = node.replica.raft().status().acknowledged().collect();
     let help = "Smoothed heartbeat round-trip time to the member, reported by the leader.";
     out.family("gauge", "round_trip_seconds", help);
     for (member, _) in &acknowledged {

@@ -13,7 +13,7 @@ fn with_an_order_confirmed() -> World {
     world.deliver_all();
     world.turn(2);
     world.deliver_all();
-    assert!(world.node(0).raft().followers().has_confirmed_transfer(member(3)));
+    assert!(world.node(0).raft().status().has_confirmed_transfer(member(3)));
     world
 }
 
@@ -82,7 +82,7 @@ fn shutdown_transfer_prefers_the_most_responsive_follower() {
     let now = world.now;
     world.node(0).begin_leadership_transfer(now);
     assert_eq!(
-        world.node(0).raft().status().transferring_to,
+        world.node(0).raft().status().transferring_to(),
         Some(member(3)),
         "node 2 is unresponsive"
     );
@@ -96,7 +96,7 @@ fn shutdown_transfer_to_a_stopped_node_switches_target_in_time() {
     let now = world.now;
     let exit_at = world.now + Duration::from_millis(250);
     world.node(0).begin_leadership_transfer(now);
-    assert_eq!(world.node(0).raft().status().transferring_to, Some(member(2)));
+    assert_eq!(world.node(0).raft().status().transferring_to(), Some(member(2)));
     world.pass(70);
     assert_eq!(world.leader(), Some(2), "after two heartbeats the other follower is tried");
     let now = world.now;
@@ -257,12 +257,12 @@ fn shutdown_transfer_switches_target_when_the_link_is_lost() {
     let mut world = World::bootstrapped(3);
     let now = world.now;
     world.node(0).begin_leadership_transfer(now);
-    let target = world.node(0).raft().status().transferring_to.expect("a transfer has started");
+    let target = world.node(0).raft().status().transferring_to().expect("a transfer has started");
     world.node(0).on_link_down(now, target);
     world.turn(0);
     assert!(!world.node(0).may_exit(now));
     let second =
-        world.node(0).raft().status().transferring_to.expect("a second transfer has started");
+        world.node(0).raft().status().transferring_to().expect("a second transfer has started");
     assert_ne!(second, target);
 }
 

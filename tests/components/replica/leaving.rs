@@ -21,7 +21,7 @@ fn with_a_leader_that_is_to_leave(count: usize) -> World {
 fn is_to_leave(mut world: World) -> World {
     let count = world.nodes.len();
     change(&mut world, 0, 1, MemberChange::Remove { ids: vec![NodeId(1)], force: true });
-    while world.node(0).raft().status().transferring_to.is_none() {
+    while !world.node(0).raft().status().is_transferring() {
         world.deliver_all();
         world.now += Duration::from_millis(1);
         for node in 0..count {
@@ -35,7 +35,7 @@ fn is_to_leave(mut world: World) -> World {
 
 /// Returns the index of the node to which node 1 is transferring leadership.
 fn target(world: &mut World) -> usize {
-    world.node(0).raft().status().transferring_to.unwrap().id.0 as usize - 1
+    world.node(0).raft().status().transferring_to().unwrap().id.0 as usize - 1
 }
 
 /// Returns whether the current leader completes a write within 1 ms.

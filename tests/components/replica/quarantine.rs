@@ -71,7 +71,7 @@ impl World {
 
     fn until_quarantined(&mut self, node: usize) {
         let deadline = self.now + Duration::from_secs(2);
-        while !self.node(node).raft().status().is_quarantined {
+        while !self.node(node).raft().status().is_quarantined() {
             assert!(self.now < deadline, "node {node} is not quarantined");
             self.step_once();
         }
@@ -224,7 +224,7 @@ fn wrong_snapshot_is_replaced_despite_a_crash_at_any_step_of_the_repair() {
             world.step_once();
         }
         let durable = |world: &mut World| {
-            (world.node(2).raft().status().hard_state, world.node(2).durable_index())
+            (world.node(2).raft().status().hard_state(), world.node(2).durable_index())
         };
         let before = durable(&mut world);
         let is_repaired = world.node(2).has_state();
@@ -429,7 +429,7 @@ fn node_with_damaged_memory_asks_for_a_restart_only_without_an_intact_leader() {
         world.until_quarantined(0);
         world.idle(500);
         let now = world.now;
-        assert!(world.node(0).raft().status().is_quarantined);
+        assert!(world.node(0).raft().status().is_quarantined());
         assert_eq!(
             world.node(0).restart_reason(now).is_some(),
             needs_restart,
@@ -449,7 +449,7 @@ fn outvoted_node_asks_for_no_restart() {
     }
     world.idle(2_000);
     let now = world.now;
-    assert!(world.node(2).raft().status().is_quarantined && world.node(2).leader().is_none());
+    assert!(world.node(2).raft().status().is_quarantined() && world.node(2).leader().is_none());
     assert_eq!(world.node(2).restart_reason(now), None);
 }
 
@@ -471,6 +471,6 @@ fn wrong_or_disputed_state_reaches_no_local_export() {
             world.idle(20);
             assert!(world.has_failed(id));
         }
-        assert_eq!(world.node(1).raft().status().is_quarantined, !matches_its_digest);
+        assert_eq!(world.node(1).raft().status().is_quarantined(), !matches_its_digest);
     }
 }

@@ -276,11 +276,11 @@ fn follower_whose_log_is_always_behind_its_state_saves_snapshots() {
 fn repeated_pauses_of_the_host_extend_the_timeouts_for_a_while() {
     let mut world = World::with_syncs(&[0; 3]);
     for _ in 0..2 {
-        assert_eq!(world.node(1).raft().status().election_min, Duration::from_millis(150));
+        assert_eq!(world.node(1).raft().status().election_min(), Duration::from_millis(150));
         world.pause_host(400);
         world.wait(600);
     }
-    assert!(world.node(1).raft().status().election_min >= Duration::from_millis(600));
+    assert!(world.node(1).raft().status().election_min() >= Duration::from_millis(600));
     world.assert_warns(1, "node 2 was delayed: its process stalled for 400 ms");
     world.assert_warns(1, "node 2 was delayed: it was repeatedly ");
     world.wait(20_000);

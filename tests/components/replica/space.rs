@@ -261,7 +261,7 @@ fn write_during_a_low_space_transfer_is_redirected_to_the_next_leader() {
     let mut world = World::bootstrapped(3);
     let low = world.low(0);
     world.free[0].set(low);
-    while world.node(0).raft().status().transferring_to.is_none() {
+    while !world.node(0).raft().status().is_transferring() {
         world.now += Duration::from_millis(1);
         world.turn(0);
     }
@@ -297,7 +297,7 @@ fn leader_low_on_space_transfers_to_the_most_up_to_date_follower() {
         world.free[0].set(low);
         let to = (0..200).find_map(|_| {
             world.pass(1);
-            world.node(0).raft().status().transferring_to
+            world.node(0).raft().status().transferring_to()
         });
         assert_eq!(to.or(world.node(0).leader()), Some(ahead));
     }

@@ -285,7 +285,7 @@ impl World {
     pub(super) fn leader(&self) -> Option<usize> {
         let raft = |node: &usize| Some(self.nodes[*node].process.as_ref()?.replica().raft());
         let leads =
-            |node: &usize| raft(node).is_some_and(|raft| raft.status().role == RoleName::Leader);
+            |node: &usize| raft(node).is_some_and(|raft| raft.status().role() == RoleName::Leader);
         (0..self.plan.nodes)
             .filter(leads)
             .max_by_key(|node| raft(node).map(kvstore_core::raft::Raft::term))

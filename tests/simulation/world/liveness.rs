@@ -108,8 +108,9 @@ impl World {
         // exceeds them.
         let has_core_adapted = core.iter().all(|node| {
             let process = self.nodes[*node].process.as_ref();
-            process
-                .is_some_and(|process| process.replica().raft().status().recurring_stall.is_some())
+            process.is_some_and(|process| {
+                process.replica().raft().status().recurring_stall().is_some()
+            })
         });
         let may_be_replaced =
             |node: usize| is_slow(node) || (sleepy.contains(&node) && has_core_adapted);
@@ -260,7 +261,7 @@ impl World {
             .iter()
             .filter_map(|node| Some(node.process.as_ref()?.replica().raft()))
             .collect();
-        let leaders = rafts.iter().filter(|raft| raft.status().role == RoleName::Leader);
+        let leaders = rafts.iter().filter(|raft| raft.status().role() == RoleName::Leader);
         let voters = self.voters();
         let voters: Vec<&Raft> = voters
             .iter()
@@ -369,7 +370,7 @@ impl World {
             process
                 .replica()
                 .raft()
-                .followers()
+                .status()
                 .snapshot_receivers()
                 .any(|receiver| receiver.is_linked)
         });
@@ -406,7 +407,10 @@ impl World {
             }
         }
         let leads = |node: &usize| {
-            self.nodes[*node].process.as_ref().map(|process| process.replica().raft().status().role)
+            self.nodes[*node]
+                .process
+                .as_ref()
+                .map(|process| process.replica().raft().status().role())
                 == Some(RoleName::Leader)
         };
         let leaders: BTreeSet<usize> = (0..self.plan.nodes).filter(leads).collect();

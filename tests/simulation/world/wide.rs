@@ -131,7 +131,7 @@ impl World {
     /// Stops the leader, and returns the time until a new leader has committed an entry of its
     /// term.
     pub(super) fn fail_over(&mut self, how: End) -> Duration {
-        let leads = |raft: &Raft| raft.status().role == RoleName::Leader;
+        let leads = |raft: &Raft| raft.status().role() == RoleName::Leader;
         let rafts = |world: &Self| -> Vec<Option<(bool, bool)>> {
             let raft = |node: &crate::node::SimNode| {
                 let raft = node.process.as_ref()?.replica().raft();

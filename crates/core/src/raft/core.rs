@@ -190,10 +190,7 @@ impl Core {
     /// Returns whether `member` is due to leave the cluster. Such a member is a poor choice of
     /// leader, because it would have to transfer leadership again.
     pub(super) fn is_to_leave(&self, member: Member) -> bool {
-        self.log
-            .configuration()
-            .and_then(|all| all.record(member.id))
-            .is_some_and(|record| record.goal.is_some())
+        self.log.member_record(member.id).is_some_and(|record| record.goal.is_some())
     }
 
     /// Returns this node's zero-based position in the order in which voters campaign after the

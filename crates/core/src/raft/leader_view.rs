@@ -1,18 +1,14 @@
 //! A read-only view of what a leader knows about its followers.
 
 use super::latency::WriteLatency;
-use super::node::Raft;
+use super::leader::Leader;
+use super::node::Role;
 use super::progress::{Progress, ProgressState};
 use super::snapshots::SnapshotReceiver;
+use super::status::Status;
 use crate::time::Instant;
 use crate::types::LogIndex;
 use crate::wire::entry::Member;
-
-/// The members to which a node replicates its log. There are none unless it is the leader.
-#[derive(Clone, Copy, Debug)]
-pub struct Followers<'a> {
-    raft: &'a Raft,
-}
 
 /// A member's replication progress, as seen by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,22 +23,21 @@ pub struct MemberProgress {
     pub latency: WriteLatency,
 }
 
-impl Raft {
-    /// Returns the leader's view of its followers, which is empty on any other node.
-    pub fn followers(&self) -> Followers<'_> {
-        Followers { raft: self }
+/// A leader's view of its followers. Any other node has no followers.
+impl<'a> Status<'a> {
+    /// Returns the leader state, or `None` if this node is not the leader.
+    pub(super) fn leading(self) -> Option<&'a Leader> {
+        if let Role::Leader(leader) = self.role { Some(leader) } else { None }
     }
-}
 
-impl<'a> Followers<'a> {
-    pub(super) fn iter(self) -> impl Iterator<Item = (&'a Member, &'a Progress)> {
-        self.raft.leading().into_iter().flat_map(|leader| &leader.progress)
+    pub(super) fn followers(self) -> impl Iterator<Item = (&'a Member, &'a Progress)> {
+        self.leading().into_iter().flat_map(|leader| &leader.progress)
     }
 
     /// Returns the replication progress of `member`, or `None` if this node is not the leader or
     /// does not replicate to it.
     pub fn progress_of(self, member: Member) -> Option<MemberProgress> {
-        let progress = self.raft.leading()?.progress.get(&member)?;
+        let progress = self.leading()?.progress.get(&member)?;
         Some(MemberProgress {
             match_index: progress.match_index(),
             heard_at: progress.seen_at,
@@ -55,15 +50,14 @@ impl<'a> Followers<'a> {
     /// this node is not the leader.
     pub fn acknowledged(self) -> impl Iterator<Item = (Member, LogIndex)> {
         // Uncommitted entries do not count, because the follower may still have to truncate them.
-        self.iter().map(move |(id, progress)| {
-            (*id, progress.match_index().min(self.raft.core.log.committed()))
-        })
+        self.followers()
+            .map(move |(id, progress)| (*id, progress.match_index().min(self.core.log.committed())))
     }
 
     /// Returns the largest number of entry bytes in flight to any one follower, or 0 if this node
     /// is not the leader.
     pub fn in_flight_bytes(self) -> usize {
-        self.iter().map(|(_, progress)| progress.window.in_flight_bytes()).max().unwrap_or(0)
+        self.followers().map(|(_, progress)| progress.window.in_flight_bytes()).max().unwrap_or(0)
     }
 
     /// Returns the index after which responsive followers still need entries. A follower that is
@@ -71,31 +65,31 @@ impl<'a> Followers<'a> {
     /// node is not the leader.
     pub fn wanted_after(self, now: Instant) -> LogIndex {
         let moving =
-            self.iter().filter(|(_, progress)| progress.is_responsive(&self.raft.core.config, now));
+            self.followers().filter(|(_, progress)| progress.is_responsive(&self.core.config, now));
         let after = moving.map(|(_, progress)| match progress.state() {
             ProgressState::Snapshot { index } => index,
             _ => progress.match_index(),
         });
-        after.min().unwrap_or(self.raft.core.log.last_index())
+        after.min().unwrap_or(self.core.log.last_index())
     }
 
     /// Returns the most up-to-date connected voter that satisfies `may_lead`, preferring voters
     /// that are not leaving. Returns `None` if there is none or this node is not the leader.
     pub fn successor(self, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
-        self.raft.leading()?.successor(&self.raft.core, may_lead)
+        self.leading()?.successor(self.core, may_lead)
     }
 
     /// Returns whether this leader has allowed `peer` to campaign in a leadership transfer during
     /// the current term. If so, the transfer may succeed even after the leader has abandoned it.
     pub fn has_confirmed_transfer(self, peer: Member) -> bool {
-        let progress = self.raft.leading().and_then(|leader| leader.progress.get(&peer));
+        let progress = self.leading().and_then(|leader| leader.progress.get(&peer));
         progress.is_some_and(|progress| progress.may_win)
     }
 
     /// Returns the followers that need a snapshot. A quarantined leader sends none.
     pub fn snapshot_receivers(self) -> impl Iterator<Item = SnapshotReceiver> {
-        let core = &self.raft.core;
-        self.iter().filter_map(|(id, progress)| {
+        let core = self.core;
+        self.followers().filter_map(|(id, progress)| {
             if core.is_quarantined() {
                 return None;
             }

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use super::membership::{Voters, may_follow};
 use super::read_back::ReadBuffer;
-use crate::types::{ClusterTime, LogIndex, Term};
-use crate::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
+use crate::types::{ClusterTime, LogIndex, NodeId, Term};
+use crate::wire::entry::{Configuration, Entry, Member, MemberRecord, Payload, Snapshot};
 
 /// The log entries after its *base*, which is either index 0 or an entry covered by a snapshot.
 ///
@@ -231,6 +231,11 @@ impl Log {
             .iter()
             .rfind(|(at, _)| *at <= index)
             .map_or(LogIndex::ZERO, |(at, _)| *at)
+    }
+
+    /// Returns the record of member `id` in the latest configuration.
+    pub fn member_record(&self, id: NodeId) -> Option<&MemberRecord> {
+        self.configuration()?.record(id)
     }
 
     /// Returns the voters of the latest configuration.

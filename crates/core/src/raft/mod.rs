@@ -35,7 +35,7 @@
 //!
 //! | purpose | methods |
 //! |---|---|
-//! | change the members | [`Raft::change_configuration`], guided by [`Raft::followers`] |
+//! | change the members | [`Raft::change_configuration`], guided by [`Status::progress_of`] |
 //! | change the leader | [`Raft::transfer_leadership`], [`Raft::resign`] |
 //! | keep the log small | [`Raft::snapshot_transfers`], [`Raft::on_entries_read`] |
 //! | tolerate slow machines | [`Raft::take_messages`], [`Raft::on_unread`], [`Raft::on_stalled`] |
@@ -60,7 +60,7 @@
 //! | `transfer.rs` | leadership transfer |
 //! | `snapshots.rs` | log compaction, and which followers need a snapshot |
 //! | `ready.rs` | outputs, and when the caller may act on them |
-//! | `status.rs` `leader_view.rs` | read-only views of a node and of its followers |
+//! | `status.rs` `leader_view.rs` | a read-only view of a node and of its followers |
 //! | `quarantine.rs` | members whose state machine is wrong |
 //! | `invariants.rs` | assertions on every state |
 //! | `test_util/` | assertions on every step, for tests |
@@ -133,7 +133,7 @@ pub use core::{Priority, ProposeError, TransferError};
 
 pub use config::Config;
 pub use latency::WriteLatency;
-pub use leader_view::{Followers, MemberProgress};
+pub use leader_view::MemberProgress;
 pub use log::{Log, Position};
 pub use membership::{ChangeError, Voters};
 pub use node::Raft;

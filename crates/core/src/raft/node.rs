@@ -117,7 +117,7 @@ impl Raft {
         match &message {
             Message::PreVote(pre_vote) => return self.on_pre_vote(now, from, *pre_vote),
             Message::RequestVote(request)
-                if !request.leadership_transfer && self.is_sticky(now) =>
+                if !request.leadership_transfer && self.status().is_sticky(now) =>
             {
                 return self.core.reject_vote(from);
             }
@@ -427,11 +427,6 @@ impl Raft {
         Transition::Stay
     }
 
-    /// Returns the leader state, or `None` if this node is not the leader.
-    pub(super) fn leading(&self) -> Option<&Leader> {
-        if let Role::Leader(leader) = &self.role { Some(leader) } else { None }
-    }
-
     /// Returns the leader of the current term, if known. It may be this node.
     pub fn leader(&self) -> Option<Member> {
         match &self.role {
@@ -459,11 +454,6 @@ impl Raft {
     /// Returns the log.
     pub fn log(&self) -> &Log {
         &self.core.log
-    }
-
-    /// Returns the [latest configuration](Log::configuration) in the log.
-    pub fn configuration(&self) -> Option<&Configuration> {
-        self.core.log.configuration()
     }
 
     /// Returns the log, so that the caller can take committed entries and discard applied ones.

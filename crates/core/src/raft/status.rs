@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::candidate::Phase;
+use super::core::Core;
 use super::latency::WriteLatency;
 use super::node::{Raft, Role};
 use super::timeouts::Stall;
@@ -12,56 +13,30 @@ use crate::wire::entry::{HardState, Member, SnapshotId};
 use crate::wire::raft::RoleName;
 
 /// The state of a node, and the work that it has for the caller. Returned by [`Raft::status`].
+///
+/// This is only a reference to the node. Each method computes its result when it is called, and
+/// none allocates, so a request pays only for what it reads.
 #[derive(Clone, Copy, Debug)]
 pub struct Status<'a> {
-    /// The node's role as shown to operators.
-    pub role: RoleName,
-    /// The current term and vote, which may not be durable yet.
-    pub hard_state: HardState,
-    /// Whether the term, the vote or any entry is not known to be durable.
-    pub has_unsynced: bool,
-    /// The target of this leader's leadership transfer, if one is in progress.
-    pub transferring_to: Option<Member>,
-    /// The minimum election timeout: the configured one, or a longer one while stalls recur.
-    pub election_min: Duration,
-    /// The maximum election timeout, which is extended by as much as the minimum.
-    pub election_max: Duration,
-    /// The stall because of which the election timeouts are extended, if they are.
-    pub recurring_stall: Option<Stall>,
-    /// How long this node takes to store its term, vote and entries.
-    pub write_latency: WriteLatency,
-    /// The [quarantined](Raft::set_quarantined) members, each with its applied index.
-    pub quarantined: &'a BTreeMap<Member, LogIndex>,
-    /// Whether this node is quarantined.
-    pub is_quarantined: bool,
-    raft: &'a Raft,
+    pub(super) core: &'a Core,
+    pub(super) role: &'a Role,
 }
 
 impl Raft {
-    /// Returns the node's current state, without allocating.
-    #[inline] // Most callers read only one field, so the compiler can omit the others.
+    /// Returns a read-only view of this node and, on a leader, of its followers.
     pub fn status(&self) -> Status<'_> {
-        let core = &self.core;
-        Status {
-            role: self.role_name(),
-            hard_state: core.hard_state,
-            has_unsynced: core.has_unsynced(),
-            transferring_to: self.leading().and_then(|leader| Some(leader.transfer?.to())),
-            election_min: core.election_min(),
-            election_max: core.election_max(),
-            recurring_stall: core.timeouts.recurring(),
-            write_latency: core.latency,
-            quarantined: &core.quarantined,
-            is_quarantined: core.is_quarantined(),
-            raft: self,
-        }
+        Status { core: &self.core, role: &self.role }
     }
+}
 
+impl<'a> Status<'a> {
     /// Returns the node's role as shown to operators. Unlike the three Raft roles, the result
     /// distinguishes learners from followers and pre-candidates from candidates.
-    fn role_name(&self) -> RoleName {
-        match &self.role {
-            Role::Follower(_) if self.log().configuration().is_some() && !self.core.is_voter() => {
+    pub fn role(self) -> RoleName {
+        match self.role {
+            Role::Follower(_)
+                if self.core.log.configuration().is_some() && !self.core.is_voter() =>
+            {
                 RoleName::Learner
             }
             Role::Follower(_) => RoleName::Follower,
@@ -72,19 +47,67 @@ impl Raft {
             Role::Leader(_) => RoleName::Leader,
         }
     }
-}
 
-impl Status<'_> {
+    /// Returns the current term and vote, which may not be durable yet.
+    pub fn hard_state(self) -> HardState {
+        self.core.hard_state
+    }
+
+    /// Returns whether the term, the vote or any entry is not known to be durable.
+    pub fn has_unsynced(self) -> bool {
+        self.core.has_unsynced()
+    }
+
+    /// Returns the target of this leader's leadership transfer, if one is in progress.
+    pub fn transferring_to(self) -> Option<Member> {
+        Some(self.leading()?.transfer?.to())
+    }
+
+    /// Returns whether this node is transferring its leadership, and therefore rejects proposals.
+    pub fn is_transferring(self) -> bool {
+        self.transferring_to().is_some()
+    }
+
+    /// Returns the minimum election timeout, which is longer than configured while stalls recur.
+    pub fn election_min(self) -> Duration {
+        self.core.election_min()
+    }
+
+    /// Returns the maximum election timeout, which is extended by as much as the minimum.
+    pub fn election_max(self) -> Duration {
+        self.core.election_max()
+    }
+
+    /// Returns the stall because of which the election timeouts are extended, if they are.
+    pub fn recurring_stall(self) -> Option<Stall> {
+        self.core.timeouts.recurring()
+    }
+
+    /// Returns how long this node takes to store its term, vote and entries.
+    pub fn write_latency(self) -> WriteLatency {
+        self.core.latency
+    }
+
+    /// Returns the [quarantined](Raft::set_quarantined) members, each with its applied index.
+    pub fn quarantined(self) -> &'a BTreeMap<Member, LogIndex> {
+        &self.core.quarantined
+    }
+
+    /// Returns whether this node is quarantined.
+    pub fn is_quarantined(self) -> bool {
+        self.core.is_quarantined()
+    }
+
     /// Returns whether there is anything to send or persist now. Work that waits for a timeout or a
     /// response does not count.
-    pub fn has_ready(&self, now: Instant) -> bool {
-        self.has_messages(now) || self.has_unsynced || !self.raft.core.outbox.promises.is_empty()
+    pub fn has_ready(self, now: Instant) -> bool {
+        self.has_messages(now) || self.has_unsynced() || !self.core.outbox.promises.is_empty()
     }
 
     /// Returns whether there is anything to do now that need not wait for the disk.
-    pub fn has_messages(&self, now: Instant) -> bool {
-        let core = &self.raft.core;
-        let has_role_work = match &self.raft.role {
+    pub fn has_messages(self, now: Instant) -> bool {
+        let core = self.core;
+        let has_role_work = match self.role {
             Role::Leader(leader) => leader.has_work(core, now),
             Role::Follower(follower) => follower.wants_request(core, now),
             Role::Candidate(_) => false,
@@ -96,38 +119,30 @@ impl Status<'_> {
     /// state machine and one for each follower. An index is returned again until
     /// [`Raft::on_entries_read`] supplies its entry.
     pub fn wanted_entries(self) -> impl Iterator<Item = LogIndex> {
-        let log = &self.raft.core.log;
-        let enough_bytes = self.raft.core.config.max_append_bytes;
+        let log = &self.core.log;
+        let enough_bytes = self.core.config.max_append_bytes;
         let to_send = self
-            .raft
             .followers()
-            .iter()
             .filter_map(move |(_, progress)| progress.wanted_entries(log, enough_bytes));
         log.wanted_to_apply(enough_bytes).into_iter().chain(to_send)
     }
 
     /// Returns whether the snapshot covers entries that this node's log is not known to contain, or
     /// ends this node's quarantine.
-    pub fn needs_snapshot(&self, id: &SnapshotId) -> bool {
-        self.raft.core.needs_snapshot(id)
+    pub fn needs_snapshot(self, id: &SnapshotId) -> bool {
+        self.core.needs_snapshot(id)
     }
 
     /// Returns whether this node is connected to `peer`.
-    pub fn is_linked(&self, peer: Member) -> bool {
-        self.raft.core.links.contains_key(&peer)
+    pub fn is_linked(self, peer: Member) -> bool {
+        self.core.links.contains_key(&peer)
     }
 
     /// Returns whether this node is a follower that has heard from its leader within two heartbeat
     /// intervals.
-    pub fn hears_leader(&self, now: Instant) -> bool {
-        let Role::Follower(follower) = &self.raft.role else { return false };
+    pub fn hears_leader(self, now: Instant) -> bool {
+        let Role::Follower(follower) = self.role else { return false };
         follower.leader().is_some()
-            && now.since(follower.heard_at()) < self.raft.core.config.heartbeat * 2
-    }
-
-    /// Returns whether this node rejects candidates because it has heard from its leader (or, as
-    /// the leader, from a majority) within the minimum election timeout.
-    pub fn is_sticky(&self, now: Instant) -> bool {
-        self.raft.is_sticky(now)
+            && now.since(follower.heard_at()) < self.core.config.heartbeat * 2
     }
 }

@@ -9,6 +9,7 @@
 
 use super::log::Position;
 use super::node::{Raft, Role};
+use super::status::Status;
 use crate::time::Instant;
 use crate::wire::entry::Member;
 use crate::wire::raft::{Message, PreVote, PreVoteResponse};
@@ -23,6 +24,23 @@ pub enum LinkEvent {
     Down,
     /// The peer's process has died, as a refused attempt to reconnect shows, for example.
     PeerDead,
+}
+
+impl Status<'_> {
+    /// Returns whether this node rejects candidates without adopting their term (leader stickiness,
+    /// thesis 4.2.3). A follower does so if it heard from its leader within the minimum election
+    /// timeout, and a leader if it heard from a quorum within that time.
+    ///
+    /// There are three exceptions: a RequestVote with the leadership transfer flag, a follower that
+    /// has evidence of its leader's death, and a pre-vote from the target of this leader's
+    /// transfer.
+    pub fn is_sticky(self, now: Instant) -> bool {
+        match self.role {
+            Role::Follower(follower) => follower.is_sticky(now, self.core),
+            Role::Candidate(_) => false,
+            Role::Leader(leader) => leader.has_fresh_quorum(now, self.core.election_min()),
+        }
+    }
 }
 
 impl Raft {
@@ -97,21 +115,6 @@ impl Raft {
         }
     }
 
-    /// Returns whether this node rejects candidates without adopting their term (leader stickiness,
-    /// thesis 4.2.3). A follower does so if it heard from its leader within the minimum election
-    /// timeout, and a leader if it heard from a quorum within that time.
-    ///
-    /// There are three exceptions: a RequestVote with the leadership transfer flag, a follower that
-    /// has evidence of its leader's death, and a pre-vote from the target of this leader's
-    /// transfer.
-    pub(super) fn is_sticky(&self, now: Instant) -> bool {
-        match &self.role {
-            Role::Follower(follower) => follower.is_sticky(now, &self.core),
-            Role::Candidate(_) => false,
-            Role::Leader(leader) => leader.has_fresh_quorum(now, self.core.election_min()),
-        }
-    }
-
     /// Responds to a pre-vote with whether this node would vote for the sender (thesis 9.6). The
     /// response changes neither the term nor the vote, and the election timer only on a
     /// [slow disk](super::rivals).
@@ -119,7 +122,7 @@ impl Raft {
         if self.ignores_pre_votes(now) {
             return;
         }
-        let is_sticky = self.is_sticky(now);
+        let is_sticky = self.status().is_sticky(now);
         if let Role::Follower(follower) = &mut self.role
             && is_sticky
             && follower.is_undecided()

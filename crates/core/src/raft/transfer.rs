@@ -198,7 +198,7 @@ impl Leader {
 impl Raft {
     /// Starts transferring leadership to `to`. The transfer has succeeded once `to` is the leader.
     /// It has failed if [`transferring_to`](super::Status::transferring_to) is `None` and this node
-    /// is still the leader, unless it was [confirmed](super::Followers::has_confirmed_transfer), in
+    /// is still the leader, unless it was [confirmed](super::Status::has_confirmed_transfer), in
     /// which case it may still succeed.
     ///
     /// # Errors

@@ -54,8 +54,8 @@ pub fn roles_taken(data: &[u8]) -> Vec<RoleName> {
         act(&mut raft, now, &mut source, &mut asked);
         check(&raft);
         check_step(&before, &InvariantState::of(&raft));
-        if !roles.contains(&raft.status().role) {
-            roles.push(raft.status().role);
+        if !roles.contains(&raft.status().role()) {
+            roles.push(raft.status().role());
         }
     }
     roles

@@ -186,7 +186,7 @@ impl World {
     fn longest_timeout(&self) -> Duration {
         let processes = self.nodes.iter().filter_map(|node| node.process.as_ref());
         processes
-            .map(|process| process.replica().raft().status().election_max)
+            .map(|process| process.replica().raft().status().election_max())
             .max()
             .expect("a node is running")
     }

@@ -33,9 +33,9 @@ impl InvariantState {
     pub fn of(raft: &Raft) -> Self {
         let log = raft.log();
         Self {
-            role: raft.status().role,
+            role: raft.status().role(),
             term: raft.term(),
-            voted_for: raft.status().hard_state.voted_for,
+            voted_for: raft.status().hard_state().voted_for,
             committed: log.committed(),
             last_index: log.last_index(),
             applied: log.applied(),
@@ -74,7 +74,8 @@ pub fn check_step(before: &InvariantState, after: &InvariantState) {
 /// `peer`, so that tests can compare them with the peer's real state. Returns `None` if `raft` is
 /// not the leader or does not track `peer`.
 pub fn counted_of(raft: &Raft, peer: Member) -> Option<(LogIndex, u64)> {
-    raft.leading()?
+    raft.status()
+        .leading()?
         .progress
         .get(&peer)
         .map(|progress| (progress.match_index(), progress.acked_round))

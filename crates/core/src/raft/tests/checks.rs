@@ -114,7 +114,7 @@ impl Checks {
         let Some(raft) = nodes[&id].raft.as_ref().filter(|_| !self.is_forged) else { return };
         self.log_matching(id, &nodes[&id], raft, before.committed);
         self.state_machine_safety(nodes, id, raft);
-        if raft.status().role == RoleName::Leader && before.role != RoleName::Leader {
+        if raft.status().role() == RoleName::Leader && before.role != RoleName::Leader {
             self.elections += 1;
             self.election_safety(id, raft.term());
             self.leader_completeness(id, &nodes[&id]);

@@ -22,12 +22,12 @@ impl Snapshot {
         let raft = node.raft.as_ref().expect("the node is running");
         let log = raft.log();
         Self {
-            role: raft.status().role,
-            hard_state: raft.status().hard_state,
+            role: raft.status().role(),
+            hard_state: raft.status().hard_state(),
             leader: raft.leader(),
             entries: node.entries(),
             committed: log.committed(),
-            transferring_to: raft.status().transferring_to,
+            transferring_to: raft.status().transferring_to(),
         }
     }
 }

@@ -397,14 +397,14 @@ fn look(cluster: &mut Cluster, command: &str) {
             Some(raft) if command == "status" => {
                 let vote = raft
                     .status()
-                    .hard_state
+                    .hard_state()
                     .voted_for
                     .map_or("-".to_owned(), |id| format!("n{id}"));
                 let leader = raft.leader().map_or("-".to_owned(), |id| format!("n{id}"));
                 let log = raft.log();
                 format!(
                     "{} term={} vote={vote} leader={leader} last={} stable={} commit={} applied={}",
-                    report::role(raft.status().role),
+                    report::role(raft.status().role()),
                     raft.term(),
                     log.last_index(),
                     log.stable(),

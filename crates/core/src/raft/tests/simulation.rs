@@ -295,7 +295,7 @@ impl Simulation {
             let must_write = {
                 let log = self.cluster.raft(id).log();
                 log.stable() < log.last_index()
-                    || self.cluster.raft(id).status().hard_state
+                    || self.cluster.raft(id).status().hard_state()
                         != self.cluster.node(id).disk.hard_state
             };
             self.cluster.ready(id);

@@ -97,7 +97,7 @@ fn lead_for(duration: Duration, per_append: Duration) -> Run {
                 cluster.deliver(flight);
             }
         }
-        most_in_flight = most_in_flight.max(cluster.raft(leader).followers().in_flight_bytes());
+        most_in_flight = most_in_flight.max(cluster.raft(leader).status().in_flight_bytes());
         cluster.now += Duration::from_millis(1);
     }
     Run { cluster, longest_heartbeat, most_in_flight }

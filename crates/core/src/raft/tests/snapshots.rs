@@ -52,13 +52,13 @@ fn compact(cluster: &mut Cluster) {
 /// Compacts the leader's log as far as its snapshot and its responsive followers allow.
 fn compact_unwanted(cluster: &mut Cluster) {
     cluster.call(LEADER, |raft, now| {
-        let upto = raft.followers().wanted_after(now);
+        let upto = raft.status().wanted_after(now);
         raft.log_mut().compact(upto);
     });
 }
 
 fn receivers(cluster: &Cluster) -> Vec<(NodeId, LogIndex)> {
-    let receivers = cluster.raft(LEADER).followers().snapshot_receivers();
+    let receivers = cluster.raft(LEADER).status().snapshot_receivers();
     receivers.map(|SnapshotReceiver { id, at_least, .. }| (id.id, at_least)).collect()
 }
 
@@ -280,7 +280,7 @@ fn acknowledged_index_is_limited_to_the_commit_index() {
         crate::raft::test_util::counted_of(raft, member(NodeId(2))).unwrap().0,
         committed.next()
     );
-    let known = raft.followers().acknowledged().find(|(id, _)| *id == member(NodeId(2))).unwrap().1;
+    let known = raft.status().acknowledged().find(|(id, _)| *id == member(NodeId(2))).unwrap().1;
     assert_eq!(
         known, committed,
         "uncommitted entries must not count: truncating them would look like a stale data \

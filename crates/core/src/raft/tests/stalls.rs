@@ -33,9 +33,9 @@ fn is_stall(
     assert_eq!(cluster.leader(), Some(LEADER));
 
     pause(&mut cluster, paused, SHORT, |_| {});
-    assert_eq!(cluster.raft(waiter).status().recurring_stall, None);
+    assert_eq!(cluster.raft(waiter).status().recurring_stall(), None);
     pause(&mut cluster, paused, length, interfere);
-    cluster.raft(waiter).status().recurring_stall.is_some()
+    cluster.raft(waiter).status().recurring_stall().is_some()
 }
 
 /// Pauses `node` for `length`, and calls `interfere` after half of that time.
