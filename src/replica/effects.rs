@@ -2,9 +2,11 @@
 
 use kvstore_core::raft::{Envelope, Mark, Ready};
 use kvstore_core::time::Instant;
+use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{Batch, WriteResult};
 
-use super::{LONG_TURN_BYTES, MAX_APPLY_ENTRIES, Replica, Transport, send};
+use super::steps::{LONG_TURN_BYTES, MAX_APPLY_ENTRIES};
+use super::{Replica, Transport};
 
 /// A batch of Raft's state that has been passed to the storage, and that Raft does not yet know to
 /// be durable.
@@ -219,7 +221,7 @@ impl Replica {
     fn report_to_peers(&mut self, now: Instant, transport: &mut dyn Transport) {
         self.membership.note_acknowledged(&self.raft);
         self.membership.reconfiguration.forward_join_requests(&self.raft, transport);
-        let is_lagging = self.pacer.is_lagging() && !self.raft.status().is_quarantined;
+        let is_lagging = self.pacer.is_lagging() && !self.raft.status().is_quarantined();
         self.membership.send_status(now, &self.space, is_lagging, &self.raft, transport);
     }
 
@@ -250,5 +252,11 @@ impl Replica {
         self.arm_timers(now);
         self.requests.update_back_pressure(now, &self.raft);
         self.membership.end_turn();
+    }
+}
+
+fn send(transport: &mut dyn Transport, messages: Vec<Envelope>) {
+    for Envelope { to, message } in messages {
+        transport.send(to, &PeerMessage::Raft(message));
     }
 }

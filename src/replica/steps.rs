@@ -1,0 +1,391 @@
+//! The work behind the steps of [`Replica::process_ready`]: applying committed entries, responding
+//! to clients, and advancing snapshots and timers. `effects.rs` defines the order.
+
+use kvstore_core::time::Instant;
+use kvstore_core::types::{LogIndex, Term};
+use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_protocol::client::{Command, ResponseBody};
+use kvstore_storage::{StorageEvent, WriteResult};
+use kvstore_store::Applied;
+
+use super::{Header, Replica, ReplicaTimer, Transport, leases};
+
+/// The maximum number of entries that one call to `apply_committed` applies, which keeps each turn
+/// of the event loop short. After a disk write, the limit rises to twice the number of entries
+/// written if that is higher, so that a node that is catching up applies entries as fast as it
+/// stores them.
+pub(super) const MAX_APPLY_ENTRIES: usize = 1024;
+/// One call to `apply_committed` stops after the state machine has processed this many bytes, which
+/// takes a few milliseconds.
+const MAX_APPLY_BYTES: u64 = 16 << 20;
+/// The work that one call to `apply_committed` does on an entry that takes several turns: about
+/// 4,000 keys.
+const MAX_RESUME_BYTES: u64 = 4 << 20;
+/// After this much work on entries and reads together, a turn starts no further entry or scan, so
+/// heartbeats go out first. A request cannot be interrupted, so the last one may add up to
+/// `MAX_EXAMINED` keys.
+pub(super) const LONG_TURN_BYTES: u64 = 2 * MAX_APPLY_BYTES;
+
+impl Replica {
+    /// Sends the queued responses, and then events. In this order, `WatchCreated` precedes a
+    /// watch's events, and the response to a write does not wait for the watches that the write
+    /// wakes.
+    pub(super) fn send_to_clients(
+        &mut self,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
+    ) {
+        self.slow_calls.report(
+            &mut self.responses.finished,
+            self.raft.log().applied(),
+            clock,
+            transport,
+        );
+        self.send_responses(transport);
+        // The watches of a quarantined node have all ended, but some may still have to be notified.
+        if self.snapshots.has_state() {
+            self.watches.end_forbidden(&self.state, self.header(), transport);
+            self.watches.deliver(self.state.changes(), self.header(), transport);
+        }
+    }
+
+    pub(super) fn release_memory(&mut self, now: Instant) {
+        if let Some(revision) = self.watches.compacted_read.take() {
+            self.retention.hold_for_watch(now, revision);
+        }
+        let is_low_on_memory = self.space.capacity().is_low_on_memory;
+        self.retention.end_turn(
+            now,
+            self.watches.oldest_needed(),
+            self.leader().is_some(),
+            is_low_on_memory,
+            &mut self.state,
+            &mut self.storage,
+        );
+        // A scan of the memory does not count. Its clone is brief, and so frequent that it would
+        // starve the copying.
+        let is_cloned =
+            self.snapshots.being_written().is_some() || !self.snapshots.downloads.is_empty();
+        self.defragmentation.step(now, is_cloned, &mut self.state);
+    }
+
+    /// Sends the queued responses, each to its client or to the follower that relayed its request.
+    pub(super) fn send_responses(&mut self, transport: &mut dyn Transport) {
+        self.relay.send(&mut self.responses, transport);
+        self.responses.send(transport);
+    }
+
+    /// Returns whether this turn's entries should be flushed together with its first responses.
+    ///
+    /// After a follower receives entries, it waits for its log sync before it reads its sockets
+    /// again. That wait would delay the responses to its relayed requests if they arrived just
+    /// after the entries. The leader therefore sends both together, unless applying entries used up
+    /// the last turn. Applying may then take long again, and would delay the heartbeats.
+    pub(super) fn leaves_flush_to_responses(&self) -> bool {
+        self.relay.owes_responses()
+            && self.raft.log().peek_to_apply().is_some()
+            && !self.is_scan_due
+    }
+
+    /// Applies at most `most` committed entries, responds to the clients that wait for them, and
+    /// serves the reads that are now ready. Adds the work that this takes to `turn_bytes`, the work
+    /// of the turn so far.
+    pub(super) fn apply_committed(&mut self, now: Instant, most: usize, turn_bytes: &mut u64) {
+        if !self.has_state() {
+            return;
+        }
+        self.slow_calls.observe(now, self.raft.log());
+        let start = self.state.work_bytes();
+        let end = start + MAX_APPLY_BYTES.min(LONG_TURN_BYTES.saturating_sub(*turn_bytes));
+        let was_busy = self.state.is_busy();
+        for _ in 0..most {
+            if self.state.work_bytes() >= end {
+                break;
+            }
+            let Some(entry) = self.raft.log().peek_to_apply().cloned() else { break };
+            self.apply(now, entry);
+            if was_busy || self.state.is_busy() {
+                break;
+            }
+        }
+        let applied_bytes = self.state.work_bytes() - start;
+        *turn_bytes += applied_bytes;
+        let may_scan = *turn_bytes < LONG_TURN_BYTES;
+        self.is_scan_due = !may_scan && applied_bytes > 0;
+        self.counters.on_applied(now, self.raft.log().applied());
+        self.take_read_indexes(now);
+        *turn_bytes += self.respond_to_reads(now, may_scan);
+        // Reads and snapshots have waited for this entry, so no other large one may begin in this
+        // turn.
+        if was_busy && !self.state.is_busy() {
+            *turn_bytes += LONG_TURN_BYTES;
+        }
+    }
+
+    /// Applies the next committed entry, or the next part of it if it is too large for one turn.
+    fn apply(&mut self, now: Instant, entry: Entry) {
+        let index = entry.index;
+        match entry.payload {
+            Payload::NoOp { .. } => {
+                self.state.advance(index, entry.timestamp);
+                // Start the cluster clock, unless this node has lost leadership since the no-op was
+                // committed.
+                if self.raft.is_leader() && entry.term == self.raft.term() {
+                    self.clock.start(entry.timestamp, now);
+                }
+            }
+            Payload::Configuration(configuration) => {
+                self.state.apply_configuration(index, entry.timestamp, configuration.cluster);
+                self.membership.forget_removed(
+                    index,
+                    &configuration,
+                    &self.raft,
+                    &mut self.storage,
+                );
+                for waiter in self.requests.writes.on_applied(index, entry.term) {
+                    let description =
+                        self.membership.reconfiguration.take_notice(waiter).unwrap_or_default();
+                    self.respond(waiter, ResponseBody::MembersChanged(description));
+                }
+            }
+            Payload::Command(command) => {
+                let applied = if self.state.is_busy() {
+                    self.state.resume(MAX_RESUME_BYTES).unwrap_or(Applied::InProgress)
+                } else {
+                    let command = Command::decode(command)
+                        .expect("commands are validated before they are stored");
+                    self.requests.writes.on_applying(&command);
+                    self.state.apply(index, entry.timestamp, command)
+                };
+                if applied == Applied::InProgress {
+                    return;
+                }
+                if let Some(revision) = self.state.take_revision_of_results() {
+                    self.retention.hold_for_page(now, revision);
+                }
+                self.on_command_applied(index, entry.term, applied);
+            }
+        }
+        let entry = self
+            .raft
+            .log_mut()
+            .next_to_apply()
+            .expect("the applied entry is the next committed one");
+        self.snapshots.on_applied(&entry);
+        self.integrity.comparison.on_applied(&entry, &self.state, &self.raft);
+        let overwritten = self.requests.writes.take_overwritten(index);
+        self.reject_lost(overwritten);
+    }
+
+    /// Responds to the clients that wait for a command that was just applied, and records its
+    /// effects.
+    fn on_command_applied(&mut self, index: LogIndex, term: Term, applied: Applied) {
+        match applied {
+            Applied::Expired { .. } => self.session_expiry.on_applied(),
+            Applied::LeaseExpired(lease) => {
+                self.counters.leases_expired += u64::from(lease.is_some())
+            }
+            Applied::Renewed { ttls_ms } => {
+                self.counters.lease_renewals += ttls_ms.iter().flatten().count() as u64;
+                let responder = &mut self.responses.at(self.header());
+                self.leases.renewals.on_applied(index, term, ttls_ms, responder);
+            }
+            Applied::Written { revision, outcome, cached } => {
+                // A write reports the revision at which it was first applied.
+                let responder = &mut self.responses.at(Header { revision, ..self.header() });
+                let body = ResponseBody::Written { outcome, cached };
+                self.requests.writes.respond(index, term, body, responder);
+            }
+            Applied::Rejected(error) => {
+                let responder = &mut self.responses.at(self.header());
+                self.requests.writes.respond(index, term, ResponseBody::Error(error), responder);
+            }
+            Applied::InProgress | Applied::LimitsSet => {}
+        }
+    }
+
+    /// Reacts to a change of leader or term, or to the end of a leadership transfer: updates the
+    /// lookup table of in-flight writes, rejects writes whose entries were truncated, and retries
+    /// the requests that were waiting for a leader.
+    pub(super) fn check_leader_change(&mut self, now: Instant) {
+        // Reads whose leader was lost are parked (queued to wait for a new leader) by this call. It
+        // must come first: parked requests are retried only when a leader change is noticed below,
+        // so reads parked afterwards would miss that retry.
+        self.take_read_indexes(now);
+        let is_new = self.requests.observe_leader(&self.raft);
+        if !self.raft.is_leader() {
+            if is_new {
+                self.clock.stop();
+            }
+            let truncated = self.requests.writes.take_lost(self.raft.log());
+            self.reject_lost(truncated);
+        }
+        let lost = self.leases.take_lost(&self.raft);
+        self.reject_lost(lost);
+        if is_new {
+            let current = self.leader();
+            self.reject_relayed(|leader| Some(leader) != current);
+        }
+        let expired = self.relay.take_expired(now);
+        self.reject_lost(expired);
+        let was_transferring =
+            self.leadership_transfer.note_transfer(self.raft.status().transferring_to());
+        self.leadership_transfer
+            .respond_to_transfers(&self.raft, &mut self.responses.at(self.header()));
+        if was_transferring {
+            self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
+        }
+        if is_new {
+            for pending in self.pacer.reset() {
+                self.serve(now, pending);
+            }
+        }
+        if (is_new || was_transferring)
+            && self.leader().is_some()
+            && !self.raft.status().is_transferring()
+        {
+            self.serve_parked(now);
+        }
+    }
+
+    pub(super) fn serve_parked(&mut self, now: Instant) {
+        for pending in self.requests.parking.take_all(&mut self.timers) {
+            self.serve(now, pending);
+        }
+    }
+
+    /// Proposes this turn's lease grants and renewals, and any expiry that is due. Returns the
+    /// current time.
+    ///
+    /// The clock is read again first. The turn's `now` may be from before a request was sent, and a
+    /// TTL that started then would end early.
+    pub(super) fn propose_lease_entries(
+        &mut self,
+        mut now: Instant,
+        clock: &mut dyn FnMut() -> Instant,
+    ) -> Instant {
+        let has_arrivals = !self.leases.arrived.is_empty();
+        if has_arrivals {
+            now = now.max(clock());
+            self.serve_lease_arrivals(now);
+        }
+        self.clock.update_grace(now, &self.raft);
+        self.leases.propose(now, &self.clock, &mut self.raft, &self.state, &mut self.space);
+        if has_arrivals {
+            // A stall in this turn's disk write must not count against a lease that it grants.
+            self.extend_clock(now);
+        }
+        now
+    }
+
+    pub(super) fn extend_clock(&mut self, now: Instant) {
+        if self.raft.is_leader() {
+            self.clock.extend(
+                now,
+                &self.raft,
+                leases::lease_state(&self.raft, &self.state, &self.space),
+            );
+        }
+    }
+
+    pub(super) fn has_snapshot_work(&self, now: Instant) -> bool {
+        self.snapshots.has_work(now, &self.raft, &self.storage, &self.state, &self.space)
+    }
+
+    /// Handles completed background disk work, advances each snapshot transfer, and starts a
+    /// snapshot if one is due.
+    pub(super) fn work_on_snapshots(
+        &mut self,
+        now: Instant,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
+    ) -> WriteResult {
+        self.snapshots.begin_turn();
+        if self.has_snapshot_work(now) {
+            self.snapshots.mark_busy(clock);
+        }
+        while let Some(event) = self.storage.next_event()? {
+            self.snapshots.mark_busy(clock);
+            self.on_storage_event(now, event);
+        }
+        if !self.is_writing() {
+            self.snapshots.save(self.may_save_unconfirmed(), &mut self.raft, &mut self.storage)?;
+        }
+        self.snapshots.downloads.limit_memory(
+            now,
+            &self.state,
+            self.space.capacity().is_low_on_memory,
+        );
+        let responder = &mut self.responses.at(self.header());
+        self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
+        if !self.has_unsynced() {
+            self.snapshots.continue_loading(
+                now,
+                &mut self.raft,
+                &mut self.storage,
+                &mut self.state,
+                |storage| self.membership.join.store(storage),
+            )?;
+        }
+        if self.snapshots.is_due(now, &self.raft, &self.storage, &self.state, &self.space) {
+            self.snapshots.begin(&self.raft, &mut self.storage, &self.state);
+        }
+        Ok(())
+    }
+
+    fn on_storage_event(&mut self, now: Instant, event: StorageEvent) {
+        match event {
+            StorageEvent::SnapshotWritten if self.snapshots.being_written().is_some() => {
+                self.snapshots.on_written();
+            }
+            StorageEvent::SnapshotWritten => {
+                if let Some(received) = self.snapshots.take_received(&self.raft, &mut self.storage)
+                {
+                    self.integrity.forget_state(now, &mut self.storage);
+                    self.snapshots.begin_loading(
+                        received,
+                        &self.raft,
+                        &mut self.storage,
+                        &mut self.state,
+                    );
+                }
+            }
+            StorageEvent::EntriesRead(entries) => self.raft.on_entries_read(&entries),
+            StorageEvent::NoSpaceForSegment => {
+                self.space.on_no_space_for_segment(now, self.raft.member().id)
+            }
+            StorageEvent::NoSpaceForSnapshot => {
+                let responder = &mut self.responses.at(self.header());
+                self.snapshots.on_disk_full(now, &self.raft, &mut self.storage, responder);
+            }
+        }
+    }
+
+    pub(super) fn arm_timers(&mut self, now: Instant) {
+        let deadlines = [
+            (
+                ReplicaTimer::Raft,
+                Some(self.raft.next_deadline()).filter(|deadline| *deadline < Instant::MAX),
+            ),
+            (ReplicaTimer::Expiry, self.session_expiry.deadline(&self.clock, &self.state)),
+            (
+                ReplicaTimer::Leases,
+                self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
+            ),
+            (ReplicaTimer::Passwords, self.passwords.deadline()),
+            (ReplicaTimer::Users, self.upkeep_deadline()),
+            (ReplicaTimer::Pacing, self.pacer.deadline(now)),
+            (ReplicaTimer::Defragmentation, self.defragmentation.deadline()),
+            (ReplicaTimer::Announcements, self.membership.status_deadline(&self.space, &self.raft)),
+            (ReplicaTimer::Integrity, Some(self.integrity.deadline())),
+            (ReplicaTimer::Snapshot, self.snapshots.deadline(now)),
+            (
+                ReplicaTimer::Watches,
+                if self.has_state() { self.watches.deadline(self.state.changes()) } else { None },
+            ),
+        ];
+        for (timer, deadline) in deadlines {
+            self.timers.arm(timer, deadline);
+        }
+    }
+}
