@@ -122,30 +122,27 @@ impl Relay {
     /// Stops awaiting the leaders for which `is_lost` holds, and returns the clients of their
     /// requests.
     pub(super) fn take_lost(&mut self, is_lost: impl Fn(Member) -> bool) -> Vec<Waiter> {
-        self.abandon(|sent| is_lost(sent.leader))
+        let lost = self.sent.iter().filter(|(_, sent)| is_lost(sent.leader));
+        self.abandon(lost.map(|(id, _)| *id).collect())
     }
 
     /// Stops awaiting the responses that are overdue, and returns their clients. This needs no
     /// timer, because the leader's heartbeats keep the event loop turning.
     pub(super) fn take_expired(&mut self, now: Instant) -> Vec<Waiter> {
-        let is_expired = |sent: &Sent| sent.expires_at <= now;
-        if self.sent.values().next().is_some_and(is_expired) {
-            self.abandon(is_expired)
-        } else {
-            Vec::new()
-        }
+        // Requests expire in the order of their ids.
+        let expired = self.sent.iter().take_while(|(_, sent)| sent.expires_at <= now);
+        self.abandon(expired.map(|(id, _)| *id).collect())
     }
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         self.confined.remove(&client);
-        self.abandon(|sent| sent.waiter.client == client);
+        let orphaned = self.sent.iter().filter(|(_, sent)| sent.waiter.client == client);
+        self.abandon(orphaned.map(|(id, _)| *id).collect());
     }
 
-    /// Stops awaiting the requests for which `is_abandoned` holds, and returns their clients.
+    /// Stops awaiting the requests with these ascending `ids`, and returns their clients.
     /// Discards those that are still queued, because they would delay their own retries.
-    fn abandon(&mut self, is_abandoned: impl Fn(&Sent) -> bool) -> Vec<Waiter> {
-        let abandoned = self.sent.iter().filter(|(_, sent)| is_abandoned(sent));
-        let ids: Vec<u64> = abandoned.map(|(id, _)| *id).collect();
+    fn abandon(&mut self, ids: Vec<u64>) -> Vec<Waiter> {
         if !ids.is_empty() {
             self.outbox.discard(&ids);
         }
