@@ -32,8 +32,6 @@ pub struct Node {
     pub(super) replica: Replica,
     pub(super) turns: Turns,
     pub(super) pages: Pages,
-    /// The clients that wait for this node's hello. See [`Node::greet_clients`].
-    ungreeted: Vec<ClientConnection>,
     /// The configuration version that was last passed to the message bus.
     configuration_version: u64,
     /// The log index of the configuration that removed this node from the cluster, once that is
@@ -54,7 +52,6 @@ impl Node {
             replica,
             turns: Turns::new(heartbeat, now),
             pages: Pages::default(),
-            ungreeted: Vec::new(),
             removed_at: None,
             unfit: None,
         }
@@ -111,12 +108,9 @@ impl Node {
         self.deliver(now);
     }
 
-    /// Returns whether a client may have input that the node can handle now. No request is read
-    /// while a hello waits, because the response could overtake that hello.
+    /// Returns whether a client may have input that the node can handle now.
     fn may_read_clients(&self, now: Instant) -> bool {
-        self.bus.ready_clients() > 0
-            && self.ungreeted.is_empty()
-            && self.replica.takes_requests(now)
+        self.bus.ready_clients() > 0 && self.replica.takes_requests(now)
     }
 
     /// Passes the events that the bus has queued to the replica, in order.
@@ -128,7 +122,7 @@ impl Node {
                 Inbound::ClientHello(client, account) => self.on_client_hello(now, client, account),
                 Inbound::ClientDrained(client) => self.replica.on_client_drained(client),
                 Inbound::ClientGone(client) => {
-                    self.ungreeted.retain(|other| *other != client);
+                    self.bus.ungreeted.remove(&client);
                     self.replica.on_client_gone(client);
                 }
                 Inbound::Http(id, page) => self.serve_page(now, id, page),
@@ -167,7 +161,7 @@ impl Node {
         if self.bus.is_confined(client) {
             self.replica.confine(client);
         }
-        self.ungreeted.push(client);
+        self.bus.ungreeted.insert(client);
         self.greet_clients(now);
     }
 
@@ -179,7 +173,7 @@ impl Node {
         if self.replica.may_forget_cluster() {
             return;
         }
-        for client in self.ungreeted.drain(..) {
+        while let Some(client) = self.bus.ungreeted.pop_first() {
             self.bus.server_hello(client, self.replica.server_hello(now));
         }
     }

@@ -19,6 +19,7 @@
 //! The bus never polls. The server's event loop or a simulator passes in readiness events and the
 //! time.
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
@@ -95,6 +96,9 @@ pub struct MessageBus {
     pub(super) connections: Connections,
     pub(super) links: Links,
     pub(super) clients: Clients,
+    /// The clients whose hello the node has not responded to yet. Their requests are not read,
+    /// because a response could overtake the server's hello.
+    pub(super) ungreeted: BTreeSet<ClientConnection>,
     pub(super) http: HttpConnections,
     handshakes: Handshakes,
     inbox: Inbox,
@@ -125,6 +129,7 @@ impl MessageBus {
             connections,
             links,
             clients: Clients::new(limits.budget),
+            ungreeted: BTreeSet::new(),
             http: HttpConnections::default(),
             handshakes: Handshakes::default(),
             inbox: Inbox::new(),
@@ -328,14 +333,14 @@ impl MessageBus {
         self.settle();
     }
 
-    /// Queues the server's hello in response to a client's hello.
+    /// Queues the server's hello in response to a client's hello, and resumes reading the client.
     pub fn server_hello(&mut self, client: ClientConnection, mut hello: ServerHello) {
         if self.is_confined(client) {
             confinement::hide_addresses(&mut hello.members);
         }
-        self.connections.queue(ConnectionId::from_u64(client.0), FrameKind::ServerHello, |out| {
-            hello.encode(out)
-        });
+        let id = ConnectionId::from_u64(client.0);
+        self.connections.queue(id, FrameKind::ServerHello, |out| hello.encode(out));
+        self.connections.enlist(id);
     }
 
     /// Returns whether a client can reach no other member.
@@ -357,7 +362,7 @@ impl MessageBus {
         // find one that a crash could still erase.
         let is_durable = raft.log().stable() > LogIndex::ZERO;
         SurveyResponse {
-            configuration: if is_durable { raft.configuration().cloned() } else { None },
+            configuration: if is_durable { raft.log().configuration().cloned() } else { None },
             last_entry: (raft.log().last().term, raft.log().last_index()),
             is_leader: raft.is_leader(),
             high_water_marks: self.links.peers.high_water_marks(),
@@ -448,7 +453,9 @@ impl MessageBus {
         let Some(connection) = self.connections.get(id) else { return 0 };
         let stream = &connection.stream;
         let kind = connection.kind();
-        if kind == ConnectionKind::Client {
+        if self.ungreeted.contains(&ClientConnection(id.to_u64())) {
+            budget.frames = 0;
+        } else if kind == ConnectionKind::Client {
             budget.frames = budget.frames.min(self.clients.available(id, stream.unsent()));
             budget.bytes = budget.bytes.min(self.clients.input_allowance(&self.connections, id));
             if budget.frames > 0 && budget.bytes == 0 && !connection.has_more {
@@ -473,8 +480,8 @@ impl MessageBus {
         } else if stream.is_write_closed() {
             Err(CloseCause::Local("the client can no longer receive responses"))
         } else {
-            // Reading resumes once the client's responses have been sent, or once it may finish its
-            // frame.
+            // Reading resumes once the client has been greeted, its responses have been sent, or it
+            // may finish its frame.
             Ok(())
         };
         if let Err(cause) = result {

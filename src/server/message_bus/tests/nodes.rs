@@ -416,3 +416,28 @@ fn moved_only_voter_waits_until_its_old_address_refuses_or_two_seconds_pass() {
         assert!(world.node(2).bus.connections.len() <= 1, "the old address is not dialled forever");
     }
 }
+
+#[test]
+fn dial_waits_for_the_lookup_if_two_introductions_arrive_in_one_read() {
+    let mut world = World::bootstrapped(2);
+    let cluster = cluster_of(&[1, 2]);
+    let membership = MembershipView { vouched: [member(9)].into(), ..membership_of(&cluster) };
+    world.node(1).bus.set_membership(membership);
+    world.settle();
+    let _ninth = world.network.listen(address(9));
+    let pipes = world.network.pipes();
+
+    // The first introduction queues a dial, and the second reuses its entry for a host name.
+    for address in ["10.0.0.9:9000", "nine:9000"] {
+        let mut records = cluster.records().to_vec();
+        records.push(voter(9, address));
+        world.node(2).bus.send(member(1), &PeerMessage::Introduction(configuration_of(records)));
+    }
+    world.settle();
+    assert_eq!(world.network.pipes(), pipes);
+    assert_eq!(world.node(1).bus.take_look_ups(), ["nine:9000"]);
+
+    let now = world.now;
+    world.node(1).bus.on_looked_up(now, "nine:9000", &Ok(vec![address(9)]));
+    assert_eq!(world.network.pipes(), pipes + 1);
+}

@@ -627,3 +627,57 @@ fn one_byte_tls_record_costs_more_than_one_byte_of_read_budget() {
     events.into_iter().for_each(|(id, readiness)| bus.on_event(id, readiness));
     assert_eq!(bus.read_next_client(now).bytes, 512);
 }
+
+/// Connects a client that sends a request in the same TLS record as its hello. The last handshake
+/// step reads the hello while the connection is in the nodes' read queue.
+fn identified_by_a_handshake_step(world: &mut World) -> (TlsClient, ClientConnection) {
+    let mut client = world.tls_client(1, ALICE);
+    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::Request, |out| request(7).encode(out));
+    world.settle();
+    client.turn();
+    let now = world.now;
+    let (events, _) = world.network.take_events(address(1));
+    let (id, _) = events[0];
+    let readable = Readiness { readable: true, ..Readiness::default() };
+    let bus = &mut world.node(1).bus;
+    bus.on_event(id, readable);
+    bus.read_next_peer(now);
+    // Another event arrives while the connection waits for its step.
+    bus.on_event(id, readable);
+    bus.shake_hands(now, || now);
+    let hello = bus.next_inbound();
+    let Some(Inbound::ClientHello(name, _)) = hello else { panic!("{hello:?}") };
+    (client, name)
+}
+
+#[test]
+fn client_in_the_read_queue_of_nodes_moves_to_that_of_clients() {
+    let mut world = secured(false).bootstrap(1);
+    let (_client, name) = identified_by_a_handshake_step(&mut world);
+    let now = world.now;
+    let bus = &mut world.node(1).bus;
+    assert_eq!(bus.ready_peers(), 1);
+    bus.read_next_peer(now);
+    assert_eq!(bus.next_inbound(), None);
+    bus.read_next_client(now);
+    assert_eq!(bus.next_inbound(), Some(Inbound::Request(name, request(7))));
+}
+
+#[test]
+fn request_behind_a_waiting_hello_is_read_after_the_greeting_without_a_new_event() {
+    let mut world = secured(false).bootstrap(1);
+    let (_client, name) = identified_by_a_handshake_step(&mut world);
+    world.node(1).bus.ungreeted.insert(name);
+    world.settle();
+    assert_eq!(world.inbound(1), []);
+
+    let now = world.now;
+    let bus = &mut world.node(1).bus;
+    assert_eq!(bus.ready_clients(), 0, "the waiting request causes no busy loop");
+    let directory = TempDir::new().unwrap();
+    bus.ungreeted.remove(&name);
+    bus.server_hello(name, first_sync::unsynced_replica(&directory, now).server_hello(now));
+    bus.read_next_client(now);
+    assert_eq!(bus.next_inbound(), Some(Inbound::Request(name, request(7))));
+}
