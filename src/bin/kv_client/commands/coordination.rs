@@ -130,8 +130,7 @@ impl Runner<'_> {
                 let ttl_ms = millis(ttl);
                 let reply = self.writer()?.write(Operation::grant_lease(LeaseId::NONE, ttl_ms))?;
                 let Outcome::LeaseGranted { id, ttl_ms } = reply.value else {
-                    let message = "the node's response does not contain a lease id";
-                    return Err(io::Error::other(message).into());
+                    return Err(Error::unexpected_result().into());
                 };
                 let more = json!({ "lease": id.to_string(), "ttl_ms": ttl_ms });
                 done(self.output.print_result(&reply, more, id))
