@@ -79,7 +79,7 @@ impl NodeHandle {
 
     /// Lets the node serve a connection that a listener for clients has accepted. The client gets
     /// only the permissions of its certificate or its login. If it `is_confined`, it cannot use the
-    /// members' client addresses, so it is told none and its requests are relayed.
+    /// members' client addresses, so the node omits them from responses and relays its requests.
     pub fn adopt(&self, connection: PassedConnection, is_confined: bool) {
         self.lock().requests.passed.push((connection, is_confined));
         self.wake();

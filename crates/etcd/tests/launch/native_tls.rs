@@ -118,7 +118,7 @@ fn certificates_and_logins_give_the_same_permissions_as_in_etcds_api() -> Result
     let url = follower.client_url();
     let ca_file = ca.path();
     let app = ca.issue("app", &[])?;
-    let nobody = ca.issue("nobody", &[])?;
+    let unknown_user = ca.issue("unknown-user", &[])?;
 
     let put = |file: &str, arguments: &[&str]| {
         let mut command = Command::new(testkit::binary("kv_client"));
@@ -126,14 +126,14 @@ fn certificates_and_logins_give_the_same_permissions_as_in_etcds_api() -> Result
         output_of(command.args(["--timeout-ms", "30000"]).args(arguments).arg("value"))
     };
     put(&app, &["put", "app/key"])?;
-    put(&nobody, &["--user", &format!("app:{PASSWORD}"), "put", "app/key"])?;
-    for (file, key) in [(&app, "other"), (&nobody, "app/key")] {
+    put(&unknown_user, &["--user", &format!("app:{PASSWORD}"), "put", "app/key"])?;
+    for (file, key) in [(&app, "other"), (&unknown_user, "app/key")] {
         let error = put(file, &["put", key]).err().context("the put was allowed")?;
         assert!(error.to_string().contains("permission denied"), "{error}");
     }
 
     follower.etcdctl(&["get", "key"])?;
-    for (file, status) in [(&app, b"HTTP/1.1 200"), (&nobody, b"HTTP/1.1 401")] {
+    for (file, status) in [(&app, b"HTTP/1.1 200"), (&unknown_user, b"HTTP/1.1 401")] {
         let mut browser = dial(follower.client_port.number(), &credential(&ca, Some(file))?)?;
         assert_eq!(&exchange(&mut browser, VIEW)?, status);
     }

@@ -356,7 +356,8 @@ impl Sessions {
     /// A retry of the session's last write may still be in flight and must not reopen the session.
     /// So an ephemeral id is remembered as closed, unless it is older than the lifetime. The
     /// shorter grace period would be enough for safety, because an older id cannot open a session.
-    /// But the later ids are forgotten, the more old ids can be proven unused.
+    /// Remembering closed ids for longer lets the store prove for more old ids that they were
+    /// never used.
     pub(super) fn close(&mut self, client: &ClientId, timestamp: ClusterTime) {
         let Some(session) = self.table_mut(client).remove(client) else { return };
         let Some(id) = EphemeralId::of(client) else { return };
