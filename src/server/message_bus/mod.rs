@@ -108,8 +108,6 @@ pub struct MessageBus {
     pub(super) handle: Option<NodeHandle>,
     /// Bytes read from unidentified connections in this turn.
     unauthenticated_bytes: usize,
-    /// A reusable buffer for the timers that have fired.
-    fired: Vec<(TimerKey, ConnectionTimer)>,
 }
 
 impl MessageBus {
@@ -136,7 +134,6 @@ impl MessageBus {
             steps: ElectionSteps::default(),
             handle: None,
             unauthenticated_bytes: 0,
-            fired: Vec::new(),
         };
         bus.settle();
         bus
@@ -312,10 +309,10 @@ impl MessageBus {
 
     /// Handles all timers that are due at `now`.
     pub fn fire_timers(&mut self, now: Instant) {
-        let mut fired = std::mem::take(&mut self.fired);
+        let mut fired = Vec::new();
         self.connections.set_now(now);
         self.connections.timers.advance(now, &mut fired);
-        for (key, timer) in fired.drain(..) {
+        for (key, timer) in fired {
             match timer {
                 ConnectionTimer::Connection(id) => self.on_connection_timer(id, key),
                 ConnectionTimer::Accept => self.connections.resume_accepting(),
@@ -329,7 +326,6 @@ impl MessageBus {
                 ConnectionTimer::Bootstrap => self.links.on_bootstrap_timer(&mut self.connections),
             }
         }
-        self.fired = fired;
         self.settle();
     }
 
