@@ -23,16 +23,17 @@ const WATCHERS: usize = 10;
 const GRANT: LeaseGrantRequest = LeaseGrantRequest { id: LEASE, ttl: 24 * 3_600 };
 
 /// A part of the benchmark. The order matters: a restart hides the fragmentation of a node's
-/// memory, so the steady memory is measured before the first one. The deletes follow the steps
-/// that need all data. The full history comes last, because it would slow down later restarts.
+/// memory, so the steady memory is measured before the first one. It also precedes the list, after
+/// which a node retains compacted changes for 30 s. The deletes follow the steps that need all
+/// data. The full history comes last, because it would slow down later restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Step {
     /// Elections during the bulk load. This step always runs
     Load,
-    /// The gateway's memory for a streamed list
-    List,
     /// Memory under random updates, and the cost of old pages
     Updates,
+    /// The gateway's memory for a streamed list
+    List,
     /// The pause in writes when the leader is killed
     Failover,
     /// The bytes sent to a follower that missed 40 MiB and a snapshot
@@ -67,8 +68,8 @@ impl Run<'_> {
         self.compact()?;
         match step {
             Step::Load => self.load(),
-            Step::List => self.list(),
             Step::Updates => self.updates(),
+            Step::List => self.list(),
             Step::Failover => self.failover(),
             Step::LogCatchUp => self.log_catch_up(),
             Step::ManyKeys => self.many_keys(),
@@ -109,7 +110,7 @@ impl Run<'_> {
                 Err(status) => return Err(status.into()),
             }
         }
-        ensure!(keys == self.data.keys, "the list had {keys} keys");
+        ensure!(keys == self.count(REGISTRY)?.0, "the list had {keys} keys");
         self.record(&report::LIST_MEMORY, self.deployment.peak_mib(endpoint)?, "");
         Ok(())
     }
