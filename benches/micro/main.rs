@@ -1,7 +1,6 @@
 //! Criterion benchmarks of single operations.
 //!
-//! `cargo bench --bench micro` runs all of them. Add a filter such as `-- wire/` to run
-//! some.
+//! `cargo bench -p micro-benches` runs all of them. Add a filter such as `-- wire/` to run some.
 
 mod kv;
 mod timer_wheel;

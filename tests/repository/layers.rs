@@ -315,11 +315,10 @@ fn crates_depend_only_on_lower_crates() {
             .trim_start_matches("kv_")
             .to_owned()
     };
-    for package in metadata["packages"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .filter(|package| package["name"] != "kvstore-node")
+    for package in
+        metadata["packages"].as_array().unwrap().iter().filter(|package| {
+            package["name"] != "kvstore-node" && package["name"] != "micro-benches"
+        })
     {
         let name = short_name(package);
         let (_, lower) =

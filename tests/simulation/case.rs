@@ -97,7 +97,7 @@ impl Case {
         let mode = mode.name();
         format!(
             "SIM_MODE={mode} SIM_SEED={seed} {reduction}{setting} \
-             cargo test --test simulation -- --nocapture one_seed"
+             cargo test --test simulation -- --ignored --nocapture one_seed"
         )
     }
 }

@@ -59,6 +59,7 @@ const SHRINKING_RUNS: u32 = 1_000;
 /// `SIM_TURMOIL_MS` leave out parts of the run. `SIM_SHRINK=1` searches for the smallest run that
 /// still fails.
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn one_seed_twice_is_the_same_run() {
     // In byte mode the default seed uses TLS, whose random numbers must not affect the run.
     let seed = number("SIM_SEED").unwrap_or(4);
@@ -109,6 +110,7 @@ fn a_few_seeds_with_whole_messages_violate_no_rule() {
 
 /// Each of these seeds catches one of the bugs in `tests/planted`.
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn a_few_seeds_with_a_gateway_violate_no_rule() {
     assert_seeds_pass(Mode::Gateway, [204, 1024, 6094]);
 }

@@ -1,7 +1,6 @@
 //! Code shared by the test suites, the benches and the fuzz targets of kvstore.
 //!
-//! This crate has no tests of its own. They are in `tests/components`, so that a plain `cargo test`
-//! runs them.
+//! This crate has no tests of its own. They are in `tests/components` and `tests/exhaustive`.
 
 #![expect(missing_docs, reason = "this crate is not published")]
 

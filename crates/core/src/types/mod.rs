@@ -5,13 +5,14 @@
 
 pub mod account;
 
-use crate::time::millis;
 use std::fmt;
 use std::num::ParseIntError;
 use std::str::FromStr;
 use std::time::Duration;
 
 use thiserror::Error;
+
+use crate::time::millis;
 
 /// Declares `u64` newtypes that compare, hash and display like the number inside.
 macro_rules! numbers {

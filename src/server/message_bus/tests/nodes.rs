@@ -324,6 +324,7 @@ fn orders(ids: &[u64]) -> Vec<Vec<u64>> {
 }
 
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn nodes_that_swap_addresses_find_each_other() {
     let ids = [1, 2, 3, 4];
     for order in orders(&ids) {

@@ -74,6 +74,7 @@ fn rare_slow_syncs_cause_few_elections() {
 }
 
 #[test]
+#[ignore = "slow: `make test-all` runs it"]
 fn host_pauses_cause_few_elections_and_failover_is_fast_afterwards() {
     let mut world = cluster(3);
     world.play_episode(&stalling(Stalled::Host, false));

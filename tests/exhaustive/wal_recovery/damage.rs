@@ -142,7 +142,6 @@ fn bit_flipped_in_the_unsynced_record_drops_it_and_elsewhere_is_rejected() {
 /// Tears the last write at each byte, and fills the rest with the old content, zeroes or random
 /// bytes. A dropped record must not reappear after a second start.
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn last_write_torn_at_each_byte_is_dropped_or_whole() {
     let (node, last, before) = unsynced();
     let after = node.disk.content(LAST);

@@ -217,28 +217,24 @@ fn flip_every_bit(last_is_synced: bool, at: usize) -> Tally {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn every_bit_of_the_first_segment_flipped_is_rejected_or_harmless() {
     let tally = flip_every_bit(true, 0);
     assert!(tally.damaged > 0 && tally.whole > 0 && tally.shortened == 0);
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn every_bit_of_the_middle_segment_flipped_is_rejected_or_harmless() {
     let tally = flip_every_bit(true, 1);
     assert!(tally.damaged > 0 && tally.whole > 0 && tally.shortened == 0);
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn every_bit_of_the_last_segment_flipped_is_rejected_or_harmless() {
     let tally = flip_every_bit(true, 2);
     assert!(tally.damaged > 0 && tally.whole > 0 && tally.shortened == 0);
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn every_bit_of_a_segment_with_an_unsynced_end_flipped_drops_that_end_at_most() {
     let tally = flip_every_bit(false, 2);
     assert!(tally.damaged > 0 && tally.whole > 0 && tally.shortened > 0);
@@ -246,7 +242,6 @@ fn every_bit_of_a_segment_with_an_unsynced_end_flipped_drops_that_end_at_most() 
 
 /// The file is shorter than the size in its header.
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn log_file_cut_short_at_every_byte_is_rejected() {
     let tally = check_all("each segment's file cut short at each byte", |log, at, tally| {
         let content = &log.segments[at].content;
@@ -261,7 +256,6 @@ fn log_file_cut_short_at_every_byte_is_rejected() {
 /// data must cause a rejection, unless all evidence of the sync is lost too
 /// (docs/internals/formats.md, "Damage").
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn log_written_up_to_every_byte_is_a_prefix_or_rejected() {
     let tally = check_all("each segment zeroed from each byte on", |log, at, tally| {
         let mut changed = log.segments[at].content.clone();
@@ -290,7 +284,6 @@ fn every_block_of_a_log_zeroed_is_rejected_or_harmless() {
 
 /// Garbage after the end of the file is rejected. Garbage after the last record is ignored.
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn garbage_appended_to_a_log_is_rejected_or_harmless() {
     let tally =
         check_all("garbage behind each segment, and behind its records", |log, at, tally| {

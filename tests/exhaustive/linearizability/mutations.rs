@@ -133,7 +133,6 @@ const LIES: [(&str, Lie); 6] = [
 ];
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn both_checks_detect_a_mutated_history() {
     for (name, lie) in LIES {
         let mut reported = 0;

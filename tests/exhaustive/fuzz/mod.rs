@@ -91,7 +91,6 @@ fn values_that_can_be_decoded_have_one_encoding() {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn unauthenticated_peers_deliver_no_messages() {
     try_target("handshake", targets::handshake, MADE_INPUTS);
 }
@@ -133,13 +132,11 @@ fn timer_wheel_matches_its_model() {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn snapshot_is_read_the_same_however_it_is_cut() {
     try_target("snapshot_reader", targets::snapshot_reader, FEWER_INPUTS);
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn damaged_snapshot_of_etcd_is_read_or_rejected() {
     try_target("etcd_snapshot", targets::etcd_snapshot, FEWER_INPUTS);
 }

@@ -325,7 +325,6 @@ fn survives_each(seed: u64, end: End, fault: impl Fn(u64) -> Fault, stride: usiz
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn snapshot_and_install_with_a_crash_at_each_operation_lose_nothing() {
     for seed in 0..3 {
         survives_each(seed, End::PowerCut, Fault::Crash, if seed == 0 { 1 } else { 4 });
@@ -344,7 +343,6 @@ fn snapshot_and_install_with_a_failure_of_each_operation_end_the_process_and_los
 /// The process dies while it records a snapshot. The next start reads that record, but loses power
 /// before syncing it. The previous snapshot must then still be usable.
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
 fn snapshot_whose_record_was_read_but_never_synced_leaves_the_one_before_in_place() {
     let disk = SimDisk::new(1);
     let (mut storage, _) = open(&disk).unwrap();
