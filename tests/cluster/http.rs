@@ -376,9 +376,12 @@ fn view_is_small_self_contained_and_uses_only_existing_state_fields() -> Result<
 #[test]
 fn surviving_nodes_report_the_election_steps_in_order() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
+    let killed = Instant::now();
     cluster.signal(0, Signal::KILL)?;
-    cluster.wait_for_exit(0)?;
-    let leader = cluster.wait_until_whole()?;
+    // The nodes agree on the new leader before its first commit, but it logs this line only then.
+    let leader = cluster
+        .wait_for(killed, |line| line.node != 0 && line.text.contains("elected leader"))?
+        .node;
     let follower = 3 - leader;
     let mut reported = Vec::new();
     for (node, by) in [(leader, "winner"), (follower, "voter")] {
