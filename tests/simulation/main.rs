@@ -198,23 +198,33 @@ fn majority_serves_although_one_of_it_has_never_met_the_other() {
     }
 }
 
-/// Runs seeds in which the users change during faults. `SIM_USERS=n` runs n of them in each mode.
+/// Runs seeds in which the users change during faults. `SIM_USERS=n` runs at least n of them in
+/// each mode.
 #[test]
 fn a_few_seeds_with_users_violate_no_rule() {
     let from = number("SIM_FROM").unwrap_or(1);
     let count = number("SIM_USERS").unwrap_or(1);
     for mode in modes().into_iter().filter(|mode| *mode != Mode::Gateway) {
-        let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.has_users);
-        let (stats, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
-        assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
-        for counter in [
+        let mut seeds =
+            (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.has_users);
+        let mut missing = vec![
             Counter::UserChanges,
             Counter::DeniedCalls,
             Counter::DeniedWatches,
             Counter::RepeatedLogins,
-        ] {
-            assert!(stats.coordination.get(counter) > 0, "the runs had no {counter:?}");
+        ];
+        // A seed's faults can keep its cluster from serving, so add seeds until each event has
+        // occurred. Every seed must pass.
+        for _ in 0..10 {
+            let batch: Vec<u64> = seeds.by_ref().take(count as usize).collect();
+            let (stats, failures) = runner::run_many(mode, batch.into_iter(), Duration::MAX);
+            assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
+            missing.retain(|counter| stats.coordination.get(*counter) == 0);
+            if missing.is_empty() {
+                break;
+            }
         }
+        assert!(missing.is_empty(), "the runs had no {missing:?}");
     }
 }
 
