@@ -35,7 +35,7 @@ impl QueueLimit {
 }
 
 /// The limits that depend on a node's memory. `docs/reference/bounds.md` says what happens at each.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Budget {
     /// The bytes of incomplete frames from all clients.
     pub input_bytes: usize,

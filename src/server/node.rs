@@ -121,10 +121,7 @@ impl Node {
                 Inbound::Request(client, request) => self.replica.on_request(now, client, request),
                 Inbound::ClientHello(client, account) => self.on_client_hello(now, client, account),
                 Inbound::ClientDrained(client) => self.replica.on_client_drained(client),
-                Inbound::ClientGone(client) => {
-                    self.bus.ungreeted.remove(&client);
-                    self.replica.on_client_gone(client);
-                }
+                Inbound::ClientGone(client) => self.replica.on_client_gone(client),
                 Inbound::Http(id, page) => self.serve_page(now, id, page),
                 Inbound::Survey(id) => self.bus.respond_to_survey(id, self.replica.raft()),
                 Inbound::LinkUp(node, boot, address, versions) => {
@@ -161,7 +158,6 @@ impl Node {
         if self.bus.is_confined(client) {
             self.replica.confine(client);
         }
-        self.bus.ungreeted.insert(client);
         self.greet_clients(now);
     }
 
@@ -170,11 +166,8 @@ impl Node {
     /// A client takes the cluster's id from the hello, and rejects any other id from then on. The
     /// hello therefore waits while a crash could still erase the log entry that holds the id.
     fn greet_clients(&mut self, now: Instant) {
-        if self.replica.may_forget_cluster() {
-            return;
-        }
-        while let Some(client) = self.bus.ungreeted.pop_first() {
-            self.bus.server_hello(client, self.replica.server_hello(now));
+        if !self.replica.may_forget_cluster() {
+            self.bus.greet_clients(|| self.replica.server_hello(now));
         }
     }
 

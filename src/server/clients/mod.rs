@@ -185,11 +185,13 @@ struct InFlightHistogram {
     clients_by_count: Vec<u32>,
 }
 
-impl InFlightHistogram {
-    fn new() -> Self {
+impl Default for InFlightHistogram {
+    fn default() -> Self {
         Self { clients_by_count: vec![0; MAX_UNANSWERED + 1] }
     }
+}
 
+impl InFlightHistogram {
     /// Sets the number of requests that `client` has in flight.
     fn set(&mut self, client: &mut ClientState, count: usize) {
         if client.unanswered > 0 {
@@ -209,10 +211,14 @@ impl InFlightHistogram {
 /// The state of all client connections, their combined memory use, and the queue of clients that
 /// wait for a flush.
 ///
-/// Invariant: `clients` has exactly the connections that are a `ConnectionKind::Client`.
-#[derive(Debug)]
+/// Invariant: `clients` has exactly the connections that are a `ConnectionKind::Client`, and
+/// `ungreeted` is a subset of them.
+#[derive(Debug, Default)]
 pub(super) struct Clients {
     clients: ConnectionMap<ClientState>,
+    /// The clients whose hello the node has not responded to yet. Their requests are not read,
+    /// because a response could overtake the server's hello.
+    ungreeted: BTreeSet<ConnectionId>,
     budget: Budget,
     /// The bytes buffered for incomplete frames, per connection and per account (certificate
     /// owner).
@@ -249,22 +255,7 @@ pub(super) struct Clients {
 impl Clients {
     /// Creates an empty set of clients.
     pub(super) fn new(budget: Budget) -> Self {
-        Self {
-            clients: ConnectionMap::default(),
-            budget,
-            input: AccountShares::default(),
-            slowest: BTreeSet::new(),
-            input_turn: None,
-            waiting_frames: WaitQueue::default(),
-            paused_streams: WaitQueue::default(),
-            is_timer_set: false,
-            withheld: AccountShares::default(),
-            output: AccountShares::default(),
-            in_flight: InFlightHistogram::new(),
-            postponed: VecDeque::new(),
-            departed: VecDeque::new(),
-            counts: RequestCounts::default(),
-        }
+        Self { budget, ..Self::default() }
     }
 
     /// Returns whether any client is waiting for the next flush.
@@ -290,7 +281,9 @@ impl Clients {
     /// waiting.
     pub(super) fn available(&self, id: ConnectionId, unsent: usize) -> usize {
         match self.clients.get(id) {
-            Some(client) if unsent <= SOFT_OUTPUT_BYTES => MAX_UNANSWERED - client.unanswered,
+            Some(client) if unsent <= SOFT_OUTPUT_BYTES && !self.ungreeted.contains(&id) => {
+                MAX_UNANSWERED - client.unanswered
+            }
             _ => 0,
         }
     }
@@ -398,8 +391,14 @@ impl Clients {
             connections.recognise_client(id, client.account)?;
         }
         self.clients.insert(id, client);
+        self.ungreeted.insert(id);
         inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
         Ok(())
+    }
+
+    /// Takes a client that waits for the server's hello, which the caller must then queue.
+    pub(super) fn take_ungreeted(&mut self) -> Option<ConnectionId> {
+        self.ungreeted.pop_first()
     }
 
     /// Decodes a request and queues it in `inbox`. Responds with an error if it is malformed.
@@ -459,6 +458,7 @@ impl Clients {
             self.departed.truncate(MAX_DEPARTED);
         }
         self.forget(id);
+        self.ungreeted.remove(&id);
         let Some(client) = self.clients.remove(id) else { return };
         if !client.is_in_process {
             connections.limits.on_client_gone(client.account);

@@ -19,7 +19,6 @@
 //! The bus never polls. The server's event loop or a simulator passes in readiness events and the
 //! time.
 
-use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
@@ -96,9 +95,6 @@ pub struct MessageBus {
     pub(super) connections: Connections,
     pub(super) links: Links,
     pub(super) clients: Clients,
-    /// The clients whose hello the node has not responded to yet. Their requests are not read,
-    /// because a response could overtake the server's hello.
-    pub(super) ungreeted: BTreeSet<ClientConnection>,
     pub(super) http: HttpConnections,
     handshakes: Handshakes,
     inbox: Inbox,
@@ -108,6 +104,8 @@ pub struct MessageBus {
     pub(super) handle: Option<NodeHandle>,
     /// Bytes read from unidentified connections in this turn.
     unauthenticated_bytes: usize,
+    /// A reusable buffer for the timers that have fired.
+    fired: Vec<(TimerKey, ConnectionTimer)>,
 }
 
 impl MessageBus {
@@ -127,13 +125,13 @@ impl MessageBus {
             connections,
             links,
             clients: Clients::new(limits.budget),
-            ungreeted: BTreeSet::new(),
             http: HttpConnections::default(),
             handshakes: Handshakes::default(),
             inbox: Inbox::new(),
             steps: ElectionSteps::default(),
             handle: None,
             unauthenticated_bytes: 0,
+            fired: Vec::new(),
         };
         bus.settle();
         bus
@@ -309,10 +307,10 @@ impl MessageBus {
 
     /// Handles all timers that are due at `now`.
     pub fn fire_timers(&mut self, now: Instant) {
-        let mut fired = Vec::new();
+        let mut fired = std::mem::take(&mut self.fired);
         self.connections.set_now(now);
         self.connections.timers.advance(now, &mut fired);
-        for (key, timer) in fired {
+        for (key, timer) in fired.drain(..) {
             match timer {
                 ConnectionTimer::Connection(id) => self.on_connection_timer(id, key),
                 ConnectionTimer::Accept => self.connections.resume_accepting(),
@@ -326,17 +324,21 @@ impl MessageBus {
                 ConnectionTimer::Bootstrap => self.links.on_bootstrap_timer(&mut self.connections),
             }
         }
+        self.fired = fired;
         self.settle();
     }
 
-    /// Queues the server's hello in response to a client's hello, and resumes reading the client.
-    pub fn server_hello(&mut self, client: ClientConnection, mut hello: ServerHello) {
-        if self.is_confined(client) {
-            confinement::hide_addresses(&mut hello.members);
+    /// Queues the result of `server_hello` for each client whose hello has had no response yet. The
+    /// requests of those clients are read from then on.
+    pub fn greet_clients(&mut self, server_hello: impl Fn() -> ServerHello) {
+        while let Some(id) = self.clients.take_ungreeted() {
+            let mut hello = server_hello();
+            if self.is_confined(ClientConnection(id.to_u64())) {
+                confinement::hide_addresses(&mut hello.members);
+            }
+            self.connections.queue(id, FrameKind::ServerHello, |out| hello.encode(out));
+            self.connections.enlist(id);
         }
-        let id = ConnectionId::from_u64(client.0);
-        self.connections.queue(id, FrameKind::ServerHello, |out| hello.encode(out));
-        self.connections.enlist(id);
     }
 
     /// Returns whether a client can reach no other member.
@@ -449,9 +451,7 @@ impl MessageBus {
         let Some(connection) = self.connections.get(id) else { return 0 };
         let stream = &connection.stream;
         let kind = connection.kind();
-        if self.ungreeted.contains(&ClientConnection(id.to_u64())) {
-            budget.frames = 0;
-        } else if kind == ConnectionKind::Client {
+        if kind == ConnectionKind::Client {
             budget.frames = budget.frames.min(self.clients.available(id, stream.unsent()));
             budget.bytes = budget.bytes.min(self.clients.input_allowance(&self.connections, id));
             if budget.frames > 0 && budget.bytes == 0 && !connection.has_more {

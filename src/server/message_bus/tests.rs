@@ -236,6 +236,7 @@ impl TestNode {
         for _ in 0..self.bus.ready_peers() {
             self.bus.read_next_peer(now);
         }
+        skip_greetings(&mut self.bus);
         for _ in 0..self.bus.ready_clients() {
             self.bus.read_next_client(now);
         }
@@ -243,10 +244,19 @@ impl TestNode {
         self.bus.flush();
         // Pretend that the turn took a second, so that the maximum number of handshake steps runs.
         self.bus.shake_hands(now, || now + Duration::from_secs(1));
+        skip_greetings(&mut self.bus);
         self.inbound.extend(std::iter::from_fn(|| self.bus.next_inbound()));
         self.bus.reap();
         self.bus.check_invariants();
         moved
+    }
+}
+
+/// Lets the bus read the requests of new clients. It sends them no hello, so that a test's client
+/// receives only the frames that the test is about.
+fn skip_greetings(bus: &mut MessageBus) {
+    while let Some(id) = bus.clients.take_ungreeted() {
+        bus.connections.enlist(id);
     }
 }
 

@@ -58,7 +58,7 @@ fn cluster_is_named_only_after_the_first_sync() {
     // An interrupted turn polls again after it has read the sockets, and before it syncs.
     node.on_interrupted();
     let before_sync = |node: &mut Node| {
-        assert_eq!(node.bus.ungreeted.len(), 1, "the client's hello has been read");
+        assert_eq!(node.bus.connections.limits.clients(), 1, "the client's hello has been read");
         assert_eq!(node.bus.ready_clients(), 0, "the waiting request causes no busy loop");
         node.bus.flush();
         assert!(client.receive().is_empty());

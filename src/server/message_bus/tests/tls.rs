@@ -643,7 +643,7 @@ fn identified_by_a_handshake_step(world: &mut World) -> (TlsClient, ClientConnec
     let bus = &mut world.node(1).bus;
     bus.on_event(id, readable);
     bus.read_next_peer(now);
-    // Another event arrives while the connection waits for its step.
+    // Another event arrives while the connection waits for its TLS handshake step.
     bus.on_event(id, readable);
     bus.shake_hands(now, || now);
     let hello = bus.next_inbound();
@@ -657,6 +657,7 @@ fn client_in_the_read_queue_of_nodes_moves_to_that_of_clients() {
     let (_client, name) = identified_by_a_handshake_step(&mut world);
     let now = world.now;
     let bus = &mut world.node(1).bus;
+    skip_greetings(bus);
     assert_eq!(bus.ready_peers(), 1);
     bus.read_next_peer(now);
     assert_eq!(bus.next_inbound(), None);
@@ -668,16 +669,17 @@ fn client_in_the_read_queue_of_nodes_moves_to_that_of_clients() {
 fn request_behind_a_waiting_hello_is_read_after_the_greeting_without_a_new_event() {
     let mut world = secured(false).bootstrap(1);
     let (_client, name) = identified_by_a_handshake_step(&mut world);
-    world.node(1).bus.ungreeted.insert(name);
-    world.settle();
-    assert_eq!(world.inbound(1), []);
-
     let now = world.now;
     let bus = &mut world.node(1).bus;
+    bus.read_next_peer(now);
+    assert_eq!(bus.ready_clients(), 1);
+    bus.read_next_client(now);
+    assert_eq!(bus.next_inbound(), None);
     assert_eq!(bus.ready_clients(), 0, "the waiting request causes no busy loop");
+
     let directory = TempDir::new().unwrap();
-    bus.ungreeted.remove(&name);
-    bus.server_hello(name, first_sync::unsynced_replica(&directory, now).server_hello(now));
+    let replica = first_sync::unsynced_replica(&directory, now);
+    bus.greet_clients(|| replica.server_hello(now));
     bus.read_next_client(now);
     assert_eq!(bus.next_inbound(), Some(Inbound::Request(name, request(7))));
 }

@@ -19,7 +19,7 @@ use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver};
 use kvstore_protocol::client::{Request, RequestBody};
-use kvstore_protocol::hello::{Confirmation, DialNumber, PeerHello, Process, Proof};
+use kvstore_protocol::hello::{Confirmation, DialNumber, PeerHello, Process, Proof, ServerHello};
 
 use super::source::Source;
 
@@ -167,6 +167,7 @@ pub fn handshake(data: &[u8]) {
                 break;
             }
             bus.read_next_peer(now);
+            bus.greet_clients(server_hello);
             bus.read_next_client(now);
         }
         bus.fire_timers(now);
@@ -175,6 +176,20 @@ pub fn handshake(data: &[u8]) {
         while let Some(inbound) = bus.next_inbound() {
             heard.judge(inbound, is_bootstrapped);
         }
+    }
+}
+
+fn server_hello() -> ServerHello {
+    ServerHello {
+        cluster: Some(CLUSTER),
+        node: NodeId(LOCAL),
+        cluster_time: Default::default(),
+        revision: Default::default(),
+        index: LogIndex::ZERO,
+        term: Term::ZERO,
+        leader: None,
+        members: Vec::new(),
+        cluster_version: 1,
     }
 }
 
