@@ -378,7 +378,7 @@ fn surviving_nodes_report_the_election_steps_in_order() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     let killed = Instant::now();
     cluster.signal(0, Signal::KILL)?;
-    // The nodes agree on the new leader before its first commit, but it logs this line only then.
+    // The new leader logs this line after its first commit, which is the last step.
     let leader = cluster
         .wait_for(killed, |line| line.node != 0 && line.text.contains("elected leader"))?
         .node;

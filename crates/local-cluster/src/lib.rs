@@ -16,6 +16,7 @@ pub mod cleanup;
 pub mod proxy;
 pub mod stall_detector;
 
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader};
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -27,7 +28,7 @@ use std::{env, thread};
 use anyhow::{Context, Result, bail, ensure};
 use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, Options};
-use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::types::NodeId;
 use kvstore_protocol::client::{NodeStatus, RoleName};
 use rustix::process::{Pid, Signal, kill_process};
 use socket2::{Domain, Socket, Type};
@@ -278,19 +279,18 @@ impl Cluster {
     }
 
     /// Waits until all running nodes agree on a leader and have applied everything that it has
-    /// committed. Returns the leader's index.
+    /// committed, which includes an entry of its own term. Returns the leader's index.
     pub fn wait_until_whole(&self) -> Result<usize> {
         let deadline = Instant::now() + TIMEOUT;
         let running = || (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some());
+        // A leader's last entry is of its own term. Remember the first one seen for each term,
+        // because under load the latest one may never be committed when the status is read.
+        let mut own_entries = BTreeMap::new();
         loop {
             let views: Vec<NodeStatus> =
                 running().filter_map(|node| self.status(node).ok()).collect();
-            // Wait for the leader's first commit. Until then its commit index is 0, so even a
-            // follower that has applied nothing would appear to be caught up.
-            let leads =
-                |view: &&NodeStatus| view.role == RoleName::Leader && view.commit > LogIndex::ZERO;
-            let leader = views.iter().find(leads);
-            if let Some(leader) = leader
+            if let Some(leader) = views.iter().find(|view| view.role == RoleName::Leader)
+                && leader.commit >= *own_entries.entry(leader.term).or_insert(leader.last_index)
                 && views.len() == running().count()
                 && views
                     .iter()
