@@ -257,3 +257,31 @@ fn stands_still(cluster: &Cluster) -> Result<()> {
         (ended.status == 1 && ended.stderr.contains("no leader")).then_some(())
     })
 }
+
+/// Linux closes a killed process's descriptors from the highest number down, and closing a deleted
+/// snapshot can take longer than an election timeout.
+#[cfg(target_os = "linux")]
+#[test]
+fn connections_leave_the_lowest_descriptors_to_files() -> Result<()> {
+    /// The number of descriptors that a node reserves for everything except connections.
+    const RESERVED: u32 = 32;
+
+    let cluster = bootstrapped(3)?;
+    // Each link was dialled by one node and accepted by another, so both ways are covered.
+    for node in 0..3 {
+        let pid = cluster.pid(node)?.as_raw_nonzero();
+        let is_tcp = |descriptor: &u32| {
+            let path = format!("/proc/{pid}/fd/{descriptor}");
+            let mut protocol = [0; 16];
+            rustix::fs::getxattr(path, "system.sockprotoname", &mut protocol).is_ok()
+                && protocol.starts_with(b"TCP")
+        };
+        // A new connection has a low number until the node has moved it.
+        eventually("both links have higher descriptors than files", || {
+            let low = (3..RESERVED).filter(is_tcp).count();
+            let high = (RESERVED..256).filter(is_tcp).count();
+            (low == 0 && high >= 2).then_some(())
+        })?;
+    }
+    Ok(())
+}

@@ -13,6 +13,7 @@ use kvstore_core::time::Duration;
 use mio::event::Event;
 use mio::net::{TcpListener, TcpStream, UnixListener};
 use mio::{Interest, Registry, Token};
+use rustix::io::fcntl_dupfd_cloexec;
 use socket2::{Domain, SockRef, TcpKeepalive, Type};
 
 use super::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver};
@@ -28,6 +29,8 @@ const BACKLOG: i32 = 1024;
 /// The minimum file descriptor numbers that `above_connections` tries for the listener, in order.
 /// It uses the first one that the open file limit allows.
 const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
+/// The minimum file descriptor number of a server's connections. Its files take the lower numbers.
+const FIRST_CONNECTION_DESCRIPTOR: i32 = 128;
 /// The `TCP_NOTSENT_LOWAT` that `limit_unsent` sets, in bytes.
 const UNSENT_BYTES: u32 = 128 << 10;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
@@ -146,8 +149,7 @@ impl TcpDriver {
             // Take turns, so that a flood on one listener cannot starve the others.
             listeners.rotate_left(1);
             if !accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-                return TcpSocket { stream: accepted?.0, is_unix: false }
-                    .register(&self.registry, id.token());
+                return TcpSocket::above_files(accepted?.0).register(&self.registry, id.token());
             }
         }
         Err(io::ErrorKind::WouldBlock.into())
@@ -156,7 +158,8 @@ impl TcpDriver {
 
 impl SocketDriver for TcpDriver {
     fn dial(&mut self, id: ConnectionId, address: SocketAddr) -> io::Result<Box<dyn Socket>> {
-        Ok(Box::new(TcpSocket::connect(&self.registry, id.token(), address)?))
+        let socket = TcpSocket::above_files(TcpStream::connect(address)?);
+        Ok(Box::new(socket.register(&self.registry, id.token())?))
     }
 
     fn accept(&mut self, listener: ListenerKind, id: ConnectionId) -> io::Result<Box<dyn Socket>> {
@@ -172,9 +175,7 @@ impl SocketDriver for TcpDriver {
 /// a closing listener is dropped silently and only retransmitted after one second. If the listener
 /// is closed first, the redial is refused, and peers know immediately that the process is dead.
 pub fn above_connections(file: impl AsFd) -> Option<OwnedFd> {
-    LISTENER_DESCRIPTORS
-        .iter()
-        .find_map(|least| rustix::io::fcntl_dupfd_cloexec(&file, *least).ok())
+    LISTENER_DESCRIPTORS.iter().find_map(|least| fcntl_dupfd_cloexec(&file, *least).ok())
 }
 
 /// A non-blocking TCP connection, or one that was [accepted on a Unix socket](Self::accept_unix).
@@ -187,6 +188,16 @@ pub struct TcpSocket {
 }
 
 impl TcpSocket {
+    /// Moves an unregistered `stream` to a descriptor number above those of files, if one is free.
+    ///
+    /// Linux then closes a killed node's connections before its files (see [`above_connections`]).
+    /// Closing a large deleted snapshot takes hundreds of milliseconds, during which peers and
+    /// clients would not notice that the node is dead.
+    fn above_files(stream: TcpStream) -> Self {
+        let above = fcntl_dupfd_cloexec(&stream, FIRST_CONNECTION_DESCRIPTOR);
+        Self { stream: above.map_or(stream, TcpStream::from), is_unix: false }
+    }
+
     /// Accepts a connection on a Unix socket, and registers it for events. It counts as one from
     /// 127.0.0.1.
     ///
