@@ -35,7 +35,7 @@ impl QueueLimit {
 }
 
 /// The limits that depend on a node's memory. `docs/reference/bounds.md` says what happens at each.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
     /// The bytes of incomplete frames from all clients.
     pub input_bytes: usize,
@@ -60,6 +60,12 @@ pub struct Budget {
     pub paced: QueueLimit,
     /// Requests that wait to be relayed to the leader, or for its response.
     pub relayed: QueueLimit,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self::MAX
+    }
 }
 
 impl Budget {

@@ -150,6 +150,9 @@ impl Node {
     }
 
     /// Registers a new client with the replica, and responds to its hello.
+    ///
+    /// This also greets the clients whose hellos are next in the queue. The replica still learns of
+    /// them before their requests, which enter the same queue.
     fn on_client_hello(&mut self, now: Instant, client: ClientConnection, account: Account) {
         self.replica.on_client_hello(client, account);
         if let Some(machine) = self.bus.clients.machine_of(client) {

@@ -267,20 +267,20 @@ fn connections_leave_the_lowest_descriptors_to_files() -> Result<()> {
     const RESERVED: u32 = 32;
 
     let cluster = bootstrapped(3)?;
-    // Each link was dialled by one node and accepted by another, so both ways are covered.
+    // The links of all nodes together include both dialled and accepted connections.
     for node in 0..3 {
         let pid = cluster.pid(node)?.as_raw_nonzero();
-        let is_tcp = |descriptor: &u32| {
-            let path = format!("/proc/{pid}/fd/{descriptor}");
+        let path = |descriptor: u32| format!("/proc/{pid}/fd/{descriptor}");
+        let is_file = |descriptor| std::path::Path::new(&path(descriptor)).is_file();
+        let is_tcp = |descriptor| {
             let mut protocol = [0; 16];
-            rustix::fs::getxattr(path, "system.sockprotoname", &mut protocol).is_ok()
+            rustix::fs::getxattr(path(descriptor), "system.sockprotoname", &mut protocol).is_ok()
                 && protocol.starts_with(b"TCP")
         };
+        ensure!((3..RESERVED).any(is_file), "the log has no low descriptor");
         // A new connection has a low number until the node has moved it.
-        eventually("both links have higher descriptors than files", || {
-            let low = (3..RESERVED).filter(is_tcp).count();
-            let high = (RESERVED..256).filter(is_tcp).count();
-            (low == 0 && high >= 2).then_some(())
+        eventually("the links have higher descriptors than files", || {
+            (!(3..RESERVED).any(is_tcp) && (RESERVED..200).any(is_tcp)).then_some(())
         })?;
     }
     Ok(())

@@ -279,18 +279,18 @@ impl Cluster {
     }
 
     /// Waits until all running nodes agree on a leader and have applied everything that it has
-    /// committed, which includes an entry of its own term. Returns the leader's index.
+    /// committed, which includes an entry of its term. Returns the leader's index.
     pub fn wait_until_whole(&self) -> Result<usize> {
         let deadline = Instant::now() + TIMEOUT;
         let running = || (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some());
-        // A leader's last entry is of its own term. Remember the first one seen for each term,
-        // because under load the latest one may never be committed when the status is read.
-        let mut own_entries = BTreeMap::new();
+        // A leader's last entry is from its current term. Record its index once per term, because
+        // under load the last index may always be ahead of the commit index.
+        let mut commit_targets = BTreeMap::new();
         loop {
             let views: Vec<NodeStatus> =
                 running().filter_map(|node| self.status(node).ok()).collect();
             if let Some(leader) = views.iter().find(|view| view.role == RoleName::Leader)
-                && leader.commit >= *own_entries.entry(leader.term).or_insert(leader.last_index)
+                && leader.commit >= *commit_targets.entry(leader.term).or_insert(leader.last_index)
                 && views.len() == running().count()
                 && views
                     .iter()

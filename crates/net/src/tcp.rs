@@ -28,9 +28,10 @@ pub const HTTP_LISTENER: Token = Token(usize::MAX - 3);
 const BACKLOG: i32 = 1024;
 /// The minimum file descriptor numbers that `above_connections` tries for the listener, in order.
 /// It uses the first one that the open file limit allows.
-const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
-/// The minimum file descriptor number of a server's connections. Its files take the lower numbers.
-const FIRST_CONNECTION_DESCRIPTOR: i32 = 128;
+const LISTENER_DESCRIPTORS: [i32; 4] = [65_000, 4_000, 1_000, 200];
+/// A server leaves the file descriptors below this number to files, as long as higher ones are
+/// free for its connections.
+const FIRST_CONNECTION_DESCRIPTOR: i32 = 64;
 /// The `TCP_NOTSENT_LOWAT` that `limit_unsent` sets, in bytes.
 const UNSENT_BYTES: u32 = 128 << 10;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
@@ -209,7 +210,7 @@ impl TcpSocket {
         id: ConnectionId,
     ) -> io::Result<Self> {
         let stream = OwnedFd::from(listener.accept()?.0).into();
-        Self { stream, is_unix: true }.register(registry, id.token())
+        Self { is_unix: true, ..Self::above_files(stream) }.register(registry, id.token())
     }
 
     /// Starts to connect to `address`, and registers the socket for events under `token`.

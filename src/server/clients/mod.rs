@@ -278,7 +278,7 @@ impl Clients {
     }
 
     /// Returns how many more requests may be read from a client that has `unsent` bytes of output
-    /// waiting.
+    /// waiting. That is 0 until the client has been greeted.
     pub(super) fn available(&self, id: ConnectionId, unsent: usize) -> usize {
         match self.clients.get(id) {
             Some(client) if unsent <= SOFT_OUTPUT_BYTES && !self.ungreeted.contains(&id) => {

@@ -328,8 +328,7 @@ impl MessageBus {
         self.settle();
     }
 
-    /// Queues the result of `server_hello` for each client whose hello has had no response yet. The
-    /// requests of those clients are read from then on.
+    /// Queues a server hello for each client that waits for one, and starts reading its requests.
     pub fn greet_clients(&mut self, server_hello: impl Fn() -> ServerHello) {
         while let Some(id) = self.clients.take_ungreeted() {
             let mut hello = server_hello();
