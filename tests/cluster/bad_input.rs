@@ -135,10 +135,10 @@ fn node_does_not_start_with_a_low_open_file_limit() -> Result<()> {
     let own = cluster.command(0);
     let mut limited = Command::new("sh");
     limited
-        .args(["-c", "ulimit -n 30; exec \"$@\"", "sh"])
+        .args(["-c", "ulimit -n 1023; exec \"$@\"", "sh"])
         .arg(own.get_program())
         .args(own.get_args());
-    rejected(limited, 1, &["open files is 30", "needs 50", "ulimit -n"])?;
+    rejected(limited, 1, &["open files is 1023", "needs 1024", "ulimit -n"])?;
     ensure!(!cluster.data(0).exists(), "a start that failed left a directory behind");
     Ok(())
 }

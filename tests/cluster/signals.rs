@@ -264,7 +264,7 @@ fn stands_still(cluster: &Cluster) -> Result<()> {
 #[test]
 fn connections_leave_the_lowest_descriptors_to_files() -> Result<()> {
     /// The number of descriptors that a node reserves for everything except connections.
-    const RESERVED: u32 = 32;
+    const RESERVED: u32 = 64;
 
     let cluster = bootstrapped(3)?;
     // The links of all nodes together include both dialled and accepted connections.

@@ -69,7 +69,7 @@ enum NodeEvent {
 /// Call it once, before the process has a logger or a second thread.
 pub fn run(settings: Settings) -> ExitCode {
     // This must precede the log's thread.
-    let prepared = prepare_process(settings.initial_cluster.len());
+    let prepared = prepare_process();
     let log = match start_log(&settings) {
         Ok(log) => log,
         Err(error) => {

@@ -46,8 +46,8 @@ pub use names::{Resolver, resolve};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use stream::{Stream, tls_error};
 pub use tcp::{
-    HTTP_LISTENER, LISTENER, Port, TcpDriver, TcpSocket, above_connections, finish_connect,
-    readiness,
+    HTTP_LISTENER, LISTENER, Port, TcpDriver, TcpSocket, finish_connect, readiness,
+    reserve_descriptors,
 };
 
 // A mio token must be able to hold a whole 64-bit connection id.

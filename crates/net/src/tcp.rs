@@ -8,6 +8,7 @@
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::OnceLock;
 
 use kvstore_core::time::Duration;
 use mio::event::Event;
@@ -28,10 +29,7 @@ pub const HTTP_LISTENER: Token = Token(usize::MAX - 3);
 const BACKLOG: i32 = 1024;
 /// The minimum file descriptor numbers that `above_connections` tries for the listener, in order.
 /// It uses the first one that the open file limit allows.
-const LISTENER_DESCRIPTORS: [i32; 4] = [65_000, 4_000, 1_000, 200];
-/// A server leaves the file descriptors below this number to files, as long as higher ones are
-/// free for its connections.
-const FIRST_CONNECTION_DESCRIPTOR: i32 = 64;
+const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
 /// The `TCP_NOTSENT_LOWAT` that `limit_unsent` sets, in bytes.
 const UNSENT_BYTES: u32 = 128 << 10;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
@@ -41,6 +39,10 @@ const KEEPALIVE_PROBES: u32 = 3;
 /// the total keep-alive time: 5 s idle plus 3 probes 4 s apart.
 #[cfg(target_os = "linux")]
 const USER_TIMEOUT: Duration = Duration::from_secs(17);
+
+/// The number of descriptors that [`reserve_descriptors`] has reserved. It is global because all
+/// event loops of a process share one table of descriptors.
+static RESERVED_DESCRIPTORS: OnceLock<u16> = OnceLock::new();
 
 /// The node's listeners, and the mio registry that all sockets are registered with.
 #[derive(Debug)]
@@ -87,7 +89,7 @@ impl Port {
         let (socket, _) = self.0.accept()?;
         socket.set_nonblocking(true)?;
         socket.set_tcp_nodelay(true)?;
-        Ok(std::net::TcpStream::from(socket).into())
+        TcpSocket::new(TcpStream::from_std(socket.into()))
     }
 }
 
@@ -150,7 +152,7 @@ impl TcpDriver {
             // Take turns, so that a flood on one listener cannot starve the others.
             listeners.rotate_left(1);
             if !accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-                return TcpSocket::above_files(accepted?.0).register(&self.registry, id.token());
+                return TcpSocket::new(accepted?.0)?.register(&self.registry, id.token());
             }
         }
         Err(io::ErrorKind::WouldBlock.into())
@@ -159,13 +161,27 @@ impl TcpDriver {
 
 impl SocketDriver for TcpDriver {
     fn dial(&mut self, id: ConnectionId, address: SocketAddr) -> io::Result<Box<dyn Socket>> {
-        let socket = TcpSocket::above_files(TcpStream::connect(address)?);
-        Ok(Box::new(socket.register(&self.registry, id.token())?))
+        Ok(Box::new(TcpSocket::connect(&self.registry, id.token(), address)?))
     }
 
     fn accept(&mut self, listener: ListenerKind, id: ConnectionId) -> io::Result<Box<dyn Socket>> {
         Ok(Box::new(self.accept_tcp(listener, id)?))
     }
+}
+
+/// Keeps this process's connections out of its lowest `count` file descriptors. From now on,
+/// accepting or dialling fails if no higher descriptor is free. Only the first call has an effect.
+///
+/// A flood of connections then cannot take the descriptors that a node needs for its files. Also,
+/// Linux closes a killed process's descriptors from the highest number down, so peers and clients
+/// notice the failure before it closes the files. Closing a large deleted snapshot takes hundreds
+/// of milliseconds.
+///
+/// Call this before starting any thread, because it also grows the table of descriptors. In a
+/// multi-threaded process, Linux takes tens of milliseconds for that.
+pub fn reserve_descriptors(count: u16) {
+    _ = RESERVED_DESCRIPTORS.set(count);
+    drop(above_connections(io::stderr()));
 }
 
 /// Duplicates `file` to a descriptor number above those of connections. Returns `None` if the open
@@ -175,7 +191,7 @@ impl SocketDriver for TcpDriver {
 /// closed last, peers would lose their connections first and redial immediately. A SYN that reaches
 /// a closing listener is dropped silently and only retransmitted after one second. If the listener
 /// is closed first, the redial is refused, and peers know immediately that the process is dead.
-pub fn above_connections(file: impl AsFd) -> Option<OwnedFd> {
+fn above_connections(file: impl AsFd) -> Option<OwnedFd> {
     LISTENER_DESCRIPTORS.iter().find_map(|least| fcntl_dupfd_cloexec(&file, *least).ok())
 }
 
@@ -189,14 +205,13 @@ pub struct TcpSocket {
 }
 
 impl TcpSocket {
-    /// Moves an unregistered `stream` to a descriptor number above those of files, if one is free.
-    ///
-    /// Linux then closes a killed node's connections before its files (see [`above_connections`]).
-    /// Closing a large deleted snapshot takes hundreds of milliseconds, during which peers and
-    /// clients would not notice that the node is dead.
-    fn above_files(stream: TcpStream) -> Self {
-        let above = fcntl_dupfd_cloexec(&stream, FIRST_CONNECTION_DESCRIPTOR);
-        Self { stream: above.map_or(stream, TcpStream::from), is_unix: false }
+    /// Wraps an unregistered `stream`, and moves it above any [reserved](reserve_descriptors)
+    /// descriptors.
+    fn new(mut stream: TcpStream) -> io::Result<Self> {
+        if let Some(&reserved) = RESERVED_DESCRIPTORS.get() {
+            stream = fcntl_dupfd_cloexec(&stream, reserved.into())?.into();
+        }
+        Ok(Self { stream, is_unix: false })
     }
 
     /// Accepts a connection on a Unix socket, and registers it for events. It counts as one from
@@ -210,7 +225,7 @@ impl TcpSocket {
         id: ConnectionId,
     ) -> io::Result<Self> {
         let stream = OwnedFd::from(listener.accept()?.0).into();
-        Self { is_unix: true, ..Self::above_files(stream) }.register(registry, id.token())
+        Self { is_unix: true, ..Self::new(stream)? }.register(registry, id.token())
     }
 
     /// Starts to connect to `address`, and registers the socket for events under `token`.
@@ -218,7 +233,7 @@ impl TcpSocket {
     /// # Errors
     /// The attempt can fail immediately, with the same errors as `finish_connect`.
     pub fn connect(registry: &Registry, token: Token, address: SocketAddr) -> io::Result<Self> {
-        Self { stream: TcpStream::connect(address)?, is_unix: false }.register(registry, token)
+        Self::new(TcpStream::connect(address)?)?.register(registry, token)
     }
 
     /// Makes writes block while the kernel holds 128 KiB that it has not transmitted, instead of

@@ -146,7 +146,7 @@ fn run_node(flags: Flags, ends_with: Option<i32>, invocation: &Invocation) -> Ex
     }
     // Prepare the process before spawning the log thread, because growing the file descriptor table
     // is much slower once the process has several threads.
-    let prepared = prepare_process(config.peers.len()).map_err(anyhow::Error::from);
+    let prepared = prepare_process().map_err(anyhow::Error::from);
     let log = log_writer::init();
     let result =
         prepared.and_then(|()| ends_with.map_or(Ok(()), end_with)).and_then(|()| serve(&config));

@@ -23,17 +23,14 @@ use kvstore_protocol::hello::DialBack;
 use crate::replica::Budget;
 
 /// File descriptors reserved for everything except connections: log files, the poll, signals, the
-/// listener, the standard streams and a few spares.
-const RESERVED_DESCRIPTORS: u64 = 32;
+/// standard streams, and those of a gateway in the same process.
+pub(crate) const RESERVED_DESCRIPTORS: u16 = 64;
 /// File descriptors reserved per peer: one connection in each direction, one left over from before
 /// the peer's restart, and one dial-back (verification) connection in each direction.
 const DESCRIPTORS_PER_PEER: u64 = 5;
 /// The limit on open files is divided by this number to get the minimum number of peers to reserve
 /// descriptors for (at most `MAX_MEMBERS`), so that the cluster can grow without a restart.
 const DESCRIPTORS_PER_JOINING: u64 = 64;
-/// The minimum number of file descriptors for connections other than those to peers. It is enough
-/// for every connection limit to be at least 1.
-const LEAST_CONNECTIONS: u64 = 8;
 /// The maximum number of client connections, however many file descriptors are available.
 const MAX_CLIENTS: u64 = 65_536;
 /// The maximum number of connections that are unidentified or being closed.
@@ -82,18 +79,13 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns the minimum limit on open files that a node with `peers` other nodes needs.
-    pub(crate) fn least_descriptors(peers: usize) -> u64 {
-        RESERVED_DESCRIPTORS + DESCRIPTORS_PER_PEER * peers as u64 + LEAST_CONNECTIONS
-    }
-
     /// Derives the limits from `descriptors`, the process's limit on open files, after reserving
     /// enough for `peers` other nodes and for nodes that join later.
     pub fn for_descriptors(descriptors: u64, peers: usize) -> Self {
         let joining = (descriptors / DESCRIPTORS_PER_JOINING).min(MAX_MEMBERS as u64);
-        let peers = peers.max(joining as usize);
-        let reserved = Self::least_descriptors(peers) - LEAST_CONNECTIONS;
-        let free = descriptors.saturating_sub(reserved).max(LEAST_CONNECTIONS);
+        let reserved =
+            u64::from(RESERVED_DESCRIPTORS) + DESCRIPTORS_PER_PEER * joining.max(peers as u64);
+        let free = descriptors.saturating_sub(reserved);
         let unknown = (free / 4).clamp(1, MAX_UNKNOWN);
         let claims = (free / 8).clamp(1, MAX_CLAIMS);
         let http = (free / 8).clamp(1, MAX_HTTP);
@@ -248,7 +240,7 @@ mod tests {
     use super::*;
 
     fn limits(clients: usize, unknown: usize, claims: usize, http: usize) -> Limits {
-        Limits { clients, unknown, claims, http, ..Limits::for_descriptors(0, 0) }
+        Limits { clients, unknown, claims, http, ..Limits::for_descriptors(1024, 0) }
     }
 
     fn connection(generation: u32) -> ConnectionId {
@@ -257,12 +249,9 @@ mod tests {
 
     #[test]
     fn limits_reserve_descriptors_for_files_and_nodes() {
-        for (descriptors, viewers, expected) in [
-            (0, 1, limits(3, 2, 1, 1)),
-            (64, 1, limits(12, 5, 2, 2)),
-            (1024, 16, limits(490, 228, 114, 64)),
-            (1 << 40, 16, limits(65_536, 256, 256, 64)),
-        ] {
+        for (descriptors, viewers, expected) in
+            [(1024, 16, limits(470, 220, 110, 64)), (1 << 40, 16, limits(65_536, 256, 256, 64))]
+        {
             let expected = Limits { viewers, ..expected };
             assert_eq!(Limits::for_descriptors(descriptors, 2), expected, "{descriptors}");
         }

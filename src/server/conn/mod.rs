@@ -20,6 +20,7 @@ pub(super) use self::connection::{
     CloseCause, ConnectionKind, ConnectionSlot, KeyExchange, Priority,
 };
 pub use self::connection_limits::Limits;
+pub(crate) use self::connection_limits::RESERVED_DESCRIPTORS;
 pub(super) use self::connection_map::ConnectionMap;
 #[cfg(test)]
 pub(super) use self::connections::EVICTIONS_PER_TURN;

@@ -10,25 +10,29 @@ use signal_hook::flag;
 use signal_hook_mio::v1_0::Signals;
 
 use super::error::StartError;
-use crate::server::conn::Limits;
+use crate::server::conn::RESERVED_DESCRIPTORS;
 
 /// The exit status when a second SIGTERM or SIGINT forces an immediate exit.
 const FORCED_EXIT_STATUS: i32 = 1;
+/// The lowest limit on open files with which a node starts. Under a lower limit, the callers of a
+/// gateway in the same process could leave no descriptors for links to other nodes.
+const MIN_DESCRIPTORS: u64 = 1024;
 
-/// Ignores log rotation signals, raises the limit on open files and grows the file descriptor
-/// table.
+/// Ignores log rotation signals, raises the limit on open files and reserves descriptors for the
+/// node's files.
 ///
-/// Call this before opening any file or starting any thread. In a multi-threaded process, Linux
-/// takes tens of milliseconds to grow the descriptor table.
+/// Call this before opening any file or starting any thread.
 ///
 /// # Errors
-/// Fails if the limit on open files is too low for a node with this number of `peers`.
-pub fn prepare_process(peers: usize) -> Result<(), StartError> {
+/// Fails if the limit on open files cannot be raised to 1,024.
+pub fn prepare_process() -> Result<(), StartError> {
     ignore_signals()?;
     let allowed = net::raise_descriptor_limit();
-    let needed = Limits::least_descriptors(peers);
-    drop(net::above_connections(io::stderr()));
-    if allowed < needed { Err(StartError::Descriptors { allowed, needed }) } else { Ok(()) }
+    if allowed < MIN_DESCRIPTORS {
+        return Err(StartError::Descriptors { allowed, needed: MIN_DESCRIPTORS });
+    }
+    net::reserve_descriptors(RESERVED_DESCRIPTORS);
+    Ok(())
 }
 
 /// Ignores SIGUSR1, SIGUSR2 and, unless stderr is a terminal, SIGHUP. Log rotation tools send these

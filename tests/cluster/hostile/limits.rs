@@ -37,7 +37,7 @@ fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {
     })
 }
 
-/// Each node may open only 64 files, and 200 clients connect to the leader.
+/// Each node may open only 1,024 files, and 600 clients connect to the leader.
 #[test]
 fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;
@@ -45,14 +45,14 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
         let own = cluster.command(node);
         let mut command = Command::new("sh");
         command
-            .args(["-c", "ulimit -n 64; exec \"$@\"", "sh"])
+            .args(["-c", "ulimit -n 1024; exec \"$@\"", "sh"])
             .arg(own.get_program())
             .args(own.get_args());
         cluster.start_as(node, command)?;
     }
     ensure!(cluster.wait_until_whole()? == 0);
     let mut crowd = Vec::new();
-    for _ in 0..200 {
+    for _ in 0..600 {
         let mut raw = Raw::connect(cluster.port(0))?;
         raw.send(&client_hello())?;
         crowd.push(raw);
@@ -66,7 +66,7 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
         .iter()
         .filter(|kind| **kind == Some(kvstore_core::wire::frame::FrameKind::ServerHello))
         .count();
-    ensure!((5..64).contains(&connected), "{connected} of 200 clients were accepted");
+    ensure!((200..600).contains(&connected), "{connected} of 600 clients were accepted");
 
     // A restarted peer can still connect, although clients have used up their share of the
     // descriptors.

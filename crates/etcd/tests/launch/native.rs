@@ -302,3 +302,31 @@ fn native_clients_get_at_most_half_of_the_connections() -> Result<()> {
     })?;
     Ok(())
 }
+
+/// The test lowers the limit on open files after the start, so that no limit on connections applies
+/// before the descriptors run out.
+#[cfg(target_os = "linux")]
+#[test]
+fn connections_on_both_ports_cannot_take_the_descriptors_for_a_snapshot() -> Result<()> {
+    use rustix::process::{Resource, Rlimit, prlimit};
+
+    const OPEN_FILES: u64 = 80;
+    let mut member = Member::new("m")?;
+    member.spawn()?;
+    member.wait_for_log(READY)?;
+    let client = Client::connect(options(&member))?;
+    client.put("colour", "blue")?;
+    let limit = Rlimit { current: Some(OPEN_FILES), maximum: Some(OPEN_FILES) };
+    prlimit(Some(member.pid()?), Resource::Nofile, limit)?;
+    let mut idle = Vec::new();
+    for port in [member.client_port.number(), member.peer_port.number()] {
+        for _ in 0..OPEN_FILES {
+            idle.push(TcpStream::connect(("127.0.0.1", port))?);
+        }
+    }
+    member.wait_for_log("cannot accept connections")?;
+    client.take_snapshot()?;
+    member.wait_for_log("snapshot saved")?;
+    client.put("colour", "green")?;
+    Ok(())
+}
