@@ -169,8 +169,8 @@ impl SocketDriver for TcpDriver {
     }
 }
 
-/// Keeps this process's connections out of its lowest `count` file descriptors. From now on,
-/// accepting or dialling fails if no higher descriptor is free. Only the first call has an effect.
+/// Keeps this process's connections out of its lowest `count` file descriptors. If no higher one is
+/// free, accepting or dialling closes the new connection and fails. Later calls have no effect.
 ///
 /// A flood of connections then cannot take the descriptors that a node needs for its files. Also,
 /// Linux closes a killed process's descriptors from the highest number down, so peers and clients
@@ -291,7 +291,7 @@ impl TcpSocket {
     }
 }
 
-/// Wraps a socket that is already connected and non-blocking.
+/// Wraps a socket that is already connected and non-blocking. It keeps its descriptor.
 impl From<std::net::TcpStream> for TcpSocket {
     fn from(stream: std::net::TcpStream) -> Self {
         Self { stream: TcpStream::from_std(stream), is_unix: false }
