@@ -199,7 +199,7 @@ impl Store {
     /// Moves the leaf of the first pair from `key` onwards to new allocations. Returns the first
     /// key after that leaf, if there is one.
     pub(super) fn reallocate_leaf(&mut self, key: &[u8]) -> Option<Vec<u8>> {
-        // The leaf where `key` belongs may be empty.
+        // If `key` has been deleted, the next pair may be in a later leaf.
         let (pairs, _) = self.pairs.range(Some(key)).next()?;
         let last = pairs.key(pairs.len() - 1).to_vec();
         self.pairs.change(&last, |pairs, _| pairs.reallocate());
@@ -301,10 +301,9 @@ mod tests {
         exists
     }
 
-    /// Deleting a range from its start can leave an empty leaf as the only child of the first
-    /// branch.
+    /// Deleting a range from its start empties the first leaves, and then the first branch.
     #[test]
-    fn reallocation_continues_past_an_empty_leaf() {
+    fn reallocation_continues_past_deleted_keys() {
         let key = |number: usize| format!("{number:0500}").into_bytes();
         let mut store = Store::default();
         (0..20_000).for_each(|number| put(&mut store, &key(number), b""));

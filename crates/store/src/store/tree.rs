@@ -411,6 +411,9 @@ impl<L: Leaf> Branch<L> {
 
     /// Rebalances the path to `key` from the bottom up: removes an empty child, or merges a sparse
     /// child with a neighbour. Returns whether this branch lost a child.
+    ///
+    /// A branch that loses its last child is removed by its parent in turn. The root has at least
+    /// two children, so it never becomes empty.
     fn tidy(&mut self, key: Option<&L::Key>) -> bool {
         let at = self.way_to(key);
         let before = self.children.len();
@@ -419,9 +422,12 @@ impl<L: Leaf> Branch<L> {
         {
             return false;
         }
-        if self.children[at].width() == 0 && before > 1 {
+        if self.children[at].width() == 0 {
             self.children.remove(at);
-            self.separators.remove(at.saturating_sub(1));
+            // An only child has no separator.
+            if before > 1 {
+                self.separators.remove(at.saturating_sub(1));
+            }
         } else if self.children[at].is_sparse() {
             let fits = |left: &usize| {
                 self.children.get(left + 1).is_some_and(|next| self.children[*left].fits(next))
@@ -590,12 +596,12 @@ mod tests {
                 assert!((least..=MAX_WIDTH).contains(&branch.children.len()));
                 assert_eq!(branch.separators.len() + 1, branch.children.len());
                 assert_eq!(branch.len, count(&branch.children));
-                let resource = |at: usize| branch.separators.get(at).copied();
+                let separator = |at: usize| branch.separators.get(at).copied();
                 let depths: Vec<usize> = (0..branch.children.len())
                     .map(|at| {
                         let low =
-                            at.checked_sub(1).and_then(resource).map_or(keys.0, Bound::Included);
-                        let high = resource(at).map_or(keys.1, Bound::Excluded);
+                            at.checked_sub(1).and_then(separator).map_or(keys.0, Bound::Included);
+                        let high = separator(at).map_or(keys.1, Bound::Excluded);
                         check(&branch.children[at], false, (low, high))
                     })
                     .collect();
@@ -609,6 +615,17 @@ mod tests {
         check(&tree.root, true, (Bound::Unbounded, Bound::Unbounded));
         assert_eq!(tree.len(), model.len());
         assert!(tree.iter().copied().eq(model.iter().map(|(key, value)| (*key, *value))));
+    }
+
+    /// Returns a tree with the keys from `first` onwards, in which each leaf has one item, and each
+    /// branch at depth `d` has `widths[d]` children. Inserts alone rarely produce full branches.
+    fn with_widths(widths: &[usize], first: u16) -> Pairs {
+        let Some((width, below)) = widths.split_first() else {
+            return Tree { root: Arc::new(TreeNode::Leaf(vec![(first, 0)])) };
+        };
+        let starts: Vec<u16> = (first..).step_by(below.iter().product()).take(*width).collect();
+        let children = starts.iter().map(|start| with_widths(below, *start).root).collect();
+        Tree { root: Arc::new(TreeNode::Branch(Branch::new(starts[1..].to_vec(), children))) }
     }
 
     /// A series of inserts or removals over ascending, descending or scattered keys.
@@ -632,9 +649,13 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(48))]
 
         #[test]
-        fn tree_matches_the_model_and_its_clones_are_unchanged(passes in passes()) {
-            let mut tree = Pairs::default();
-            let mut model = BTreeMap::new();
+        fn tree_matches_the_model_and_its_clones_are_unchanged(
+            starts_full: bool,
+            passes in passes()
+        ) {
+            let mut tree =
+                if starts_full { with_widths(&[MAX_WIDTH; 2], 0) } else { Pairs::default() };
+            let mut model: BTreeMap<u16, u32> = tree.iter().copied().collect();
             let mut clones = Vec::new();
             for (number, pass) in passes.iter().enumerate() {
                 clones.push((tree.clone(), model.clone()));
@@ -715,6 +736,33 @@ mod tests {
         assert_same(&tree, &model);
         let leaves = tree.into_leaves().count();
         assert!(leaves <= model.len() / MIN_WIDTH + 1, "{leaves} leaves for {} items", model.len());
+    }
+
+    /// A branch cannot be merged into a full neighbour, so it shrinks until its last leaf is empty.
+    #[test]
+    fn emptied_branch_is_removed_although_its_neighbours_are_full() {
+        for widths in [
+            &[2, MAX_WIDTH][..],
+            &[3, MAX_WIDTH],
+            &[2, MAX_WIDTH, MAX_WIDTH],
+            &[3, MAX_WIDTH, MAX_WIDTH],
+        ] {
+            let full = with_widths(widths, 0);
+            let items: Vec<(u16, u32)> = full.iter().copied().collect();
+            for branch in items.chunks(items.len() / widths[0]) {
+                let mut tree = full.clone();
+                let mut model = BTreeMap::from_iter(items.iter().copied());
+                for (key, _) in branch {
+                    assert_eq!(tree.remove(key), model.remove_entry(key));
+                }
+                assert_same(&tree, &model);
+                for &(key, value) in branch {
+                    tree.insert((key, value));
+                    model.insert(key, value);
+                }
+                assert_same(&tree, &model);
+            }
+        }
     }
 
     #[test]
