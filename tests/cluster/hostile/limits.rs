@@ -11,13 +11,18 @@ use testkit::skip;
 use super::{Target, processor_time};
 use crate::raw::{Raw, client_hello};
 
+/// Skips the test unless this process may open `connections` sockets beside its other files.
+fn require_descriptors(connections: usize) {
+    let descriptors = kvstore_net::raise_descriptor_limit();
+    if descriptors < connections as u64 + 2_000 {
+        skip(&format!("the limit on open files is {descriptors}"));
+    }
+}
+
 #[test]
 fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {
     const IDLE: usize = 10_000;
-    let descriptors = kvstore_net::raise_descriptor_limit();
-    if descriptors < IDLE as u64 + 2_000 {
-        skip(&format!("the limit on open files is {descriptors}"));
-    }
+    require_descriptors(IDLE);
     let target = Target::new()?;
     target.withstands(|| {
         let mut idle = Vec::new();
@@ -37,9 +42,11 @@ fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {
     })
 }
 
-/// Each node may open only 1,024 files, and 600 clients connect to the leader.
+/// Each node may open only 1,024 files, and more clients than that connect to the leader.
 #[test]
 fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() -> Result<()> {
+    const CLIENTS: usize = 2_000;
+    require_descriptors(CLIENTS);
     let mut cluster = prepared_with(3, &CALM)?;
     for node in 0..3 {
         let own = cluster.command(node);
@@ -52,7 +59,7 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
     }
     ensure!(cluster.wait_until_whole()? == 0);
     let mut crowd = Vec::new();
-    for _ in 0..600 {
+    for _ in 0..CLIENTS {
         let mut raw = Raw::connect(cluster.port(0))?;
         raw.send(&client_hello())?;
         crowd.push(raw);
@@ -66,7 +73,7 @@ fn node_without_descriptors_survives_and_recovers_and_its_peers_still_connect() 
         .iter()
         .filter(|kind| **kind == Some(kvstore_core::wire::frame::FrameKind::ServerHello))
         .count();
-    ensure!((200..600).contains(&connected), "{connected} of 600 clients were accepted");
+    ensure!((200..600).contains(&connected), "{connected} of {CLIENTS} clients were accepted");
 
     // A restarted peer can still connect, although clients have used up their share of the
     // descriptors.
