@@ -74,8 +74,7 @@ fn run(mut listener: TcpListener, idle_timeout: Duration) -> io::Result<()> {
                         last_token,
                         Interest::READABLE | Interest::WRITABLE,
                     )?;
-                    let stream =
-                        Stream::connected(TcpSocket::from(std::net::TcpStream::from(socket)));
+                    let stream = Stream::connected(TcpSocket::from(socket));
                     let idle_timer = timers.insert(now + idle_timeout, last_token);
                     connections
                         .insert(last_token, Connection { stream, idle_timer, input_ended: false });

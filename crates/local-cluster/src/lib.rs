@@ -279,7 +279,8 @@ impl Cluster {
     }
 
     /// Waits until all running nodes agree on a leader and have applied everything that it has
-    /// committed, which includes an entry of its term. Returns the leader's index.
+    /// committed, which includes an entry of its term. Returns the leader's position among the
+    /// nodes.
     pub fn wait_until_whole(&self) -> Result<usize> {
         let deadline = Instant::now() + TIMEOUT;
         let running = || (0..self.nodes.len()).filter(|node| self.nodes[*node].child.is_some());

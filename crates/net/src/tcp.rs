@@ -211,7 +211,7 @@ impl TcpSocket {
         if let Some(&reserved) = RESERVED_DESCRIPTORS.get() {
             stream = fcntl_dupfd_cloexec(&stream, reserved.into())?.into();
         }
-        Ok(Self { stream, is_unix: false })
+        Ok(stream.into())
     }
 
     /// Accepts a connection on a Unix socket, and registers it for events. It counts as one from
@@ -291,10 +291,10 @@ impl TcpSocket {
     }
 }
 
-/// Wraps a socket that is already connected and non-blocking. It keeps its descriptor.
-impl From<std::net::TcpStream> for TcpSocket {
-    fn from(stream: std::net::TcpStream) -> Self {
-        Self { stream: TcpStream::from_std(stream), is_unix: false }
+/// Wraps a connected socket as it is, even if it has a [reserved](reserve_descriptors) descriptor.
+impl From<TcpStream> for TcpSocket {
+    fn from(stream: TcpStream) -> Self {
+        Self { stream, is_unix: false }
     }
 }
 
