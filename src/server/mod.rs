@@ -66,8 +66,7 @@ use self::housekeeping::Housekeeping;
 pub use self::metrics::{NodeMetrics, PeerMetrics};
 use self::node::Node;
 pub use self::startup::{
-    Ports, RunError, StartError, config, exit_on_second_signal, prepare_process, revision_at,
-    take_ports, write_restored,
+    Ports, RunError, StartError, config, prepare_process, revision_at, take_ports, write_restored,
 };
 
 /// The poll token for signals. No connection or listener uses this value.

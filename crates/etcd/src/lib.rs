@@ -39,7 +39,7 @@ use std::{env, thread};
 
 use anyhow::{Context, Result, anyhow};
 use kvstore::server::config::ServerConfig;
-use kvstore::server::{NodeHandle, exit_on_second_signal, prepare_process};
+use kvstore::server::{NodeHandle, prepare_process};
 use kvstore_core::worker::Wake;
 use kvstore_process::log_writer::{self, LogWriter, write_with_timeout};
 use kvstore_process::{allocator, notify_systemd, pid_one, stderr, stdout};
@@ -135,7 +135,7 @@ fn serve(settings: Settings) -> Result<()> {
     let node = NodeHandle::default();
     let node_config = config::node(&settings, node.clone())?;
     let gateway = Server::start(config::gateway(&settings, node.clone())?)?;
-    exit_on_second_signal().context("cannot handle signals")?;
+    kvstore_process::exit_on_second_signal().context("cannot handle signals")?;
     pid_one::stop_exiting_on_signal();
     for endpoint in gateway.endpoints() {
         log::info!("{}: listening on {}", endpoint.option, endpoint.address);

@@ -63,7 +63,7 @@ impl Histogram {
 
     /// Records `times` samples, each of duration `took`.
     pub fn record(&mut self, took: Duration, times: u64) {
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+        let nanos = kvstore_core::time::nanos(took);
         let class = self.bounds.iter().take_while(|bound| nanos > **bound).count();
         self.counts[class] += times;
         self.nanos = self.nanos.saturating_add(nanos.saturating_mul(times));

@@ -26,14 +26,38 @@ pub mod resources;
 pub mod slow_log;
 mod streams;
 
+use std::io;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 pub use exposition::Exposition;
 pub use rate_limited_log::RateLimitedLog;
 use sd_notify::NotifyState;
-use signal_hook::consts::SIGXFSZ;
+use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};
 use signal_hook::flag;
 pub use streams::{stderr, stdin, stdout};
+
+/// The exit status when a second SIGTERM or SIGINT forces an immediate exit.
+const FORCED_EXIT_STATUS: i32 = 1;
+
+/// Makes a second SIGTERM or SIGINT exit from within the signal handler, even if a loop is
+/// blocked in a sync. A second SIGHUP does not, because closing a terminal can send it twice: once
+/// from the shell and once from the kernel. Returns a flag that the first signal sets.
+///
+/// # Errors
+/// Fails if the operating system rejects a handler.
+pub fn exit_on_second_signal() -> io::Result<Arc<AtomicBool>> {
+    let shutdown_requested = Arc::new(AtomicBool::new(false));
+    for signal in [SIGTERM, SIGINT] {
+        flag::register_conditional_shutdown(
+            signal,
+            FORCED_EXIT_STATUS,
+            Arc::clone(&shutdown_requested),
+        )?;
+        flag::register(signal, Arc::clone(&shutdown_requested))?;
+    }
+    Ok(shutdown_requested)
+}
 
 /// Handles `SIGXFSZ`, so that exceeding the file size limit makes the write fail with an error. By
 /// default the signal would kill the process without a message.

@@ -14,7 +14,7 @@
 
 use std::net::SocketAddr;
 
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant, nanos};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
 use kvstore_net::ConnectionId;
@@ -495,7 +495,7 @@ impl Dialler {
         let first = min_pause(heartbeat);
         let longest = first.saturating_mul(1 << self.failures.min(8)).min(MAX_PAUSE);
         self.failures = self.failures.saturating_add(1);
-        let nanos = u64::try_from(longest.as_nanos()).unwrap_or(u64::MAX);
+        let nanos = nanos(longest);
         Duration::from_nanos(jitter.random_range(nanos / 2..=nanos))
     }
 

@@ -16,5 +16,5 @@ mod user_flags;
 
 pub use self::error::{RunError, StartError};
 pub use self::listen_address::{Ports, take_ports};
-pub use self::process::{exit_on_second_signal, prepare_process};
+pub use self::process::prepare_process;
 pub use self::restored::{revision_at, write_restored};

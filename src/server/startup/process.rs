@@ -2,7 +2,6 @@
 
 use std::io::{self, IsTerminal};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use kvstore_net as net;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
@@ -12,8 +11,6 @@ use signal_hook_mio::v1_0::Signals;
 use super::error::StartError;
 use crate::server::conn::RESERVED_DESCRIPTORS;
 
-/// The exit status when a second SIGTERM or SIGINT forces an immediate exit.
-const FORCED_EXIT_STATUS: i32 = 1;
 /// The lowest limit on open files with which a node starts. Under a lower limit, the callers of a
 /// gateway in the same process could leave no descriptors for links to other nodes.
 const MIN_DESCRIPTORS: u64 = 1024;
@@ -55,28 +52,9 @@ fn exits_on_hangup() -> bool {
     io::stderr().is_terminal()
 }
 
-/// Makes a second SIGTERM or SIGINT exit from within the signal handler, even if the loop is
-/// blocked in a sync. A second SIGHUP does not, because closing a terminal can send it twice: once
-/// from the shell and once from the kernel.
-///
-/// # Errors
-/// Fails if the operating system rejects a handler.
-pub fn exit_on_second_signal() -> io::Result<()> {
-    let shutdown_requested = Arc::new(AtomicBool::new(false));
-    for signal in [SIGTERM, SIGINT] {
-        flag::register_conditional_shutdown(
-            signal,
-            FORCED_EXIT_STATUS,
-            Arc::clone(&shutdown_requested),
-        )?;
-        flag::register(signal, Arc::clone(&shutdown_requested))?;
-    }
-    Ok(())
-}
-
 /// Registers the shutdown signals and returns a source that the event loop can poll for them.
 pub(crate) fn leave_signals() -> io::Result<Signals> {
-    exit_on_second_signal()?;
+    kvstore_process::exit_on_second_signal()?;
     let signals = Signals::new([SIGTERM, SIGINT])?;
     if exits_on_hangup() {
         signals.add_signal(SIGHUP)?;

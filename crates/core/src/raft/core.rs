@@ -14,7 +14,7 @@ use super::ready::{Mark, Outbox, RaftEvent, ReadState, StepDown};
 use super::rivals::Rivals;
 use super::snapshots::SnapshotInput;
 use super::timeouts::Timeouts;
-use crate::time::{Duration, Instant};
+use crate::time::{Duration, Instant, nanos};
 use crate::types::{LogIndex, Term};
 use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
 use crate::wire::raft::{
@@ -216,7 +216,6 @@ impl Core {
     }
 
     pub(super) fn random_between(&mut self, low: Duration, high: Duration) -> Duration {
-        let nanos = |duration: Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         Duration::from_nanos(self.rng.random_range(nanos(low)..=nanos(high)))
     }
 

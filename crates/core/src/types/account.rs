@@ -55,12 +55,7 @@ impl Account {
     pub fn named(name: &str) -> Self {
         // Hash with FNV-1a, because accounts are stored on disk and the standard library's hashers
         // may change between Rust releases.
-        const OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
-        const PRIME: u64 = 0x0100_0000_01B3;
-        let hash = name
-            .bytes()
-            .fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(PRIME));
-        Self(hash.max(1))
+        Self(super::fnv1a(name.as_bytes()).max(1))
     }
 
     /// Returns the account of the machine at `address`. One machine can use any loopback address,

@@ -355,9 +355,24 @@ impl fmt::Display for ClientName {
     }
 }
 
+/// Returns the 64-bit FNV-1a hash (Fowler, Noll and Vo) of `bytes`. Unlike the standard library's
+/// hashes, it is the same in every release.
+#[must_use]
+pub fn fnv1a(bytes: &[u8]) -> u64 {
+    const OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
+    const PRIME: u64 = 0x0100_0000_01B3;
+    bytes.iter().fold(OFFSET_BASIS, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fnv1a_matches_the_published_test_vectors() {
+        assert_eq!(fnv1a(b"a"), 0xAF63_DC4C_8601_EC8C);
+        assert_eq!(fnv1a(b"foobar"), 0x8594_4171_F739_67E8);
+    }
 
     #[test]
     fn node_id_is_decimal_if_chosen_and_hexadecimal_if_generated() {

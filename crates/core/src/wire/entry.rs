@@ -528,6 +528,14 @@ impl Entry {
         Self { index, term, timestamp, payload, encoded }
     }
 
+    /// Returns the configuration in this entry, if it has one.
+    pub fn configuration(&self) -> Option<&Configuration> {
+        match &self.payload {
+            Payload::Configuration(configuration) => Some(configuration),
+            _ => None,
+        }
+    }
+
     /// Returns the entry's cached encoding.
     pub fn encoded(&self) -> &Bytes {
         &self.encoded

@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::server::write_restored;
 use kvstore_core::types::{Incarnation, NodeId, Term};
-use kvstore_core::wire::entry::{Configuration, Entry, Member, MemberRecord, Payload};
+use kvstore_core::wire::entry::{Configuration, Entry, Member, MemberRecord};
 use kvstore_core::wire::layout::{Field, take_whole, to_bytes};
 use kvstore_storage::{
     FileDisk, OpenError, OpenResult, Recovered, RecoveredSnapshot, Salvaged, Storage,
@@ -118,10 +118,7 @@ impl Store {
 /// Returns a report with the latest configuration and the last entry of a log.
 fn describe_log(snapshot: Option<&RecoveredSnapshot>, entries: &[Entry]) -> Report {
     let snapshot = snapshot.map(|found| &found.snapshot);
-    let logged = entries.iter().rev().find_map(|entry| match &entry.payload {
-        Payload::Configuration(configuration) => Some(configuration),
-        _ => None,
-    });
+    let logged = entries.iter().rev().find_map(Entry::configuration);
     let base = snapshot.map(|snapshot| (snapshot.term, snapshot.index));
     Report {
         configuration: logged.or(snapshot.map(|snapshot| &snapshot.configuration)).cloned(),

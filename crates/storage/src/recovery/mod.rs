@@ -23,7 +23,7 @@ use bytes::Bytes;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::DecodeResult;
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Entry, Payload, SnapshotId};
+use kvstore_core::wire::entry::{Entry, SnapshotId};
 use kvstore_core::wire::layout::take_whole;
 
 use self::entries::ReplayedEntries;
@@ -445,10 +445,7 @@ impl Survey {
     /// Checks that this build supports the cluster version in the latest configuration. A build
     /// that no longer supports that version would write data that the other members cannot read.
     fn check_cluster_version(&self, disk: &dyn Disk, versions: VersionRange) -> OpenResult {
-        let of_entry = |entry: &Entry| match &entry.payload {
-            Payload::Configuration(configuration) => Some(configuration.cluster_version),
-            Payload::NoOp { .. } | Payload::Command(_) => None,
-        };
+        let of_entry = |entry: &Entry| Some(entry.configuration()?.cluster_version);
         let of_snapshot =
             self.snapshot.as_ref().map(|known| known.snapshot.configuration.cluster_version);
         let mut after_snapshot =

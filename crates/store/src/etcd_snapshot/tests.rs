@@ -3,11 +3,12 @@
 use std::io::Cursor;
 
 use kvstore_core::types::LeaseId;
+use kvstore_core::types::fnv1a;
 use kvstore_core::wire::MAX_VALUE_BYTES;
 use kvstore_protocol::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 use prost::Message;
 
-use super::bolt::{BoltWriter, Bucket, meta_checksum};
+use super::bolt::{BoltWriter, Bucket};
 use super::*;
 use crate::{StateBuilder, StateMachine};
 
@@ -69,7 +70,7 @@ fn patched(file: &[u8], offset: usize, bytes: &[u8]) -> Vec<u8> {
 /// Changes a field of the meta page at `page`, and corrects its checksum.
 fn with_meta(file: &[u8], page: usize, offset: usize, bytes: &[u8]) -> Vec<u8> {
     let file = patched(file, page + offset, bytes);
-    patched(&file, page + 72, &meta_checksum(&file[page + 16..page + 72]).to_le_bytes())
+    patched(&file, page + 72, &fnv1a(&file[page + 16..page + 72]).to_le_bytes())
 }
 
 /// Returns a state whose `key` bucket has two levels of branches if there are more than 102 keys.

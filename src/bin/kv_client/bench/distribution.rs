@@ -5,6 +5,7 @@
 //! synthetic databases" (SIGMOD 1994), which is exact for the first two ranks and a close
 //! approximation for the rest.
 
+use kvstore_core::types::fnv1a;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
@@ -37,7 +38,8 @@ impl Distribution {
     pub(super) fn read(&self, rng: &mut StdRng) -> u64 {
         match self {
             Self::Uniform { keys } => rng.random_range(0..*keys),
-            Self::Zipfian(ranks) => fnv(ranks.draw(rng)) % ranks.items,
+            // As in YCSB, the hash scatters the popular keys over the key space.
+            Self::Zipfian(ranks) => fnv1a(&ranks.draw(rng).to_le_bytes()) % ranks.items,
             Self::Latest { ranks, written } => {
                 let newest = (written + ranks.items - 1) % ranks.items;
                 (newest + ranks.items - ranks.draw(rng)) % ranks.items
@@ -100,16 +102,6 @@ fn zeta(items: u64) -> f64 {
     first + integral(items) - integral(EXACT) + (term(items) - term(EXACT)) / 2.0
 }
 
-/// Hashes a popularity rank with FNV-1a, as YCSB does, so that the popular keys are scattered over
-/// the key space.
-fn fnv(rank: u64) -> u64 {
-    const OFFSET: u64 = 0xCBF2_9CE4_8422_2325;
-    const PRIME: u64 = 0x0000_0100_0000_01B3;
-    rank.to_le_bytes()
-        .iter()
-        .fold(OFFSET, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
-}
-
 #[cfg(test)]
 mod tests {
     use rand::SeedableRng;
@@ -169,7 +161,7 @@ mod tests {
         let keys = 1_000;
         let distribution = Distribution::new(DistributionName::Zipfian, keys);
         let shares = counts(keys, |rng| distribution.read(rng));
-        let favourite = usize::try_from(fnv(0) % keys).unwrap();
+        let favourite = usize::try_from(fnv1a(&0_u64.to_le_bytes()) % keys).unwrap();
         let largest = (0..shares.len()).max_by(|a, b| shares[*a].total_cmp(&shares[*b]));
         assert_eq!(largest, Some(favourite));
         let halves = [&shares[..500], &shares[500..]].map(|half| half.iter().sum::<f64>());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
 use kvstore::client::Error;
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant, nanos};
 use kvstore_protocol::client::Outcome;
 
 /// The largest latency that the histogram can hold. Longer ones are clamped to it.
@@ -25,8 +25,7 @@ impl Default for Latencies {
 
 impl Latencies {
     pub(super) fn record(&mut self, latency: Duration) {
-        let nanos = u64::try_from(latency.as_nanos()).unwrap_or(u64::MAX);
-        self.0.saturating_record(nanos);
+        self.0.saturating_record(nanos(latency));
     }
 
     pub(super) fn count(&self) -> u64 {

@@ -21,18 +21,15 @@ mod watchers;
 mod workload;
 
 use std::io;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 use arguments::{BenchArguments, Op};
 use clients::{Clients, Phase};
 use kvstore::client::{Client, Error, Options};
 use kvstore_core::time::Duration;
 use kvstore_net as net;
-use kvstore_process::pid_one;
+use kvstore_process::{exit_on_second_signal, pid_one};
 use pace::StopCondition;
 use report::Summary;
-use signal_hook::consts::{SIGINT, SIGTERM};
 use watchers::Watchers;
 
 use crate::Failure;
@@ -53,7 +50,9 @@ pub(crate) fn run(
 ) -> Result<bool, Failure> {
     // If the limit stays too low, connecting fails later with an error.
     net::raise_descriptor_limit();
-    let is_over = end_early_on_signal().map_err(cannot_run)?;
+    // After the first signal, the benchmark stops and prints its summary.
+    let is_over = exit_on_second_signal().map_err(cannot_run)?;
+    pid_one::stop_exiting_on_signal();
     let seconds = StopCondition::Elapsed(Duration::from_secs(arguments.seconds));
     let until = arguments.count.map_or(seconds, StopCondition::Count);
     if arguments.op == Op::Lock {
@@ -121,16 +120,4 @@ fn run_unmeasured(clients: &mut Clients<'_>, phase: Phase, count: u64) -> Result
 
 fn cannot_run(error: io::Error) -> Failure {
     Error::out_of_resources("run the benchmark", &error).into()
-}
-
-/// Returns a flag that the first SIGINT or SIGTERM sets, so that the benchmark stops and prints its
-/// summary. A second signal exits immediately.
-fn end_early_on_signal() -> io::Result<Arc<AtomicBool>> {
-    let is_over = Arc::new(AtomicBool::new(false));
-    for signal in [SIGINT, SIGTERM] {
-        signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_over))?;
-        signal_hook::flag::register(signal, Arc::clone(&is_over))?;
-    }
-    pid_one::stop_exiting_on_signal();
-    Ok(is_over)
 }

@@ -9,7 +9,7 @@ use kvstore::client::unstable::Admin;
 use kvstore::client::{Error, WatchOptions, WriteId};
 use kvstore_cli::ignore_broken_pipe;
 use kvstore_core::time::millis;
-use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::types::{LeaseId, Revision, fnv1a};
 use kvstore_protocol::client::{HistoryInfo, KeyRange, LeaseInfo, Operation, Outcome, StoreError};
 use serde_json::json;
 
@@ -76,9 +76,7 @@ impl Runner<'_> {
     ) -> Result<LeaseId, Error> {
         let ttl_ms = millis(ttl);
         let prefix = format!("{} {} {ttl_ms} ", write.client, write.sequence);
-        // FNV-1a, which unlike the standard library's hash is the same in every release.
-        let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3);
-        let hash = prefix.as_bytes().iter().chain(key).fold(0xcbf2_9ce4_8422_2325, step);
+        let hash = fnv1a(&[prefix.as_bytes(), key].concat());
         let id = LeaseId((hash >> 1).max(1).cast_signed());
         loop {
             match self.client.write(Operation::grant_lease(id, ttl_ms)) {

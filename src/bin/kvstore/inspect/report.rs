@@ -33,10 +33,7 @@ impl Findings {
     /// whether or not it is committed.
     fn configuration(&self) -> Option<&Configuration> {
         let recovered = self.recovered()?;
-        let in_log = recovered.entries.iter().rev().find_map(|entry| match &entry.payload {
-            Payload::Configuration(configuration) => Some(configuration),
-            _ => None,
-        });
+        let in_log = recovered.entries.iter().rev().find_map(Entry::configuration);
         in_log.or_else(|| Some(&recovered.snapshot.as_ref()?.snapshot.configuration))
     }
 

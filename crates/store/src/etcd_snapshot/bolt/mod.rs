@@ -44,9 +44,3 @@ const FREE_LIST_PAGE: u16 = 0x10;
 pub fn has_magic(bytes: &[u8]) -> bool {
     bytes.get(PAGE_HEADER_BYTES..MAGIC_END) == Some(&MAGIC.to_le_bytes())
 }
-
-/// Returns the 64-bit FNV-1a hash of the fields of a meta page.
-pub(super) fn meta_checksum(fields: &[u8]) -> u64 {
-    let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01B3);
-    fields.iter().fold(0xCBF2_9CE4_8422_2325, step)
-}

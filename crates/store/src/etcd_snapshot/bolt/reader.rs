@@ -7,10 +7,11 @@ use std::collections::BTreeSet;
 use std::io::{self, Read, Seek, SeekFrom};
 
 use bytes::{Buf, Bytes};
+use kvstore_core::types::fnv1a;
 
 use super::{
     BRANCH_PAGE, BUCKET_BYTES, ELEMENT_BYTES, LEAF_PAGE, MAGIC, META_FIELD_BYTES,
-    PAGE_HEADER_BYTES, VERSION, meta_checksum,
+    PAGE_HEADER_BYTES, VERSION,
 };
 use crate::etcd_snapshot::EtcdSnapshotError as Error;
 
@@ -54,7 +55,7 @@ impl Meta {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
             read => read?,
         };
-        let checksum = meta_checksum(&bytes[..META_FIELD_BYTES]);
+        let checksum = fnv1a(&bytes[..META_FIELD_BYTES]);
         let [magic, version, page_bytes, _flags] = [(); 4].map(|()| bytes.get_u32_le());
         let [root, _sequence, _free_list, page_count, transaction, stored_checksum] =
             [(); 6].map(|()| bytes.get_u64_le());

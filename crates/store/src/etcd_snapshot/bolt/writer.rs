@@ -6,10 +6,11 @@
 use std::ops::Range;
 
 use bytes::BufMut;
+use kvstore_core::types::fnv1a;
 
 use super::{
     BRANCH_PAGE, ELEMENT_BYTES, FREE_LIST_PAGE, LEAF_PAGE, MAGIC, META_PAGE, PAGE_HEADER_BYTES,
-    VERSION, meta_checksum,
+    VERSION,
 };
 
 const PAGE_BYTES: usize = 4096;
@@ -179,7 +180,7 @@ impl BoltWriter {
         let free_list = 2;
         let transaction = id;
         fields.put_slice(&[free_list, self.page_count, transaction].map(u64::to_le_bytes).concat());
-        fields.put_u64_le(meta_checksum(&fields));
+        fields.put_u64_le(fnv1a(&fields));
         fields
     }
 
