@@ -324,6 +324,7 @@ fn connections_on_both_ports_cannot_take_the_descriptors_for_a_snapshot() -> Res
             idle.push(TcpStream::connect(("127.0.0.1", port))?);
         }
     }
+    member.wait_for_log("cannot accept callers")?;
     member.wait_for_log("cannot accept connections")?;
     client.take_snapshot()?;
     member.wait_for_log("snapshot saved")?;

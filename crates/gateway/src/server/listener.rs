@@ -10,6 +10,7 @@ use std::{fmt, fs, io};
 use anyhow::Context;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_net::{self as net, ConnectionId, ListenerKind, Port, TcpDriver, TcpSocket};
+use kvstore_process::RateLimitedLog;
 use mio::net::{UnixListener, UnixStream};
 use mio::{Interest, Registry};
 
@@ -128,6 +129,7 @@ pub(super) struct Listener {
     source: Source,
     /// The time at which to accept connections even without an event.
     pub(super) due: Instant,
+    log: RateLimitedLog,
 }
 
 impl Listener {
@@ -139,7 +141,7 @@ impl Listener {
             ListenerKind::Main => format!("cannot listen on {address}"),
             ListenerKind::Http => format!("{option}: cannot listen on {address}"),
         })?;
-        Ok(Self { endpoint, source, due: Instant::MAX })
+        Ok(Self { endpoint, source, due: Instant::MAX, log: RateLimitedLog::default() })
     }
 
     /// Accepts one turn's share of the waiting connections, and passes each to `add` with an id
@@ -161,7 +163,10 @@ impl Listener {
             match self.source.accept(ConnectionId::from_u64(id)) {
                 Ok(socket) => add(id, socket),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.due = Instant::MAX,
-                Err(error) if net::is_exhausted(&error) => self.due = now + ACCEPT_RETRY,
+                Err(error) if net::is_exhausted(&error) => {
+                    self.log.warn(now, format!("cannot accept callers, will retry: {error}"));
+                    self.due = now + ACCEPT_RETRY;
+                }
                 Err(error) => log::debug!("cannot accept a connection: {error}"),
             }
             if now < self.due {
