@@ -10,7 +10,8 @@ use kvstore_core::worker::Worker;
 /// blocks.
 ///
 /// # Errors
-/// Fails if `address` has no valid port or the host cannot be resolved.
+/// Fails if `address` has no valid port, the host cannot be resolved (`NotFound`), or resources
+/// are [exhausted](crate::is_exhausted).
 pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
     let port: u16 = port.parse().map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
@@ -18,10 +19,7 @@ pub fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     // (`fe80::1%lo`), which only the system resolver can parse.
     let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
     let mut found = Vec::new();
-    let addresses = (host, port).to_socket_addrs();
-    for address in
-        addresses.map_err(|error| io::Error::new(io::ErrorKind::NotFound, reason(&error)))?
-    {
+    for address in (host, port).to_socket_addrs().map_err(lookup_error)? {
         if !found.contains(&address) {
             found.push(address);
         }
@@ -68,10 +66,14 @@ impl Resolver {
     }
 }
 
-/// Returns the resolver's error message without the prefix that the standard library adds.
-fn reason(error: &io::Error) -> String {
-    let error = error.to_string();
-    error.strip_prefix("failed to lookup address information: ").unwrap_or(&error).to_owned()
+/// Converts the resolver's error to `NotFound`, without the prefix that the standard library adds.
+/// A lack of resources says nothing about the name, so that error is returned unchanged.
+fn lookup_error(error: io::Error) -> io::Error {
+    if crate::is_exhausted(&error) {
+        return error;
+    }
+    let reason = error.to_string().replace("failed to lookup address information: ", "");
+    io::Error::new(io::ErrorKind::NotFound, reason)
 }
 
 #[cfg(test)]
@@ -79,6 +81,11 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
+
+    #[test]
+    fn lack_of_descriptors_is_not_reported_as_an_unknown_name() {
+        assert!(crate::is_exhausted(&lookup_error(rustix::io::Errno::MFILE.into())));
+    }
 
     #[test]
     fn ipv6_address_resolves_with_and_without_an_interface() {

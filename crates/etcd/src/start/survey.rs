@@ -4,6 +4,7 @@
 //! TLS. An incoming survey or hello can only suggest a further address to ask.
 
 use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::thread;
@@ -14,8 +15,8 @@ use kvstore::server::NodeHandle;
 use kvstore::server::config::ServerConfig;
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
 use kvstore_core::wire::{MAX_MEMBERS, MAX_PEER_FRAME_BYTES, Reader};
-use kvstore_net::{Stream, TcpSocket, readiness, resolve};
-use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_net::{Stream, TcpSocket, is_exhausted, readiness, resolve, tls_error};
+use kvstore_protocol::hello::Reject;
 use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 use kvstore_tls::Credential;
 use mio::{Events, Poll, Token};
@@ -38,13 +39,24 @@ pub(super) struct Survey {
     pub(super) reports: Vec<Report>,
     /// Each address that gave no such response, with the reason.
     pub(super) failures: Vec<(String, String)>,
-    /// An address at which a member is still reading its data directory.
-    pub(super) loading: Option<String>,
+    /// One of the failures that is [inconclusive](is_inconclusive), if there is any.
+    pub(super) inconclusive: Option<(String, String)>,
     /// An address at which etcd or another HTTP server has responded.
     pub(super) http: Option<String>,
 }
 
 impl Survey {
+    fn add_failure(&mut self, address: String, error: &anyhow::Error) {
+        if is_http(error) {
+            self.http = Some(address.clone());
+        }
+        let failure = (address, error.to_string());
+        if is_inconclusive(error) {
+            self.inconclusive = Some(failure.clone());
+        }
+        self.failures.push(failure);
+    }
+
     pub(super) fn with_logs(&self) -> impl Iterator<Item = &Report> {
         self.reports.iter().filter(|report| report.configuration.is_some())
     }
@@ -128,16 +140,16 @@ impl Surveyor {
     ) {
         let (sender, results) = mpsc::channel();
         let began = Instant::now();
-        for address in
-            addresses.iter().filter(|address| *address != from).take(MAX_ADDRESSES).cloned()
-        {
+        for address in addresses.iter().filter(|address| *address != from).take(MAX_ADDRESSES) {
             let sender = sender.clone();
             let tls = self.tls.clone();
             let request = SurveyRequest { sender: from.to_owned() };
+            let target = address.clone();
             // Sending fails if the survey has timed out.
-            thread::spawn(move || {
-                _ = sender.send((ask(&address, &request, tls.as_ref()), address))
-            });
+            let work = move || _ = sender.send((ask(&target, &request, tls.as_ref()), target));
+            if let Err(error) = thread::Builder::new().spawn(work) {
+                survey.add_failure(address.clone(), &error.into());
+            }
         }
         drop(sender);
         while let Ok((result, address)) =
@@ -145,20 +157,8 @@ impl Surveyor {
         {
             match result.map(|response| Report::new(address.clone(), response)) {
                 Ok(report) if report.note.process != self.process => survey.reports.push(report),
-                Ok(_) => {
-                    survey.failures.push((address, "it leads to this member itself".to_owned()))
-                }
-                Err(error) => {
-                    if is_http(&error) {
-                        survey.http = Some(address.clone());
-                    } else if matches!(
-                        error.downcast_ref(),
-                        Some(Reject { reason: RejectReason::Loading, .. })
-                    ) {
-                        survey.loading = Some(address.clone());
-                    }
-                    survey.failures.push((address, error.to_string()));
-                }
+                Ok(_) => survey.add_failure(address, &anyhow!("it leads to this member itself")),
+                Err(error) => survey.add_failure(address, &error),
             }
         }
     }
@@ -168,15 +168,38 @@ fn is_http(error: &anyhow::Error) -> bool {
     error.downcast_ref() == Some(&FrameError::Magic(b'H'))
 }
 
+/// Returns whether the attempt failed although the member may be running and reachable: a server
+/// has rejected the survey or failed the TLS handshake, or the cause is in this process.
+///
+/// A closed connection does not count, because a proxy in front of a dead member also closes it.
+fn is_inconclusive(error: &anyhow::Error) -> bool {
+    let Some(error) = error.downcast_ref::<io::Error>() else { return error.is::<Reject>() };
+    // The three kinds mean a signal, the limit on threads, and the limit on sockets in all polls.
+    matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock | ErrorKind::StorageFull)
+        || is_exhausted(error)
+        || tls_error(error).is_some()
+}
+
 /// Tries each IP address of `address` until one responds.
 fn ask(address: &str, request: &SurveyRequest, tls: Option<&Credential>) -> Result<SurveyResponse> {
-    let mut result = Err(anyhow!("the host has no address"));
-    for target in resolve(address)? {
-        if result.as_ref().is_err_and(|error| !is_http(error)) {
-            result = exchange(target, address, request, tls);
+    first_response(resolve(address)?.into_iter().map(|ip| exchange(ip, address, request, tls)))
+}
+
+/// Returns the first response among `attempts`, or else the error that matters most to the rules.
+fn first_response(
+    attempts: impl IntoIterator<Item = Result<SurveyResponse>>,
+) -> Result<SurveyResponse> {
+    let mut failure = anyhow!("the host has no address");
+    for attempt in attempts {
+        match attempt {
+            Err(error) if is_http(&error) => return Err(error),
+            // An unreachable IP address must not hide that the member may be running at another.
+            Err(_) if is_inconclusive(&failure) => {}
+            Err(error) => failure = error,
+            response => return response,
         }
     }
-    result
+    Err(failure)
 }
 
 fn exchange(
@@ -213,5 +236,24 @@ fn exchange(
             }
             stream.flush()?;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore_protocol::hello::RejectReason;
+
+    use super::*;
+
+    #[test]
+    fn unreachable_ip_address_does_not_hide_the_result_of_another() {
+        let refused = || io::Error::from(ErrorKind::ConnectionRefused).into();
+        let loading = || Reject::new(RejectReason::Loading, "").into();
+        let among_refused =
+            |error| first_response([refused(), error, refused()].map(Err)).unwrap_err();
+        assert!(is_http(&among_refused(FrameError::Magic(b'H').into())));
+        assert!(is_inconclusive(&among_refused(loading())));
+        assert!(!is_inconclusive(&among_refused(refused())));
+        assert!(first_response([Err(loading()), Ok(SurveyResponse::default())]).is_ok());
     }
 }

@@ -18,6 +18,7 @@ use crate::peer_port::survey;
 
 const WAITING: &str = "a first start needs all members";
 const YIELDED: &str = "this member would serve other data";
+const MAY_BE_RUNNING: &str = "a member may be running at";
 
 pub(crate) fn file(member: &Member, name: &str) -> PathBuf {
     member.data_dir().join("member").join(name)
@@ -726,6 +727,53 @@ fn force_new_cluster_is_rejected_while_a_majority_has_yet_to_elect() -> Result<(
 }
 
 #[test]
+fn force_new_cluster_waits_while_its_surveys_fail_locally() -> Result<()> {
+    let mut members = running(3)?;
+    let forced = members[0].add_options(&["--force-new-cluster"]);
+    // Each address is asked on a new thread, so the second fault also hits every attempt.
+    for fault in ["connect:error=ENOBUFS", "/^epoll_p?wait:error=EINTR:when=1"] {
+        forced.kill()?;
+        spawn_with_fault(forced, fault)?;
+        forced.wait_for_log(MAY_BE_RUNNING)?;
+    }
+    forced.kill()?;
+    fails_with(forced, "would create a second cluster")
+}
+
+#[test]
+fn force_new_cluster_waits_while_running_members_reject_its_certificate() -> Result<()> {
+    let ca = Ca::new()?;
+    let mut members = new_cluster(3, |member| ca.secure_peers(member))?;
+    start_all(&mut members)?;
+    members[0].put("key", "kept")?;
+    members[0].terminate()?;
+    let other_ca = Ca::new()?;
+    other_ca.secure_peers(&mut members[0])?;
+    members[0].add_options(&["--force-new-cluster"]).spawn()?;
+    members[0].wait_for_log(MAY_BE_RUNNING)?;
+    members.truncate(1);
+    members[0].wait_for_log(READY)?;
+    all_have(&members, "key", "kept")
+}
+
+#[test]
+fn forced_import_waits_while_its_surveys_fail_locally() -> Result<()> {
+    let mut members = running_etcd(2)?;
+    stop_etcd(&mut members[..1])?;
+    let forced = members[0].add_options(&["--force-new-cluster"]);
+    spawn_with_fault(forced, "connect:error=ENOBUFS")?;
+    forced.wait_for_log(MAY_BE_RUNNING).map(drop)
+}
+
+#[test]
+fn member_survives_a_survey_that_cannot_start_its_threads() -> Result<()> {
+    let mut members = new_cluster(3, |_| Ok(()))?;
+    // Only the thread that surveys starts this many others.
+    spawn_with_fault(&mut members[0], "/^clone:error=EAGAIN:when=30+")?;
+    members[0].wait_for_log("(Resource temporarily unavailable").map(drop)
+}
+
+#[test]
 fn member_that_ran_etcd_again_gives_up_its_place_in_an_earlier_import() -> Result<()> {
     let mut members = running_etcd(2)?;
     stop_etcd(&mut members)?;
@@ -755,24 +803,23 @@ fn member_that_ran_etcd_again_gives_up_its_place_in_an_earlier_import() -> Resul
 /// The system calls that separate the steps in which a store is written and installed.
 const STEPS: [&str; 2] = ["fsync", "/^rename"];
 
+/// Starts `member` under `strace`, which injects `fault` into the system calls of each thread.
+fn spawn_with_fault(member: &mut Member, fault: &str) -> Result<()> {
+    if output_of(Command::new("strace").arg("true")).is_err() {
+        testkit::skip("strace is missing, or is not permitted to trace processes");
+    }
+    let mut strace = Command::new("strace");
+    // With `-D`, the member is the child process.
+    strace.args(["-D", "-f", "-o/dev/null", &format!("--inject={fault}"), KV_ETCD]);
+    member.spawn_command(strace.args(member.command().get_args()))
+}
+
 /// Starts `members` under `strace`, which kills each at its `count`th use of `call`, and restarts
 /// the killed ones. Once all have served, restarts them without `strace`. Returns whether `strace`
 /// killed any before it served.
 fn start_with_kill(members: &mut [Member], call: &str, count: u32) -> Result<bool> {
-    if output_of(Command::new("strace").arg("true")).is_err() {
-        testkit::skip("strace is missing, or is not permitted to trace processes");
-    }
     for member in members.iter_mut() {
-        let mut strace = Command::new("strace");
-        // With `-D`, the member is the child process.
-        strace.args([
-            "-D",
-            "-f",
-            "-o/dev/null",
-            &format!("--inject={call}:signal=KILL:when={count}"),
-            KV_ETCD,
-        ]);
-        member.spawn_command(strace.args(member.command().get_args()))?;
+        spawn_with_fault(member, &format!("{call}:signal=KILL:when={count}"))?;
     }
     let mut was_killed = false;
     while let Some(index) = eventually("a kill or a cluster", || {

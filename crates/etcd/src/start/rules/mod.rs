@@ -198,7 +198,10 @@ fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
     }
     match plan {
         None => Decision::Wait(advice.no_cluster_found(survey)),
-        Some(plan) if plan.may_have_grown() => after_dials(local, plan.compare(local, survey)),
+        Some(plan) if plan.may_have_grown() => match plan.compare(local, survey) {
+            form @ Decision::Form(_) => once_conclusive(local, survey, form),
+            other => after_dials(local, other),
+        },
         Some(plan) => plan.compare(local, survey),
     }
 }
@@ -276,11 +279,18 @@ fn decide_force(local: &Local, survey: &Survey) -> Decision {
         return Decision::Fail(advice.force_would_split(other));
     }
     // Rule 12
-    match &survey.loading {
-        Some(address) => {
-            Decision::Wait(format!("waiting until the member at {address} has loaded its data"))
-        }
-        None => after_dials(local, Decision::Force),
+    once_conclusive(local, survey, Decision::Force)
+}
+
+/// Delays the `decision` to form a cluster while a member that gave no report may be running. The
+/// new cluster would serve beside that member's, or even replace it.
+fn once_conclusive(local: &Local, survey: &Survey, decision: Decision) -> Decision {
+    match &survey.inconclusive {
+        Some((address, cause)) => Decision::Wait(format!(
+            "not forming a new cluster yet, because a member may be running at {address} \
+             ({cause}). If this persists, correct that error, or stop the server at that address"
+        )),
+        None => after_dials(local, decision),
     }
 }
 
