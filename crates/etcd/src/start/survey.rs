@@ -16,7 +16,7 @@ use kvstore::server::config::ServerConfig;
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
 use kvstore_core::wire::{MAX_MEMBERS, MAX_PEER_FRAME_BYTES, Reader};
 use kvstore_net::{Stream, TcpSocket, is_exhausted, readiness, resolve, tls_error};
-use kvstore_protocol::hello::Reject;
+use kvstore_protocol::hello::{Reject, RejectReason};
 use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 use kvstore_tls::Credential;
 use mio::{Events, Poll, Token};
@@ -40,21 +40,19 @@ pub(super) struct Survey {
     /// Each address that gave no such response, with the reason.
     pub(super) failures: Vec<(String, String)>,
     /// One of the failures that is [inconclusive](is_inconclusive), if there is any.
-    pub(super) inconclusive: Option<(String, String)>,
+    pub(super) inconclusive: Option<(String, anyhow::Error)>,
     /// An address at which etcd or another HTTP server has responded.
     pub(super) http: Option<String>,
 }
 
 impl Survey {
-    fn add_failure(&mut self, address: String, error: &anyhow::Error) {
-        if is_http(error) {
-            self.http = Some(address.clone());
+    fn add_failure(&mut self, address: String, error: anyhow::Error) {
+        self.failures.push((address.clone(), error.to_string()));
+        if is_http(&error) {
+            self.http = Some(address);
+        } else if is_inconclusive(&error) {
+            self.inconclusive = Some((address, error));
         }
-        let failure = (address, error.to_string());
-        if is_inconclusive(error) {
-            self.inconclusive = Some(failure.clone());
-        }
-        self.failures.push(failure);
     }
 
     pub(super) fn with_logs(&self) -> impl Iterator<Item = &Report> {
@@ -148,7 +146,7 @@ impl Surveyor {
             // Sending fails if the survey has timed out.
             let work = move || _ = sender.send((ask(&target, &request, tls.as_ref()), target));
             if let Err(error) = thread::Builder::new().spawn(work) {
-                survey.add_failure(address.clone(), &error.into());
+                survey.add_failure(address.clone(), error.into());
             }
         }
         drop(sender);
@@ -157,8 +155,8 @@ impl Surveyor {
         {
             match result.map(|response| Report::new(address.clone(), response)) {
                 Ok(report) if report.note.process != self.process => survey.reports.push(report),
-                Ok(_) => survey.add_failure(address, &anyhow!("it leads to this member itself")),
-                Err(error) => survey.add_failure(address, &error),
+                Ok(_) => survey.add_failure(address, anyhow!("it leads to this member itself")),
+                Err(error) => survey.add_failure(address, error),
             }
         }
     }
@@ -168,13 +166,19 @@ fn is_http(error: &anyhow::Error) -> bool {
     error.downcast_ref() == Some(&FrameError::Magic(b'H'))
 }
 
+/// Returns whether the member has responded that it is still reading its data directory.
+pub(super) fn is_loading(error: &anyhow::Error) -> bool {
+    matches!(error.downcast_ref(), Some(Reject { reason: RejectReason::Loading, .. }))
+}
+
 /// Returns whether the attempt failed although the member may be running and reachable: a server
 /// has rejected the survey or failed the TLS handshake, or the cause is in this process.
 ///
 /// A closed connection does not count, because a proxy in front of a dead member also closes it.
 fn is_inconclusive(error: &anyhow::Error) -> bool {
     let Some(error) = error.downcast_ref::<io::Error>() else { return error.is::<Reject>() };
-    // The three kinds mean a signal, the limit on threads, and the limit on sockets in all polls.
+    // `Interrupted` means a signal, `WouldBlock` the limit on threads, and `StorageFull` epoll's
+    // limit on registered sockets.
     matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock | ErrorKind::StorageFull)
         || is_exhausted(error)
         || tls_error(error).is_some()
@@ -241,8 +245,6 @@ fn exchange(
 
 #[cfg(test)]
 mod tests {
-    use kvstore_protocol::hello::RejectReason;
-
     use super::*;
 
     #[test]

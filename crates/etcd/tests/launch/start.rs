@@ -727,48 +727,49 @@ fn force_new_cluster_is_rejected_while_a_majority_has_yet_to_elect() -> Result<(
 }
 
 #[test]
-fn force_new_cluster_waits_while_its_surveys_fail_locally() -> Result<()> {
+fn force_new_cluster_is_rejected_if_its_survey_fails_locally() -> Result<()> {
     let mut members = running(3)?;
     let forced = members[0].add_options(&["--force-new-cluster"]);
+    forced.terminate()?;
     // Each address is asked on a new thread, so the second fault also hits every attempt.
     for fault in ["connect:error=ENOBUFS", "/^epoll_p?wait:error=EINTR:when=1"] {
-        forced.kill()?;
         spawn_with_fault(forced, fault)?;
+        assert_eq!(forced.wait_for_exit()?.code(), Some(1));
         forced.wait_for_log(MAY_BE_RUNNING)?;
     }
-    forced.kill()?;
     fails_with(forced, "would create a second cluster")
 }
 
 #[test]
-fn force_new_cluster_waits_while_running_members_reject_its_certificate() -> Result<()> {
+fn force_new_cluster_is_rejected_if_either_side_distrusts_a_certificate() -> Result<()> {
     let ca = Ca::new()?;
     let mut members = new_cluster(3, |member| ca.secure_peers(member))?;
     start_all(&mut members)?;
     members[0].put("key", "kept")?;
+    all_have(&members, "key", "kept")?;
     members[0].terminate()?;
-    let other_ca = Ca::new()?;
-    other_ca.secure_peers(&mut members[0])?;
-    members[0].add_options(&["--force-new-cluster"]).spawn()?;
-    members[0].wait_for_log(MAY_BE_RUNNING)?;
+    Ca::new()?.secure_peers(&mut members[0])?;
+    fails_with(members[0].add_options(&["--force-new-cluster"]), MAY_BE_RUNNING)?;
+    fails_with(members[0].add_options(&["--peer-trusted-ca-file", &ca.path()]), MAY_BE_RUNNING)?;
     members.truncate(1);
-    members[0].wait_for_log(READY)?;
+    members[0].start()?;
     all_have(&members, "key", "kept")
 }
 
 #[test]
-fn forced_import_waits_while_its_surveys_fail_locally() -> Result<()> {
+fn forced_import_is_rejected_if_its_survey_fails_locally() -> Result<()> {
     let mut members = running_etcd(2)?;
     stop_etcd(&mut members[..1])?;
     let forced = members[0].add_options(&["--force-new-cluster"]);
     spawn_with_fault(forced, "connect:error=ENOBUFS")?;
+    assert_eq!(forced.wait_for_exit()?.code(), Some(1));
     forced.wait_for_log(MAY_BE_RUNNING).map(drop)
 }
 
 #[test]
 fn member_survives_a_survey_that_cannot_start_its_threads() -> Result<()> {
     let mut members = new_cluster(3, |_| Ok(()))?;
-    // Only the thread that surveys starts this many others.
+    // strace counts per thread, and only the surveying thread starts 30 threads.
     spawn_with_fault(&mut members[0], "/^clone:error=EAGAIN:when=30+")?;
     members[0].wait_for_log("(Resource temporarily unavailable").map(drop)
 }

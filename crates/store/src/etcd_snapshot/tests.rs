@@ -2,8 +2,7 @@
 
 use std::io::Cursor;
 
-use kvstore_core::types::LeaseId;
-use kvstore_core::types::fnv1a;
+use kvstore_core::types::{LeaseId, fnv1a};
 use kvstore_core::wire::MAX_VALUE_BYTES;
 use kvstore_protocol::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 use prost::Message;

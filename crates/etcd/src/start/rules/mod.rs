@@ -16,7 +16,7 @@ use kvstore_core::wire::entry::{Member, MemberRecord};
 use super::advice::Advice;
 use super::plan::{Plan, Proposal};
 use super::report::{Cluster, Report, Source};
-use super::survey::Survey;
+use super::survey::{Survey, is_loading};
 
 /// The time in which a cluster dials a missing member at least three times.
 const DIAL_WAIT: Duration = Duration::from_millis(240);
@@ -199,7 +199,7 @@ fn decide_without_log(local: &Local, survey: &Survey) -> Decision {
     match plan {
         None => Decision::Wait(advice.no_cluster_found(survey)),
         Some(plan) if plan.may_have_grown() => match plan.compare(local, survey) {
-            form @ Decision::Form(_) => once_conclusive(local, survey, form),
+            form @ Decision::Form(_) => if_conclusive(local, survey, form),
             other => after_dials(local, other),
         },
         Some(plan) => plan.compare(local, survey),
@@ -279,16 +279,20 @@ fn decide_force(local: &Local, survey: &Survey) -> Decision {
         return Decision::Fail(advice.force_would_split(other));
     }
     // Rule 12
-    once_conclusive(local, survey, Decision::Force)
+    if_conclusive(local, survey, Decision::Force)
 }
 
-/// Delays the `decision` to form a cluster while a member that gave no report may be running. The
-/// new cluster would serve beside that member's, or even replace it.
-fn once_conclusive(local: &Local, survey: &Survey, decision: Decision) -> Decision {
+/// Returns the `decision` to form a cluster, unless a member that gave no report may be running.
+/// The new cluster would serve beside that member's cluster, or even replace it.
+fn if_conclusive(local: &Local, survey: &Survey, decision: Decision) -> Decision {
     match &survey.inconclusive {
-        Some((address, cause)) => Decision::Wait(format!(
-            "not forming a new cluster yet, because a member may be running at {address} \
-             ({cause}). If this persists, correct that error, or stop the server at that address"
+        Some((address, error)) if is_loading(error) => {
+            Decision::Wait(format!("waiting until the member at {address} has loaded its data"))
+        }
+        // Waiting would be unsafe, because the first survey that timed out would form the cluster.
+        Some((address, error)) => Decision::Fail(format!(
+            "cannot form a new cluster, because a member may be running at {address}, and asking \
+             it failed: {error}. Correct that error, or stop that server if you mean to discard it"
         )),
         None => after_dials(local, decision),
     }

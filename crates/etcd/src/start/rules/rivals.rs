@@ -54,6 +54,8 @@ fn loses_nothing_to(ours: &Report, other: &Report, survey: &Survey) -> bool {
         && lineage.forced_again_at >= Some(cluster.newest.last_entry)
         && ours.member_at(other).is_some()
         && !cluster.has_leader()
+        // The leader may be the member that could not be asked.
+        && survey.inconclusive.is_none()
 }
 
 /// Returns whether `lone` starts or has started empty in the place of a member of the etcd cluster

@@ -1,5 +1,6 @@
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, MemberRole};
+use kvstore_protocol::hello::{Reject, RejectReason};
 
 use super::*;
 use crate::start::report::{Lineage, Note};
@@ -87,6 +88,21 @@ fn decisions(reports: &[Report]) -> String {
     Vec::from_iter((0..reports.len()).map(decision)).join(" ")
 }
 
+/// Returns a survey that the member `m3` has rejected.
+fn rejected(reason: RejectReason) -> Survey {
+    let failure = ("m3".to_owned(), Reject::new(reason, "").into());
+    Survey { inconclusive: Some(failure), ..Survey::default() }
+}
+
+#[test]
+fn forced_member_waits_for_a_loading_member_and_exits_after_any_other_rejection() {
+    let mut forced = local(&cluster(Source::Empty, 1, &[1, 2, 3])[0], &[]);
+    forced.report.note.is_forcing = true;
+    assert!(matches!(decide(&forced, &Survey::default()), Decision::Force));
+    assert!(matches!(decide(&forced, &rejected(RejectReason::Loading)), Decision::Wait(_)));
+    assert!(matches!(decide(&forced, &rejected(RejectReason::Certificate)), Decision::Fail(_)));
+}
+
 #[test]
 fn only_a_deliberate_cluster_replaces_an_older_one() {
     let old = serving(Source::Empty, 1, &[1, 2, 3]);
@@ -167,6 +183,8 @@ fn repeated_force_wins_only_if_the_old_members_lose_nothing() {
     let lineage = &mut forced[0].note.lineage;
     (lineage.predecessor, lineage.forced_again_at) = (old[0].cluster(), Some(old[0].last_entry));
     assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run yield yield");
+    let survey = Survey { reports: forced.clone(), ..rejected(RejectReason::Busy) };
+    assert!(matches!(decide(&local(&old[1], &[]), &survey), Decision::Warn(_)), "m3 may lead");
     old[2].last_entry.1 = LogIndex(6);
     assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run run run");
     old[2].is_leader = true;
