@@ -17,8 +17,8 @@ messages! {
         pub id: i64,
     }
 
-    /// A new lease.
-    pub struct LeaseGrantResponse {
+    /// The result of granting or renewing a lease.
+    pub struct LeaseResponse {
         /// The state of the cluster when it responded.
         #[prost(message, optional, tag = 1)]
         pub header: Option<ResponseHeader>,
@@ -26,7 +26,7 @@ messages! {
         #[prost(int64, tag = 2)]
         #[serde(rename = "ID")]
         pub id: i64,
-        /// The granted time to live, in seconds.
+        /// The time to live in seconds, or 0 if the lease to renew does not exist.
         #[prost(int64, tag = 3)]
         #[serde(rename = "TTL")]
         pub ttl: i64,
@@ -46,21 +46,6 @@ messages! {
         #[prost(int64, tag = 1)]
         #[serde(rename = "ID")]
         pub id: i64,
-    }
-
-    /// The result of a renewal.
-    pub struct LeaseKeepAliveResponse {
-        /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
-        /// The lease.
-        #[prost(int64, tag = 2)]
-        #[serde(rename = "ID")]
-        pub id: i64,
-        /// The new time to live in seconds, or 0 if the lease does not exist.
-        #[prost(int64, tag = 3)]
-        #[serde(rename = "TTL")]
-        pub ttl: i64,
     }
 
     /// Requests the state of a lease.

@@ -141,10 +141,8 @@ methods! {
     Txn(TxnRequest) -> TxnResponse, "etcdserverpb.KV/Txn", ["kv/txn"];
     Compact(CompactionRequest) -> Confirmation, "etcdserverpb.KV/Compact", ["kv/compaction"];
     Watch(WatchRequest) -> WatchResponse, "etcdserverpb.Watch/Watch", ["watch"];
-    LeaseGrant(LeaseGrantRequest) -> LeaseGrantResponse,
+    LeaseGrant(LeaseGrantRequest) -> LeaseResponse,
         "etcdserverpb.Lease/LeaseGrant", ["lease/grant"];
-    LeaseKeepAlive(LeaseKeepAliveRequest) -> LeaseKeepAliveResponse,
-        "etcdserverpb.Lease/LeaseKeepAlive", ["lease/keepalive"];
     LeaseTimeToLive(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse,
         "etcdserverpb.Lease/LeaseTimeToLive", ["lease/timetolive", "kv/lease/timetolive"];
     LeaseLeases(LeaseLeasesRequest) -> LeaseLeasesResponse,
@@ -180,6 +178,8 @@ methods! {
     // The remaining methods reuse a response type from above.
     ---
     HealthWatch(HealthWatchRequest) -> HealthCheckResponse, "grpc.health.v1.Health/Watch", [];
+    LeaseKeepAlive(LeaseKeepAliveRequest) -> LeaseResponse,
+        "etcdserverpb.Lease/LeaseKeepAlive", ["lease/keepalive"];
     LeaseRevoke(LeaseRevokeRequest) -> Confirmation,
         "etcdserverpb.Lease/LeaseRevoke", ["lease/revoke", "kv/lease/revoke"];
     Unlock(UnlockRequest) -> Confirmation, "v3lockpb.Lock/Unlock", ["lock/unlock"];

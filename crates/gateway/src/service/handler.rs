@@ -15,9 +15,9 @@ use super::cluster::{Cluster, NodeRequest};
 use super::local_member::Change;
 use super::{convert, kv, lease, members};
 use crate::api::{
-    AlarmAction, AlarmResponse, Code, Confirmation, EmptyResponse, LeaseGrantResponse,
-    LeaseLeasesResponse, LeaseStatus, MemberListResponse, Method, RangeResponse,
-    RangeStreamRequest, RangeStreamResponse, Request, Response, ResponseHeader, Status,
+    AlarmAction, AlarmResponse, Code, Confirmation, EmptyResponse, LeaseLeasesResponse,
+    LeaseResponse, LeaseStatus, MemberListResponse, Method, RangeResponse, RangeStreamRequest,
+    RangeStreamResponse, Request, Response, ResponseHeader, Status,
 };
 
 /// The maximum size of the pairs in one response, in bytes.
@@ -418,7 +418,7 @@ fn write_response(
         },
         (Method::Compact | Method::LeaseRevoke, Outcome::Done) => Confirmation { header }.into(),
         (Method::LeaseGrant, Outcome::LeaseGranted { id, ttl_ms }) => {
-            LeaseGrantResponse { header, id: id.0, ttl: lease::ttl_seconds(ttl_ms) }.into()
+            LeaseResponse { header, id: id.0, ttl: lease::ttl_seconds(ttl_ms) }.into()
         }
         _ => return None,
     })

@@ -12,7 +12,7 @@ use kvstore_client::{Error, LeaseId, StoreError};
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, Turn, convert, lease, timeout_status};
-use crate::api::{LeaseKeepAliveResponse, Request, Status};
+use crate::api::{LeaseResponse, Request, Status};
 use crate::call::{CallHead, CallKey, Encoding, Input, Output};
 use crate::shares::{Limit, Limits, Permit, Quota};
 
@@ -30,7 +30,7 @@ type Ticket = (u64, CallKey);
 enum Renewal {
     Running(LeaseId, Started),
     /// The response waits for those of earlier renewals.
-    Done(LeaseKeepAliveResponse),
+    Done(LeaseResponse),
 }
 
 /// One keep-alive stream.
@@ -191,7 +191,7 @@ impl KeepAlives {
                 Ok(_) => return self.end(key, convert::unexpected_response(), turn),
                 Err(error) => return self.end(key, convert::status(&error), turn),
             };
-        *renewal = Renewal::Done(LeaseKeepAliveResponse {
+        *renewal = Renewal::Done(LeaseResponse {
             header: turn.cluster.header(revision),
             id: lease.0,
             ttl,

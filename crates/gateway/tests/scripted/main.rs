@@ -193,7 +193,7 @@ fn renewals_that_finish_out_of_order_are_reported_in_order_and_with_their_ttls()
     script.responses::<0>(stream);
     script.respond(&first, ResponseBody::LeaseRenewed { ttl_ms: 10_000 });
     let renewed = script.responses(stream).map(|response| match response {
-        Response::LeaseKeepAlive(renewed) => (renewed.id, renewed.ttl),
+        Response::LeaseGrant(renewed) => (renewed.id, renewed.ttl),
         other => panic!("{other:?}"),
     });
     assert_eq!(renewed, [(1, 10), (2, 20)]);

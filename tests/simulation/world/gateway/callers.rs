@@ -176,7 +176,8 @@ impl Run<'_> {
             (Some(Request::Resign(_)), Response::Compact(_)) => {
                 self.callers[call.caller].locker = Locker::Idle
             }
-            (None, Response::LeaseKeepAlive(response)) => self.check_renewal(call.caller, response),
+            // A renewal has the same response type as a grant.
+            (None, Response::LeaseGrant(response)) => self.check_renewal(call.caller, response),
             (request, response) => panic!("{response:?} is no response to {request:?}"),
         }
     }

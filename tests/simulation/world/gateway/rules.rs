@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kv_gateway::api::{
-    self, LeaseKeepAliveResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, Request,
+    self, LeaseResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, Request,
     ResponseHeader, Status, WatchResponse,
 };
 use kv_gateway::call::CallKey;
@@ -92,7 +92,7 @@ impl Run<'_> {
         }
     }
 
-    pub(super) fn check_renewal(&mut self, caller: usize, response: &LeaseKeepAliveResponse) {
+    pub(super) fn check_renewal(&mut self, caller: usize, response: &LeaseResponse) {
         let lease = self.callers[caller].lease.as_mut().expect("a stream is closed with its lease");
         if (response.id, response.ttl) != (lease.id.0, TTL.as_secs() as i64) {
             violated!(

@@ -2,8 +2,8 @@
 
 use kv_gateway::api::{Event, PutRequest, Status, WatchResponse};
 use kv_gateway::api::{
-    KeyValue, LeaseKeepAliveResponse, Method, PutResponse, RangeRequest, RangeResponse,
-    RangeStreamRequest, Response,
+    KeyValue, LeaseResponse, Method, PutResponse, RangeRequest, RangeResponse, RangeStreamRequest,
+    Response,
 };
 use kv_gateway::call::Input;
 use kv_gateway::server::limits::*;
@@ -191,7 +191,7 @@ fn unread_responses_hold_back_other_calls_but_not_keep_alives() {
         &[open(4_001, Method::LeaseKeepAlive), frame(DATA, 0, 4_001, &prefixed(&[8, 1]))].concat(),
     );
     assert_eq!(wire.take_requests().len(), 1);
-    wire.protocol.send(2_000, LeaseKeepAliveResponse::default().into());
+    wire.protocol.send(2_000, LeaseResponse::default().into());
     assert!(wire.protocol.has_capacity(2_000));
 
     wire.write(&streams(6).flat_map(reset).collect::<Vec<_>>());
