@@ -748,7 +748,8 @@ fn force_new_cluster_is_rejected_if_either_side_distrusts_a_certificate() -> Res
     members[0].put("key", "kept")?;
     all_have(&members, "key", "kept")?;
     members[0].terminate()?;
-    Ca::new()?.secure_peers(&mut members[0])?;
+    let other_ca = Ca::new()?;
+    other_ca.secure_peers(&mut members[0])?;
     fails_with(members[0].add_options(&["--force-new-cluster"]), MAY_BE_RUNNING)?;
     fails_with(members[0].add_options(&["--peer-trusted-ca-file", &ca.path()]), MAY_BE_RUNNING)?;
     members.truncate(1);
