@@ -308,6 +308,7 @@ impl Node {
     }
 
     /// Returns the replica, which owns the Raft state and the store.
+    #[cfg(any(test, feature = "test-util"))]
     pub fn replica(&self) -> &Replica {
         &self.replica
     }
