@@ -39,17 +39,22 @@ pub(super) struct Survey {
     pub(super) reports: Vec<Report>,
     /// Each address that gave no such response, with the reason.
     pub(super) failures: Vec<(String, String)>,
-    /// One of the failures that is [inconclusive](is_inconclusive), if there is any.
+    /// An address at which a member is still reading its data directory.
+    pub(super) loading: Option<String>,
+    /// An address with any other [inconclusive](is_inconclusive) failure, and that failure.
     pub(super) inconclusive: Option<(String, anyhow::Error)>,
     /// An address at which etcd or another HTTP server has responded.
     pub(super) http: Option<String>,
 }
 
 impl Survey {
-    fn add_failure(&mut self, address: String, error: anyhow::Error) {
+    /// Records that asking `address` has failed with `error`.
+    pub(super) fn add_failure(&mut self, address: String, error: anyhow::Error) {
         self.failures.push((address.clone(), error.to_string()));
         if is_http(&error) {
             self.http = Some(address);
+        } else if let Some(Reject { reason: RejectReason::Loading, .. }) = error.downcast_ref() {
+            self.loading = Some(address);
         } else if is_inconclusive(&error) {
             self.inconclusive = Some((address, error));
         }
@@ -166,20 +171,14 @@ fn is_http(error: &anyhow::Error) -> bool {
     error.downcast_ref() == Some(&FrameError::Magic(b'H'))
 }
 
-/// Returns whether the member has responded that it is still reading its data directory.
-pub(super) fn is_loading(error: &anyhow::Error) -> bool {
-    matches!(error.downcast_ref(), Some(Reject { reason: RejectReason::Loading, .. }))
-}
-
 /// Returns whether the attempt failed although the member may be running and reachable: a server
 /// has rejected the survey or failed the TLS handshake, or the cause is in this process.
 ///
 /// A closed connection does not count, because a proxy in front of a dead member also closes it.
 fn is_inconclusive(error: &anyhow::Error) -> bool {
     let Some(error) = error.downcast_ref::<io::Error>() else { return error.is::<Reject>() };
-    // `Interrupted` means a signal, `WouldBlock` the limit on threads, and `StorageFull` epoll's
-    // limit on registered sockets.
-    matches!(error.kind(), ErrorKind::Interrupted | ErrorKind::WouldBlock | ErrorKind::StorageFull)
+    // `WouldBlock` means the limit on threads, and `StorageFull` epoll's limit on sockets.
+    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::StorageFull)
         || is_exhausted(error)
         || tls_error(error).is_some()
 }
@@ -214,7 +213,7 @@ fn exchange(
 ) -> Result<SurveyResponse> {
     let mut poll = Poll::new()?;
     let mut events = Events::with_capacity(1);
-    let began = Instant::now();
+    let mut began = Instant::now();
     let mut stream = Stream::dialled(TcpSocket::connect(poll.registry(), Token(0), target)?);
     if let Some(tls) = tls {
         stream.secure(tls.dial(address)?)?;
@@ -226,7 +225,11 @@ fn exchange(
     loop {
         let remaining = TIMEOUT.checked_sub(began.elapsed()).context("no response")?;
         if !(stream.is_connected() && stream.is_readable()) {
-            poll.poll(&mut events, Some(remaining))?;
+            match poll.poll(&mut events, Some(remaining)) {
+                // This process may have been stopped, which must not count against the member.
+                Err(error) if error.kind() == ErrorKind::Interrupted => began = Instant::now(),
+                result => result?,
+            }
             for event in &events {
                 stream.on_event(readiness(event));
             }

@@ -731,13 +731,16 @@ fn force_new_cluster_is_rejected_if_its_survey_fails_locally() -> Result<()> {
     let mut members = running(3)?;
     let forced = members[0].add_options(&["--force-new-cluster"]);
     forced.terminate()?;
-    // Each address is asked on a new thread, so the second fault also hits every attempt.
-    for fault in ["connect:error=ENOBUFS", "/^epoll_p?wait:error=EINTR:when=1"] {
+    for (fault, message) in [
+        ("connect:error=ENOBUFS", MAY_BE_RUNNING),
+        // Each address is asked on a new thread, so every attempt is interrupted once.
+        ("/^epoll_p?wait:error=EINTR:when=1", "would create a second cluster"),
+    ] {
         spawn_with_fault(forced, fault)?;
         assert_eq!(forced.wait_for_exit()?.code(), Some(1));
-        forced.wait_for_log(MAY_BE_RUNNING)?;
+        forced.wait_for_log(message)?;
     }
-    fails_with(forced, "would create a second cluster")
+    Ok(())
 }
 
 #[test]

@@ -16,7 +16,7 @@ use kvstore_core::wire::entry::{Member, MemberRecord};
 use super::advice::Advice;
 use super::plan::{Plan, Proposal};
 use super::report::{Cluster, Report, Source};
-use super::survey::{Survey, is_loading};
+use super::survey::Survey;
 
 /// The time in which a cluster dials a missing member at least three times.
 const DIAL_WAIT: Duration = Duration::from_millis(240);
@@ -285,15 +285,17 @@ fn decide_force(local: &Local, survey: &Survey) -> Decision {
 /// Returns the `decision` to form a cluster, unless a member that gave no report may be running.
 /// The new cluster would serve beside that member's cluster, or even replace it.
 fn if_conclusive(local: &Local, survey: &Survey, decision: Decision) -> Decision {
-    match &survey.inconclusive {
-        Some((address, error)) if is_loading(error) => {
-            Decision::Wait(format!("waiting until the member at {address} has loaded its data"))
-        }
+    if let Some((address, error)) = &survey.inconclusive {
         // Waiting would be unsafe, because the first survey that timed out would form the cluster.
-        Some((address, error)) => Decision::Fail(format!(
+        return Decision::Fail(format!(
             "cannot form a new cluster, because a member may be running at {address}, and asking \
              it failed: {error}. Correct that error, or stop that server if you mean to discard it"
-        )),
+        ));
+    }
+    match &survey.loading {
+        Some(address) => {
+            Decision::Wait(format!("waiting until the member at {address} has loaded its data"))
+        }
         None => after_dials(local, decision),
     }
 }

@@ -88,19 +88,24 @@ fn decisions(reports: &[Report]) -> String {
     Vec::from_iter((0..reports.len()).map(decision)).join(" ")
 }
 
-/// Returns a survey that the member `m3` has rejected.
-fn rejected(reason: RejectReason) -> Survey {
-    let failure = ("m3".to_owned(), Reject::new(reason, "").into());
-    Survey { inconclusive: Some(failure), ..Survey::default() }
+/// Returns a survey that the members from `m3` onwards have rejected for these `reasons`.
+fn rejected(reasons: &[RejectReason]) -> Survey {
+    let mut survey = Survey::default();
+    for (id, reason) in (3..).zip(reasons) {
+        survey.add_failure(format!("m{id}"), Reject::new(*reason, "").into());
+    }
+    survey
 }
 
 #[test]
 fn forced_member_waits_for_a_loading_member_and_exits_after_any_other_rejection() {
-    let mut forced = local(&cluster(Source::Empty, 1, &[1, 2, 3])[0], &[]);
+    use RejectReason::{Certificate, Loading};
+
+    let mut forced = local(&cluster(Source::Empty, 1, &[1, 2, 3, 4])[0], &[]);
     forced.report.note.is_forcing = true;
     assert!(matches!(decide(&forced, &Survey::default()), Decision::Force));
-    assert!(matches!(decide(&forced, &rejected(RejectReason::Loading)), Decision::Wait(_)));
-    assert!(matches!(decide(&forced, &rejected(RejectReason::Certificate)), Decision::Fail(_)));
+    assert!(matches!(decide(&forced, &rejected(&[Loading])), Decision::Wait(_)));
+    assert!(matches!(decide(&forced, &rejected(&[Certificate, Loading])), Decision::Fail(_)));
 }
 
 #[test]
@@ -183,7 +188,7 @@ fn repeated_force_wins_only_if_the_old_members_lose_nothing() {
     let lineage = &mut forced[0].note.lineage;
     (lineage.predecessor, lineage.forced_again_at) = (old[0].cluster(), Some(old[0].last_entry));
     assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run yield yield");
-    let survey = Survey { reports: forced.clone(), ..rejected(RejectReason::Busy) };
+    let survey = Survey { reports: forced.clone(), ..rejected(&[RejectReason::Busy]) };
     assert!(matches!(decide(&local(&old[1], &[]), &survey), Decision::Warn(_)), "m3 may lead");
     old[2].last_entry.1 = LogIndex(6);
     assert_eq!(decisions(&[&forced, &old[1..]].concat()), "run run run");
