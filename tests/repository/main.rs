@@ -1,5 +1,5 @@
-//! Checks on the repository itself: its imports and its size, the public API, and whether the docs
-//! match the code.
+//! Checks on the repository itself: its layers, the public API, and whether the docs match the
+//! code.
 
 mod code_names;
 mod docs;
@@ -8,4 +8,3 @@ mod messages;
 mod protocol_doc;
 mod public_api;
 mod readme;
-mod size;

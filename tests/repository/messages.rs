@@ -1,15 +1,14 @@
-//! Checks that the code that several programs share names no flag, variable or command of only one
-//! of them.
+//! Checks a rule of the layers: the code that several programs share names no flag, variable or
+//! command of only one of them.
 //!
 //! Such a message is wrong for the operator of the other program. Shared code states the fact and
 //! the remedy in plain words, and each program adds its own advice where it prints the error.
 
 use std::path::Path;
 
-use proc_macro2::{TokenStream, TokenTree};
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
 use crate::layers::sources;
-use crate::size::{TEST_ATTRIBUTES, skip_item, split_attribute};
 
 /// The folders whose code runs in both `kvstore` and `kv_etcd`, or in both `kv_gateway` and
 /// `kv_etcd`.
@@ -23,6 +22,49 @@ const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs crates/gateway/src/co
 const COMMON_FLAGS: &str = "--data-dir --cert-file --key-file --trusted-ca-file --client-cert-auth \
      --client-crl-file --cacert --cert --key --root-password-file --reset-root-password \
      --bcrypt-cost";
+/// The keywords of items and statements, which do not end at a comma as a field or a match arm
+/// does.
+const ITEM_KEYWORDS: [&str; 9] =
+    ["const", "enum", "fn", "impl", "let", "static", "struct", "trait", "type"];
+
+fn is_punctuation(tree: &TokenTree, character: char) -> bool {
+    matches!(tree, TokenTree::Punct(punct) if punct.as_char() == character)
+}
+
+/// If `trees` start with an attribute, returns its text without spaces, and the trees after it.
+fn split_attribute(trees: &[TokenTree]) -> Option<(String, &[TokenTree])> {
+    match trees {
+        [hash, TokenTree::Group(group), after @ ..]
+        | [hash, TokenTree::Punct(_), TokenTree::Group(group), after @ ..]
+            if is_punctuation(hash, '#') =>
+        {
+            Some((group.stream().to_string().replace(' ', ""), after))
+        }
+        _ => None,
+    }
+}
+
+/// Returns the trees after the first item, statement, field or match arm.
+fn skip_item(mut trees: &[TokenTree]) -> &[TokenTree] {
+    let mut ends_at_comma = true;
+    while let [tree, after @ ..] = trees {
+        trees = after;
+        let is_last = match tree {
+            TokenTree::Ident(word) if ITEM_KEYWORDS.iter().any(|keyword| word == keyword) => {
+                ends_at_comma = false;
+                false
+            }
+            TokenTree::Group(group) if group.delimiter() == Delimiter::Brace => !after
+                .first()
+                .is_some_and(|next| is_punctuation(next, ';') || is_punctuation(next, ',')),
+            _ => is_punctuation(tree, ';') || (ends_at_comma && is_punctuation(tree, ',')),
+        };
+        if is_last {
+            break;
+        }
+    }
+    trees
+}
 
 /// Returns the literals in `stream`, except those in doc comments and tests.
 fn literals(stream: TokenStream) -> Vec<String> {
@@ -32,9 +74,7 @@ fn literals(stream: TokenStream) -> Vec<String> {
     while let [first, after_first @ ..] = rest {
         rest = match (split_attribute(rest), first) {
             (Some((attribute, after)), _) if attribute.starts_with("doc=") => after,
-            (Some((attribute, after)), _) if TEST_ATTRIBUTES.contains(&&*attribute) => {
-                skip_item(after)
-            }
+            (Some((attribute, after)), _) if attribute == "cfg(test)" => skip_item(after),
             (_, TokenTree::Group(group)) => {
                 found.extend(literals(group.stream()));
                 after_first
