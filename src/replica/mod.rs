@@ -56,7 +56,6 @@ mod slowness;
 mod snapshots;
 mod space;
 mod steps;
-#[cfg(any(test, feature = "test-util"))]
 mod test_util;
 mod time;
 mod transport;

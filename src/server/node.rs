@@ -308,7 +308,6 @@ impl Node {
     }
 
     /// Returns the replica, which owns the Raft state and the store.
-    #[cfg(any(test, feature = "test-util"))]
     pub fn replica(&self) -> &Replica {
         &self.replica
     }

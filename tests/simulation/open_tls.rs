@@ -7,7 +7,6 @@
 use std::sync::LazyLock;
 
 use bytes::{Buf, BytesMut};
-use kvstore_tls::test_util::TestCa;
 use kvstore_tls::{Credential, Role, Tls};
 use rustls::crypto::cipher::{
     AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter, MessageEncrypter,
@@ -19,6 +18,7 @@ use rustls::{
     CipherSuiteCommon, ConnectionTrafficSecrets, ContentType, Error, ProtocolVersion,
     SupportedCipherSuite, Tls13CipherSuite,
 };
+use testkit::test_ca::TestCa;
 
 /// An address whose host is in every node's certificate. It is the host of the addresses that nodes
 /// start with.

@@ -32,7 +32,6 @@ mod in_process;
 mod names;
 mod stream;
 mod tcp;
-#[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 
 use std::fmt::Debug;

@@ -5,10 +5,10 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_tls::test_util::TestCa;
 use kvstore_tls::{Credential, CredentialFiles};
 
 use crate::setup::{program, run};
+use crate::test_ca::TestCa;
 
 /// The name of the revocation list in a directory of certificates.
 pub const REVOCATION_LIST: &str = "revoked.crl";

@@ -23,6 +23,7 @@ pub mod setup;
 pub mod sim_disk;
 pub mod slow_disks;
 pub mod stalls;
+pub mod test_ca;
 pub mod writers;
 
 use std::env;

@@ -306,7 +306,6 @@ impl Credential {
 
     /// Returns whether a client's DER-encoded certificate is accepted at `now`, in seconds
     /// since 1970. For fuzzing.
-    #[cfg(any(test, feature = "test-util"))]
     pub fn accepts_client(&self, certificate: &[u8], now: i64) -> bool {
         self.loaded().verifier.verify(Side::Client, &certificate.into(), &[], None, now).is_ok()
     }

@@ -23,8 +23,6 @@ mod pem;
 mod records;
 mod reload;
 mod revoked;
-#[cfg(any(test, feature = "test-util"))]
-pub mod test_util;
 mod trust;
 mod verifier;
 
@@ -445,5 +443,8 @@ fn feed(
     Ok(())
 }
 
+// The tests include a file of the testkit, which uses this name for the crate.
+#[cfg(test)]
+extern crate self as kvstore_tls;
 #[cfg(test)]
 mod tests;

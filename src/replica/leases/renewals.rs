@@ -99,7 +99,6 @@ impl Renewals {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Renewals {
     /// Counts the renewals whose entries are in the log.
     pub(crate) fn count_proposed(&self) -> usize {

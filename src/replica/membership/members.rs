@@ -103,7 +103,6 @@ impl Members {
 
     /// Returns the high-water mark of `member`: the highest boot number and log index that it is
     /// known to have reached.
-    #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn seen(&self, member: Member) -> HighWaterMark {
         self.seen.get(&member).copied().unwrap_or_default()
     }

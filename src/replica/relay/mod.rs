@@ -232,7 +232,6 @@ impl Relay {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Relay {
     /// Asserts the invariants that are cheap to check.
     pub(super) fn check_invariants(&self) {

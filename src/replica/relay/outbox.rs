@@ -107,7 +107,6 @@ fn has_capacity(transport: &mut dyn Transport, member: Member) -> bool {
     transport.unsent(member) < LINK_BACKLOG_BYTES
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Outbox {
     /// Asserts the invariants that are cheap to check.
     pub(super) fn check_invariants(&self) {

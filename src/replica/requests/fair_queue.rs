@@ -111,7 +111,6 @@ fn class_of(request: &PendingRequest) -> usize {
     CLASS_BOUNDARIES.partition_point(|boundary| *boundary <= request.work_bytes)
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl FairQueue {
     /// Counts the queued requests.
     pub(super) fn count(&self) -> usize {

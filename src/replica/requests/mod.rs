@@ -194,7 +194,6 @@ fn free_uncommitted_bytes(raft: &Raft) -> usize {
     raft.config().max_uncommitted_bytes.saturating_sub(raft.log().pending_bytes())
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Requests {
     /// Returns the leader that the last turn has observed.
     pub(super) fn observed_leader(&self) -> Option<Member> {

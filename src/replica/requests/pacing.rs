@@ -257,7 +257,6 @@ impl Pacer {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Pacer {
     /// Asserts the invariants that are cheap to check.
     pub(crate) fn check_invariants(&self, is_leader: bool) {

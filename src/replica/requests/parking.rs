@@ -96,7 +96,6 @@ impl Parking {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Parking {
     /// Asserts the invariants that are cheap to check.
     pub(crate) fn check_invariants(&self) {

@@ -188,7 +188,6 @@ impl Backlog {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Backlog {
     /// Asserts that this backlog counts the `count` requests in the queue with this `name`.
     pub(super) fn check(&self, name: &str, count: usize) {

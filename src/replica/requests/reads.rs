@@ -216,7 +216,6 @@ fn pop_applied(reads: &mut ByReadIndex, applied: LogIndex) -> Option<PendingRequ
     read
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Reads {
     /// Asserts the invariants that are cheap to check.
     pub(crate) fn check_invariants(&self) {

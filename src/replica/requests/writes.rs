@@ -249,7 +249,6 @@ pub(crate) fn command_of(entry: &Entry) -> Option<Command> {
     Command::decode(command.clone()).ok()
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Writes {
     /// Asserts the invariants that are cheap to check.
     pub(crate) fn check_invariants(&self, is_leader: bool) {

@@ -212,7 +212,6 @@ impl Sender {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Sender {
     /// Asserts the invariant of each transfer.
     pub(crate) fn check_invariants(&self) {

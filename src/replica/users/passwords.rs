@@ -222,7 +222,6 @@ fn fingerprint(hash: &Secret, password: &Secret) -> u128 {
     digest_of(&to_bytes(&(hash.clone(), password.clone())))
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Passwords {
     /// Asserts the invariants that are cheap to check.
     pub(crate) fn check_invariants(&self) {

@@ -526,7 +526,6 @@ fn compacted(history: &History) -> RequestError {
     RequestError::Store(StoreError::Compacted { oldest: history.watchable() })
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Watches {
     /// Counts the watches of all connections.
     pub(super) fn count_open(&self) -> usize {

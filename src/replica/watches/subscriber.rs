@@ -219,7 +219,6 @@ impl Subscriber {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Subscriber {
     /// Returns the number of watches.
     pub(super) fn len(&self) -> usize {

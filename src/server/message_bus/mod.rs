@@ -686,7 +686,6 @@ fn is_loading(rejection: &[u8]) -> bool {
     rejection.first() == Some(&(RejectReason::Loading as u8))
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl MessageBus {
     /// Asserts the invariants of [`Peers`]. Call it between turns.
     ///

@@ -12,10 +12,10 @@ use kvstore_net::Socket;
 use kvstore_protocol::client::{Outcome, Request, RequestBody, RequestError, ResponseBody};
 use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
 use kvstore_tls::Credential;
-use kvstore_tls::test_util::TestCa;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use testkit::memory_network::{Host, MemorySocket, Network};
+use testkit::test_ca::TestCa;
 
 use super::*;
 use crate::replica::Budget;

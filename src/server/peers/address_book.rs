@@ -511,7 +511,6 @@ fn elsewhere_by(view: &ClusterView, id: NodeId, seen: ProbeResult) -> AlternateA
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl AddressBook {
     /// Asserts the invariants that are listed on the struct.
     pub(super) fn check_invariants(&self, view: &ClusterView) {

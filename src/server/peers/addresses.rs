@@ -142,7 +142,6 @@ impl Addresses {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Addresses {
     /// Asserts the invariants that are listed on the struct.
     pub(super) fn check_invariants(&self) {

@@ -304,7 +304,6 @@ impl ClusterView {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl ClusterView {
     /// Asserts the invariants that are listed on the struct.
     pub(super) fn check_invariants(&self) {

@@ -406,7 +406,6 @@ impl LinkTable {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl LinkTable {
     /// Asserts the invariants that are listed on the struct.
     pub(super) fn check_invariants(&self) {

@@ -515,7 +515,6 @@ impl Peers {
     }
 }
 
-#[cfg(any(test, feature = "test-util"))]
 impl Peers {
     /// Asserts the invariants that are listed on the struct.
     pub(super) fn check_invariants(&self) {

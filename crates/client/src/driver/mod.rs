@@ -276,7 +276,7 @@ mod tests {
 
     use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, NodeId, Revision, Term};
     use kvstore_protocol::hello::ServerHello;
-    use kvstore_tls::test_util::TestCa;
+    use testkit::test_ca::TestCa;
 
     use super::*;
 

@@ -126,7 +126,6 @@ mod transfer;
 mod window;
 
 pub mod invariants;
-#[cfg(any(test, feature = "test-util"))]
 pub mod test_util;
 
 pub use core::{Priority, ProposeError, TransferError};

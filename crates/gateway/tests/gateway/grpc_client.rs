@@ -4,9 +4,9 @@ use std::fs;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{Code, PutRequest, RangeRequest, Status, WatchCreateRequest, WatchRequest};
-use kvstore_tls::test_util::TestCa;
 use tempfile::TempDir;
 use testkit::grpc_client::{GrpcClient, TlsFiles};
+use testkit::test_ca::TestCa;
 
 use crate::harness::Etcd;
 

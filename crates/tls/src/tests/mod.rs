@@ -6,11 +6,15 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore};
 
+use self::test_ca::TestCa;
 use super::*;
-use crate::test_util::TestCa;
 
 mod certificates;
 mod files;
+// A dependency on the testkit would bring a second copy of this crate, whose types are different.
+#[path = "../../../testkit/src/test_ca.rs"]
+#[expect(unreachable_pub, reason = "the testkit exports these items")]
+mod test_ca;
 
 /// The host of the node in these tests, and the address at which it is dialled.
 const HOST: &str = "db1.example";

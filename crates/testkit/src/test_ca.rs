@@ -1,14 +1,15 @@
 //! A test CA that issues both valid and invalid certificates.
+//!
+//! The unit tests of `kvstore-tls` include this file, so it must use nothing else of the testkit.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use kvstore_tls::{Credential, Policy, Role};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, CertifiedIssuer, DnType,
     ExtendedKeyUsagePurpose, IsCa, KeyIdMethod, KeyPair, PKCS_ED25519, RevokedCertParams,
     SerialNumber, date_time_ymd,
 };
-
-use crate::{Credential, Policy, Role};
 
 /// Generates an Ed25519 key. Its signatures have a fixed length, so certificates do too.
 fn new_key() -> KeyPair {
