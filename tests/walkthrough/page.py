@@ -39,6 +39,11 @@ class Page:
                 return text
         raise AssertionError(f"{self.path}: expected another `{language}` block below {heading!r}")
 
+    def take_all(self, heading, language):
+        """Takes all blocks in `language` below `heading`, and returns their texts."""
+        count = sum(found == language for found, _ in self.remaining[heading])
+        return [self.take(heading, language) for _ in range(count)]
+
     def commands(self, heading):
         """Takes the next `sh` block below `heading`, and returns its commands."""
         return self.take(heading, "sh").splitlines()
@@ -58,10 +63,9 @@ class Page:
         return set(re.findall(r"`([^`]+)`", " ".join(self.prose.split())))
 
     def ensure_all_taken(self):
-        """Fails if a block was not tested, unless it has only output."""
+        """Fails if a block was not tested."""
         for heading, blocks in self.remaining.items():
-            for language, text in blocks:
-                assert language == "text", (
-                    f"{self.path}: no test runs this block below {heading!r}. "
-                    f"Add it to tests/walkthrough/run.\n{text}"
-                )
+            assert not blocks, (
+                f"{self.path}: no test checks this block below {heading!r}. "
+                f"Add it to tests/walkthrough/run.\n{blocks[0][1]}"
+            )
