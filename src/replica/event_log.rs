@@ -58,7 +58,7 @@ impl EventLog {
                     let steps = timeline.steps(committed);
                     let [noticed, won, committed] = steps.map(|step| step.as_secs_f64() * 1e3);
                     let since = match timeline.cause {
-                        Cause::Bootstrap => "founding",
+                        Cause::Bootstrap => "bootstrap",
                         _ if timeline.last_heard == self.started => "start",
                         _ => {
                             counters.on_failover(steps);

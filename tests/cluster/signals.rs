@@ -65,7 +65,7 @@ fn sigterm_under_load_transfers_leadership_without_client_errors() -> Result<()>
     cluster.signal(0, Signal::TERM)?;
     cluster.wait_for_line(0, reported, |line| line.contains("transferring leadership"))?;
     let elected = cluster.wait_for(reported, |line| line.text.contains("elected leader"))?;
-    ensure!(elected.text.contains("cause=\"hand-over\""), "{}", elected.text);
+    ensure!(elected.text.contains("cause=\"leadership transfer\""), "{}", elected.text);
     ensure!(cluster.wait_for_exit(0)?.success(), "the leader did not exit 0");
     writers.wait_for(20)?;
     let written = writers.stop();
@@ -196,7 +196,7 @@ fn leader_transfers_leadership_and_exits_when_its_terminal_closes() -> Result<()
     cluster.signal(0, Signal::HUP)?;
     cluster.signal(0, Signal::HUP)?;
     let elected = cluster.wait_for(closed, |line| line.text.contains("elected leader"))?;
-    ensure!(elected.text.contains("cause=\"hand-over\""), "{}", elected.text);
+    ensure!(elected.text.contains("cause=\"leadership transfer\""), "{}", elected.text);
     ensure!(cluster.wait_for_exit(0)?.success());
     Ok(())
 }

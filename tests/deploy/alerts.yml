@@ -130,13 +130,13 @@ tests:
     input_series:
       - { series: 'up{job="kvstore",namespace="x",instance="a"}', values: '1x29 0x3 1x30' }
       - { series: 'kvstore_has_leader{job="kvstore",namespace="x",instance="a"}', values: '1x29 stale _x3 0 1x30' }
-      - { series: 'kvstore_elections_total{job="kvstore",namespace="x",instance="a",cause="hand-over"}', values: '0x28 2 stale _x3 0 1x30' }
+      - { series: 'kvstore_elections_total{job="kvstore",namespace="x",instance="a",cause="leadership transfer"}', values: '0x28 2 stale _x3 0 1x30' }
       - { series: 'up{job="kvstore",namespace="x",instance="b"}', values: '1x33 0x3 1x30' }
       - { series: 'kvstore_has_leader{job="kvstore",namespace="x",instance="b"}', values: '1x33 stale _x3 0 1x30' }
-      - { series: 'kvstore_elections_total{job="kvstore",namespace="x",instance="b",cause="hand-over"}', values: '0x32 2 stale _x3 0 1x30' }
+      - { series: 'kvstore_elections_total{job="kvstore",namespace="x",instance="b",cause="leadership transfer"}', values: '0x32 2 stale _x3 0 1x30' }
       - { series: 'up{job="kvstore",namespace="x",instance="c"}', values: '1x37 0x3 1x30' }
       - { series: 'kvstore_has_leader{job="kvstore",namespace="x",instance="c"}', values: '1x37 stale _x3 0 1x30' }
-      - { series: 'kvstore_elections_total{job="kvstore",namespace="x",instance="c",cause="hand-over"}', values: '0x36 2 stale _x3 0 1x30' }
+      - { series: 'kvstore_elections_total{job="kvstore",namespace="x",instance="c",cause="leadership transfer"}', values: '0x36 2 stale _x3 0 1x30' }
       - { series: 'kvstore_voters{job="kvstore",namespace="x",instance="a"}', values: '3x60' }
       - { series: 'kvstore_tolerated_failures{job="kvstore",namespace="x",instance="a"}', values: '1x29 0x12 1x20' }
       - { series: 'kvstore_link_up{job="kvstore",namespace="x",instance="a",member="2"}', values: '1x33 0x3 1x30' }

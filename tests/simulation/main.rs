@@ -276,7 +276,7 @@ fn wide_links_cost_little_more_than_their_round_trips() {
             // they are retried every 5 ms.
             let spare = Duration::from_millis(15);
             assert!(put <= least.put + spare, "{wide:?}: a put takes {put:?}");
-            assert!(killed <= least.killed + spare, "{wide:?}: a fail-over takes {killed:?}");
+            assert!(killed <= least.killed + spare, "{wide:?}: a failover takes {killed:?}");
             // The election timeout is random, and the vote may split once.
             let drawn = timing.election_max + timing.heartbeat;
             assert!(

@@ -67,14 +67,14 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// Returns the name of the cause as it appears in log lines.
+    /// Returns the name of the cause as it appears in log lines, metrics and the live view.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
             Cause::Timeout => "timeout",
             Cause::LostConnection => "lost connection",
-            Cause::LeadershipTransfer => "hand-over",
-            Cause::Bootstrap => "founding",
+            Cause::LeadershipTransfer => "leadership transfer",
+            Cause::Bootstrap => "bootstrap",
             Cause::OnlyVoter => "only voter",
         }
     }
