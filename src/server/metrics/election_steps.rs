@@ -263,9 +263,13 @@ mod tests {
                 "the view has no text for {name}"
             );
         }
-        for cause in
-            [Cause::Timeout, Cause::LostConnection, Cause::LeadershipTransfer, Cause::Bootstrap]
-        {
+        for cause in [
+            Cause::Timeout,
+            Cause::LostConnection,
+            Cause::LeadershipTransfer,
+            Cause::Bootstrap,
+            Cause::OnlyVoter,
+        ] {
             assert!(
                 view.contains(&format!("\"{}\": \"", cause.as_str())),
                 "the view has no text for {cause:?}"
