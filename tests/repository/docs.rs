@@ -1,8 +1,12 @@
-//! Checks that the links in the Markdown docs lead to files and headings that exist.
+//! Checks that the links in the Markdown docs lead to files and headings that exist, and that the
+//! lists of pages and of test suites are complete.
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
 
 /// A Markdown link.
 #[derive(Debug)]
@@ -28,6 +32,15 @@ pub(crate) fn files_below(directory: &Path, ending: &str, files: &mut Vec<PathBu
 
 pub(crate) fn root() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+/// Returns Cargo's description of each package of the workspace.
+pub(crate) fn packages() -> Vec<Value> {
+    let mut command = Command::new(env!("CARGO"));
+    command.args(["metadata", "--no-deps", "--offline", "--format-version", "1"]);
+    let output = command.output().expect("Cargo runs");
+    let metadata: Value = serde_json::from_slice(&output.stdout).expect("Cargo prints JSON");
+    metadata["packages"].as_array().expect("a list of packages").clone()
 }
 
 pub(crate) fn documents() -> Vec<(PathBuf, String)> {
@@ -137,4 +150,25 @@ fn summary_of_the_book_lists_every_page() {
     files_below(&docs, ".md", &mut pages);
     pages.retain(|page| *page != summary_path && !listed.contains(page));
     assert!(pages.is_empty(), "add these pages to docs/SUMMARY.md: {pages:#?}");
+}
+
+#[test]
+fn table_of_test_suites_lists_exactly_the_suites_of_the_workspace() {
+    let packages = packages();
+    let suites: BTreeSet<&str> = packages
+        .iter()
+        .flat_map(|package| package["targets"].as_array().expect("a list of targets"))
+        .filter(|target| target["kind"][0] == "test")
+        .map(|target| target["name"].as_str().expect("a name"))
+        .collect();
+    assert!(suites.contains("repository"), "the suites were not found");
+
+    let page = fs::read_to_string(root().join("docs/internals/testing.md")).expect("readable");
+    let listed: BTreeSet<&str> = page
+        .lines()
+        .filter(|line| line.starts_with('|'))
+        .flat_map(|row| row.split('`'))
+        .filter_map(|code| code.strip_prefix("--test "))
+        .collect();
+    assert_eq!(listed, suites, "the table in docs/internals/testing.md must list every suite");
 }

@@ -10,9 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::iter::Peekable;
 use std::path::Path;
-use std::process::Command;
 
 use serde_json::Value;
+
+use crate::docs::packages;
 
 /// Each crate in `crates/`, and the others that it may depend on. Its tests may also use the
 /// testkit and a local cluster.
@@ -304,9 +305,6 @@ fn node_and_libraries() -> Vec<(String, String)> {
 /// tests.
 #[test]
 fn crates_depend_only_on_lower_crates() {
-    let mut command = Command::new(env!("CARGO"));
-    command.args(["metadata", "--no-deps", "--offline", "--format-version", "1"]);
-    let metadata: Value = serde_json::from_slice(&command.output().unwrap().stdout).unwrap();
     let short_name = |package: &Value| {
         package["name"]
             .as_str()
@@ -315,10 +313,9 @@ fn crates_depend_only_on_lower_crates() {
             .trim_start_matches("kv_")
             .to_owned()
     };
-    for package in
-        metadata["packages"].as_array().unwrap().iter().filter(|package| {
-            package["name"] != "kvstore-node" && package["name"] != "micro-benches"
-        })
+    for package in packages()
+        .iter()
+        .filter(|package| package["name"] != "kvstore-node" && package["name"] != "micro-benches")
     {
         let name = short_name(package);
         let (_, lower) =
