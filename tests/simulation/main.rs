@@ -253,8 +253,8 @@ fn kept_seed(line: &str) -> (Mode, u64) {
     (mode, seed.expect("a line names its seed"))
 }
 
-/// Prints the wide-area table of `docs/performance.md`. `WIDE_SEEDS=n` takes medians over n
-/// failovers.
+/// Prints the times from which `docs/performance.md` has its table of wide links. `WIDE_SEEDS=n`
+/// takes medians over n failovers, and that table used 3.
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn wide_links_cost_little_more_than_their_round_trips() {

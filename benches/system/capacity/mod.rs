@@ -2,9 +2,27 @@
 //! then on etcd.
 //!
 //! Run `make capacity`, or `cargo build --release` and then
-//! `cargo bench --bench system -- capacity [STEP...]`. docs/performance.md defines each
-//! measurement. A missed target does not change the exit status, because it depends on the machine.
-//! A step that fails on kvstore does, but only after all other steps have run.
+//! `cargo bench --bench system -- capacity [STEP...]`. docs/performance.md has results. A missed
+//! target does not change the exit status, because it depends on the machine. A step that fails on
+//! kvstore does, but only after all other steps have run.
+//!
+//! Both systems get the same gRPC client, and the history is compacted before each step. The
+//! measurements use these terms:
+//!
+//! - **Memory** is the resident set, and a peak is `VmHWM`. For etcd, it includes the mapped pages
+//!   of its database file.
+//! - **Stored** is the bytes of the live keys and values plus those of the history. The benchmark
+//!   counts them itself, and adds no overhead per item.
+//! - A **pause** is the longest time between two successful puts of one caller, which repeats a put
+//!   after 100 ms.
+//! - An **old page** has 500 keys from a random start key, at the revision before a large round of
+//!   changes. Its CPU time is that of all server processes.
+//! - **Elections** are the increase of the term.
+//! - The **restart time** lasts until a killed follower has caught up.
+//! - The bytes **sent to a node** are all traffic on the loopback interface until that node has
+//!   caught up, so the machine must be idle.
+//!
+//! The step with ten watchers needs about 5 GiB of memory for their responses.
 
 mod data;
 mod deployment;

@@ -1,9 +1,18 @@
 //! Compares kvstore behind `kv_gateway` with etcd on slow disks, paused hosts and slow links.
 //!
 //! Run `make slow`, or `cargo build --release` and then
-//! `cargo bench --bench system -- slow [ROW...]`. docs/performance.md defines each measurement. A
-//! missed target does not change the exit status, because it depends on the machine. A row that
-//! cannot be measured does, but only after all other rows have run.
+//! `cargo bench --bench system -- slow [ROW...]`. docs/performance.md has results. A missed target
+//! does not change the exit status, because it depends on the machine. A row that cannot be
+//! measured does, but only after all other rows have run.
+//!
+//! Each row starts both systems with their default settings, and runs them at the same time. Three
+//! callers send puts and one sends linearizable gets, to the gateway or to the etcd member that was
+//! the leader when the fault began. etcd gives up on a call after 7 s, whatever its deadline is.
+//! The counts of puts and gets include only successful calls, but the longest call may have failed.
+//!
+//! A seccomp filter delays each sync, in any thread of either system. Concurrent syncs do not wait
+//! for each other, writes are not delayed, and the delay stays with its node when the leader
+//! changes. A TCP proxy slows the links between nodes, but not those of the callers or the gateway.
 
 mod calls;
 mod faults;
