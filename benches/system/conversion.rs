@@ -2,8 +2,7 @@
 //! etcd does.
 //!
 //! Run `make conversion`. Each round stops etcd, converts its files, discards the result, and
-//! starts etcd on the same files. A missed target does not change the exit status, because it
-//! depends on the machine.
+//! starts etcd on the same files.
 
 use std::process::Command;
 use std::time::Instant;
@@ -20,8 +19,6 @@ use crate::hosts::Hosts;
 use crate::machine::machine;
 use crate::table::print_columns;
 
-/// The longest acceptable pause of a conversion, as a multiple of the pause of a restart.
-const TARGET: f64 = 1.25;
 const VALUE_BYTES: usize = 2 << 10;
 /// The number of puts in one transaction.
 const TXN_PUTS: usize = 16;
@@ -49,8 +46,7 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
         if options.quick { (vec![1], 1) } else { (options.sizes, options.rounds) };
     let Some(version) = etcd::version() else { return Ok(()) };
     println!("{}. All members share this machine. The data is from {version}.", machine());
-    let heading =
-        ["values", "etcd stops", "etcd starts", "kv_etcd starts", "ratio of the pauses", "target"];
+    let heading = ["values", "etcd stops", "etcd starts", "kv_etcd starts", "ratio of the pauses"];
     let mut lines = vec![heading.map(str::to_owned)];
     for mebibytes in sizes {
         let keys = (mebibytes << 20) / VALUE_BYTES;
@@ -73,7 +69,6 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
             format!("{restart:5.2} s"),
             format!("{conversion:5.2} s"),
             format!("{ratio:.2}"),
-            format!("{TARGET}: {}", if ratio <= TARGET { "met" } else { "MISSED" }),
         ]);
     }
     print_columns(&lines);

@@ -8,66 +8,16 @@ use clap::ValueEnum;
 
 use crate::machine::machine;
 
-/// The limit that a measurement should keep.
-#[derive(Clone, Copy)]
-pub(crate) enum Target {
-    AtLeast(f64),
-    AtMost(f64),
-    Under(f64),
-}
-
-impl Target {
-    pub(crate) fn is_met(self, value: f64) -> bool {
-        match self {
-            Target::AtLeast(limit) => value >= limit,
-            Target::AtMost(limit) => value <= limit,
-            Target::Under(limit) => value < limit,
-        }
-    }
-
-    pub(crate) fn describe(self, unit: &str) -> String {
-        match self {
-            Target::AtLeast(limit) => format!("at least {limit} {unit}"),
-            Target::AtMost(0.0) => "none".to_owned(),
-            Target::AtMost(limit) => format!("at most {limit} {unit}"),
-            Target::Under(limit) => format!("under {limit} {unit}"),
-        }
-    }
-}
-
 /// One line of the table.
 pub(crate) struct Row {
     what: String,
     measured: String,
-    target: String,
-    result: String,
 }
 
 impl Row {
-    /// Creates a row without a target, with `decimals` digits after the point.
+    /// Creates a row that shows `value` with `decimals` digits after the point.
     pub(crate) fn new(what: impl Into<String>, value: f64, decimals: usize, unit: &str) -> Self {
-        let measured = format!("{value:.decimals$} {unit}");
-        Self { what: what.into(), measured, target: String::new(), result: String::new() }
-    }
-
-    /// Creates a row that says whether `value` meets `target`.
-    pub(crate) fn judged(
-        what: impl Into<String>,
-        value: f64,
-        decimals: usize,
-        unit: &str,
-        target: Target,
-    ) -> Self {
-        Self {
-            target: target.describe(unit),
-            result: if target.is_met(value) { "met" } else { "MISSED" }.to_owned(),
-            ..Self::new(what, value, decimals, unit)
-        }
-    }
-
-    /// Creates a row for something that should never happen, and happened `count` times.
-    pub(crate) fn none(what: impl Into<String>, count: usize, unit: &str) -> Self {
-        Self::judged(what, count as f64, 0, unit, Target::AtMost(0.0))
+        Self { what: what.into(), measured: format!("{value:.decimals$} {unit}") }
     }
 }
 
@@ -82,7 +32,7 @@ pub(crate) fn print_parts<P: ValueEnum>(
 ) -> Result<()> {
     println!("{}. The nodes and the load share this machine.", machine());
     if is_quick {
-        println!("This is a quick run. Its sizes are too small to say whether a target is met.");
+        println!("This is a quick run. Its sizes are too small for meaningful results.");
     }
     let mut failed = Vec::new();
     for part in if chosen.is_empty() { P::value_variants() } else { chosen } {
@@ -102,13 +52,10 @@ pub(crate) fn print_parts<P: ValueEnum>(
     Ok(())
 }
 
-/// Prints `rows` in aligned columns, below a heading.
+/// Prints `rows` in aligned columns.
 fn print(rows: &[Row]) {
-    let cells = rows
-        .iter()
-        .map(|row| [&row.what, &row.measured, &row.target, &row.result].map(String::as_str));
-    let lines: Vec<[&str; 4]> =
-        [["", "measured", "target", "result"]].into_iter().chain(cells).collect();
+    let lines: Vec<[&str; 2]> =
+        rows.iter().map(|row| [row.what.as_str(), row.measured.as_str()]).collect();
     print_columns(&lines);
 }
 

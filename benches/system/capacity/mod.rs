@@ -2,9 +2,8 @@
 //! then on etcd.
 //!
 //! Run `make capacity`, or `cargo build --release` and then
-//! `cargo bench --bench system -- capacity [STEP...]`. docs/performance.md has results. A missed
-//! target does not change the exit status, because it depends on the machine. A step that fails on
-//! kvstore does, but only after all other steps have run.
+//! `cargo bench --bench system -- capacity [STEP...]`. docs/performance.md has results. If a step
+//! fails on kvstore, the benchmark fails, but only after all other steps have run.
 //!
 //! Both systems get the same gRPC client, and the history is compacted before each step. The
 //! measurements use these terms:
@@ -112,7 +111,7 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     let data = Data::new(keys as usize, options.value_bytes as usize);
     println!("{}. The nodes and the load share this machine.\n{data}", machine());
     if options.size(false, true) {
-        println!("This is a quick run. Its sizes are too small to say whether a target is met.");
+        println!("This is a quick run. Its sizes are too small for meaningful results.");
     }
     let mut report = Report::default();
     let mut failed = Vec::new();

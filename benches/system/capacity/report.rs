@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use super::System;
 use super::steps::Step;
-use crate::table::Target::{self, AtLeast, AtMost};
 use crate::table::print_columns;
 
 /// One row of the table.
@@ -12,50 +11,43 @@ pub(super) struct Metric {
     what: &'static str,
     /// The step that measures it.
     step: Step,
-    target: Target,
     unit: &'static str,
 }
 
 /// Defines a constant for each row, and `METRICS`, which lists them in order.
 macro_rules! metrics {
-    ($($name:ident: $step:ident, $what:literal, $target:expr, $unit:literal;)*) => {
+    ($($name:ident: $step:ident, $what:literal, $unit:literal;)*) => {
         $(
-            pub(super) const $name: Metric =
-                Metric { what: $what, step: Step::$step, target: $target, unit: $unit };
+            pub(super) const $name: Metric = Metric { what: $what, step: Step::$step, unit: $unit };
         )*
         const METRICS: &[Metric] = &[$($name),*];
     };
 }
 
 metrics! {
-    STEADY_MEMORY: Updates, "node memory / stored, under steady updates", AtMost(1.3), "times";
-    CATCH_UP_MEMORY:
-        SnapshotCatchUp, "node memory / stored, peak during catch-up", AtMost(1.5), "times";
-    EMPTY_MEMORY: Deletes, "node memory a minute after deleting 99%", AtMost(200.0), "MiB";
-    FAILOVER_PAUSE: Failover, "pause in writes, leader killed (median)", AtMost(30.0), "ms";
-    FULL_HISTORY_PAUSE:
-        FullHistory, "pause in writes, leader killed, full history (median)", AtMost(30.0), "ms";
-    OLD_PAGE_CPU: Updates, "CPU time, old page / current page", AtMost(2.0), "times";
-    FAILED_PAGES: Updates, "old pages that failed", AtMost(0.0), "pages";
-    DELETE_PAUSE: Deletes, "pause in writes, large delete", AtMost(100.0), "ms";
-    REVOKE_PAUSE: Deletes, "pause in writes, large revocation", AtMost(100.0), "ms";
-    COMPLETE_WATCHERS:
-        Watchers, "prev_kv watchers that got the whole delete", AtLeast(10.0), "watchers";
-    WATCH_MEMORY: Watchers, "peak gateway memory for those watchers", AtMost(600.0), "MiB";
-    LIST_MEMORY: List, "peak gateway memory for a streamed list", AtMost(64.0), "MiB";
-    CATCH_UP_BYTES: LogCatchUp, "sent to a node that missed a snapshot", AtMost(80.0), "MiB";
-    LOAD_ELECTIONS: Load, "elections during the bulk load", AtMost(0.0), "elections";
-    PAGE_ELECTIONS: Updates, "elections during updates and old pages", AtMost(0.0), "elections";
-    RESTART_ELECTIONS:
-        ManyKeys, "elections during restarts with many keys", AtMost(0.0), "elections";
-    RESTART_TIME: Deletes, "restart time, after / before large deletes", AtMost(1.0), "times";
+    STEADY_MEMORY: Updates, "node memory / stored, under steady updates", "times";
+    CATCH_UP_MEMORY: SnapshotCatchUp, "node memory / stored, peak during catch-up", "times";
+    EMPTY_MEMORY: Deletes, "node memory a minute after deleting 99%", "MiB";
+    FAILOVER_PAUSE: Failover, "pause in writes, leader killed (median)", "ms";
+    FULL_HISTORY_PAUSE: FullHistory, "pause in writes, leader killed, full history (median)", "ms";
+    OLD_PAGE_CPU: Updates, "CPU time, old page / current page", "times";
+    FAILED_PAGES: Updates, "old pages that failed", "pages";
+    DELETE_PAUSE: Deletes, "pause in writes, large delete", "ms";
+    REVOKE_PAUSE: Deletes, "pause in writes, large revocation", "ms";
+    COMPLETE_WATCHERS: Watchers, "prev_kv watchers that got the whole delete", "watchers";
+    WATCH_MEMORY: Watchers, "peak gateway memory for those watchers", "MiB";
+    LIST_MEMORY: List, "peak gateway memory for a streamed list", "MiB";
+    CATCH_UP_BYTES: LogCatchUp, "sent to a node that missed a snapshot", "MiB";
+    LOAD_ELECTIONS: Load, "elections during the bulk load", "elections";
+    PAGE_ELECTIONS: Updates, "elections during updates and old pages", "elections";
+    RESTART_ELECTIONS: ManyKeys, "elections during restarts with many keys", "elections";
+    RESTART_TIME: Deletes, "restart time, after / before large deletes", "times";
 }
 
 /// The cells that have been filled.
 #[derive(Default)]
 pub(super) struct Report {
-    /// Each cell's text, and whether it meets the target.
-    cells: BTreeMap<(&'static str, System), (String, bool)>,
+    cells: BTreeMap<(&'static str, System), String>,
 }
 
 impl Report {
@@ -63,12 +55,12 @@ impl Report {
     pub(super) fn record(&mut self, system: System, metric: &Metric, value: f64, note: &str) {
         let decimals = if metric.unit == "times" { 2 } else { 0 };
         let note = if note.is_empty() { String::new() } else { format!(" ({note})") };
-        self.fill(system, metric, format!("{value:.decimals$}{note}"), metric.target.is_met(value));
+        self.fill(system, metric, format!("{value:.decimals$}{note}"));
     }
 
     /// Fills a cell with the reason why it has no value.
     pub(super) fn omit(&mut self, system: System, metric: &Metric, reason: &str) {
-        self.fill(system, metric, reason.to_owned(), false);
+        self.fill(system, metric, reason.to_owned());
     }
 
     /// Marks the cells that `step` has left empty.
@@ -81,22 +73,18 @@ impl Report {
     }
 
     /// Also prints the cell, so that an interrupted run loses nothing.
-    fn fill(&mut self, system: System, metric: &Metric, text: String, is_met: bool) {
-        println!("  => {}: {text}; target: {}", metric.what, metric.target.describe(metric.unit));
-        self.cells.insert((metric.what, system), (text, is_met));
+    fn fill(&mut self, system: System, metric: &Metric, text: String) {
+        println!("  => {} ({}): {text}", metric.what, metric.unit);
+        self.cells.insert((metric.what, system), text);
     }
 
-    /// Prints the table. Only kvstore is judged.
+    /// Prints the table.
     pub(super) fn print(&self) {
-        let mut lines = vec![["", "kvstore", "etcd", "target", "result"].map(str::to_owned)];
-        for Metric { what, target, unit, .. } in METRICS {
-            let cell = |system| self.cells.get(&(*what, system));
-            let text = |system| cell(system).map_or("not run", |(text, _)| text).to_owned();
-            let result = cell(System::Kvstore)
-                .map_or("", |(_, is_met)| if *is_met { "met" } else { "MISSED" });
-            let ours = text(System::Kvstore);
-            let etcd = text(System::Etcd);
-            lines.push([(*what).to_owned(), ours, etcd, target.describe(unit), result.to_owned()]);
+        let mut lines = vec![["", "unit", "kvstore", "etcd"]];
+        for metric in METRICS {
+            let text =
+                |system| self.cells.get(&(metric.what, system)).map_or("not run", String::as_str);
+            lines.push([metric.what, metric.unit, text(System::Kvstore), text(System::Etcd)]);
         }
         print_columns(&lines);
     }

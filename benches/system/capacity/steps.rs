@@ -147,7 +147,9 @@ impl Run<'_> {
         self.record(&report::FAILED_PAGES, old.failed as f64, &note);
         let note = format!("{:.1} / {:.1} ms", old.cpu_ms(), current.cpu_ms());
         self.record(&report::OLD_PAGE_CPU, old.cpu_ms() / current.cpu_ms(), &note);
-        self.record_elections(&report::PAGE_ELECTIONS, term, "")
+        self.record_elections(&report::PAGE_ELECTIONS, term, "")?;
+        ensure!(self.system == System::Etcd || old.failed == 0, "{} old pages failed", old.failed);
+        Ok(())
     }
 
     /// Reads pages at `revision` for a while. Like those of Kubernetes, each extends to the end of
@@ -370,6 +372,10 @@ impl Run<'_> {
         self.record(&report::COMPLETE_WATCHERS, complete as f64, "");
         let note = if self.system == System::Etcd { "the member" } else { "" };
         self.record(&report::WATCH_MEMORY, self.deployment.peak_mib(endpoint)?, note);
+        ensure!(
+            self.system == System::Etcd || complete == WATCHERS,
+            "only {complete} of {WATCHERS} watchers got the whole delete"
+        );
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use rustix::process::{Signal, kill_process};
 
 use super::Plan;
@@ -19,7 +19,7 @@ use super::go::{CALLERS, Call, DEADLINE, GoClient, PAUSE};
 use super::servers::{FIRST_GATEWAY, Kvstore, Servers};
 use crate::etcd::Program;
 use crate::rounds::{millis, quantile};
-use crate::table::{Row, Target};
+use crate::table::Row;
 
 /// How long the load runs before a fault, and at least how long it runs afterwards.
 const MARGINS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(50)];
@@ -124,8 +124,11 @@ pub(super) fn measure(plan: &Plan, fault: Fault) -> Result<Vec<Row>> {
     for (servers, trials) in sides.iter().zip(&trials) {
         rows.extend(summarise(servers.name(), trials));
     }
-    // The targets are for a separate gateway, which the first side always has.
-    rows.extend(judge(fault, &trials[0]));
+    // A failover fails no call while the gateway keeps running. The first side always has a
+    // separate gateway.
+    if fault != Fault::GatewayKill {
+        ensure_no_call_failed(sides[0].name(), &trials[0])?;
+    }
     Ok(rows)
 }
 
@@ -134,7 +137,8 @@ pub(super) fn summarise(name: &str, trials: &[Trial]) -> [Row; 3] {
     let failed = trials.iter().map(Trial::failed_calls).sum::<usize>() as f64;
     let calls = trials.iter().map(|trial| trial.calls.len()).sum::<usize>();
     let longest: Vec<f64> = trials.iter().map(Trial::longest_ms).collect();
-    let worst = format!("ms in the median trial, {:.1} ms in the worst", quantile(&longest, 1.0));
+    let [p95, worst] = [0.95, 1.0].map(|share| quantile(&longest, share));
+    let rest = format!("ms in the median trial, {p95:.1} ms at p95, {worst:.1} ms in the worst");
     [
         Row::new(
             format!("{name}: trials"),
@@ -143,31 +147,13 @@ pub(super) fn summarise(name: &str, trials: &[Trial]) -> [Row; 3] {
             &format!("with {calls} calls in total"),
         ),
         Row::new(format!("{name}: failed calls"), failed / trials.len() as f64, 1, "per trial"),
-        Row::new(format!("{name}: longest call"), quantile(&longest, 0.5), 1, &worst),
+        Row::new(format!("{name}: longest call"), quantile(&longest, 0.5), 1, &rest),
     ]
 }
 
-/// Compares kvstore's trials with the targets. A killed gateway has none: its calls in flight fail.
-fn judge(fault: Fault, trials: &[Trial]) -> Vec<Row> {
-    let (which, share, limit_ms) = match fault {
-        Fault::LeaderKill => ("95% of trials", 0.95, 50.0),
-        Fault::LeaderFreeze => ("all trials", 1.0, 500.0),
-        Fault::GatewayKill => return Vec::new(),
-    };
-    let longest: Vec<f64> = trials.iter().map(Trial::longest_ms).collect();
-    let longest = quantile(&longest, share);
-    vec![
-        Row::none(
-            "kvstore: failed calls, all trials",
-            trials.iter().map(Trial::failed_calls).sum(),
-            "calls",
-        ),
-        Row::judged(
-            format!("kvstore: longest call, {which}"),
-            longest,
-            1,
-            "ms",
-            Target::Under(limit_ms),
-        ),
-    ]
+/// Returns an error if any call failed in the `trials` of the system `name`.
+pub(super) fn ensure_no_call_failed(name: &str, trials: &[Trial]) -> Result<()> {
+    let failed: usize = trials.iter().map(Trial::failed_calls).sum();
+    ensure!(failed == 0, "{failed} calls to {name} failed in {} trials", trials.len());
+    Ok(())
 }

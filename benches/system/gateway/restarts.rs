@@ -7,24 +7,23 @@ use anyhow::Result;
 use rustix::process::{Signal, kill_process};
 
 use super::Plan;
-use super::faults::{Trial, load_description, summarise};
+use super::faults::{Trial, ensure_no_call_failed, load_description, summarise};
 use super::servers::{NODES, Servers};
 use crate::etcd::{Etcd, Program};
 use crate::hosts::Hosts;
 use crate::rounds::{millis, quantile};
-use crate::table::{Row, Target};
+use crate::table::Row;
 
 /// The time between the restarts of two members. The Go client waits up to 1.2 s before it
 /// reconnects to the first.
 const RESTART_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How long a cluster is idle before its memory is measured.
 const IDLE_TIME: Duration = Duration::from_secs(2);
-/// Each result of [`start_twice`], with its unit and the largest share of etcd's value that meets
-/// the target.
-const START_RESULTS: [(&str, &str, f64); 3] = [
-    ("first put, new cluster", "ms", 0.33),
-    ("first put, all members restarted", "ms", 0.33),
-    ("idle memory per member", "MiB", 1.0),
+/// Each result of [`start_twice`], with its unit.
+const START_RESULTS: [(&str, &str); 3] = [
+    ("first put, new cluster", "ms"),
+    ("first put, all members restarted", "ms"),
+    ("idle memory per member", "MiB"),
 ];
 
 /// Restarts one member after another under load, as an upgrade does.
@@ -36,9 +35,9 @@ pub(super) fn measure_rolling_restart(plan: &Plan) -> Result<Vec<Row>> {
         let trials = (0..plan.size(5, 1)).map(|_| restart_each(plan, &mut members));
         let trials = trials.collect::<Result<Vec<_>>>()?;
         rows.extend(summarise(program.name(), &trials));
-        if program == Program::KvEtcd {
-            let failed = trials.iter().map(Trial::failed_calls).sum();
-            rows.push(Row::none("kv_etcd: failed calls, all trials", failed, "calls"));
+        // A quick run gives the client no time to reconnect between two restarts.
+        if program == Program::KvEtcd && !plan.is_quick() {
+            ensure_no_call_failed(program.name(), &trials)?;
         }
     }
     Ok(rows)
@@ -69,7 +68,7 @@ pub(super) fn measure_start(plan: &Plan) -> Result<Vec<Row>> {
         }
     }
     let mut rows = Vec::new();
-    for (result, (what, unit, share)) in START_RESULTS.into_iter().enumerate() {
+    for (result, (what, unit)) in START_RESULTS.into_iter().enumerate() {
         let mut medians = Vec::new();
         for (program, trials) in programs.iter().zip(&trials) {
             let values: Vec<f64> = trials.iter().map(|trial| trial[result]).collect();
@@ -79,13 +78,7 @@ pub(super) fn measure_start(plan: &Plan) -> Result<Vec<Row>> {
             medians.push(median);
         }
         if let [ours, etcd] = medians[..] {
-            rows.push(Row::judged(
-                "  kv_etcd / etcd",
-                ours / etcd,
-                2,
-                "times",
-                Target::AtMost(share),
-            ));
+            rows.push(Row::new("  kv_etcd / etcd", ours / etcd, 2, "times"));
         }
     }
     Ok(rows)

@@ -11,18 +11,17 @@ use super::Plan;
 use super::go::{KEYS, Operation, VALUE_BYTES};
 use super::servers::Servers;
 use crate::rounds::alternate;
-use crate::table::{Row, Target};
+use crate::table::Row;
 
-/// Each operation, with its number of callers, and how many times etcd's throughput the gateway
-/// should reach.
-const LOADS: [(Operation, usize, f64); 7] = [
-    (Operation::Put, 1, 1.2),
-    (Operation::Put, 64, 2.4),
-    (Operation::Put, 256, 2.4),
-    (Operation::Txn, 64, 2.0),
-    (Operation::Txn, 256, 2.0),
-    (Operation::Get, 64, 1.6),
-    (Operation::Get, 256, 1.6),
+/// Each operation, with its number of callers.
+const LOADS: [(Operation, usize); 7] = [
+    (Operation::Put, 1),
+    (Operation::Put, 64),
+    (Operation::Put, 256),
+    (Operation::Txn, 64),
+    (Operation::Txn, 256),
+    (Operation::Get, 64),
+    (Operation::Get, 256),
 ];
 /// The number of puts in each transaction that fills the store. etcd accepts at most 128.
 const PUTS_PER_TXN: usize = 100;
@@ -67,7 +66,7 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         fill(side.endpoints()[0])?;
     }
     let mut rows = Vec::new();
-    for (operation, callers, target) in LOADS {
+    for (operation, callers) in LOADS {
         let load = format!(
             "{}, {callers} client{}",
             operation.name(),
@@ -89,8 +88,8 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
             let ratio = |what: &str| format!("  {what}, {} / etcd", side.name());
             let rate = ours.rate() / etcd.rate();
             let cpu = ours.cpu_us_per_call() / etcd.cpu_us_per_call();
-            rows.push(Row::judged(ratio("rate"), rate, 2, "times", Target::AtLeast(target)));
-            rows.push(Row::judged(ratio("CPU per call"), cpu, 2, "times", Target::AtMost(0.5)));
+            rows.push(Row::new(ratio("rate"), rate, 2, "times"));
+            rows.push(Row::new(ratio("CPU per call"), cpu, 2, "times"));
         }
     }
     Ok(rows)

@@ -14,7 +14,7 @@ use testkit::grpc_client::GrpcClient;
 use super::go::Operation;
 use super::{Plan, throughput};
 use crate::rounds::{alternate, quantile};
-use crate::table::{Row, Target};
+use crate::table::Row;
 
 /// The password of all users. `load.go` has the same one, and the same names.
 const PASSWORD: &str = "secret";
@@ -61,13 +61,7 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         let [off, on] = rates.map(|rates| quantile(&rates, 0.5));
         rows.push(Row::new(format!("{load}: authentication off"), off, 0, "calls/s"));
         rows.push(Row::new(format!("{load}: with tokens"), on, 0, "calls/s"));
-        rows.push(Row::judged(
-            "  rate, with tokens / off",
-            on / off,
-            2,
-            "times",
-            Target::AtLeast(0.9),
-        ));
+        rows.push(Row::new("  rate, with tokens / off", on / off, 2, "times"));
     }
     Ok(rows)
 }

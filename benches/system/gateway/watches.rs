@@ -4,7 +4,7 @@ use anyhow::Result;
 
 use super::Plan;
 use super::servers::FIRST_GATEWAY;
-use crate::table::{Row, Target};
+use crate::table::Row;
 
 /// Measures the resident memory of new servers, before and while they hold the watches.
 pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
@@ -19,13 +19,7 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         })?;
         let what = format!("{}, {count} watches", servers.name());
         if let Some(&gateway) = with.get(FIRST_GATEWAY) {
-            rows.push(Row::judged(
-                format!("{what}: the gateway"),
-                gateway,
-                1,
-                "MiB",
-                Target::Under(50.0),
-            ));
+            rows.push(Row::new(format!("{what}: the gateway"), gateway, 1, "MiB"));
         }
         let unit = format!("MiB, from {:.1} MiB without watches", without.iter().sum::<f64>());
         rows.push(Row::new(format!("{what}: all processes"), with.iter().sum(), 1, &unit));
