@@ -315,7 +315,7 @@ fn crates_depend_only_on_lower_crates() {
     };
     for package in packages()
         .iter()
-        .filter(|package| package["name"] != "kvstore-node" && package["name"] != "micro-benches")
+        .filter(|package| package["name"] != "kvstore-node" && package["name"] != "latency-benches")
     {
         let name = short_name(package);
         let (_, lower) =

@@ -2,30 +2,42 @@
 //!
 //! A server's timers are usually rescheduled or cancelled, and rarely fire. The benchmarks
 //! therefore measure setting and cancelling, rescheduling (as after a heartbeat), and finally
-//! firing all timers. Each runs with 10, 1,000 and 100,000 timers already set.
+//! firing all timers. Each runs with 100 and with 10,000 timers already set.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, HashMap};
 use std::hint::black_box;
 
-use criterion::{BatchSize, Criterion};
-use kvstore_core::time::{Duration, Instant};
+use criterion::{BatchSize, Bencher, BenchmarkId, Criterion, SamplingMode};
+use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-const COUNTS: [usize; 3] = [10, 1_000, 100_000];
+const COUNTS: [usize; 2] = [100, 10_000];
 /// Deadlines are at most this far ahead, like those of heartbeats, elections and requests.
 const HORIZON_MS: u64 = 10_000;
 
-pub(crate) fn run() {
-    let mut criterion = Criterion::default().configure_from_args();
-    for count in COUNTS {
-        compare::<TimerWheel<u32>>(&mut criterion, "wheel", count);
-        compare::<Heap>(&mut criterion, "heap", count);
-        compare::<Tree>(&mut criterion, "tree", count);
-    }
-    criterion.final_summary();
+/// Measures one kind of operation, with the given number of timers set.
+type Benchmark = fn(&mut Bencher<'_>, &usize);
+
+/// Runs the benchmarks.
+pub(crate) fn run(criterion: &mut Criterion) {
+    let mut compare = |operation: &str, benchmarks: [Benchmark; 3]| {
+        let mut group = criterion.benchmark_group(format!("timers/{operation}"));
+        group.sampling_mode(SamplingMode::Flat);
+        for count in COUNTS {
+            for (name, benchmark) in ["wheel", "heap", "tree"].into_iter().zip(benchmarks) {
+                group.bench_with_input(BenchmarkId::new(name, count), &count, benchmark);
+            }
+        }
+    };
+    compare(
+        "set and cancel",
+        [set_and_cancel::<Wheel>, set_and_cancel::<Heap>, set_and_cancel::<Tree>],
+    );
+    compare("reschedule", [reschedule::<Wheel>, reschedule::<Heap>, reschedule::<Tree>]);
+    compare("fire all", [fire_all::<Wheel>, fire_all::<Heap>, fire_all::<Tree>]);
 }
 
 /// The timer operations that a server needs.
@@ -40,7 +52,9 @@ trait Timers {
     fn fire(&mut self, now: Instant) -> usize;
 }
 
-impl Timers for TimerWheel<u32> {
+type Wheel = TimerWheel<u32>;
+
+impl Timers for Wheel {
     type Key = TimerKey;
 
     fn empty() -> Self {
@@ -150,12 +164,6 @@ impl Timers for Tree {
     }
 }
 
-fn compare<T: Timers>(criterion: &mut Criterion, name: &str, count: usize) {
-    set_and_cancel::<T>(criterion, &format!("timers/set and cancel/{count}/{name}"), count);
-    move_on::<T>(criterion, &format!("timers/move on/{count}/{name}"), count);
-    fire_all::<T>(criterion, &format!("timers/fire all/{count}/{name}"), count);
-}
-
 /// Random deadlines from a fixed seed.
 struct Deadlines(StdRng);
 
@@ -169,50 +177,39 @@ impl Deadlines {
     }
 }
 
-fn filled<T: Timers>(count: usize) -> (T, Vec<T::Key>) {
+/// Returns `count` timers, their keys, and the source of further deadlines.
+fn filled<T: Timers>(count: usize) -> (T, Vec<T::Key>, Deadlines) {
     let mut timers = T::empty();
     let mut deadlines = Deadlines::new();
     let keys = (0..count).map(|number| timers.set(deadlines.next(), number as u32)).collect();
-    (timers, keys)
+    (timers, keys, deadlines)
 }
 
-fn set_and_cancel<T: Timers>(criterion: &mut Criterion, name: &str, count: usize) {
-    let ((mut timers, _), mut deadlines) = (filled::<T>(count), Deadlines::new());
-    criterion.bench_function(name, |bencher| {
-        bencher.iter(|| {
-            let key = timers.set(black_box(deadlines.next()), 0);
-            timers.cancel(black_box(key));
-        });
+fn set_and_cancel<T: Timers>(bencher: &mut Bencher<'_>, &count: &usize) {
+    let (mut timers, _, mut deadlines) = filled::<T>(count);
+    bencher.iter(|| {
+        let key = timers.set(deadlines.next(), 0);
+        timers.cancel(black_box(key));
     });
 }
 
-fn move_on<T: Timers>(criterion: &mut Criterion, name: &str, count: usize) {
-    let ((mut timers, mut keys), mut deadlines) = (filled::<T>(count), Deadlines::new());
-    let mut at = 0;
-    criterion.bench_function(name, |bencher| {
-        bencher.iter(|| {
-            at = (at + 1) % count;
-            keys[at] = timers.move_to(keys[at], black_box(deadlines.next()));
-        });
+fn reschedule<T: Timers>(bencher: &mut Bencher<'_>, &count: &usize) {
+    let (mut timers, mut keys, mut deadlines) = filled::<T>(count);
+    let mut next = 0;
+    bencher.iter(|| {
+        keys[next] = timers.move_to(keys[next], deadlines.next());
+        next = (next + 1) % count;
     });
 }
 
 /// Measures firing all timers while time advances in steps of 10 ms, like turns of an event loop.
-fn fire_all<T: Timers>(criterion: &mut Criterion, name: &str, count: usize) {
-    let step = Duration::from_millis(10);
-    criterion.bench_function(name, |bencher| {
-        bencher.iter_batched(
-            || filled::<T>(count).0,
-            |mut timers| {
-                let mut now = Instant::ZERO;
-                let mut fired = 0;
-                while fired < count {
-                    now += step;
-                    fired += timers.fire(now);
-                }
-                timers
-            },
-            BatchSize::LargeInput,
-        );
-    });
+fn fire_all<T: Timers>(bencher: &mut Bencher<'_>, &count: &usize) {
+    bencher.iter_batched_ref(
+        || filled::<T>(count).0,
+        |timers| {
+            let steps = (0..=HORIZON_MS).step_by(10).map(Instant::from_millis);
+            assert_eq!(steps.map(|now| timers.fire(now)).sum::<usize>(), count);
+        },
+        BatchSize::LargeInput,
+    );
 }
