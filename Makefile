@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
 
-.PHONY: all book deb dist test test-all planted mutants demo soak careless fuzz compare capacity conversion slow churn conformance machines ci clean
+.PHONY: all book deb dist test test-all planted mutants demo soak careless fuzz partitions compare capacity conversion slow churn conformance machines ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see
 # docs/internals/testing.md).
@@ -67,6 +67,11 @@ fuzz:
 	for target in $$(cargo fuzz list); do \
 		RUSTC_BOOTSTRAP=1 cargo fuzz run -s none $$target -- -max_total_time=$(FUZZ_SECONDS) || exit 1; \
 	done
+
+# Measures the failover after the leader's links are cut. `cargo bench` measures the other
+# failovers. See docs/internals/failover.md.
+partitions:
+	cargo bench --bench system -- partitions $(OPTIONS)
 
 # Runs etcd's Go client against etcd, kvstore behind kv_gateway, and kv_etcd, and plots a leader
 # kill. Needs the Debian packages golang-go, golang-etcd-server-dev and python3-matplotlib, and

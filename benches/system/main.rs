@@ -1,17 +1,17 @@
-//! Benchmarks of whole clusters of real processes.
+//! Long benchmarks of whole clusters, most of which compare kvstore with etcd.
 //!
-//! `cargo bench --bench system -- NAME [OPTIONS]` runs one of them; its module describes the
-//! options. Without a name, all of them run. `--quick` shortens each to a check that it still
-//! works.
+//! Each has a target in the Makefile, which builds and downloads the programs that it needs, and
+//! then runs `cargo bench --bench system -- NAME [OPTIONS]`. `--test` without a name runs a short
+//! version of each, to check that it still works.
 
 mod capacity;
 mod churn;
 mod conversion;
 mod etcd;
-mod failover;
 mod gateway;
 mod hosts;
 mod machine;
+mod partitions;
 mod rounds;
 mod slow;
 mod table;
@@ -22,7 +22,7 @@ use anyhow::{Result, bail};
 type Bench = fn(&[String]) -> Result<()>;
 
 const BENCHES: [(&str, Bench); 6] = [
-    ("failover", failover::run),
+    ("partitions", partitions::run),
     ("gateway", gateway::run),
     ("capacity", capacity::run),
     ("conversion", conversion::run),
@@ -33,14 +33,15 @@ const BENCHES: [(&str, Bench); 6] = [
 fn main() -> Result<()> {
     // Cargo appends `--bench` to the arguments.
     let words: Vec<String> = std::env::args().skip(1).filter(|word| word != "--bench").collect();
-    let Some((name, options)) = words.split_first().filter(|(name, _)| !name.starts_with('-'))
-    else {
+    if words == ["--test"] {
         return BENCHES.iter().try_for_each(|(_, run)| run(&words));
-    };
-    match BENCHES.iter().find(|(known, _)| known == name) {
-        Some((_, run)) => run(options),
+    }
+    match BENCHES.iter().find(|(name, _)| words.first().is_some_and(|first| first == name)) {
+        Some((_, run)) => run(&words[1..]),
         None => bail!(
-            "unknown benchmark {name:?}; use one of {}",
+            "name one of these benchmarks: {}\n\
+             Usage: cargo bench --bench system -- NAME [OPTIONS]\n\
+             The targets in the Makefile also build the programs that each one needs.",
             BENCHES.map(|(name, _)| name).join(", ")
         ),
     }
