@@ -32,17 +32,18 @@ jobs:
       - name: Formatting
         run: cargo fmt --all --check
 
-      # `--all-targets` leaves out the slow suites, so the second command names them.
+      # `--all-targets` leaves out the slow suites and the system bench, so the second command names
+      # them.
       - name: Clippy
         if: runner.os == 'Linux'
         run: |
           cargo clippy --locked --workspace --all-features --all-targets -- -D warnings
-          cargo clippy --locked --workspace --all-features --test '*' -- -D warnings
+          cargo clippy --locked --workspace --all-features --test '*' --bench '*' -- -D warnings
 
       # The slow suites and the system benchmarks need Linux.
       - name: Clippy, for what compiles on macOS
         if: runner.os == 'macOS'
-        run: cargo clippy --locked --lib --bins --tests --examples -- -D warnings
+        run: cargo clippy --locked --lib --bins --tests --examples --benches -- -D warnings
 
       # These are the two commands of the README's quick start.
       - run: cargo run -- demo
