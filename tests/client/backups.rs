@@ -115,12 +115,6 @@ fn backup_with_a_wrong_checksum_or_size_replaces_no_file_and_gets_no_checksum() 
 }
 
 #[test]
-fn removed_retention_names_its_replacement() {
-    let (status, _, stderr) = line(&slow_node().address, "backup --keep 7 backups");
-    assert!(status == 2 && stderr.contains("find -mtime"), "{stderr}");
-}
-
-#[test]
 fn cancelled_backup_starts_again_a_limited_number_of_times_unless_it_goes_to_stdout() {
     let cancelling = node_with(|| {
         Reaction::Respond(

@@ -96,7 +96,6 @@ fn renewal_replaces_the_certificate_but_nothing_replaces_the_ca() -> Result<()> 
         (". ca", "must not be `ca`"),
         (". ../alice", "usable as a file name"),
         (". db 10.0.0.1:9001", "without a port"),
-        ("init prod 10.0.0.1", "that subcommand was removed"),
     ] {
         let ended = certs(directory, words)?;
         ensure!(ended.status == 2 && ended.stderr.contains(why), "{words}: {ended:?}");

@@ -162,7 +162,6 @@ fn client_takes_urls_and_variables_and_the_cas_of_the_system() -> Result<()> {
             "an http:// URL is plain text",
         ),
         (url("127.0.0.1") + ",http://127.0.0.1:1", "KVSTORE_CACERT", "mixes http:// and https://"),
-        (url("127.0.0.1"), "KVSTORE_TLS", "KVSTORE_TLS was removed: use --cacert"),
     ] {
         let failed = get(&endpoint, variable)?;
         ensure!(failed.status != 0 && failed.stderr.contains(why), "{endpoint}: {failed:?}");
@@ -215,7 +214,6 @@ fn node_with_the_wrong_certificate_file_does_not_start() -> Result<()> {
         (options("other/node-1"), 1, "the other members would reject this one"),
         (options("none"), 1, "none.crt: No such file"),
         (options("node-1")[1..3].to_vec(), 2, "--cert-file requires --trusted-ca-file"),
-        (vec!["--tls=node-1.pem".to_owned()], 2, "--tls was removed: use --cert-file"),
     ] {
         let mut command = Command::new(program());
         let port = this.cluster.port(0).to_string();

@@ -88,7 +88,7 @@ fn wrong_variable_gets_one_line_that_names_it_and_nothing_is_created() -> Result
             2,
             &["KVSTORE_NODE_HOST", "KVSTORE_NODE_ADVERTISE"],
         ),
-        ("kvstore", "KVSTORE_NODE_TLS=.", 2, &["KVSTORE_NODE_TLS was removed", "--cert-file"]),
+        ("kvstore", "KVSTORE_NODE_TLS=.", 2, &["KVSTORE_NODE_TLS is not a setting"]),
         ("kv_gateway", "KVSTORE_GATEWAY_ENDPOINT=1", 2, &["KVSTORE_GATEWAY_ENDPOINTS"]),
         ("kv_gateway", "KVSTORE_GATEWAY_LISTEN=", 2, &["KVSTORE_GATEWAY_LISTEN is empty"]),
         (

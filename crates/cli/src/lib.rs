@@ -30,7 +30,7 @@ pub use errors::{chain_with_hint, with_hint};
 pub use generate::GenerateFlags;
 use kvstore_process::{stderr, stdout};
 pub use progress::ProgressReporter;
-pub use tls::{DialFlags, ListenFlags, removed_tls_setting};
+pub use tls::{DialFlags, ListenFlags};
 
 /// Prints a line to stderr and ignores write errors. `eprintln!` would panic if stderr were closed,
 /// which would change the exit status.

@@ -144,22 +144,6 @@ impl ListenFlags {
     }
 }
 
-/// Returns the error for `flag` and its `variables`, which release 0.1 had, if the command line or
-/// the environment has one of them. `replacement` names the options to use instead.
-pub fn removed_tls_setting(flag: &str, variables: &[&str], replacement: &str) -> Option<String> {
-    let mut words = env::args_os().take_while(|word| word != "--");
-    let name = if words.any(|word| word.to_string_lossy().split('=').next() == Some(flag)) {
-        flag
-    } else {
-        variables.iter().find(|variable| env::var_os(variable).is_some())?
-    };
-    Some(format!(
-        "{name} was removed: use {replacement}. Certificates no longer carry permissions, and the \
-         file `revoked` is no longer read, so follow \"Upgrade from --tls\" in \
-         docs/reference/operations-reference.md first"
-    ))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,10 +12,7 @@ use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_gateway::config::{Config, Flags, Unavailable};
 use kv_gateway::server::Server;
-use kvstore_cli::{
-    GenerateFlags, Variables, chain_with_hint, one_line, print_error, print_help,
-    removed_tls_setting,
-};
+use kvstore_cli::{GenerateFlags, Variables, chain_with_hint, one_line, print_error, print_help};
 use kvstore_process::allocator::{self, Allocator};
 use kvstore_process::log_writer::{self, write_with_timeout};
 use kvstore_process::{announce_ready, ignore_file_size_signal, pid_one, stderr};
@@ -49,17 +46,6 @@ fn main() -> ExitCode {
     pid_one::exit_on_signal();
     ignore_file_size_signal();
 
-    let dialling = removed_tls_setting(
-        "--tls",
-        &["KVSTORE_GATEWAY_TLS", "KVSTORE_TLS"],
-        "--cacert, --cert and --key",
-    );
-    let replacement = "--cert-file, --key-file, --trusted-ca-file and --client-cert-auth";
-    let listening =
-        removed_tls_setting("--listen-tls", &["KVSTORE_GATEWAY_LISTEN_TLS"], replacement);
-    if let Some(message) = removed_setting().map(str::to_owned).or(dialling).or(listening) {
-        return wrong_usage(message);
-    }
     let command = VARIABLES.document(Cli::command());
     let invocation = match VARIABLES.apply(&command, env::args_os().collect(), env::vars_os()) {
         Ok(invocation) => invocation,
@@ -85,39 +71,6 @@ fn main() -> ExitCode {
             write_with_timeout(stderr, &invocation.explain(&message));
             ExitCode::FAILURE
         }
-    }
-}
-
-/// Returns the error for a setting that no longer exists, if the command line or the environment
-/// has one.
-fn removed_setting() -> Option<&'static str> {
-    let is_set = |flag, variable| {
-        env::args_os().any(|word| word.to_string_lossy().split('=').next() == Some(flag))
-            || env::var_os(variable).is_some()
-    };
-    if env::args_os().nth(1).is_some_and(|word| word == "move")
-        || is_set("--standby", "KVSTORE_GATEWAY_STANDBY")
-    {
-        Some(
-            "`move`, --standby and KVSTORE_GATEWAY_STANDBY were removed, because the live move \
-             could corrupt etcd. Convert etcd with kv_etcd instead, or remove the setting if your \
-             move has ended",
-        )
-    } else if is_set("--access", "KVSTORE_GATEWAY_ACCESS") {
-        Some(
-            "--access and KVSTORE_GATEWAY_ACCESS were removed, because the nodes now keep the \
-             users. Start the nodes with --root-password-file, remove this setting, and then \
-             create the users with `etcdctl user add`. See docs/reference/users.md",
-        )
-    } else if is_set("--auth-token-ttl", "KVSTORE_GATEWAY_AUTH_TOKEN_TTL") {
-        Some("--auth-token-ttl is now an option of the nodes: set it there")
-    } else if is_set("--no-discovery", "KVSTORE_GATEWAY_NO_DISCOVERY") {
-        Some(
-            "--no-discovery and KVSTORE_GATEWAY_NO_DISCOVERY were removed, because a gateway now \
-             lists only its --advertise URLs. Remove this setting",
-        )
-    } else {
-        None
     }
 }
 

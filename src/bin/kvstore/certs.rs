@@ -28,8 +28,6 @@ const SERVER_DAYS: u16 = 3650;
 const CLIENT_DAYS: u16 = 365;
 /// The CA must outlive the certificates that it signs.
 const CA_DAYS: u16 = 2 * SERVER_DAYS;
-/// The subcommands of release 0.1, which would otherwise be taken for a directory.
-const REMOVED: [&str; 8] = ["init", "node", "user", "gateway", "list", "renew", "revoke", "export"];
 
 /// The arguments of `kvstore certs`.
 #[derive(Debug, Args)]
@@ -39,7 +37,6 @@ const REMOVED: [&str; 8] = ["init", "node", "user", "gateway", "list", "renew", 
 )]
 pub(crate) struct CertsFlags {
     /// The directory for NAME.crt and NAME.key. If it has no ca.crt and ca.key, they are created
-    #[arg(value_parser = directory)]
     directory: PathBuf,
     /// The certificate's common name. With --client-cert-auth, that is the client's user
     #[arg(value_parser = name)]
@@ -53,16 +50,6 @@ pub(crate) struct CertsFlags {
     #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u16).range(1..=i64::from(SERVER_DAYS)))]
     days: Option<u16>,
-}
-
-fn directory(text: &str) -> Result<PathBuf, String> {
-    if REMOVED.contains(&text) {
-        return Err(format!(
-            "that subcommand was removed: run `kvstore certs DIRECTORY NAME [HOST...]`, or write \
-             ./{text}"
-        ));
-    }
-    Ok(text.into())
 }
 
 fn name(text: &str) -> Result<String, &'static str> {

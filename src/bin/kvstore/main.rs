@@ -24,7 +24,6 @@ use kvstore::server::config::{Flags, ServerConfig};
 use kvstore::server::{self, Ports, Server, StartError, prepare_process};
 use kvstore_cli::{
     GenerateFlags, Invocation, Variables, ignore_broken_pipe, one_line, print_error, print_help,
-    removed_tls_setting,
 };
 use kvstore_core::types::Incarnation;
 use kvstore_local_cluster::cleanup::end_with;
@@ -82,10 +81,6 @@ enum ServerCommand {
 fn main() -> ExitCode {
     pid_one::exit_on_signal();
     ignore_file_size_signal();
-    let replacement = "--cert-file, --key-file, --trusted-ca-file and --client-cert-auth";
-    if let Some(message) = removed_tls_setting("--tls", &["KVSTORE_NODE_TLS"], replacement) {
-        return wrong_usage(&message);
-    }
     let command = VARIABLES.document(Cli::command());
     let invocation = match VARIABLES.apply(&command, env::args_os().collect(), env::vars_os()) {
         Ok(invocation) => invocation,

@@ -21,7 +21,7 @@ use kvstore::client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore::client::{Error, Options, Rejection, WriteId};
 use kvstore_cli::{
     DialFlags, ENDPOINTS_VARIABLE, GenerateFlags, Nodes, Part, find_nodes, part_of_list,
-    print_error, removed_tls_setting,
+    print_error,
 };
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, NodeId, Sequence};
 use kvstore_protocol::client::Txn;
@@ -239,9 +239,6 @@ pub(crate) enum ClientCommand {
         /// Replace an existing file, once the new backup is complete
         #[arg(long)]
         force: bool,
-        /// Removed. It is accepted only to name its replacement.
-        #[arg(long, hide = true)]
-        keep: Option<String>,
     },
     /// Write the man pages and shell completions
     Generate(GenerateFlags),
@@ -405,11 +402,6 @@ impl Arguments {
     /// Parses the command line and the environment. Returns an error for invalid usage, and also
     /// for `--help` and `--version`.
     pub(crate) fn from_command_line() -> Result<Self, clap::Error> {
-        if let Some(message) =
-            removed_tls_setting("--tls", &["KVSTORE_TLS"], "--cacert, --cert and --key")
-        {
-            return Err(invalid(message));
-        }
         let mut arguments = Self::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
         arguments.login = user::read(arguments.user.take()).map_err(|error| {
             invalid(format!("cannot ask for the password ({error}): pass --user NAME:PASSWORD"))
@@ -532,10 +524,6 @@ impl Arguments {
             ClientCommand::Cas(cas) if cas.absent == cas.third.is_some() => {
                 Some("cas takes KEY OLD NEW, or --absent KEY NEW")
             }
-            ClientCommand::Backup { keep: Some(_), .. } => Some(
-                "--keep was removed: give each backup its own file name, and delete old files with \
-                 `find -mtime`",
-            ),
             ClientCommand::Bench(load) => load.conflict(),
             _ => None,
         }

@@ -117,7 +117,7 @@ impl Runner<'_> {
             ClientCommand::View | ClientCommand::Generate(_) => {
                 unreachable!("these need no runner")
             }
-            ClientCommand::Backup { file, force, .. } => self.backup(file, *force),
+            ClientCommand::Backup { file, force } => self.backup(file, *force),
             ClientCommand::Transfer { id } => done(self.output.done(&self.client.transfer(*id)?)),
             ClientCommand::Session(SessionCommand::List) => {
                 done(self.output.sessions(&self.client.sessions()?))
