@@ -444,14 +444,13 @@ fn installing_starts_nothing_and_the_services_need_their_settings() -> Result<()
     )
 }
 
-/// `tests/machines` runs the whole upgrade with the real package of 0.1.0, which takes minutes to
-/// build.
+/// `tests/machines` upgrades from the real package of 0.2.0, which takes minutes to build.
 #[test]
 fn settings_or_data_of_release_0_1_never_lead_to_a_new_or_open_cluster() -> Result<()> {
     let machines = installed_alone()?;
-    let upgrade = "/var/lib/dpkg/info/kvstore.preinst upgrade 0.1.0";
-    machines.run(1, &format!("{upgrade}; systemctl enable kvstore"))?;
-    machines.check(1, &format!("! {upgrade} 2>&1"), "Upgrading from 0.1")?;
+    let upgrade_from = "/var/lib/dpkg/info/kvstore.preinst upgrade";
+    machines.run(1, &format!("systemctl enable kvstore; {upgrade_from} 0.2.0"))?;
+    machines.check(1, &format!("! {upgrade_from} 0.1.0 2>&1"), "Upgrade to kvstore 0.2 first")?;
 
     machines.run(1, "touch /run/kvstore-bootstrap /etc/kvstore/node.env")?;
     for unit in ["kvstore", "kv-gateway"] {

@@ -170,8 +170,8 @@ def replace_machine(lab):
         first.run("systemctl start kvstore")
 
 
-def restart_members(lab):
-    """Upgrades to the same package, one machine at a time."""
+def upgrade_members(lab):
+    """Upgrades to the package on each member's machine, one machine at a time."""
     step("upgrading the members")
     with application(lab, "/app/upgrade"):
         for machine in members(lab):
@@ -248,59 +248,32 @@ def debian(lab):
     check_access(lab)
     reboot_and_cut_power(lab)
     replace_machine(lab)
-    restart_members(lab)
+    upgrade_members(lab)
     restore(lab)
     limit_memory(lab)
 
 
-def install_previous_release(lab):
-    """Installs nodes and gateways as the guide of 0.1.0 did, with the guide's greeting."""
-    step("installing 0.1.0")
-    [package] = fetched("previous-package").glob("kvstore_0.1.0_*.deb")
-    addresses = " ".join(machine.address for machine in members(lab))
-    lab.workstation.copy_in(package)
-    lab.workstation.run(f"dpkg --extract {package.name} old; old/usr/bin/kvstore certs init prod {addresses}")
-    for machine in members(lab):
-        number, address = machine.number, machine.address
-        lab.workstation.run(f"""
-            old/usr/bin/kvstore certs gateway {address} --name gateway-{number}
-            scp {package.name} certs/node-{number}.pem certs/gateway-{number}.pem {address}:""")
-        machine.run(f"""
-            apt install ./{package.name}
-            rm {package.name}
-            kvstore-setup node node-{number}.pem {addresses}
-            kvstore-setup gateway gateway-{number}.pem {address} {addresses}
-            systemctl enable --now kvstore kv-gateway kvstore-backup.timer""")
-    client = "old/usr/bin/kv_client --endpoints 10.0.0.1:9001 --tls certs/admin.pem"
-    lab.workstation.run(f"{client} --timeout-ms 60000 put /app/greeting hello")
-    same_last = f"{client} status | awk '$1 ~ /^[123]$/ {{ print $8 }}' | uniq -c | grep -w 3"
-    wait_for_success(lab.workstation, same_last)
-
-
 def debian_upgrade(lab):
-    """Upgrades from the package of 0.1.0, which neither an unattended upgrade nor a skipped step may harm."""
+    """Upgrades from the previous release's package, one machine at a time, under writes."""
     in_parallel(lab.boot, [*MEMBERS, CLIENT])
-    install_previous_release(lab)
-    stop, install, *move_aside = commands("Upgrading from 0.1")[0].splitlines()
-    for machine in members(lab):
-        step(f"upgrading {machine.name}")
-        lab.workstation.run(f"scp build/kvstore_*.deb {machine.address}:")
-        assert "Upgrading from 0.1" in machine.run(f"! {install} 2>&1")
-        machine.run("systemctl is-active kvstore; dpkg-query --show kvstore | grep -F 0.1.0")
-        machine.run(f"{stop}\n{install}")
-        for unit in "kvstore", "kv-gateway":
-            assert machine.attempt(f"systemctl start {unit}").returncode != 0, f"{unit} runs on the old settings"
-        machine.run("\n".join(move_aside))
+    client = lab.machines[CLIENT]
+    # The guide installs the package that is in `build`.
+    [previous] = fetched("previous-package").glob("kvstore_*.deb")
+    lab.workstation.copy_in(previous)
+    lab.workstation.run(f"mkdir new; mv build/kvstore_*.deb new; mv {previous.name} build")
+    install_cluster(lab)
+    install_local_gateway(lab, client)
+    old_version = client.run("kvstore --version")
 
-    step("restoring the data of 0.1.0")
-    lab.workstation.run("mv certs certs-0.1")
-    install_members(lab, members(lab))
-    restore_from(lab, "backup=/var/lib/kvstore/data-0.1")
-    old_login = "--cacert certs/ca.crt --cert certs-0.1/admin.pem --key certs-0.1/admin.pem"
-    old_client = lab.workstation.attempt(f"etcdctl --endpoints https://10.0.0.1:2379 {old_login} get /app/greeting")
-    assert old_client.returncode != 0, "a certificate of 0.1.0 still gives access"
-    operate(lab, commands("Adding users")[0])
-    install_local_gateway(lab, lab.machines[CLIENT])
+    for machine in [*members(lab), client]:
+        machine.run("rm kvstore_*.deb")
+        lab.workstation.run(f"scp new/kvstore_*.deb {machine.address}:")
+    upgrade_members(lab)
+    step("upgrading the gateway")
+    client.run(commands("Upgrading")[0])
+    wait_for_gateway(client)
+    for machine in [*members(lab), client]:
+        assert machine.run("kvstore --version") != old_version, f"{machine.name} still has {old_version}"
     check_access(lab)
 
 
