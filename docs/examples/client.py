@@ -10,7 +10,7 @@
 import collections, itertools, random, socket, struct, sys, time
 
 CLIENT_HELLO, SERVER_HELLO, REQUEST, RESPONSE = 2, 3, 6, 7
-ERROR, NOT_LEADER, NO_LEADER, BUSY, REUSED, EXPIRED, LOST, FORBIDDEN, STORE = 8, 1, 2, 3, 6, 7, 9, 15, 16
+ERROR, NOT_LEADER, NO_LEADER, BUSY, REUSED, EXPIRED, LOST, STORE = 8, 1, 2, 3, 6, 7, 9, 16
 WATCH_CREATED, EVENTS = 19, 20
 NONE = b"\x00"
 STORE_ERRORS = (None, "compacted", "future revision", "lease not found", "lease exists", "key not found", "empty key",
@@ -172,7 +172,7 @@ class Client:
             kind = response.u8()
             if kind == ERROR:
                 code = response.u8()
-                assert code in (STORE, FORBIDDEN), "this node cannot serve the watch"
+                assert code == STORE, "this node cannot serve the watch"
                 raise NotApplied(STORE_ERRORS[response.u8()] if code == STORE else response.blob().decode())
             if kind == WATCH_CREATED:
                 self.watch_from, self.watch_resumed, created = self.watch_from or response.revision + 1, True, True

@@ -17,7 +17,6 @@
 use kvstore_core::raft::{Priority, ProposeError};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
-use kvstore_core::wire::cluster_version::USERS;
 use kvstore_protocol::client::properties::{Flag, Subject, Timing};
 use kvstore_protocol::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
 use kvstore_protocol::client::{Command, RequestBody, RequestError, RequestResult, ResponseBody};
@@ -28,11 +27,6 @@ use super::requests::{PendingRequest, digest_of};
 use super::transport::{Transport, busy};
 
 impl Replica {
-    /// Returns whether all members understand the formats for users.
-    pub(crate) fn supports_users(&self) -> bool {
-        self.configuration().is_none_or(|configuration| configuration.cluster_version >= USERS)
-    }
-
     /// Notes that a request has used its token. Unless its connection has a certificate, also
     /// charges it to its user's share of each limit. A login is charged to its host, and all other
     /// requests without a valid user share one account.
@@ -136,7 +130,7 @@ impl Replica {
             return;
         }
         let leader = match self.leader() {
-            Some(leader) if self.has_caught_up() && self.supports_users() => leader,
+            Some(leader) if self.has_caught_up() => leader,
             _ => return self.user_upkeep.postpone(now),
         };
         // A watch needs its token to resume on another node, however long it has been idle.
@@ -160,7 +154,7 @@ impl Replica {
     /// Proposes a command that no client waits for. If that fails, its sender repeats it for as
     /// long as it matters.
     pub(super) fn propose_user_command(&mut self, now: Instant, command: UserCommand) {
-        if self.supports_users() && self.space.check_renewal(&self.raft, &self.state).is_ok() {
+        if self.space.check_renewal(&self.raft, &self.state).is_ok() {
             let timestamp = self.cluster_time(now);
             let command = Command::Users(command).to_bytes();
             self.space.on_lease_entries(command.len());
@@ -204,5 +198,5 @@ impl Replica {
 
 /// Returns whether a request only asks for the state of the cluster.
 fn is_status(body: &RequestBody) -> bool {
-    matches!(body.properties().subject, Subject::Status) && !body.has(Flag::NeedsUsers)
+    matches!(body.properties().subject, Subject::Status) && !body.has(Flag::Login)
 }

@@ -9,10 +9,9 @@ use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, ClusterTime, LeaseId, LogIndex, NodeId, Revision};
-use kvstore_core::wire::cluster_version::LARGE_REQUESTS;
+use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_core::wire::{MAX_RESPONSE_BYTES, USUAL_REQUEST_BYTES};
 use kvstore_protocol::client::properties::{Flag, Properties, Route, Timing};
 use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
@@ -58,7 +57,6 @@ impl Replica {
         if self.raft.status().is_quarantined() && !pending.request.body.has(Flag::Unjoined) {
             return Err(self.not_leader());
         }
-        self.fit_to_cluster_version(&mut pending)?;
         if let Some(leader) = self.relay_target(&pending) {
             // The leader checks the user, but it may have been started without the root password.
             if self.awaits_root() {
@@ -100,29 +98,6 @@ impl Replica {
             Timing::Read => self.on_read(now, pending)?,
             Timing::Stale => self.on_stale_read(now, pending)?,
             Timing::Clock => self.leases.arrived.push(pending),
-        }
-        Ok(())
-    }
-
-    /// Rejects a request that a member of an older release could not decode, or removes the fields
-    /// that such a member does not know.
-    fn fit_to_cluster_version(&self, pending: &mut PendingRequest) -> RequestResult {
-        if !self.supports_users() {
-            if pending.request.body.has(Flag::NeedsUsers) {
-                return Err(RequestError::Malformed(
-                    "users need cluster version 0.2: upgrade all nodes".into(),
-                ));
-            }
-            // Authentication is off, and a member of release 0.1 could decode neither field.
-            pending.requester.proof = None;
-            pending.author = Author::Anonymous;
-        }
-        // A member of release 0.1 could decode a larger write neither as an entry nor as a relayed
-        // request.
-        if let RequestBody::Write(write) = &pending.request.body
-            && self.configuration().is_some_and(|latest| latest.cluster_version < LARGE_REQUESTS)
-        {
-            kvstore_store::check_write_size(&write.operation, USUAL_REQUEST_BYTES)?;
         }
         Ok(())
     }
@@ -242,8 +217,7 @@ impl Replica {
         }
         let body = &pending.request.body;
         let asking = UnresponsiveLeader { id: leader.id, term: self.raft.term(), relay: true };
-        let is_asked =
-            pending.request.unresponsive_leader == Some(asking) && !body.has(Flag::Direct);
+        let is_asked = pending.request.unresponsive_leader == Some(asking);
         let is_wanted = body.is_for_leader() && (is_asked || self.relays_unasked(pending));
         (is_wanted && self.membership.members.is_linked(leader)).then_some(leader)
     }
@@ -360,10 +334,6 @@ impl Replica {
         has_waited: bool,
     ) -> RequestResult {
         kvstore_store::check_write(&write)?;
-        // The check above also runs on old log entries, so it must accept this operation.
-        if matches!(write.operation, Operation::Follow { .. }) {
-            return Err(RequestError::Store(StoreError::OutOfStep));
-        }
         if self.state.is_recorded(&write) {
             if let ClientId::Named(_) = write.client {
                 return self.on_read(now, pending);
@@ -634,8 +604,6 @@ impl Replica {
         } else if pending.awaits_authorization {
             self.serve(now, pending);
             return 0;
-        } else if self.state.has_unfinished_move() && pending.request.body.has(Flag::Keys) {
-            RequestError::Store(StoreError::Following)
         } else if let RequestBody::Write(write) = &pending.request.body {
             // Any other write in the read queue is a retry that has already been applied.
             return self.respond_with_recorded(now, &write.clone(), pending);
@@ -686,7 +654,7 @@ impl Replica {
         ResponseBody::History(
             self.state.history(),
             quota,
-            self.state.following().cloned().map(Box::new),
+            self.state.move_record().cloned().map(Box::new),
         )
     }
 

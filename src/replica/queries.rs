@@ -195,7 +195,7 @@ impl Replica {
             cluster_time: self.state.cluster_time(),
             disk: self.space.disk_status(),
             quota: self.space.quota_status(&self.raft, &self.state),
-            following: self.state.following().cloned(),
+            move_record: self.state.move_record().cloned(),
             security: SecurityStatus::default(), // Filled in by the transport.
             version: env!("CARGO_PKG_VERSION").to_owned(),
             members: self.membership.members.all_addresses(&self.raft),

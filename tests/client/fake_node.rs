@@ -304,10 +304,7 @@ impl Store {
                 self.range(range)
             }
             RequestBody::Status => ResponseBody::Status(Box::new(self.status())),
-            // This is how version 0.1.0 responds.
-            RequestBody::Warnings => {
-                return reject(RequestError::Malformed("unknown request type".into()));
-            }
+            RequestBody::Warnings => ResponseBody::Warnings(Vec::new()),
             RequestBody::Members | RequestBody::ChangeMembers { .. } => {
                 return reject(RequestError::Members(
                     "this node has no cluster to change".to_owned(),
@@ -397,7 +394,7 @@ impl Store {
             cluster_time: ClusterTime::ZERO,
             disk: DiskStatus { fsync: true, free_bytes: 3 << 30, reserve_bytes: 1 << 20 },
             quota: QuotaStatus::default(),
-            following: None,
+            move_record: None,
             security: SecurityStatus::default(),
             version: "0.1.0".into(),
             members: self.members.clone(),

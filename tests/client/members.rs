@@ -117,7 +117,7 @@ fn noting(mut later: impl FnMut(usize) -> Reaction + Send + 'static) -> FakeNode
 #[test]
 fn wait_for_a_committed_change_survives_a_failed_poll() {
     let node = noting(|looks| match looks {
-        1 => reject(RequestError::Forbidden("for a moment".to_owned())),
+        1 => reject(RequestError::Malformed("for a moment".to_owned())),
         _ => list(5, &[(2, 1)]),
     });
     assert_eq!(

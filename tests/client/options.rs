@@ -32,8 +32,8 @@ fn range() -> Range {
 
 /// Returns the first request that `call` sends.
 fn request_of(call: impl FnOnce(&Client) -> Option<Error>) -> RequestBody {
-    let node = FakeNode::alone(Box::new(|_| reject(RequestError::Forbidden(String::new()))));
-    assert_eq!(call(&client_of(&node)).map(|error| error.code()), Some("forbidden"));
+    let node = FakeNode::alone(Box::new(|_| reject(RequestError::Malformed(String::new()))));
+    assert_eq!(call(&client_of(&node)).map(|error| error.code()), Some("malformed"));
     node.requests.try_recv().unwrap().body
 }
 

@@ -3,48 +3,31 @@
 
 use std::fs;
 use std::mem::discriminant;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use bytes::BytesMut;
-use kvstore::client::unstable::Admin;
-use kvstore::client::{Error, StoreError};
-use kvstore::replica::whole_state;
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
-use kvstore_local_cluster::{Cluster, TIMEOUT};
-use kvstore_protocol::client::{
-    FollowStage, FollowStep, Operation, Request, Response, ResponseBody,
-};
+use kvstore_local_cluster::Cluster;
+use kvstore_protocol::client::{Request, Response, ResponseBody};
 use kvstore_protocol::hello::{
     ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello,
 };
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
-use kvstore_storage::{FileDisk, inspect};
-use kvstore_store::SessionLimits;
-use serde_json::Value;
-use testkit::setup::{bootstrapped, client_of, kv, prepared_with, program, run};
+use testkit::golden::{assert_rejected, assert_transcript, commands, copy_directory, golden};
+use testkit::setup::{kv, prepared_with, program, run};
 
 use crate::raw::Raw;
 
+/// The releases whose data directories this build starts on.
+const RELEASES: [&str; 1] = ["0.2.0"];
+
 /// Runs `check` on the folder of each release.
 fn for_each_release(check: impl Fn(&Path) -> Result<()>) -> Result<()> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
-    let paths =
-        fs::read_dir(root)?.map(|entry| Ok(entry?.path())).collect::<Result<Vec<PathBuf>>>()?;
-    ensure!(paths.iter().any(|path| path.ends_with("0.1.0")), "the first release is missing");
-    let releases = paths.iter().filter(|path| path.is_dir() && **path != live_move());
-    for release in releases {
-        check(release).with_context(|| release.display().to_string())?;
-    }
-    Ok(())
-}
-
-/// Returns the folder with the data directories that a live move from etcd has filled.
-fn live_move() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/live-move")
+    RELEASES.into_iter().try_for_each(|release| check(&golden(release)).context(release))
 }
 
 /// Starts a node on the data directory that `fill` creates.
@@ -57,53 +40,21 @@ fn started(fill: impl FnOnce(&Cluster) -> Result<()>) -> Result<Cluster> {
 }
 
 fn started_on_a_copy(directory: &Path) -> Result<Cluster> {
+    started(|cluster| copy_directory(directory, &cluster.data(0)))
+}
+
+/// Starts a node that is restored from `file`.
+fn restored_from(file: &Path) -> Result<Cluster> {
     started(|cluster| {
-        fs::create_dir_all(cluster.data(0))?;
-        for file in fs::read_dir(directory)? {
-            let file = file?;
-            // Unlike `fs::copy`, this also gives a writable file if the checkout is read-only.
-            fs::write(cluster.data(0).join(file.file_name()), fs::read(file.path())?)?;
-        }
+        let mut restore = Command::new(program());
+        restore.arg("restore").arg(file).arg("--data-dir").arg(cluster.data(0));
+        restore.args(["--id", "1", "--port", &cluster.port(0).to_string()]);
+        // By default, the first revision would depend on the date.
+        restore.args(["--revision", "1000000"]);
+        let output = run(restore, b"")?;
+        ensure!(output.status == 0, "{output:?}");
         Ok(())
     })
-}
-
-/// Splits a file at its `$ ARGUMENTS` lines, and returns the arguments with the lines that follow
-/// them.
-fn commands(text: &str) -> Vec<(&str, &str)> {
-    let text = text.strip_prefix("$ ").expect("the file starts with a command");
-    text.split("\n$ ").map(|part| part.split_once('\n').expect("a command has output")).collect()
-}
-
-/// Runs the commands in `transcript`. The output may have more JSON fields than were recorded.
-fn assert_transcript(cluster: &Cluster, transcript: &Path) -> Result<()> {
-    let objects =
-        |text: &str| text.lines().map(serde_json::from_str::<Value>).collect::<Result<Value, _>>();
-    for (arguments, recorded) in commands(&fs::read_to_string(transcript)?) {
-        let script =
-            format!("exec \"$0\" --port {} --timeout-ms 20000 --json {arguments}", cluster.port(0));
-        let mut shell = Command::new("sh");
-        shell.args(["-c", &script]).arg(program().with_file_name("kv_client"));
-        let output = run(shell, b"")?;
-        let recorded = objects(recorded)?;
-        let mut printed = objects(output.text())?;
-        remove_new_fields(&mut printed, &recorded);
-        assert_eq!(printed, recorded, "{}: {arguments}: {}", transcript.display(), output.stderr);
-    }
-    Ok(())
-}
-
-/// Removes the fields that `recorded` lacks, at every level.
-fn remove_new_fields(printed: &mut Value, recorded: &Value) {
-    match printed {
-        Value::Object(fields) => fields.retain(|name, field| {
-            recorded.get(name).inspect(|recorded| remove_new_fields(field, recorded)).is_some()
-        }),
-        Value::Array(items) => {
-            (0..).zip(items).for_each(|(at, item)| remove_new_fields(item, &recorded[at]))
-        }
-        _ => {}
-    }
 }
 
 /// One frame of a `.frames` file.
@@ -185,8 +136,9 @@ fn assert_response(node: &mut Raw, recorded: &Response) -> Result<()> {
     }
     assert_eq!((response.id, response.revision), (recorded.id, recorded.revision), "{response:?}");
     match recorded.body {
-        // These report times, addresses or the machine's capacity.
+        // These report times, addresses, or the machine's capacity and speed.
         ResponseBody::Status(_)
+        | ResponseBody::Warnings(_)
         | ResponseBody::Members(_)
         | ResponseBody::History(..)
         | ResponseBody::Lease(_) => {
@@ -209,21 +161,7 @@ fn data_directory_of_each_release_keeps_its_keys_leases_history_and_sessions() -
 #[test]
 fn backup_of_each_release_restores_its_keys_and_leases() -> Result<()> {
     for_each_release(|release| {
-        let cluster = started(|cluster| {
-            let mut restore = Command::new(program());
-            restore
-                .arg("restore")
-                .arg(release.join("backup"))
-                .arg("--data-dir")
-                .arg(cluster.data(0));
-            restore.args(["--id", "1", "--port", &cluster.port(0).to_string()]);
-            // By default, the first revision would depend on the date.
-            restore.args(["--revision", "1000000"]);
-            let output = run(restore, b"")?;
-            ensure!(output.status == 0, "{output:?}");
-            Ok(())
-        })?;
-        assert_transcript(&cluster, &release.join("keys.txt"))
+        assert_transcript(&restored_from(&release.join("backup"))?, &release.join("keys.txt"))
     })
 }
 
@@ -278,69 +216,31 @@ fn client_of_each_release_gets_the_responses_that_its_own_node_sent() -> Result<
     })
 }
 
+/// Such a backup has the format of the snapshot files that a node still writes.
 #[test]
-fn directory_of_a_completed_live_move_keeps_its_data_and_accepts_writes() -> Result<()> {
-    for directory in ["in-log", "in-snapshot"] {
-        let cluster = started_on_a_copy(&live_move().join(directory))?;
-        assert_transcript(&cluster, &live_move().join("keys.txt"))?;
-        assert_eq!(client_of(&cluster, &[0], TIMEOUT)?.put("key", "value")?.revision.0, 9);
+fn backup_of_release_0_1_restores_its_keys_and_leases() -> Result<()> {
+    assert_transcript(&restored_from(&golden("0.1.0/backup"))?, &golden("0.1.0/keys.txt"))
+}
+
+/// Loading the snapshot checks that this build computes the digest that the old one saved.
+#[test]
+fn directory_with_a_completed_live_move_in_its_snapshot_keeps_its_data() -> Result<()> {
+    let cluster = started_on_a_copy(&golden("live-move/in-snapshot"))?;
+    assert_transcript(&cluster, &golden("live-move/keys.txt"))?;
+    ensure!(cluster.status(0)?.move_record.is_some());
+    ensure!(kv(&cluster, 0, "put key value")?.status == 0);
+    Ok(())
+}
+
+/// `tests/faults/upgrades.rs` follows the steps in the error.
+#[test]
+fn directory_that_needs_release_0_1_is_rejected_and_left_unchanged() -> Result<()> {
+    for name in ["0.1.0/directory", "live-move/in-log", "live-move/unfinished"] {
+        let cluster = prepared_with(1, &["--join"])?;
+        copy_directory(&golden(name), &cluster.data(0))?;
+        // A start that goes on would delete this unfinished file.
+        fs::write(cluster.data(0).join("snapshot.tmp"), "unfinished")?;
+        assert_rejected(&cluster, 0, "still needs the formats of kvstore 0.1").context(name)?;
     }
-    Ok(())
-}
-
-/// Otherwise, a member that replays the log would be quarantined by members that have loaded a
-/// snapshot.
-#[test]
-fn log_of_a_live_move_replays_to_the_digest_that_the_old_build_saved() -> Result<()> {
-    let digest = |directory| -> Result<u64> {
-        let found = inspect(&mut FileDisk::read_only(&live_move().join(directory))?)
-            .recovered
-            .context("no data")?;
-        let (_, state) = whole_state(found.snapshot, found.entries, SessionLimits::STANDARD)?
-            .context("no state")?;
-        Ok(state.digest())
-    };
-    assert_eq!(digest("in-log")?, digest("in-snapshot")?);
-    Ok(())
-}
-
-#[test]
-fn directory_of_an_unfinished_live_move_serves_no_keys_and_says_why() -> Result<()> {
-    let cluster = started_on_a_copy(&live_move().join("unfinished"))?;
-    for command in ["put key value", "get colour", "get colour --stale", "scan", "lease list"] {
-        let output = kv(&cluster, 0, command)?;
-        ensure!(output.status != 0 && output.stderr.contains("unfinished live move"), "{output:?}");
-    }
-    Ok(())
-}
-
-#[test]
-fn old_gateway_cannot_begin_a_live_move() -> Result<()> {
-    let cluster = bootstrapped(1)?;
-    let client = client_of(&cluster, &[0], TIMEOUT)?;
-    let step = FollowStep::Claim {
-        source: 1,
-        addresses: Vec::new(),
-        unless_after: FollowStage::Following,
-    };
-    assert_eq!(
-        client.write(Operation::Follow { owner: 1, step }).err(),
-        Some(Error::Store(StoreError::OutOfStep))
-    );
-    client.put("key", "value")?;
-    Ok(())
-}
-
-#[test]
-fn root_password_stops_the_start_while_the_cluster_has_version_0_1() -> Result<()> {
-    let mut cluster = started_on_a_copy(&live_move().with_file_name("0.1.0").join("directory"))?;
-    cluster.signal(0, rustix::process::Signal::KILL)?;
-    cluster.wait_for_exit(0)?;
-    let file = tempfile::NamedTempFile::new()?;
-    fs::write(&file, "secret")?;
-    let mut command = cluster.command(0);
-    command.arg("--root-password-file").arg(file.path());
-    let output = run(command, b"")?;
-    ensure!(output.stderr.contains("a root password needs cluster version 0.2"), "{output:?}");
     Ok(())
 }

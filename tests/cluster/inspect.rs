@@ -237,7 +237,7 @@ fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()>
         Storage::open(disk, NodeId(1), StorageOptions::default(), Incarnation(5))?;
     let member = Member { id: NodeId(1), incarnation: found.incarnation };
     let configuration =
-        Configuration::bootstrap(ClusterId(1), 1, [(member, "127.0.0.1:9001".to_owned())])
+        Configuration::bootstrap(ClusterId(1), 2, [(member, "127.0.0.1:9001".to_owned())])
             .context("a member")?;
     let payloads = [Payload::Configuration(configuration.clone()), entry];
     let entry = |(index, payload)| Entry::new(LogIndex(index), Term(0), ClusterTime(0), payload);

@@ -95,7 +95,7 @@ fn greetings() -> Vec<(&'static str, Vec<u8>)> {
         term: Term(3),
         leader: Some(NodeId(1)),
         members: vec![member(1, "10.0.0.1:9001"), member(2, "10.0.0.2:9001"), member(3, "")],
-        cluster_version: 1,
+        cluster_version: 2,
     };
     let message = "frame payload of 4000000 bytes exceeds this connection's limit of 3158016 bytes"
         .to_owned();
@@ -160,7 +160,7 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
             quota_bytes: 1 << 30,
             alarm: String::new(),
         },
-        following: None,
+        move_record: None,
         security: SecurityStatus::default(),
         version: "0.1.0".to_owned(),
         members: vec![member(2, "h:1")],
@@ -335,7 +335,6 @@ fn each_error_code_is_listed_as_definite_or_unknown() {
         RequestError::NoCluster(text()),
         RequestError::Members(text()),
         RequestError::MembersMoved,
-        RequestError::Forbidden(text()),
         RequestError::Store(StoreError::EmptyKey),
     ];
     let rows: Vec<Vec<&str>> = DOCUMENT

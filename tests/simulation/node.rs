@@ -32,6 +32,7 @@ use super::plan::{NodeLimits, Timing};
 use super::rng::Rng;
 use super::slowness::SyncDelay;
 use super::users;
+use super::world::NEW_RELEASE;
 
 /// How long a turn waits for a log write, as on a real disk. A slower write completes in the
 /// background.
@@ -223,7 +224,7 @@ impl SimNode {
             unmounted: None,
             purpose: Purpose::Node,
             peers: Vec::new(),
-            installed: VersionRange::SUPPORTED,
+            installed: NEW_RELEASE,
             process: None,
             is_on: true,
             slow_until,
@@ -290,7 +291,7 @@ impl SimNode {
     fn reopen(&self, segment_bytes: u64) -> Recovered {
         assert!(self.process.is_none(), "the disk is in use");
         let Member { id, incarnation } = self.member();
-        let versions = VersionRange::SUPPORTED;
+        let versions = NEW_RELEASE;
         let options = storage::StorageOptions { segment_bytes, sync: true, versions };
         self.disk.end_process(End::Kill);
         let (_, recovered) =

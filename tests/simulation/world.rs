@@ -38,6 +38,7 @@ use kvstore_protocol::hello::ServerHello;
 use kvstore_storage::JobKind;
 use testkit::sim_disk::{End, SimDisk};
 
+pub(crate) use self::releases::NEW as NEW_RELEASE;
 use super::checker::Checker;
 use super::clients::{SimClient, Workload};
 use super::coordination::{Guarantees, Requests};

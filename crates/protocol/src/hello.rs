@@ -143,8 +143,7 @@ pub struct Process {
 layout! { struct Process { member, boot, advertise } }
 
 /// Proves that the sender has the private key of a data directory. The accepting node sends its
-/// proof in response to the first hello, and the dialling node responds with its own. Nodes of
-/// release 0.1 neither send nor receive one.
+/// proof in response to the first hello, and the dialling node responds with its own.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     /// The sender's key.

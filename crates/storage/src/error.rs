@@ -106,6 +106,27 @@ pub enum OpenError {
         /// The version error, whose message says which release to install.
         cause: ClusterVersionError,
     },
+    /// The directory has cluster version 0.1, or its log has a command that only release 0.1 wrote.
+    #[error(
+        "{path} still needs the formats of kvstore 0.1, which this release does not read; nothing \
+         was changed. Run kvstore 0.2 on this node and on every node that still has 0.1, wait \
+         until the cluster version is 0.2, make this node take a snapshot, and then upgrade it \
+         (see \"Data of release 0.1\" in docs/reference/operations-reference.md)"
+    )]
+    OldFormats {
+        /// The path of the directory.
+        path: String,
+    },
+    /// The directory has the incomplete data of a live move that release 0.1 did not finish.
+    #[error(
+        "{path} has the incomplete data of an unfinished live move from etcd; nothing was changed. \
+         Keep using etcd, and convert its data directories instead (see \"Data of release 0.1\" in \
+         docs/reference/operations-reference.md)"
+    )]
+    UnfinishedMove {
+        /// The path of the directory.
+        path: String,
+    },
     /// A record has a valid checksum, but this build cannot decode it.
     #[error(
         "{path} has a record at offset {offset} that is intact but cannot be decoded ({cause}): \

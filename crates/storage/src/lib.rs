@@ -314,6 +314,7 @@ impl Storage {
             known,
             &mut survey,
         )?;
+        disk.occupy()?;
         let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
         let ClassifiedFiles { spares, useless } =
             recovery::sort_files(&mut *disk, options, snapshot)?;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kvstore_core::time::Duration;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
     ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence,
 };
 use kvstore_core::wire::entry::{Entry, Payload};
-use kvstore_protocol::client::properties::Effect;
 use kvstore_protocol::client::users::{Author, UserCommand};
 use kvstore_protocol::client::{
     Command, Operation, Outcome, RequestError, RequestResult, StoreError, Write,
@@ -51,12 +51,9 @@ enum Report {
 
 /// The client that sent a write, as far as the log entry describes it.
 #[derive(Default)]
-struct Caller<'a> {
+struct Caller {
     account: Account,
     author: Author,
-    /// The key prefixes that the client may write, or `None` if no lease needs to be checked
-    /// against them.
-    writable: Option<&'a [Bytes]>,
 }
 
 impl StateMachine {
@@ -75,13 +72,7 @@ impl StateMachine {
             Command::AuthenticatedWrite(account, write) => {
                 self.apply_write(index, timestamp, Caller { account, ..Caller::default() }, write)
             }
-            Command::RestrictedWrite(account, prefixes, write) => self.apply_write(
-                index,
-                timestamp,
-                Caller { account, author: Author::Anonymous, writable: Some(&prefixes) },
-                write,
-            ),
-            Command::UserWrite(mut account, author, prefixes, write) => {
+            Command::UserWrite(mut account, author, write) => {
                 // A named session belongs to its account, and several users can share a
                 // certificate.
                 if matches!(write.client, ClientId::Named(_))
@@ -89,12 +80,7 @@ impl StateMachine {
                 {
                     account = Account::of_owner(user);
                 }
-                self.apply_write(
-                    index,
-                    timestamp,
-                    Caller { account, author, writable: prefixes.as_deref() },
-                    write,
-                )
+                self.apply_write(index, timestamp, Caller { account, author }, write)
             }
             Command::Users(command) => self.apply_user_command(index, timestamp, command),
             Command::ExpireSessions => {
@@ -149,8 +135,7 @@ impl StateMachine {
         timestamp: ClusterTime,
         cutoff: ClusterTime,
     ) -> Applied {
-        let expired =
-            if self.has_unfinished_move() { None } else { self.leases.expired(cutoff).next() };
+        let expired = self.leases.expired(cutoff).next();
         let plan = expired.map(|id| Plan::end_lease(&self.leases, id)).unwrap_or_default();
         self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::LeaseExpired(expired))))
     }
@@ -201,7 +186,7 @@ impl StateMachine {
         let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
         check_write(&write)?;
         self.authorize_write(author, &write)?;
-        let (plan, summary) = self.plan(&Caller::default(), &write);
+        let (plan, summary) = self.plan(Account::ANONYMOUS, &write);
         if let Summary::Failed(error) = summary {
             return Err(RequestError::Store(error));
         }
@@ -284,7 +269,7 @@ impl StateMachine {
         &mut self,
         index: LogIndex,
         timestamp: ClusterTime,
-        caller: Caller<'_>,
+        caller: Caller,
         write: Write,
     ) -> Applied {
         self.other_work_bytes += match &write.operation {
@@ -300,7 +285,7 @@ impl StateMachine {
             self.advance(index, timestamp);
             return Applied::Rejected(error);
         }
-        let (mut plan, mut summary) = self.plan(&caller, &write);
+        let (mut plan, mut summary) = self.plan(caller.account, &write);
         if let Err(error) = self.check_quota(&plan) {
             plan.steps.clear();
             summary = Summary::Failed(error);
@@ -326,12 +311,8 @@ impl StateMachine {
         })
     }
 
-    /// Decides what `write` would do if it is new.
-    fn plan(
-        &self,
-        &Caller { account, writable, .. }: &Caller<'_>,
-        write: &Write,
-    ) -> (Plan, Summary) {
+    /// Decides what `write`, which `account` has sent, would do if it is new.
+    fn plan(&self, account: Account, write: &Write) -> (Plan, Summary) {
         let done = |step| (Plan::of(step), Summary::Done);
         let unchanged = |summary| (Plan::default(), summary);
         let put = |key: &Bytes, value: &Bytes| {
@@ -339,10 +320,6 @@ impl StateMachine {
         };
         let store = &self.keyspace.store;
         match &write.operation {
-            Operation::Follow { owner, step } => self.plan_follow(*owner, step),
-            operation if self.has_unfinished_move() && operation.has(Effect::ChangesData) => {
-                unchanged(Summary::Failed(StoreError::Following))
-            }
             Operation::Put { key, value } => put(key, value),
             Operation::Delete { key } if store.pair(key).is_some() => {
                 done(Step::Delete(key.clone()))
@@ -353,9 +330,7 @@ impl StateMachine {
                     current => unchanged(Summary::mismatch(current)),
                 }
             }
-            Operation::Txn(txn) => {
-                Plan::txn(&self.keyspace, txn, &mut |id| self.leases.check_access(id, writable))
-            }
+            Operation::Txn(txn) => Plan::txn(&self.keyspace, txn, &self.leases),
             // Closing the writer's session never reports `NotFound`. If that session does not
             // exist, the session check either opens it first or rejects this write.
             Operation::CloseSession { client }
@@ -377,10 +352,12 @@ impl StateMachine {
                     Err(error) => unchanged(Summary::Failed(error)),
                 }
             }
-            &Operation::RevokeLease { id } => match self.leases.check_access(id, writable) {
-                Ok(()) => (Plan::end_lease(&self.leases, id), Summary::Done),
-                Err(error) => unchanged(Summary::Failed(error)),
-            },
+            &Operation::RevokeLease { id } if self.leases.contains(id) => {
+                (Plan::end_lease(&self.leases, id), Summary::Done)
+            }
+            &Operation::RevokeLease { id } => {
+                unchanged(Summary::Failed(StoreError::LeaseNotFound(id)))
+            }
             Operation::ChangeUsers(change) => match self.users.table.changed(change) {
                 Ok(table) => done(Step::SetUsers(Arc::new(table))),
                 Err(error) => unchanged(Summary::Failed(StoreError::Auth(error))),
@@ -460,7 +437,6 @@ impl StateMachine {
             &Step::SetHistoryAge(max_age_ms) => {
                 self.keyspace.history.limits.max_age_ms = max_age_ms
             }
-            Step::Follow(owner, step) => self.follow(*owner, step),
             Step::CloseSession(client) => self.sessions.close(client, self.cluster_time),
         }
         true
@@ -476,12 +452,7 @@ impl StateMachine {
 
     /// Deletes some of the `count` keys from `first` onwards. If `lease` is given, only its keys
     /// count. Returns whether it has deleted them all.
-    pub(super) fn delete_some(
-        &mut self,
-        first: &[u8],
-        mut count: usize,
-        lease: Option<LeaseId>,
-    ) -> bool {
+    fn delete_some(&mut self, first: &[u8], mut count: usize, lease: Option<LeaseId>) -> bool {
         // Consecutive keys of one lease are detached together, which is several times as fast.
         let mut runs = Vec::<(LeaseId, Vec<u8>, usize)>::new();
         self.keyspace.delete_some(self.cluster_time, first, count, lease, |pair| {
@@ -521,6 +492,13 @@ impl StateMachine {
             self.is_history_ageing(),
         );
         applied
+    }
+
+    /// Returns whether old revisions leave the history because of their age. After a live move,
+    /// they do so only once the move itself is that old.
+    fn is_history_ageing(&self) -> bool {
+        let max_age = Duration::from_millis(self.changes().limits.max_age_ms);
+        self.move_record().is_none_or(|record| self.cluster_time.since(record.ended_at) >= max_age)
     }
 
     /// Builds the result of a write from its receipt. `cached` is set for a retry.

@@ -41,8 +41,10 @@ pub fn check_write(write: &Write) -> RequestResult {
         None => {}
     }
     match &write.operation {
-        Operation::Put { .. } | Operation::CompareAndSet { .. } => {
-            check_write_size(&write.operation, MAX_VALUE_BYTES)
+        Operation::Put { value, .. } => check_size("value", value.len(), MAX_VALUE_BYTES),
+        Operation::CompareAndSet { expected, new, .. } => {
+            let bytes = new.len().max(expected.as_ref().map_or(0, Bytes::len));
+            check_size("value", bytes, MAX_VALUE_BYTES)
         }
         Operation::Txn(txn) => check_txn(txn),
         Operation::CloseSession { client: local @ ClientId::Named(_) }
@@ -57,7 +59,6 @@ pub fn check_write(write: &Write) -> RequestResult {
         }
         Operation::Delete { .. }
         | Operation::ChangeUsers(_)
-        | Operation::Follow { .. }
         | Operation::CloseSession { .. }
         | Operation::GrantLease { .. }
         | Operation::RevokeLease { .. }
@@ -65,21 +66,6 @@ pub fn check_write(write: &Write) -> RequestResult {
         | Operation::SetHistoryLimit { .. }
         | Operation::SetHistoryAge { .. }
         | Operation::SetLeaseLimit { .. } => Ok(()),
-    }
-}
-
-/// Checks that no value of `operation`, or its whole transaction, has more than `limit` bytes.
-///
-/// # Errors
-/// [`RequestError::TooLarge`] if one has.
-pub fn check_write_size(operation: &Operation, limit: usize) -> RequestResult {
-    match operation {
-        Operation::Put { value, .. } => check_size("value", value.len(), limit),
-        Operation::CompareAndSet { expected, new, .. } => {
-            check_size("value", new.len().max(expected.as_ref().map_or(0, Bytes::len)), limit)
-        }
-        Operation::Txn(txn) => check_size("transaction", txn.payload_bytes(), limit),
-        _ => Ok(()),
     }
 }
 

@@ -46,7 +46,6 @@ impl StateMachine {
             | Operation::SetHistoryLimit { .. }
             | Operation::SetHistoryAge { .. }
             | Operation::SetLeaseLimit { .. }
-            | Operation::Follow { .. }
             | Operation::Put { .. }
             | Operation::Delete { .. }
             | Operation::CompareAndSet { .. }

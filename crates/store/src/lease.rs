@@ -17,9 +17,7 @@ use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex};
 use kvstore_core::wire::layout::layout;
 use kvstore_protocol::client::quota::attachment_bytes;
-use kvstore_protocol::client::{
-    DEFAULT_MAX_LEASES, KeyRange, RangeEnd, ResourceUsage, StoreError, StoreResult,
-};
+use kvstore_protocol::client::{DEFAULT_MAX_LEASES, ResourceUsage, StoreError, StoreResult};
 
 use super::store::{Hash64, Keyed, Leaves, Tree};
 
@@ -163,23 +161,6 @@ impl Leases {
         found.map(|(items, at)| &items[at]).take_while(move |item| item.0 == id).map(|item| &item.1)
     }
 
-    /// Returns whether every key of a lease starts with one of `prefixes`.
-    ///
-    /// The search skips all keys under a matching prefix in one step, so its cost depends on the
-    /// number of prefixes and not on the number of keys.
-    fn has_keys_only_within(&self, id: LeaseId, prefixes: &[Bytes]) -> bool {
-        let mut start = Bytes::new();
-        while let Some(key) = self.keys_from(id, start).next() {
-            let Some(prefix) = prefixes.iter().find(|prefix| key.starts_with(prefix)) else {
-                return false;
-            };
-            // If the prefix has only 0xFF bytes, all later keys start with it too.
-            let RangeEnd::Before(end) = KeyRange::prefix(prefix.clone()).end else { return true };
-            start = end;
-        }
-        true
-    }
-
     /// Returns the earliest timestamp at which an `ExpireLeases` entry would remove a lease.
     pub fn next_expiry(&self) -> Option<ClusterTime> {
         self.deadlines.iter().next().map(|deadline| deadline.0.plus(Duration::from_millis(1)))
@@ -196,18 +177,6 @@ impl Leases {
             .iter()
             .take_while(move |deadline| deadline.0 < timestamp)
             .map(|deadline| deadline.1)
-    }
-
-    /// Checks that a caller may attach a key to a lease, or revoke it. `writable` lists the key
-    /// prefixes that the caller may write, or is `None` if it may write every key.
-    pub(super) fn check_access(&self, id: LeaseId, writable: Option<&[Bytes]>) -> StoreResult {
-        match writable {
-            _ if !self.contains(id) => Err(StoreError::LeaseNotFound(id)),
-            Some(prefixes) if !self.has_keys_only_within(id, prefixes) => {
-                Err(StoreError::LeaseForbidden(id))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Returns what all attachments of keys count towards the quota, in bytes.
@@ -275,11 +244,6 @@ impl Leases {
 
 // Changes.
 impl Leases {
-    /// Removes all leases, and keeps the limit.
-    pub(super) fn clear(&mut self) {
-        *self = Self { limit: self.limit, ..Self::default() };
-    }
-
     /// Adds a lease that was granted at `timestamp`.
     ///
     /// # Panics
@@ -428,8 +392,6 @@ impl Keyed for Grants {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
 
     fn payer([account, client, connection]: [u64; 3]) -> Payer {
@@ -478,28 +440,6 @@ mod tests {
             let id = leases.new_id(LeaseId::NONE, ClusterId(7), LogIndex(9)).unwrap();
             assert!(id.0 > 0);
             leases.grant(id, 500, Payer::default(), ClusterTime::ZERO);
-        }
-    }
-
-    /// Generates short byte strings from a small alphabet, so that they often are prefixes of each
-    /// other.
-    fn bytes(min_length: usize) -> impl Strategy<Value = Bytes> {
-        let byte = prop::sample::select(vec![0, 1, 254, 255]);
-        prop::collection::vec(byte, min_length..4).prop_map(Bytes::from)
-    }
-
-    proptest! {
-        #[test]
-        fn prefix_check_agrees_with_checking_every_key(
-            keys in prop::collection::vec((1..4_i64, bytes(1)), 0..12),
-            prefixes in prop::collection::vec(bytes(0), 0..8),
-        ) {
-            let mut leases = Leases::default();
-            keys.iter().for_each(|(id, key)| leases.attach(LeaseId(*id), key));
-            let mut attached = keys.iter().filter(|(id, _)| *id == 2);
-            let expected =
-                attached.all(|(_, key)| prefixes.iter().any(|prefix| key.starts_with(prefix)));
-            prop_assert_eq!(leases.has_keys_only_within(LeaseId(2), &prefixes), expected);
         }
     }
 }

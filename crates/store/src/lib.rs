@@ -51,7 +51,6 @@ mod estimate;
 mod etcd_snapshot;
 mod keyspace;
 mod lease;
-mod legacy_move;
 mod quota;
 mod sessions;
 mod snapshot;
@@ -64,7 +63,7 @@ use std::fmt;
 use apply::Unfinished;
 pub use builder::{BuildError, StateBuilder};
 use bytes::Bytes;
-pub use check::{check_not_empty, check_txn, check_write, check_write_size};
+pub use check::{check_not_empty, check_txn, check_write};
 pub use etcd_snapshot::{
     ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, EtcdSnapshotWriter, is_etcd_snapshot,
 };
@@ -73,15 +72,15 @@ pub use keyspace::{Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::{
-    Following, HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, RequestResult,
+    HistoryInfo, MoveRecord, Operation, Outcome, Range, RangeResult, RequestError, RequestResult,
     ResourceUsage, ResponseBody, SessionInfo, StorageLimits, StoreResult, Txn, Write,
 };
 pub use lease::{LeaseRecord, Leases};
 pub use sessions::{Quota, SessionLimits};
 use sessions::{Sessions, Summary};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
+use store::Hash64;
 pub use store::{End, Pair, Span};
-use store::{Hash64, Store};
 use txn::Plan;
 pub use txn::oldest_read;
 pub use users::{MAX_TOKENS, Permissions, Users};
@@ -151,11 +150,8 @@ pub struct StateMachine {
     sessions: Sessions,
     users: Users,
     storage_limits: StorageLimits,
-    /// What a live move by release 0.1 has left. See [`legacy_move`].
-    following: Option<Box<Following>>,
-    /// The changes so far of the next revision of the followed store. A pair with version 0 stands
-    /// for a deletion.
-    staged: Store,
+    /// The record of a finished live move, if release 0.1 has filled this store with one.
+    move_record: Option<Box<MoveRecord>>,
     // The remaining fields are local: they are in neither snapshots nor the digest.
     /// The part of `work_bytes` that the store does not count.
     other_work_bytes: u64,
@@ -179,8 +175,7 @@ impl StateMachine {
             sessions: Sessions::new(limits, ClusterTime::ZERO),
             users: Users::default(),
             storage_limits: StorageLimits::NONE,
-            following: None,
-            staged: Store::default(),
+            move_record: None,
             other_work_bytes: 0,
             unfinished: None,
             revision_of_results: None,
@@ -194,7 +189,7 @@ impl StateMachine {
     }
 
     /// Returns the state with which the new cluster `cluster` starts when it is restored from this
-    /// one. It has no history and no tokens, is at `revision`, and follows no other store.
+    /// one. It has no history and no tokens, and is at `revision`.
     ///
     /// # Panics
     /// If `revision` is below the current one.
@@ -202,7 +197,6 @@ impl StateMachine {
     pub fn into_restored(mut self, cluster: ClusterId, revision: Revision) -> Self {
         assert!(revision >= self.revision(), "a restore must not lower the revision");
         self.keyspace.restart_history(revision);
-        self.abandon_source();
         self.users.tokens = Default::default();
         Self { cluster, ..self }
     }
@@ -215,14 +209,14 @@ impl StateMachine {
     }
 
     /// Returns the whole state, and leaves an empty one with the same cluster, index, revision,
-    /// time, quota, users and following state.
+    /// time, quota, users and record of a live move.
     pub fn take_data(&mut self, limits: SessionLimits) -> Self {
         let mut empty = Self {
             cluster: self.cluster,
             index: self.index(),
             cluster_time: self.cluster_time,
             storage_limits: self.storage_limits,
-            following: self.following.clone(),
+            move_record: self.move_record.clone(),
             users: self.users.clone(),
             ..Self::new(limits)
         };
@@ -330,7 +324,7 @@ impl StateMachine {
                 "the read contains a put or delete: send it as a write".into(),
             ));
         }
-        let (plan, summary) = Plan::txn(self.readable(), txn, &mut |_| Ok(()));
+        let (plan, summary) = Plan::txn(self.readable(), txn, &self.leases);
         *work_bytes += plan.budget.work_bytes();
         let trace = match summary {
             Summary::Txn { trace, .. } => trace,
@@ -370,6 +364,11 @@ impl StateMachine {
         &self.users
     }
 
+    /// Returns the record of the live move that has filled this store, or `None` if there was none.
+    pub fn move_record(&self) -> Option<&MoveRecord> {
+        self.move_record.as_deref()
+    }
+
     /// Returns the number of keys.
     pub fn key_count(&self) -> usize {
         self.keyspace.store.len()
@@ -385,8 +384,8 @@ impl StateMachine {
         const SESSION_OVERHEAD_BYTES: u64 = 169;
         const CLOSED_ID_BYTES: u64 = 30;
         const FILE_OVERHEAD_BYTES: u64 = 8 << 10;
-        let pairs = self.keyspace.store.stored_bytes() + self.staged.stored_bytes();
-        let following = self.following().map_or(0, |following| to_bytes(following).len() as u64);
+        let pairs = self.keyspace.store.stored_bytes();
+        let move_record = self.move_record().map_or(0, |record| to_bytes(record).len() as u64);
         let sessions =
             self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
         let closed = CLOSED_ID_BYTES * self.sessions.ended.len() as u64;
@@ -394,7 +393,7 @@ impl StateMachine {
         FILE_OVERHEAD_BYTES
             + pairs
             + (self.users.table.bytes + self.users.tokens.bytes()) as u64
-            + following
+            + move_record
             + self.changes().bytes()
             + self.leases.snapshot_bytes()
             + sessions
@@ -482,15 +481,15 @@ impl StateMachine {
             return entry.digest;
         }
         let hash = Hash64::new(STATE_DOMAIN);
-        self.following()
-            .map_or(hash, |following| hash.bytes(&to_bytes(following)).number(self.staged.digest()))
+        // The 0 is what release 0.2.0 hashes after the record of a finished move.
+        self.move_record()
+            .map_or(hash, |record| hash.bytes(&to_bytes(record)).number(0))
             .bytes(&self.cluster.0.to_le_bytes())
             .number(self.index.0)
             .number(self.cluster_time.0)
             .number(self.keyspace.store.digest())
             .number(self.changes().digest())
             .number(self.leases.digest())
-            // Adding the users keeps the digest of a state without any as it was in release 0.1.
             .number(self.sessions.digest().wrapping_add(self.users.digest()))
             .number(self.storage_limits.quota_bytes)
             .number(self.storage_limits.history_bytes)

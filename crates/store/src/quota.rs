@@ -4,15 +4,9 @@
 //! history gets what is left. The quota is replicated state, so every node rejects the same writes.
 //! A write that does not grow the live data is never rejected, even if the quota has been lowered
 //! below that data.
-//!
-//! The staged changes of a [live move](super::legacy_move) count as live data. Until their revision
-//! is complete, they may exceed the quota by the size of the pairs that they replace.
 
-use std::collections::BTreeSet;
-
-use kvstore_core::types::LeaseId;
 use kvstore_core::wire::USUAL_FRAME_BYTES;
-use kvstore_protocol::client::{FollowStep, StorageLimits, StoreError, StoreResult, quota};
+use kvstore_protocol::client::{StorageLimits, StoreError, StoreResult, quota};
 
 use super::StateMachine;
 use super::store::Pair;
@@ -40,7 +34,7 @@ impl StateMachine {
     /// Returns what the current keys, values and leases count towards the quota, in bytes. It is
     /// close to the memory that they use.
     pub fn live_bytes(&self) -> u64 {
-        let pairs = self.keyspace.store.stored_bytes() + self.staged.stored_bytes();
+        let pairs = self.keyspace.store.stored_bytes();
         pairs + LEASE_BYTES * self.leases.len() as u64 + self.leases.attached_bytes()
     }
 
@@ -81,7 +75,6 @@ impl StateMachine {
         let added = plan.steps.iter().map(|step| match step {
             Step::Put { key, value, lease } => quota::pair_bytes(key, value, *lease),
             Step::GrantLease { .. } => LEASE_BYTES,
-            Step::Follow(_, step) => self.followed_bytes(step),
             _ => 0,
         });
         let mut missing_bytes = added.sum::<u64>().saturating_sub(self.free_quota_bytes());
@@ -102,14 +95,6 @@ impl StateMachine {
         let fits = plan.steps.iter().any(|step| match step {
             Step::Put { key, .. } => store.pair(key).is_some_and(&mut suffices),
             Step::DeleteAll(span) => store.within(span).any(&mut suffices),
-            Step::Follow(_, step) => {
-                let keys: BTreeSet<_> = step.pairs().iter().map(|pair| &pair.key).collect();
-                // A stored pair counts as freed only for the first part of a revision that replaces
-                // it.
-                keys.into_iter()
-                    .filter_map(|key| self.staged.pair(key).or(store.pair(key)))
-                    .any(&mut suffices)
-            }
             _ => false,
         });
         if fits {
@@ -117,18 +102,5 @@ impl StateMachine {
         } else {
             Err(StoreError::QuotaExceeded { quota_bytes: self.quota_bytes() })
         }
-    }
-
-    /// Returns the most that `step` adds to the live data, in bytes.
-    fn followed_bytes(&self, step: &FollowStep) -> u64 {
-        let puts = step.pairs().iter().filter(|pair| pair.version > 0);
-        let mut leases: BTreeSet<_> = puts.clone().map(|pair| pair.lease).collect();
-        if let FollowStep::SetLeases(ttls) = step {
-            leases.extend(ttls.iter().filter(|(_, ttl_ms)| *ttl_ms > 0).map(|(id, _)| *id));
-        }
-        let new_leases =
-            leases.into_iter().filter(|id| *id != LeaseId::NONE && !self.leases.contains(*id));
-        puts.map(|pair| quota::pair_bytes(&pair.key, &pair.value, pair.lease)).sum::<u64>()
-            + LEASE_BYTES * new_leases.count() as u64
     }
 }

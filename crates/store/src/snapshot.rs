@@ -19,9 +19,8 @@
 //!                     | connection u64
 //!   type 8   limits   quota u64 | limit that disks and memory put on the history u64
 //!   type 9   revision revision u64 | timestamp u64          (of the changes that follow)
-//!   type 10  source   the following state, as in a status
-//!                     (absent if the store has never followed another)
-//!   type 11  staged   pair (of the source's next revision)
+//!   type 10  move     the record of a finished live move, as in a status
+//!                     (absent unless release 0.1 has filled the store with one)
 //!   type 12  users    is enabled u8 | revision u64 | list of (name, optional hash, list of roles)
 //!                     | list of (name, list of grants)
 //!                     (absent if the store has never had users)
@@ -36,10 +35,10 @@
 //! A shared value is written once. If a change in the history put it, the later pair that has it
 //! omits it, and the reader shares it again.
 //!
-//! The order is: header, limits, source, changes, key-value pairs, staged pairs, users, tokens,
-//! leases, ephemeral sessions, named sessions, closed ids, end. Each group is sorted, so two nodes
-//! at the same index produce identical bytes. Checksums are left to the storage and network layers.
-//! The final digest verifies that the rebuilt state equals the original.
+//! The order is: header, limits, move, changes, key-value pairs, users, tokens, leases, ephemeral
+//! sessions, named sessions, closed ids, end. Each group is sorted, so two nodes at the same index
+//! produce identical bytes. Checksums are left to the storage and network layers. The final digest
+//! verifies that the rebuilt state equals the original.
 //!
 //! The writer consumes its clone of the state leaf by leaf, so memory that only the clone holds is
 //! freed early. It also hashes every item again, and so [detects](SnapshotWriter::is_corrupt)
@@ -54,14 +53,14 @@ use kvstore_core::wire::layout::{layout, put, take, to_bytes};
 use kvstore_core::wire::{
     DecodeError, DecodeResult, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer,
 };
-use kvstore_protocol::client::SESSION_WINDOW;
 use kvstore_protocol::client::users::TokenId;
+use kvstore_protocol::client::{MoveRecord, SESSION_WINDOW};
 use thiserror::Error;
 
 use super::keyspace::HistoryLimits;
 use super::sessions::closed_ids::ClosedId;
 use super::sessions::{MAX_TRACE_BYTES, SessionLeaves, SessionLimits, SessionState, Sessions};
-use super::store::{KeyValues, Leaf, Leaves, Pair, SharedLeaf, SharedValue, Store};
+use super::store::{KeyValues, Leaf, Leaves, Pair, SharedLeaf, SharedValue};
 use super::users::{Table, Tokens};
 use super::{History, LeaseRecord, StateMachine};
 
@@ -81,8 +80,7 @@ const CHANGE: u8 = 6;
 const LEASE: u8 = 7;
 const LIMITS: u8 = 8;
 const REVISION: u8 = 9;
-const SOURCE: u8 = 10;
-const STAGED: u8 = 11;
+const MOVE: u8 = MoveRecord::SNAPSHOT_ITEM;
 const USERS: u8 = 12;
 const TOKEN: u8 = 13;
 
@@ -100,9 +98,6 @@ pub struct SnapshotWriter {
     /// The leaf that is being written, and the position of its next pair. A leaf can refer to many
     /// megabytes of values.
     leaf: Option<(SharedLeaf<KeyValues>, usize)>,
-    staged: Store,
-    /// The number of staged pairs that have been written.
-    staged_written: usize,
     /// The table of users, until it is written.
     users: Option<Arc<Table>>,
     tokens: Arc<Tokens>,
@@ -156,7 +151,6 @@ impl SnapshotWriter {
         let sums = [
             history.sum_of_hashes(),
             state.keyspace.store.digest(),
-            state.staged.digest(),
             state.leases.sum_of_hashes(),
             state.users.digest(),
             state.sessions.sum_of_hashes(),
@@ -176,8 +170,8 @@ impl SnapshotWriter {
             put(&state.cluster, out);
         });
         put_item(&mut pending, LIMITS, |out| put(&state.storage_limits, out));
-        if let Some(following) = state.following() {
-            put_item(&mut pending, SOURCE, |out| put(following, out));
+        if let Some(record) = state.move_record() {
+            put_item(&mut pending, MOVE, |out| put(record, out));
         }
         let (sessions, closed_ids) = state.sessions.into_leaves();
         Self {
@@ -185,8 +179,6 @@ impl SnapshotWriter {
             first_change,
             pairs: state.keyspace.store.into_leaves(),
             leaf: None,
-            staged: state.staged,
-            staged_written: 0,
             users: Some(state.users.table).filter(|table| table.bytes > 0),
             tokens: state.users.tokens,
             next_token: Some(0),
@@ -267,10 +259,6 @@ impl SnapshotWriter {
                 self.written.pairs += 1;
             }
             self.leaf = (at < leaf.len()).then_some((leaf, at));
-        } else if let Some(pair) = self.staged.nth(self.staged_written) {
-            self.staged_written += 1;
-            put_item(&mut self.pending, STAGED, |out| pair.encode(|part| out.put(part)));
-            self.unwritten -= pair.recomputed_hash();
         } else if let Some(table) = self.users.take() {
             let encoded = to_bytes(&table.content);
             put_item(&mut self.pending, USERS, |out| out.put(&encoded));
@@ -373,6 +361,9 @@ pub enum SnapshotError {
     /// order.
     #[error("the snapshot's state is inconsistent: {0}")]
     Contradiction(&'static str),
+    /// Release 0.1 or 0.2 saved the snapshot during a live move.
+    #[error("the snapshot has the incomplete data of an unfinished live move from etcd")]
+    UnfinishedMove,
 }
 
 /// Incrementally rebuilds a state machine from the output of a [`SnapshotWriter`].
@@ -419,7 +410,6 @@ impl SnapshotReader {
                 // state, without a temporary buffer.
                 Some((&PAIR, pair)) => self.take_pair(pair)?,
                 Some((&CHANGE, change)) => self.take_change(change)?,
-                Some((&STAGED, pair)) => self.take_staged(pair)?,
                 _ => self.take_item(&mut Reader::new(Bytes::copy_from_slice(item)))?,
             }
         }
@@ -474,7 +464,13 @@ impl SnapshotReader {
             USERS => self.state.users.table = Arc::new(Table::new(take(item, "users")?)),
             TOKEN => Arc::make_mut(&mut self.state.users.tokens).insert(take(item, "token")?),
             LIMITS => self.state.storage_limits = take(item, "limits")?,
-            SOURCE => self.state.following = Some(take(item, "following state")?),
+            MOVE => {
+                let record: Box<MoveRecord> = take(item, "live move")?;
+                if !record.is_finished() {
+                    return Err(SnapshotError::UnfinishedMove);
+                }
+                self.state.move_record = Some(record);
+            }
             REVISION => self.begin_revision(Revision(item.u64()?), ClusterTime(item.u64()?))?,
             END => {
                 require(
@@ -522,15 +518,6 @@ impl SnapshotReader {
         )?;
         self.state.leases.attach(pair.lease, pair.key);
         Ok(())
-    }
-
-    fn take_staged(&mut self, pair: &[u8]) -> Result<(), SnapshotError> {
-        self.check_place(STAGED)?;
-        let pair = Pair::decode(pair).ok_or(DecodeError::Invalid("staged pair"))?;
-        require(
-            self.state.has_unfinished_move() && self.state.staged.push(pair),
-            "a staged pair is out of order",
-        )
     }
 
     fn take_change<'a>(&mut self, change: &'a [u8]) -> Result<(), SnapshotError> {

@@ -12,6 +12,7 @@ pub mod checker;
 pub mod exits;
 #[cfg(target_os = "linux")]
 pub mod footprint;
+pub mod golden;
 pub mod grpc_client;
 pub mod kubernetes;
 pub mod logged;

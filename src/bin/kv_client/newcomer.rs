@@ -1,7 +1,7 @@
 //! Tells the operator how to start the node that a `member` command has invited.
 
+use kvstore::client::Client;
 use kvstore::client::unstable::Admin;
-use kvstore::client::{Client, Error, Rejection};
 use kvstore_core::types::NodeId;
 use kvstore_protocol::client::{MemberChange, MemberInfo};
 
@@ -34,12 +34,7 @@ impl Newcomer {
             }
             _ => return Ok(None),
         };
-        let configuration = match client.roster() {
-            Ok(reply) => reply.value.configuration,
-            // A node of release 0.1.0 does not know the request, and words the advice itself.
-            Err(Error::Rejected { reason: Rejection::Malformed, .. }) => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
+        let configuration = client.roster()?.value.configuration;
         let runs_kv_etcd = configuration.records().iter().any(|record| !record.metadata.is_empty());
         let is_new_to_kv_etcd = runs_kv_etcd && configuration.record(id).is_none();
         // An id that is copied from one program to the other could otherwise name another member.

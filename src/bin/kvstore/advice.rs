@@ -30,6 +30,15 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
                 "{error}. `kvstore restore` does that, with --up-to-damage if some data is lost"
             )
         }
+        (_, Some(OpenError::OldFormats { .. })) => {
+            format!(
+                "{error}. `kv_client member list` shows the version, and `kv_client snapshot` \
+                 takes the snapshot. If the cluster is gone, use `kvstore restore` of release 0.2"
+            )
+        }
+        (_, Some(OpenError::UnfinishedMove { .. })) => {
+            format!("{error}. If etcd is lost, use `kvstore restore` of release 0.2")
+        }
         _ => error.to_string(),
     }
 }

@@ -221,7 +221,7 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
         config.data_dir.display()
     );
     let ports = take_ports(config)?;
-    let disk = FileDisk::open(&config.data_dir)?;
+    let disk = FileDisk::for_recovery(&config.data_dir)?;
     let options = config.storage_options();
     let (storage, recovered) =
         Storage::open(disk, config.node, options, Incarnation(rand::random()))?;

@@ -24,6 +24,7 @@ use kvstore_storage::{
 };
 use kvstore_store::{SessionLimits, StateMachine};
 
+use crate::advice::with_advice;
 use crate::inspect::{BackupFile, STDIN_PATH, rejection, watch_reading};
 use crate::{Cli, fail, wrong_usage};
 
@@ -93,14 +94,10 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     };
     let typed = Cli::command().get_matches();
     let typed = typed.subcommand_matches("restore").expect("the subcommand is `restore`");
-    let made = found.and_then(|(origin, term, state, mut notes)| {
+    let made = found.and_then(|(origin, term, state, notes)| {
         let old = state.revision();
         let new = revision.map_or_else(|| revision_at(SystemTime::now()), Revision);
         ensure!(old < new, SourceError::Revision { old, new });
-        if state.has_unfinished_move() {
-            notes += "\nWARNING: the data is from an unfinished live move, so it may lack keys and \
-                 writes that etcd has.";
-        }
         let cluster = origin.restored(rand::random());
         let state = state.into_restored(cluster, new);
         let report = summary(&state, &notes, &config, &start_command(typed, &config.data_dir));
@@ -121,6 +118,7 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) if error.is::<SourceError>() => fail(error),
+        Err(error) if error.is::<OpenError>() => fail(with_advice(&*error)),
         Err(error) => fail(rejection(&file, &error)),
     }
 }

@@ -15,7 +15,6 @@ use comparison::Comparison;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::cluster_version;
 use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_protocol::client::{Warning, WarningKind};
 use kvstore_protocol::peer::{DigestReport, PeerMessage};
@@ -109,9 +108,7 @@ impl Integrity {
             }
         }
         self.scan.advance(now, storage);
-        // Members of release 0.1 report nothing, so their cluster must do without confirmations.
-        snapshots.verification.confirmed =
-            if is_comparing(raft) { self.comparison.confirmed } else { raft.log().applied() };
+        snapshots.verification.confirmed = self.comparison.confirmed;
         if snapshots.verification.has_found_corruption() {
             return Err("the data in its memory does not match its digest".to_owned());
         }
@@ -144,7 +141,8 @@ impl Integrity {
                 if is_urgent { raft.config().heartbeat.min(REPORT_PERIOD) } else { REPORT_PERIOD };
             self.next_report = now + period;
         }
-        if is_comparing(raft) {
+        // A node has nothing to report until it knows that some entry is committed.
+        if raft.log().committed() > LogIndex::ZERO {
             let quarantined_at = raft.status().quarantined().get(&raft.member()).copied();
             let digests = self.comparison.report(raft.log().applied());
             let message =
@@ -194,12 +192,6 @@ impl Integrity {
         });
         quarantined.chain(differences)
     }
-}
-
-/// Returns whether all members understand reports.
-fn is_comparing(raft: &Raft) -> bool {
-    let committed = raft.log().configuration_at(raft.log().committed());
-    committed.is_some_and(|configuration| configuration.cluster_version >= cluster_version::DIGESTS)
 }
 
 fn other_members(raft: &Raft) -> Vec<Member> {

@@ -130,9 +130,6 @@ impl LeaseKeeper {
         space: &Space,
     ) -> Option<ClusterTime> {
         let expiry = state.leases().next_expiry()?;
-        if state.has_unfinished_move() {
-            return None;
-        }
         let started = clock.started()?;
         let log = raft.log();
         let is_pending = self

@@ -20,7 +20,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_protocol::client::users::AuthError;
-use kvstore_protocol::client::{ExportId, RequestError, RequestResult, StoreError};
+use kvstore_protocol::client::{ExportId, RequestError, RequestResult};
 use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
 
@@ -146,11 +146,7 @@ impl Downloads {
                         clone.replay(entry);
                     }
                 }
-                Ok(if clone.has_unfinished_move() {
-                    Err(RequestError::Store(StoreError::Following))
-                } else {
-                    authorize(&clone).map(|()| encode(clone)).map_err(RequestError::from)
-                })
+                Ok(authorize(&clone).map(|()| encode(clone)).map_err(RequestError::from))
             }),
             None => storage.run_in_background(move || Ok(encode(clone))),
         };

@@ -4,7 +4,6 @@
 use kvstore_core::raft::{Config, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterTime;
-use kvstore_core::wire::cluster_version;
 
 /// The leader's source of cluster time: the timestamp of its no-op entry, plus the time elapsed
 /// since it applied that entry, except for the time during which it was stalled.
@@ -75,11 +74,7 @@ impl ClusterClock {
     pub(crate) fn extend(&mut self, now: Instant, raft: &Raft, leases: LeaseState) {
         let oldest = oldest_unapplied(raft);
         let slack = raft.config().election_min;
-        let commit_time = if allows_grace(raft) && raft.status().is_sticky(now) {
-            Config::SLOWEST_COMMIT
-        } else {
-            slack
-        };
+        let commit_time = if raft.status().is_sticky(now) { Config::SLOWEST_COMMIT } else { slack };
         let longest = match leases {
             LeaseState::None if oldest.is_none() => Duration::MAX,
             LeaseState::None | LeaseState::Renewable => slack,
@@ -91,12 +86,8 @@ impl ClusterClock {
     /// Raises the grace period to the time for which the oldest unapplied entry has waited, less
     /// one minimum election timeout. Followers do so too, so that the period survives an election.
     pub(crate) fn update_grace(&mut self, now: Instant, raft: &Raft) {
-        // A new leader may have truncated the entry that raised the cluster version.
-        if !allows_grace(raft) {
-            self.peak_grace = Default::default();
-        }
         let oldest = match oldest_unapplied(raft) {
-            Some(oldest) if raft.leader().is_some() && allows_grace(raft) => oldest,
+            Some(oldest) if raft.leader().is_some() => oldest,
             _ => {
                 self.caught_up_at = now;
                 return;
@@ -153,13 +144,6 @@ impl ClusterClock {
 fn oldest_unapplied(raft: &Raft) -> Option<ClusterTime> {
     let log = raft.log();
     (log.applied() < log.last_index()).then(|| log.timestamp_at(log.applied().next()))
-}
-
-/// Returns whether all members understand the command that carries a grace period.
-fn allows_grace(raft: &Raft) -> bool {
-    raft.log()
-        .configuration()
-        .is_some_and(|configuration| configuration.cluster_version >= cluster_version::LEASE_GRACE)
 }
 
 #[cfg(test)]

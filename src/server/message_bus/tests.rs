@@ -4,7 +4,7 @@ use bytes::{Bytes, BytesMut};
 use kvstore_core::raft::{Heartbeat, Message, TimeoutNow};
 use kvstore_core::time::Duration;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Revision, Term};
-use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::cluster_version::{FIRST, VersionRange};
 use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_core::wire::frame::Frame;
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
@@ -30,6 +30,8 @@ mod nodes;
 mod streams;
 mod tls;
 
+/// The cluster versions in the hello of a member.
+const MEMBER_VERSIONS: VersionRange = VersionRange { lowest: FIRST, ..VersionRange::SUPPORTED };
 const EMFILE: i32 = 24;
 const LIMITS: Limits = Limits {
     clients: 2,

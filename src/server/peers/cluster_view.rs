@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_core::wire::cluster_version::{MEMBER_KEYS, VersionRange};
+use kvstore_core::wire::cluster_version::{self, Release, VersionRange};
 use kvstore_core::wire::entry::{
     Configuration, HighWaterMark, Member, MemberRecord, MemberRole, PublicKey, RollbackEvidence,
 };
@@ -205,16 +205,34 @@ impl ClusterView {
             joined: join_record.map_or(LogIndex::ZERO, |join_record| join_record.index),
             has_moved: join_record.is_some() && !is_noted,
             committed_voters: self.membership.committed_voters().cloned(),
-            versions: self.identity.versions,
+            versions: self.advertised_versions(),
             key: None,
             is_endorsed: false,
         }
     }
 
+    /// Returns the cluster versions for this node's hello.
+    ///
+    /// A node of release 0.2.0 rejects a peer unless that supports every configuration that it does
+    /// not know to be superseded. After a restart, these reach back to its snapshot, and so may
+    /// have version 0.1. A member can read those, and must say so, or that node could never catch
+    /// up. A new node does not, so that a cluster that is still at version 0.1 rejects it.
+    fn advertised_versions(&self) -> VersionRange {
+        let versions = self.identity.versions;
+        let lowest = if self.has_joined() { cluster_version::FIRST } else { versions.lowest };
+        VersionRange { lowest, ..versions }
+    }
+
+    /// Returns whether the sender of `hello` supports only cluster versions that this build has
+    /// dropped.
+    pub(super) fn is_outdated(&self, hello: &PeerHello) -> bool {
+        hello.versions.highest < self.identity.versions.lowest
+    }
+
     /// Rejects a node that has not proven the key that is recorded for the member that it claims to
-    /// be. Only a node of release 0.1 may have proven none.
+    /// be.
     pub(super) fn check_key(&self, hello: &PeerHello) -> ConnectionResult {
-        if hello.key.is_none() && hello.versions.highest >= MEMBER_KEYS {
+        if hello.key.is_none() {
             let message = format!(
                 "node {} has not proven a key; run the same release on all members",
                 hello.node
@@ -292,9 +310,16 @@ impl ClusterView {
                 Reject::new(RejectReason::ClusterVersion, message)
             })
         };
-        // Check the cluster version of every configuration, committed or not.
-        for configuration in &self.membership.configurations {
-            check(configuration.cluster_version)?;
+        if self.is_outdated(hello) {
+            let lowest = Release(self.identity.versions.lowest);
+            let message =
+                format!("node {} cannot take part: install kvstore {lowest} or later", hello.node);
+            return Err(Reject::new(RejectReason::ClusterVersion, message));
+        }
+        // The latest configuration counts, committed or not. Versions only rise, so it has the
+        // highest.
+        if let Some(latest) = self.membership.configurations.last() {
+            check(latest.cluster_version)?;
         }
         // If neither node has a cluster, check the version at which they would bootstrap one.
         if !self.is_member() && hello.cluster.is_none() {

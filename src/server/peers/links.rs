@@ -9,7 +9,6 @@ use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::Term;
-use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::{DecodeError, DecodeResult};
@@ -348,7 +347,8 @@ impl Links {
             Some(KeyExchange::Challenged(..)) => {
                 Err(malformed("expected a proof after the hello".to_owned()))
             }
-            None if hello.versions.highest >= MEMBER_KEYS && !self.peers.is_handshaken(id) => {
+            // An outdated node could not decode the challenge, and would not learn why it fails.
+            None if !self.peers.view.is_outdated(&hello) && !self.peers.is_handshaken(id) => {
                 let nonce = self.peers.random.random();
                 let binding = connections.tls(id).and_then(Tls::channel_binding);
                 let local = self.peers.hello(id).process();

@@ -52,7 +52,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, ClusterId, LogIndex, NodeId};
-use kvstore_core::wire::cluster_version::{MEMBER_KEYS, VersionRange};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{ClusterSecret, Configuration, HighWaterMark, Member, PublicKey};
 use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::{DialNumber, PeerHello, Reject};
@@ -429,8 +429,7 @@ impl Peers {
         // Entry 1 is the same in every log of a cluster.
         if membership.configured_at() > LogIndex(1)
             && let Some(latest) = membership.configurations.last()
-            && let Some((link, hello)) = self.links.link_with_hello(node)
-            && hello.versions.highest >= MEMBER_KEYS
+            && let Some(link) = self.links.link(node)
         {
             self.effects.push(Effect::Introduce(link, latest.clone()));
         }

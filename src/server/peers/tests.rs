@@ -2,6 +2,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use kvstore_core::types::{ClusterId, Incarnation};
+use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{JoinRecord, MemberRecord, MemberRole};
 use kvstore_protocol::hello::{Confirmation, DialBack, RejectReason};
 
@@ -402,7 +403,7 @@ fn unsupported_cluster_version_is_rejected_with_an_upgrade_hint() {
         |lowest, highest| PeerHello { versions: VersionRange { lowest, highest }, ..hello(2, 1) };
     let mut rejected = |hello| connect_and_confirm(&mut peers, at(0), 1, hello).unwrap_err();
     for (hello, hint) in [
-        (with(0, 0), "install kvstore 0.2 or later"),
+        (with(1, 1), "install kvstore 0.2 or later"),
         (with(3, 4), "install kvstore 0.3 on every node first"),
     ] {
         let rejection = rejected(hello);
@@ -834,6 +835,21 @@ fn node_with_a_leader_does_not_link_to_an_unknown_node_at_a_listed_address() {
     assert_eq!(
         reason(peers.on_hello(at(0), connection(1000), Some(0), claim)),
         RejectReason::Early
+    );
+}
+
+#[test]
+fn only_a_member_advertises_the_first_cluster_version() {
+    let lowest = |peers: Peers| peers.view.hello(DialNumber::NONE, BTreeSet::new()).versions.lowest;
+    assert_eq!([bootstrapped(1), peers(1, &[2], None)].map(lowest), [1, 2]);
+}
+
+#[test]
+fn empty_node_rejects_a_member_of_release_0_1() {
+    let old = PeerHello { versions: VersionRange { lowest: 1, highest: 1 }, ..hello(2, 1) };
+    assert_eq!(
+        reason(peers(1, &[2], None).view.check_cluster_version(&old)),
+        RejectReason::ClusterVersion
     );
 }
 

@@ -110,9 +110,6 @@ fn create_node(
         state,
         &mut || clock.now(),
     )?;
-    if config.users.root_hash.is_some() && !replica.supports_users() {
-        return Err(StartError::RootPasswordTooEarly);
-    }
     check_key(config, &replica, &key)?;
     drop(ports.responder);
     let now = clock.now();

@@ -14,13 +14,6 @@ use crate::replica;
 /// has its own.
 #[derive(Debug, Error)]
 pub enum StartError {
-    /// A root password is configured, but the cluster cannot store it yet. The node would serve
-    /// nothing meanwhile.
-    #[error(
-        "a root password needs cluster version 0.2. Start without it, upgrade all nodes, and add \
-         it once the cluster has that version"
-    )]
-    RootPasswordTooEarly,
     /// The data directory's key differs from the one in its log, so the other members would reject
     /// this node.
     #[error(

@@ -1,8 +1,7 @@
 //! Tests that the log stays out of memory, and that followers catch up from the leader's disk.
 
 use kvstore_core::types::{LogIndex, Revision};
-use kvstore_core::wire::entry::{Entry, Payload};
-use kvstore_protocol::client::{Command, ExportStep, FollowStage, FollowStep, StoreError};
+use kvstore_protocol::client::ExportStep;
 use kvstore_store::EtcdSnapshot;
 
 use super::taking_snapshots::TINY;
@@ -167,44 +166,4 @@ fn node_with_a_leader_rejects_a_local_export() {
             ResponseBody::Error(RequestError::Busy(_))
         ));
     }
-}
-
-#[test]
-fn local_export_fails_if_the_log_has_an_unfinished_live_move() {
-    let mut world = World::bootstrapped(3);
-    let RequestBody::Write(write) = put(1, "key", "value") else { unreachable!() };
-    world.ask(0, 1, RequestBody::Write(write.clone()));
-    world.turn(0);
-    // Only a leader of release 0.1 proposes a move, so replace the entry on its way to the
-    // followers.
-    let step = FollowStep::Claim {
-        source: 1,
-        addresses: vec!["etcd:2379".into()],
-        unless_after: FollowStage::Copying,
-    };
-    let claim = Command::Write(Write { operation: Operation::Follow { owner: 7, step }, ..write });
-    for (_, _, message) in &mut world.network.queue {
-        if let PeerMessage::Raft(Message::AppendEntries(append)) = message
-            && let [entry] = &mut append.entries[..]
-        {
-            *entry = Entry::new(
-                entry.index,
-                entry.term,
-                entry.timestamp,
-                Payload::Command(claim.to_bytes()),
-            );
-        }
-    }
-    world.settle();
-    for node in 0..3 {
-        world.kill(node);
-    }
-    world.restart(1);
-    assert!(!world.node(1).state().has_unfinished_move(), "the entry is not applied yet");
-    world.ask(1, 99, RequestBody::Export(ExportStep::BeginLocal));
-    world.settle();
-    assert_eq!(
-        world.response(99).unwrap().1.body,
-        ResponseBody::Error(RequestError::Store(StoreError::Following))
-    );
 }

@@ -323,51 +323,21 @@ fn late_and_repeated_reports_quarantine_no_good_member() {
 }
 
 #[test]
-fn cluster_with_a_member_down_saves_snapshots_and_backups_at_either_version() {
-    for cluster_version in [1, 2] {
-        let mut world = World::linked(
-            TempDir::new().unwrap(),
-            vec![Free::default(), Free::default(), Free::default()],
-            SnapshotOptions::default(),
-        );
-        // The version is not raised while a member is down.
-        world.kill(2);
-        let now = world.now;
-        let mut configuration = cluster_of(3);
-        configuration.cluster_version = cluster_version;
-        world.node(0).bootstrap(now, configuration.clone());
-        world.node(1).on_message(now, member(1), join_accept(configuration));
-        world.settle();
-        world.ask(0, 3, BACKUP);
-        world.ask(0, 4, RequestBody::Snapshot);
-        world.idle(100);
-        assert!(!world.has_failed(3) && !world.has_failed(4));
-        world.now += Duration::from_millis(250);
-        world.turn(0);
-        let has_reported =
-            world.sent_by(0).iter().any(|sent| matches!(sent, PeerMessage::DigestReport(_)));
-        assert_eq!(has_reported, cluster_version == 2);
-    }
-}
-
-#[test]
-fn value_that_release_0_1_cannot_read_waits_for_the_cluster_version() {
-    for cluster_version in [1, 2] {
-        let free = vec![Free::default(), Free::default(), Free::default()];
-        let mut world = World::linked(TempDir::new().unwrap(), free, SnapshotOptions::default());
-        // The version is not raised while a member is down.
-        world.kill(2);
-        let mut configuration = cluster_of(3);
-        configuration.cluster_version = cluster_version;
-        let now = world.now;
-        world.node(0).bootstrap(now, configuration.clone());
-        world.node(1).on_message(now, member(1), join_accept(configuration));
-        world.settle();
-        let value = "v".repeat(kvstore_core::wire::USUAL_REQUEST_BYTES + 1);
-        world.ask(0, 3, put(1, "key", &value));
-        world.settle();
-        assert_eq!(world.has_failed(3), cluster_version == 1);
-    }
+fn cluster_with_a_member_down_saves_snapshots_and_backups() {
+    let free = vec![Free::default(), Free::default(), Free::default()];
+    let mut world = World::linked(TempDir::new().unwrap(), free, SnapshotOptions::default());
+    world.kill(2);
+    let now = world.now;
+    world.node(0).bootstrap(now, cluster_of(3));
+    world.node(1).on_message(now, member(1), join_accept(cluster_of(3)));
+    world.settle();
+    world.ask(0, 3, BACKUP);
+    world.ask(0, 4, RequestBody::Snapshot);
+    world.idle(100);
+    assert!(!world.has_failed(3) && !world.has_failed(4));
+    world.now += Duration::from_millis(250);
+    world.turn(0);
+    assert!(world.sent_by(0).iter().any(|sent| matches!(sent, PeerMessage::DigestReport(_))));
 }
 
 #[test]

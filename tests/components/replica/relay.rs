@@ -223,7 +223,7 @@ fn large_responses_wait_for_the_link_and_the_excess_is_in_doubt() {
 }
 
 #[test]
-fn request_that_an_old_leader_cannot_decode_is_not_relayed() {
+fn request_for_the_warnings_of_the_leader_is_relayed() {
     let mut world = World::bootstrapped(3);
     let now = world.now;
     let term = world.node(0).raft().term();
@@ -238,9 +238,7 @@ fn request_that_an_old_leader_cannot_decode_is_not_relayed() {
         world.node(node).on_request(now, CLIENT, request);
     }
     world.pass(40);
-    assert_eq!(world.response(0).unwrap().1.body, ResponseBody::Warnings(Vec::new()));
-    assert!(matches!(
-        world.response(1).unwrap().1.body,
-        ResponseBody::Error(RequestError::NotLeader { .. })
-    ));
+    for id in [0, 1] {
+        assert_eq!(world.response(id).unwrap().1.body, ResponseBody::Warnings(Vec::new()));
+    }
 }

@@ -10,14 +10,10 @@ const LEASE: LeaseId = LeaseId(7);
 const STEP_MS: u64 = 10;
 
 impl World {
-    /// Returns a cluster of the newest version that node 0 leads, and whose syncs take `sync_ms`
+    /// Returns a cluster that node 0 leads, and whose syncs take `sync_ms`
     /// from now on.
     fn with_syncs(sync_ms: &[u64]) -> Self {
         let mut world = Self::bootstrapped(sync_ms.len());
-        world.time_until(1_000, |world| {
-            world.node(0).configuration().unwrap().cluster_version
-                == VersionRange::SUPPORTED.highest
-        });
         world.set_syncs(sync_ms);
         world
     }

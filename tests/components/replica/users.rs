@@ -4,10 +4,9 @@
 use kvstore::replica::{UserOptions, hash_password};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_core::wire::entry::Payload;
+use kvstore_protocol::client::ExportStep;
 use kvstore_protocol::client::users::AuthError::{Denied, InvalidToken, NoUser, WrongPassword};
 use kvstore_protocol::client::users::*;
-use kvstore_protocol::client::{Command, ExportStep};
 
 use super::taking_snapshots::IMPATIENT;
 use super::*;
@@ -508,31 +507,6 @@ fn leader_ignores_a_root_password_from_a_non_member() {
         world.settle();
         assert_eq!(world.node(0).state().users().is_enabled(), is_member);
     }
-}
-
-#[test]
-fn cluster_of_version_0_1_has_no_users_and_logs_only_the_old_formats() {
-    let disks = vec![Free::default(), Free::default()];
-    let mut world = World::linked(TempDir::new().unwrap(), disks, SnapshotOptions::default());
-    // The third member never connects, so the version cannot rise.
-    let voters = (1..=3).map(|id| (member(id), format!("127.0.0.1:{}", 9000 + id)));
-    let now = world.now;
-    let configuration = Configuration::bootstrap(ClusterId(77), 1, voters).unwrap();
-    world.node(0).bootstrap(now, configuration.clone());
-    world.node(1).on_message(now, member(1), join_accept(configuration));
-    world.nodes.push(None);
-    world.settle();
-    let change = new_write(&mut world, changing(UserChange::AddRole(APP.into())));
-    for body in [change, login(APP, APP, APP), RequestBody::Users(UserQuery::Users)] {
-        let response = call(&mut world, 0, body);
-        assert!(format!("{response:?}").contains("upgrade all nodes"), "{response:?}");
-    }
-    world.ask(0, 1, with_token(APP, put(1, "k", "v")));
-    let log = world.node(0).raft().log();
-    let Payload::Command(command) = &log.entry(log.last_index()).unwrap().payload else {
-        panic!("no command")
-    };
-    assert!(matches!(Command::decode(command.clone()), Ok(Command::Write(_))));
 }
 
 #[test]

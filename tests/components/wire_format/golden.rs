@@ -10,8 +10,8 @@ use kvstore_core::raft::{
 };
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
-    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex,
-    NodeId, Revision, Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId,
+    Revision, Sequence, Term,
 };
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::cluster_version::VersionRange;
@@ -672,84 +672,27 @@ fn commands_of_a_client_with_a_certificate() {
     let (write, head) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
     let rest = format!("{head}\n0A 09 00 00 00 00 00 00 00  operation: set the lease limit to 9");
     assert_bytes(
-        &Command::AuthenticatedWrite(Account(0xAB), write.clone()),
+        &Command::AuthenticatedWrite(Account(0xAB), write),
         &format!(
             "05  type: authenticated write
              AB 00 00 00 00 00 00 00  account
              {rest}"
         ),
     );
-    assert_bytes(
-        &Command::RestrictedWrite(Account(0xAB), vec![Bytes::from_static(b"p")], write),
-        &format!(
-            "08  type: restricted write
-             AB 00 00 00 00 00 00 00  account
-             01 00 00 00 01 00 00 00 70  one prefix: p
-             {rest}"
-        ),
-    );
 }
 
 #[test]
-fn commands_of_a_move_from_etcd() {
-    let pair = KeyValue::new(Bytes::from_static(b"k"), Bytes::from_static(b"v"))
-        .with_create_revision(Revision(2))
-        .with_mod_revision(Revision(8))
-        .with_version(3)
-        .with_lease(LeaseId(6));
-    let pairs = "01 00 00 00 01 00 00 00 6B 01 00 00 00 76  one pair: k, v
-                 02 00 00 00 00 00 00 00 08 00 00 00 00 00 00 00  created at 2, modified at 8
-                 03 00 00 00 00 00 00 00 06 00 00 00 00 00 00 00  version 3, lease 6";
-    let [after, newest, oldest] = [7, 9, 1].map(Revision);
-    let mut steps = vec![
-        (
-            FollowStep::Claim {
-                source: 0xE7,
-                addresses: vec!["h:2".into()],
-                unless_after: FollowStage::Ended,
-            },
-            "01 E7 00 00 00 00 00 00 00  claim the source e7
-             01 00 00 00 03 00 00 00 68 3A 32  one address: h:2
-             05  unless after: ended"
-                .to_owned(),
-        ),
-        (
-            FollowStep::Restart { revision: after },
-            "02 07 00 00 00 00 00 00 00  restart at 7".to_owned(),
-        ),
-        (FollowStep::Copy(vec![pair.clone()]), format!("03  copy\n{pairs}")),
-        (
-            FollowStep::Apply { after, changes: vec![pair], is_partial: true, newest, oldest },
-            format!(
-                "04 07 00 00 00 00 00 00 00  apply after 7
-                 {pairs}
-                 01  partial
-                 09 00 00 00 00 00 00 00 01 00 00 00 00 00 00 00  newest 9, oldest 1"
-            ),
-        ),
-        (
-            FollowStep::SetLeases(vec![(LeaseId(6), 1000)]),
-            "05 01 00 00 00  set one lease
-             06 00 00 00 00 00 00 00 E8 03 00 00 00 00 00 00  lease 6, 1000 ms"
-                .to_owned(),
-        ),
-    ];
-    let stages =
-        [FollowStage::Copying, FollowStage::Following, FollowStage::Switching, FollowStage::Sealed];
-    steps.extend(
-        (1..)
-            .zip(stages)
-            .map(|(tag, stage)| (FollowStep::Enter(stage), format!("06 0{tag}  enter"))),
-    );
-    for (step, listing) in steps {
-        let (write, head) = named_write(Operation::Follow { owner: 9, step });
-        assert_bytes(
-            &Command::Write(write),
-            &format!(
-                "01  type: write\n{head}\n0C 09 00 00 00 00 00 00 00  follow, owner 9\n{listing}"
-            ),
-        );
-    }
+fn only_the_dropped_commands_are_attributed_to_release_0_1() {
+    let (write, _) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
+    let whole = Command::Write(write).to_bytes();
+    let is_old_with = |at: usize, tag: u8| {
+        let mut bytes = whole.to_vec();
+        bytes[at] = tag;
+        Command::is_of_release_0_1(&Command::decode(bytes.into()).unwrap_err())
+    };
+    let operation = whole.len() - 9;
+    assert!(is_old_with(0, 8) && is_old_with(operation, 12));
+    assert!(!is_old_with(0, 99) && !is_old_with(operation, 99));
 }
 
 #[test]

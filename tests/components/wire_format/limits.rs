@@ -89,7 +89,7 @@ fn status_without_members() -> NodeStatus {
         cluster_time: ClusterTime(1),
         disk: DiskStatus { fsync: true, free_bytes: 1, reserve_bytes: 1 },
         quota: QuotaStatus::default(),
-        following: None,
+        move_record: None,
         security: SecurityStatus::default(),
         version: String::new(),
         members: vec![],

@@ -1,7 +1,9 @@
-//! Proptest strategies for ranges, transactions, leases, watches and the following state.
+//! Proptest strategies for ranges, transactions, leases, watches and the record of a live move.
 
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_core::types::{ClusterTime, LeaseId, Revision};
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::Writer;
+use kvstore_core::wire::layout::{self, take_whole};
 use kvstore_protocol::client::*;
 use proptest::collection::vec;
 use proptest::option;
@@ -145,41 +147,20 @@ pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
     })
 }
 
-fn stage() -> impl Strategy<Value = FollowStage> {
-    use FollowStage::{Copying, Ended, Following, Sealed, Switching};
-    select(vec![Copying, Following, Switching, Sealed, Ended])
-}
-
-pub(super) fn following() -> BoxedStrategy<Following> {
-    (any::<[u64; 4]>(), vec(text(), 0..3), stage())
-        .prop_map(|([source, owner, lag, time], addresses, stage)| Following {
-            source,
-            addresses,
-            owner,
-            stage,
-            lag,
-            reported_at: ClusterTime(time),
+/// Decodes each record from its fields, most of which are private.
+pub(super) fn move_record() -> BoxedStrategy<MoveRecord> {
+    (any::<[u64; 4]>(), vec(text(), 0..3), 1..=5_u8)
+        .prop_map(|([source, owner, lag, time], addresses, stage)| {
+            let mut out = Writer::new();
+            out.u64(source);
+            layout::put(&addresses, &mut out);
+            out.u64(owner);
+            out.u8(stage);
+            out.u64(lag);
+            out.u64(time);
+            take_whole(out.into_bytes()).unwrap()
         })
         .boxed()
-}
-
-fn follow_step() -> BoxedStrategy<FollowStep> {
-    prop_oneof![
-        (any::<u64>(), vec(text(), 0..3), stage()).prop_map(|(source, addresses, unless_after)| {
-            FollowStep::Claim { source, addresses, unless_after }
-        }),
-        revision().prop_map(|revision| FollowStep::Restart { revision }),
-        vec(pair(), 0..3).prop_map(FollowStep::Copy),
-        (any::<[u64; 3]>(), vec(pair(), 0..3), any::<bool>()).prop_map(
-            |(revisions, changes, is_partial)| {
-                let [after, newest, oldest] = revisions.map(Revision);
-                FollowStep::Apply { after, changes, is_partial, newest, oldest }
-            }
-        ),
-        vec((lease(), any::<u64>()), 0..3).prop_map(FollowStep::SetLeases),
-        stage().prop_map(FollowStep::Enter),
-    ]
-    .boxed()
 }
 
 pub(super) fn store_operation() -> BoxedStrategy<Operation> {
@@ -194,8 +175,6 @@ pub(super) fn store_operation() -> BoxedStrategy<Operation> {
         1 => revision().prop_map(|revision| Operation::Compact { revision }),
         1 => any::<u64>().prop_map(|max_age_ms| Operation::SetHistoryAge { max_age_ms }),
         1 => any::<u64>().prop_map(|max_bytes| Operation::SetHistoryLimit { max_bytes }),
-        3 => (any::<u64>(), follow_step())
-            .prop_map(|(owner, step)| Operation::Follow { owner, step }),
     ]
     .boxed()
 }
@@ -261,8 +240,8 @@ pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
         range_result().prop_map(ResponseBody::Range),
         txn_result(3).prop_map(ResponseBody::Txn),
         txn_result(3).prop_map(ResponseBody::Outline),
-        (history, option::of(following())).prop_map(|(history, following)| {
-            ResponseBody::History(history, QuotaStatus::default(), following.map(Box::new))
+        (history, option::of(move_record())).prop_map(|(history, record)| {
+            ResponseBody::History(history, QuotaStatus::default(), record.map(Box::new))
         }),
         any::<u64>().prop_map(|ttl_ms| ResponseBody::LeaseRenewed { ttl_ms }),
         option::of(info).prop_map(ResponseBody::Lease),

@@ -185,15 +185,10 @@ fn commands_match_their_listings() {
     }
     let (write, head) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
     for (author, lines) in authors() {
-        for (prefixes, listed) in
-            [(None, "00"), (Some(vec!["p".into()]), "01 01 00 00 00 01 00 00 00 70")]
-        {
-            let command = Command::UserWrite(Account(9), author.clone(), prefixes, write.clone());
-            assert_lines(
-                &command,
-                &[&["0B  type: user's write", NINE], lines, &[listed, head, "0A", NINE]],
-            );
-        }
+        assert_lines(
+            &Command::UserWrite(Account(9), author, write.clone()),
+            &[&["0B  type: user's write", NINE], lines, &["00  unused", head, "0A", NINE]],
+        );
     }
     for (command, lines) in commands() {
         assert_lines(&Command::Users(command.clone()), &[&["0C  type: users"], lines]);

@@ -26,7 +26,7 @@ use proptest::option;
 use proptest::prelude::*;
 
 use super::store_values::{
-    following, lease, store_error, store_operation, store_outcome, store_request, store_response,
+    lease, move_record, store_error, store_operation, store_outcome, store_request, store_response,
 };
 use super::users::{self, one_of};
 
@@ -103,9 +103,9 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         3 => write().prop_map(Command::Write),
         3 => (any::<u64>(), write())
             .prop_map(|(account, write)| Command::write(Account(account), write)),
-        3 => (any::<u64>(), one_of(users::authors()), option::of(vec(value(), 0..3)), write())
-            .prop_map(|(account, author, prefixes, write)| {
-                Command::UserWrite(Account(account), author, prefixes, write)
+        3 => (any::<u64>(), one_of(users::authors()), write())
+            .prop_map(|(account, author, write)| {
+                Command::UserWrite(Account(account), author, write)
             }),
         2 => one_of(users::commands()).prop_map(Command::Users),
         1 => Just(Command::ExpireSessions),
@@ -407,7 +407,6 @@ fn rejected() -> impl Strategy<Value = RequestError> {
         text().prop_map(RequestError::TransferFailed),
         text().prop_map(RequestError::NoSpace),
         text().prop_map(RequestError::NoCluster),
-        text().prop_map(RequestError::Forbidden),
         store_error().prop_map(RequestError::Store),
     ]
 }
@@ -424,9 +423,9 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
         used,
         limit,
     });
-    let lists = (vec(member_address(), 0..4), vec(resource, 0..3), option::of(following()));
+    let lists = (vec(member_address(), 0..4), vec(resource, 0..3), option::of(move_record()));
     (numbers, role_name(), text(), lists).prop_map(|(numbers, role, version, lists)| {
-        let (members, resources, following) = lists;
+        let (members, resources, move_record) = lists;
         let (id, term, leader, indexes, fsync, [free_bytes, reserve_bytes]) = numbers;
         let [commit, applied, first_index, last_index] = indexes.map(LogIndex);
         NodeStatus {
@@ -441,7 +440,7 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
             last_index,
             cluster_time: ClusterTime(!applied.0),
             disk: DiskStatus { fsync, free_bytes, reserve_bytes },
-            following,
+            move_record,
             quota: QuotaStatus {
                 live_bytes: id,
                 stored_bytes: term,

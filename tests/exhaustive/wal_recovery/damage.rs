@@ -365,7 +365,7 @@ fn unsupported_cluster_version_is_rejected_with_a_hint_and_no_writes() {
     let VersionRange { lowest, highest } = VersionRange::SUPPORTED;
     let newer = format!("install kvstore {} or later", Release(highest + 1));
     for (cluster_version, hint) in
-        [(lowest - 1, "on every node first"), (highest + 1, newer.as_str())]
+        [(lowest - 1, "Run kvstore 0.2 on this node"), (highest + 1, newer.as_str())]
     {
         let disk = SimDisk::new(1);
         let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(1)).unwrap();
@@ -385,7 +385,8 @@ fn unsupported_cluster_version_is_rejected_with_a_hint_and_no_writes() {
         let before = files();
         let error = Storage::open(disk.clone(), NODE, SMALL, Incarnation(2)).unwrap_err();
         assert!(
-            matches!(error, OpenError::ClusterVersion { .. }) && error.to_string().contains(hint),
+            matches!(error, OpenError::ClusterVersion { .. } | OpenError::OldFormats { .. })
+                && error.to_string().contains(hint),
             "{error}"
         );
         assert!(files() == before, "the directory was modified");

@@ -168,7 +168,7 @@ fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
 fn make(disk: SimDisk) -> Result<(), RestoreError> {
     let member = Member { id: NODE, incarnation: Incarnation(7) };
     let configuration =
-        Configuration::bootstrap(ClusterId(9), 1, [(member, "db2:9001".to_owned())]).unwrap();
+        Configuration::bootstrap(ClusterId(9), 2, [(member, "db2:9001".to_owned())]).unwrap();
     let index = LogIndex(INDEX);
     let term = Term(3);
     let timestamp = ClusterTime(5);

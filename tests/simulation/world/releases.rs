@@ -1,17 +1,19 @@
 //! Byte mode: nodes are upgraded and downgraded in any order.
 //!
-//! The old release is this program restricted to cluster version 0.1. So this tests when the
-//! cluster version is raised and which nodes are rejected. `tests/faults/upgrades.rs` tests real
-//! format differences.
+//! A run with upgrades needs two cluster versions, and this release starts only at one. So its
+//! releases are this program with other ranges: the old one supports only cluster version 0.1,
+//! whose configurations the program can still read, and the new one supports both. This tests when
+//! the cluster version is raised and which nodes are rejected. `tests/faults/upgrades.rs` runs the
+//! real previous release.
 
-use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::cluster_version::{FIRST, VersionRange};
 
 use super::{SimEvent, World};
 use crate::checker::violated;
 use crate::plan::Fault;
 
-const OLD: VersionRange = VersionRange { lowest: 1, highest: 1 };
-pub(super) const NEW: VersionRange = VersionRange::SUPPORTED;
+const OLD: VersionRange = VersionRange { lowest: FIRST, highest: FIRST };
+pub(crate) const NEW: VersionRange = VersionRange { lowest: FIRST, ..VersionRange::SUPPORTED };
 
 impl World {
     /// In a run with upgrades, installs the old release on the first machine and a random release

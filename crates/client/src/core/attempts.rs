@@ -23,7 +23,7 @@
 //! | `Written` | success | success |
 //! | `NotLeader`, `NoLeader`, `NoCluster`, `LeadershipLost` | retry | retry |
 //! | `Busy` | retry after a longer pause | the same |
-//! | `TooLarge`, `Malformed`, `TransferFailed`, `NoSpace`, `Members`, `MembersMoved`, `Forbidden` | definite error | unknown |
+//! | `TooLarge`, `Malformed`, `TransferFailed`, `NoSpace`, `Members`, `MembersMoved` | definite error | unknown |
 //! | `SequenceReused` | definite error | the same |
 //! | `SessionExpired`, unused id, generated | retry once in a new session, then definite error | the same |
 //! | `SessionExpired`, unused id, given | definite error | the same |
@@ -34,9 +34,7 @@
 //! | none before the deadline | definite: the last error, or "no node reachable" | unknown |
 //!
 //! `SequenceReused` holds for all attempts. A sequence number has only one result, and this one
-//! belongs to a different write, so no attempt of this write was or will be applied. `Forbidden`
-//! does not hold for all attempts: after `Client::set_tls`, connections may use certificates with
-//! different permissions.
+//! belongs to a different write, so no attempt of this write was or will be applied.
 //!
 //! Retrying in a new session after `SessionExpired` changes the write's id. That is safe because no
 //! attempt under the old id was applied, and an expired id can never open a session again. If the
@@ -238,7 +236,6 @@ pub(super) fn meaning_of(
         RequestError::NoSpace(message) => definite(Rejection::NoSpace.error(message)),
         RequestError::Members(message) => definite(Rejection::Members.error(message)),
         RequestError::MembersMoved => definite(Error::MembersMoved),
-        RequestError::Forbidden(message) => definite(Rejection::Forbidden.error(message)),
         RequestError::Store(error) => definite(Error::Store(*error)),
         RequestError::SequenceReused => RetryDecision::Fail(Error::SequenceReused),
         RequestError::SessionExpired { unused: false, .. } if doubt && may_renew => {
@@ -288,7 +285,7 @@ mod tests {
         // may be in a log.
         let expired =
             |unused| RequestError::SessionExpired { cluster_time: ClusterTime(1), unused };
-        let rows: [(RequestError, [&str; 4]); 14] = [
+        let rows: [(RequestError, [&str; 4]); 13] = [
             (RequestError::NotLeader { term: Term(1), leader: None }, ["ask on"; 4]),
             (RequestError::NoLeader, ["ask on"; 4]),
             (RequestError::NoCluster(message()), ["ask on"; 4]),
@@ -301,7 +298,6 @@ mod tests {
                 ["definite", "unknown", "definite", "unknown"],
             ),
             (RequestError::NoSpace(message()), ["definite", "unknown", "definite", "unknown"]),
-            (RequestError::Forbidden(message()), ["definite", "unknown", "definite", "unknown"]),
             (RequestError::SequenceReused, ["definite"; 4]),
             (expired(true), ["renew", "renew", "definite", "definite"]),
             (expired(false), ["renew", "wait", "unknown", "unknown"]),

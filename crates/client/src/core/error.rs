@@ -214,9 +214,6 @@ pub enum Rejection {
     NoSpace,
     /// A node could not decode the request, or found it invalid.
     Malformed,
-    /// A node of release 0.1 found that the client's certificate lacks the permission for this
-    /// request. Later releases check the client's user instead, and report a [`StoreError::Auth`].
-    Forbidden,
     /// A leadership transfer was rejected or aborted.
     TransferFailed,
     /// A membership change was rejected.
@@ -233,7 +230,6 @@ impl Rejection {
             Self::Busy => "busy: ",
             Self::NoSpace => "no space: ",
             Self::Malformed => "rejected as malformed: ",
-            Self::Forbidden => "forbidden: ",
             Self::TransferFailed => "leadership transfer failed: ",
         }
     }
@@ -284,11 +280,10 @@ impl Error {
                 Rejection::Busy => "busy",
                 Rejection::NoSpace => "no_space",
                 Rejection::Malformed => "malformed",
-                Rejection::Forbidden => "forbidden",
                 Rejection::TransferFailed => "transfer_failed",
                 Rejection::Members => "members",
             },
-            // Scripts depend on these names, and version 0.1.0 had only one for both errors.
+            // Scripts depend on these names, so the two errors keep sharing one.
             Self::Unreachable { .. } | Self::OutOfResources { .. } => "unreachable",
             Self::Unauthenticated(_) => "unauthenticated",
             Self::NoLeader => "no_leader",
@@ -408,7 +403,6 @@ mod tests {
             (Rejection::Busy, "busy", "busy: why", true),
             (Rejection::NoSpace, "no_space", "no space: why", false),
             (Rejection::Malformed, "malformed", "rejected as malformed: why", false),
-            (Rejection::Forbidden, "forbidden", "forbidden: why", false),
             (
                 Rejection::TransferFailed,
                 "transfer_failed",

@@ -45,8 +45,7 @@ pub(super) fn check_operation(operation: &Operation) -> Result<()> {
         Operation::ChangeUsers(_) => {
             check_length("change", operation.payload_bytes(), MAX_REQUEST_BYTES)
         }
-        Operation::Follow { .. }
-        | Operation::CloseSession { .. }
+        Operation::CloseSession { .. }
         | Operation::GrantLease { .. }
         | Operation::RevokeLease { .. }
         | Operation::Compact { .. }

@@ -27,7 +27,7 @@ pub struct NodeView {
     /// Set if the node responded at `address` but not at the address it advertises. Holds the
     /// advertised address and the reason it failed.
     pub misdirected: Option<(String, String)>,
-    /// The problems that the node knows of. Empty if it is unreachable or runs version 0.1.0.
+    /// The problems that the node knows of. Empty if it is unreachable.
     pub warnings: Vec<Warning>,
 }
 

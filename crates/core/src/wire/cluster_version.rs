@@ -15,9 +15,6 @@
 //!   in every replay.
 //! * Never change data that is decoded before the version is known: peer hellos, rejections, the
 //!   snapshot header, and a configuration up to its version field.
-//!
-//! The uses of [`LARGE_REQUESTS`] show how a write waits for a version, and those of [`DIGESTS`]
-//! show how a message between nodes does.
 
 use std::fmt;
 
@@ -27,31 +24,17 @@ use super::layout::layout;
 
 /// The cluster versions that this build supports, in ascending order. Keep at least the newest one
 /// of the previous release, whose files this one must read (`docs/stability.md`).
-const VERSIONS: [u32; 2] = [
-    // 0.1: the formats of the first release.
-    1, DIGESTS,
-];
+const VERSIONS: [u32; 1] = [2];
 
-/// Cluster version 0.2, from which members compare the digests of their states and repair a member
-/// that differs.
-pub const DIGESTS: u32 = 2;
-
-/// The cluster version from which a leader may propose `ExpireLeasesBefore`.
-pub const LEASE_GRACE: u32 = 2;
+/// Cluster version 0.1. No node starts at this version. But the log of a cluster that began on
+/// release 0.1 may still have such configurations, before the one that raised the version.
+pub const FIRST: u32 = 1;
 
 /// The cluster version from which a configuration holds each member's metadata and next address.
 pub const MEMBER_METADATA: u32 = 2;
 
-/// The cluster version from which nodes prove their keys, a configuration holds those, and members
-/// send introductions.
+/// The cluster version from which a configuration holds the members' keys and the cluster's secret.
 pub const MEMBER_KEYS: u32 = 2;
-
-/// The cluster version from which a cluster can have users.
-pub const USERS: u32 = 2;
-
-/// The cluster version from which a transaction or value may exceed
-/// [`USUAL_REQUEST_BYTES`](super::USUAL_REQUEST_BYTES).
-pub const LARGE_REQUESTS: u32 = 2;
 
 /// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

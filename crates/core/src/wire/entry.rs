@@ -214,8 +214,8 @@ impl MemberRecord {
     }
 }
 
-// Clients of version 0.1.0 read this layout in the member list, so only a `Configuration` encodes
-// the newer fields.
+// The member list of the client protocol has this layout too, and cannot grow. So only a
+// `Configuration` encodes the omitted fields.
 layout! {
     struct MemberRecord {
         id, directory, address, role, goal: Goal, cluster_version, next_address: Omitted,

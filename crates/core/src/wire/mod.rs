@@ -27,8 +27,7 @@ pub const MAX_KEY_BYTES: usize = 4 << 10;
 /// The maximum total size of the keys and values in a transaction, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 10 << 20;
 /// The size of a transaction or value, in bytes, for which a node reserves memory and disk space:
-/// 1.5 MiB, which is etcd's default limit. It is also the limit before
-/// [`cluster_version::LARGE_REQUESTS`].
+/// 1.5 MiB, which is etcd's default limit.
 pub const USUAL_REQUEST_BYTES: usize = 3 << 19;
 /// The maximum length of a value, in bytes. Values may be empty.
 pub const MAX_VALUE_BYTES: usize = MAX_REQUEST_BYTES;

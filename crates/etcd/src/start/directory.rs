@@ -273,7 +273,7 @@ impl Directory {
     }
 
     fn open_store(&self, id: NodeId) -> OpenResult<Store> {
-        let disk = FileDisk::open(&self.store_path())?;
+        let disk = FileDisk::for_recovery(&self.store_path())?;
         let (storage, recovered) =
             Storage::open(disk, id, self.options, Incarnation(rand::random()))?;
         Ok(Store { storage, recovered, restored_state: None })

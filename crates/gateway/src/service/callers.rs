@@ -10,7 +10,7 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{
     CallResult, Completion, Instant, Proof, RequestBody, Requester, ResponseBody,
 };
-use kvstore_client::{Error, Rejection, StoreError};
+use kvstore_client::{Error, StoreError};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_protocol::client::users::{Secret, UserQuery, UserReport};
 
@@ -101,8 +101,6 @@ impl Callers {
             Ok(Completion { value: ResponseBody::Users(UserReport::Names(names)), .. }) => {
                 names.first().map(|name| Account::of_user(name))
             }
-            // A cluster of release 0.1 has no users.
-            Err(Error::Rejected { reason: Rejection::Malformed, .. }) => None,
             Err(error) if error.is_transient() => return true,
             _ => {
                 self.known.remove(&proof);

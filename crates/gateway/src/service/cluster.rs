@@ -450,8 +450,7 @@ impl Cluster {
         }
         let known: Vec<_> =
             self.warnings.drain(..).map(|warning| (warning.kind, warning.member)).collect();
-        // An error says nothing about the cluster's health: a node of version 0.1.0 rejects the
-        // request.
+        // An error says nothing about the cluster's health.
         if let Ok(Completion { value: ResponseBody::Warnings(warnings), .. }) = result {
             self.warnings.clone_from(warnings);
         }

@@ -52,7 +52,6 @@ pub(super) fn status(error: &Error) -> Status {
         }
         Error::Rejected { reason: Rejection::Busy, .. } => Status::TOO_MANY_REQUESTS,
         Error::Rejected { reason: Rejection::NoSpace, .. } => Status::NO_SPACE,
-        Error::Rejected { reason: Rejection::Forbidden, .. } => Status::PERMISSION_DENIED,
         Error::Rejected { reason: Rejection::Invalid | Rejection::Malformed, .. } => {
             with_text(Code::INVALID_ARGUMENT, error)
         }

@@ -5,9 +5,7 @@ use std::ops::ControlFlow;
 use kvstore_client::nonblocking::{
     CallResult, Completion, Instant, Operation, Outcome, Pager, RequestBody, ResponseBody,
 };
-use kvstore_client::{
-    Error, LeaseId, NodeId, Op, OpResult, Range, Rejection, Revision, Txn, TxnResult,
-};
+use kvstore_client::{Error, LeaseId, NodeId, Op, OpResult, Range, Revision, Txn, TxnResult};
 use kvstore_core::types::account::Caller;
 
 use super::auth::AuthCall;
@@ -291,13 +289,6 @@ impl Handler {
         if let (Self::ChangeMember(change), Some(local)) = (&mut *self, &cluster.local) {
             let is_complete = change.on_result(now, result.map(|reply| reply.value), local)?;
             return Ok(is_complete.then(|| change.response(cluster.header(cluster.revision()))));
-        }
-        // A cluster of release 0.1 does not know logins. Clients that have a password continue only
-        // after this error.
-        if self.login().is_some()
-            && matches!(result, Err(Error::Rejected { reason: Rejection::Malformed, .. }))
-        {
-            return Err(Status::AUTH_NOT_ENABLED);
         }
         let whole = self.assemble(result).map_err(|error| convert::status(&error))?;
         let Some(whole) = whole else {

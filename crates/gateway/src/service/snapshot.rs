@@ -14,7 +14,7 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{
     CallResult, ExportId, ExportStep, Instant, RequestBody, ResponseBody,
 };
-use kvstore_client::{Error, Rejection, StoreError};
+use kvstore_client::{Error, StoreError};
 use kvstore_protocol::client::ETCD_CHECKSUM_BYTES;
 
 use super::cluster::{NodeRequest, RequestId};
@@ -155,14 +155,11 @@ impl Snapshots {
     ) {
         let download = self.downloads.get_mut(&key).expect("the call is waiting");
         if download.fallback.take_if(|fallback| *fallback == id).is_some() {
-            match result {
-                // A node of release 0.1.0 does not know local exports.
-                Err(Error::Rejected { reason: Rejection::Malformed, .. }) => return,
-                Err(_) => {}
-                Ok(_) => log::warn!(
+            if result.is_ok() {
+                log::warn!(
                     "there is no leader, so the snapshot comes from one node's log, and may lack \
                      recent writes"
-                ),
+                );
             }
             download.is_local = true;
         }
@@ -328,11 +325,7 @@ impl Download {
     /// Returns the status for a failed request. No other node can continue an export, so the caller
     /// must start again.
     fn failure(&self, error: &Error) -> Status {
-        let is_denied = matches!(
-            error,
-            Error::Rejected { reason: Rejection::Forbidden, .. }
-                | Error::Store(StoreError::Auth(_))
-        );
+        let is_denied = matches!(error, Error::Store(StoreError::Auth(_)));
         let node = match self.export {
             Some(export) if !is_denied => export.node,
             _ => return convert::status(error),

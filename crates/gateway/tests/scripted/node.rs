@@ -11,6 +11,7 @@ use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, NodeId, Revision, Te
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use kvstore_net::Socket;
+use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{
     DiskStatus, NodeStatus, QuotaStatus, Request, RequestBody, RequestError, Response,
     ResponseBody, RoleName, SecurityStatus, Warning,
@@ -43,7 +44,7 @@ pub(crate) struct Node {
     /// The requests for watches and renewals that the test has not taken yet.
     pub(crate) requests: Vec<Received>,
     pub(crate) revision: Revision,
-    /// The node's warnings, or `None` to reject the request for them as version 0.1.0 does.
+    /// The node's warnings, or `None` to reject the request for them.
     pub(crate) warnings: Option<Vec<Warning>>,
     /// Returns the response to any other request, or `None` to leave it without one.
     pub(crate) serve: Option<fn(&RequestBody) -> Option<ResponseBody>>,
@@ -93,12 +94,13 @@ impl Node {
             term,
             leader,
             members,
-            cluster_version: 1,
+            cluster_version: 2,
         };
         self.send(connection, FrameKind::ServerHello, |out| hello.encode(out));
     }
 
     fn on_request(&mut self, connection: usize, Request { id, body, .. }: Request) {
+        let (_, body) = Requester::split(body);
         let request = Received { connection, id, body };
         match request.body {
             RequestBody::Status => self.respond(&request, ResponseBody::Status(status().into())),
@@ -136,7 +138,7 @@ fn status() -> NodeStatus {
         cluster_time: ClusterTime::ZERO,
         disk: DiskStatus { fsync: true, free_bytes: 1 << 30, reserve_bytes: 0 },
         quota: QuotaStatus::default(),
-        following: None,
+        move_record: None,
         security: SecurityStatus::default(),
         version: String::new(),
         members: vec![MemberAddress { id: NodeId(1), address: ADDRESS.into() }],

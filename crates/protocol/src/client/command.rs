@@ -7,10 +7,9 @@ use bytes::Bytes;
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{ClientId, ClusterTime, LeaseId, Revision, Sequence};
-use kvstore_core::wire::codec::Writer;
-use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
+use kvstore_core::wire::codec::{DecodeError, DecodeResult, Reader, Writer};
+use kvstore_core::wire::layout::{Field, UpTo, formats, layout, put, take, to_bytes};
 
-use super::legacy_move::FollowStep;
 use super::range::detach;
 use super::store_error::StoreError;
 use super::txn::{Txn, TxnResult};
@@ -19,8 +18,6 @@ use crate::limited_fields::{Key, Value};
 
 /// The maximum number of bytes of the current value that a failed compare-and-set returns.
 pub const MAX_MISMATCH_BYTES: usize = 1 << 10;
-/// The longest prefix in a [`Command::RestrictedWrite`], in bytes.
-const MAX_PREFIX_BYTES: usize = 4096;
 
 /// The number of write results that a session keeps. A client must not send a sequence number that
 /// is this far or further above one whose result it still needs.
@@ -117,14 +114,6 @@ pub enum Operation {
     },
     /// Changes the users, the roles, or whether authentication is on.
     ChangeUsers(Box<UserChange>),
-    /// A step of a live move by release 0.1. Nodes apply it from old logs, and reject it in a
-    /// request.
-    Follow {
-        /// The sender's random number. See [`Following::owner`](super::Following::owner).
-        owner: u64,
-        /// The change.
-        step: FollowStep,
-    },
 }
 
 /// The result of applying a write. Negative results are also cached and returned again for retries.
@@ -171,14 +160,8 @@ pub enum Command {
     /// A write from a client with a certificate. The leader adds the client's account (a hash of
     /// its name), so that every node counts the session against the same user's limit.
     AuthenticatedWrite(Account, Write),
-    /// A write that attaches a key to a lease or revokes a lease, from a client that may write only
-    /// keys with these prefixes. Every node checks the lease's keys against them when it applies
-    /// the write. Only old logs have this command, from the time when certificates carried
-    /// permissions.
-    RestrictedWrite(Account, Vec<Bytes>, Write),
     /// A write that names its user, whose permissions every node checks when it applies the write.
-    /// The prefixes are those of a `RestrictedWrite`, so new entries have none.
-    UserWrite(Account, Author, Option<Vec<Bytes>>, Write),
+    UserWrite(Account, Author, Write),
     /// Changes the tokens, or the root password.
     Users(UserCommand),
     /// Removes the ephemeral sessions and the tokens that have expired as of this entry's
@@ -190,7 +173,7 @@ pub enum Command {
     /// leader also uses this command just to log a timestamp.
     ExpireLeases,
     /// Acts like `ExpireLeases`, but spares a lease unless its deadline is also before the given
-    /// time. The leader uses it while commits are slow, from cluster version 0.2 on.
+    /// time. The leader uses it while commits are slow.
     ExpireLeasesBefore(ClusterTime),
     /// Sets the limits on stored data. The leader derives them from the voters' memory and disks.
     SetStorageLimits(StorageLimits),
@@ -255,8 +238,7 @@ impl Operation {
             }
             Operation::Txn(txn) => txn.payload_bytes(),
             Operation::ChangeUsers(change) => to_bytes(change).len(),
-            Operation::Follow { .. }
-            | Operation::CloseSession { .. }
+            Operation::CloseSession { .. }
             | Operation::GrantLease { .. }
             | Operation::RevokeLease { .. }
             | Operation::Compact { .. }
@@ -288,8 +270,7 @@ impl Operation {
                     keys.detach();
                 }
             }
-            Operation::Follow { .. }
-            | Operation::CloseSession { .. }
+            Operation::CloseSession { .. }
             | Operation::GrantLease { .. }
             | Operation::RevokeLease { .. }
             | Operation::Compact { .. }
@@ -313,7 +294,6 @@ layout! {
         9 => SetHistoryLimit { max_bytes },
         10 => SetLeaseLimit { max_leases },
         11 => SetHistoryAge { max_age_ms },
-        12 => Follow { owner, step },
         13 => ChangeUsers(change),
     }
 }
@@ -334,7 +314,7 @@ impl Command {
     pub fn write_from(account: Account, author: Author, write: Write) -> Self {
         match author {
             Author::Anonymous => Self::write(account, write),
-            _ => Self::UserWrite(account, author, None, write),
+            _ => Self::UserWrite(account, author, write),
         }
     }
 
@@ -344,7 +324,6 @@ impl Command {
         match self {
             Self::Write(write)
             | Self::AuthenticatedWrite(_, write)
-            | Self::RestrictedWrite(_, _, write)
             | Self::UserWrite(.., write) => Some(write),
             Self::ExpireSessions
             | Self::Users(_)
@@ -353,6 +332,17 @@ impl Command {
             | Self::ExpireLeasesBefore(_)
             | Self::SetStorageLimits(_) => None,
         }
+    }
+
+    /// Returns whether `error`, from decoding a command, shows a command that only release 0.1
+    /// wrote: a write with the prefixes of a certificate, or a step of a live move.
+    #[must_use]
+    pub fn is_of_release_0_1(error: &DecodeError) -> bool {
+        matches!(
+            error,
+            DecodeError::UnknownTag { what: "command", tag: 8 }
+                | DecodeError::UnknownTag { what: "operation", tag: 12 }
+        )
     }
 
     /// Encodes the command as the payload of a log entry.
@@ -372,14 +362,27 @@ layout! {
         5 => AuthenticatedWrite(account, write),
         6 => RenewLeases(ids),
         7 => ExpireLeases,
-        8 => RestrictedWrite(account, prefixes: Vec<UpTo<MAX_PREFIX_BYTES>>, write),
         9 => SetStorageLimits(limits),
         10 => ExpireLeasesBefore(time),
-        11 => UserWrite(account, author, prefixes: Option<Vec<UpTo<MAX_PREFIX_BYTES>>>, write),
+        11 => UserWrite(account, author, write: AfterUnusedByte),
         12 => Users(command),
     }
 }
 formats! { whole Command }
+
+/// The codec for the write in a [`Command::UserWrite`], which follows a byte that is always 0.
+struct AfterUnusedByte;
+
+impl Field<Write> for AfterUnusedByte {
+    fn put(write: &Write, out: &mut Writer) {
+        out.u8(0);
+        put(write, out);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Write> {
+        if bytes.u8()? == 0 { take(bytes, name) } else { Err(DecodeError::Invalid(name)) }
+    }
+}
 
 layout! {
     enum Outcome "outcome" {

@@ -12,9 +12,9 @@
 
 mod command;
 mod export;
-mod legacy_move;
 mod limits;
 mod members;
+mod move_record;
 pub mod properties;
 pub mod quota;
 mod range;
@@ -30,11 +30,11 @@ pub use command::{
     SESSION_WINDOW, StorageLimits, Write,
 };
 pub use export::{ETCD_CHECKSUM_BYTES, ExportId, ExportStep};
-pub use legacy_move::{FollowStage, FollowStep, Following};
 pub use limits::{
     DEFAULT_MAX_LEASES, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS,
 };
 pub use members::{MemberChange, MemberInfo, MemberList, Roster, SeenMembers};
+pub use move_record::MoveRecord;
 pub use range::{
     Event, EventKind, ITEM_BYTES, KeyRange, KeyValue, MAX_BOUND_BYTES, Range, RangeEnd,
     RangeResult, RevisionBounds, SortTarget,

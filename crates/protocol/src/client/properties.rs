@@ -38,8 +38,6 @@ pub enum Timing {
 /// A property that only some requests have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flag {
-    /// It reads keys or leases, so it fails on the data of an unfinished live move.
-    Keys,
     /// A [`RequestBody::Limited`] may contain it.
     Limitable,
     /// It changes the cluster, so a caller that gets no response must be told that the outcome is
@@ -51,11 +49,8 @@ pub enum Flag {
     Unjoined,
     /// It gets no response.
     OneWay,
-    /// A follower never relays it, because a leader of version 0.1.0 could not decode it and would
-    /// close their link.
-    Direct,
-    /// It needs a cluster version that has users.
-    NeedsUsers,
+    /// It logs a user in.
+    Login,
 }
 
 /// What a request is about. This decides its permission, its size, its cost and its label in the
@@ -124,29 +119,19 @@ pub struct Properties<'a> {
 impl RequestBody {
     /// Returns the properties of this request, or of the request that it wraps.
     pub fn properties(&self) -> Properties<'_> {
-        use {
-            Effect::{OnUsers, StartsTtl},
-            Flag::*,
-            RequestBody as R,
-            Route::*,
-            Subject::*,
-            Timing::*,
-        };
+        use {Effect::StartsTtl, Flag::*, RequestBody as R, Route::*, Subject::*, Timing::*};
         let (route, timing, flags, subject): (_, _, &[Flag], _) = match self {
             R::Write(w) if w.operation.has(StartsTtl) => (Leader, Clock, &[Changes], Write(w)),
-            R::Write(w) if w.operation.has(OnUsers) => {
-                (Leader, Now, &[Changes, NeedsUsers], Write(w))
-            }
             R::Write(w) => (Leader, Now, &[Changes], Write(w)),
-            R::Get { key, stale: false } => (Any, Read, &[Keys, Limitable], Key(key)),
-            R::Get { key, stale: true } => (Given, Stale, &[Keys, Limitable], Key(key)),
-            R::Range { range, stale: false } => (Any, Read, &[Keys, Limitable], Range(range)),
-            R::Range { range, stale: true } => (Given, Stale, &[Keys, Limitable], Range(range)),
-            R::ResultPage { range, stale: false } => (Any, Read, &[Keys, Limitable], Page(range)),
-            R::ResultPage { range, stale: true } => (Given, Stale, &[Keys, Limitable], Page(range)),
-            R::Read { txn, stale: false } => (Any, Read, &[Keys, Limitable], Txn(txn)),
-            R::Read { txn, stale: true } => (Given, Stale, &[Keys, Limitable], Txn(txn)),
-            R::Watch { keys, .. } => (Any, Read, &[Keys], Watch(keys)),
+            R::Get { key, stale: false } => (Any, Read, &[Limitable], Key(key)),
+            R::Get { key, stale: true } => (Given, Stale, &[Limitable], Key(key)),
+            R::Range { range, stale: false } => (Any, Read, &[Limitable], Range(range)),
+            R::Range { range, stale: true } => (Given, Stale, &[Limitable], Range(range)),
+            R::ResultPage { range, stale: false } => (Any, Read, &[Limitable], Page(range)),
+            R::ResultPage { range, stale: true } => (Given, Stale, &[Limitable], Page(range)),
+            R::Read { txn, stale: false } => (Any, Read, &[Limitable], Txn(txn)),
+            R::Read { txn, stale: true } => (Given, Stale, &[Limitable], Txn(txn)),
+            R::Watch { keys, .. } => (Any, Read, &[], Watch(keys)),
             R::WatchCredit { .. } => (Any, Now, &[Unjoined, OneWay], Status),
             R::CancelWatch { .. } => (Any, Now, &[Unjoined, OneWay], Status),
             R::WatchProgress => (Any, Now, &[Unjoined], Status),
@@ -155,30 +140,28 @@ impl RequestBody {
             R::RenewLease { id } => (Leader, Clock, &[], Renewal(id)),
             // Only the leader's cluster clock is running, so only the leader knows a lease's
             // remaining time.
-            R::LeaseInfo { id, keys_from: key } => {
-                (Leader, Read, &[Keys, Limitable], Lease(id, key))
-            }
-            R::ListLeases => (Any, Read, &[Keys, Limitable], Leases),
+            R::LeaseInfo { id, keys_from: key } => (Leader, Read, &[Limitable], Lease(id, key)),
+            R::ListLeases => (Any, Read, &[Limitable], Leases),
             R::Status | R::Warnings => (Given, Now, &[Unjoined], Status),
             R::History => (Any, Read, &[], Status),
             R::Members => (Leader, Now, &[], Status),
-            R::Roster { stale: false } => (Leader, Read, &[Direct], Status),
+            R::Roster { stale: false } => (Leader, Read, &[], Status),
             R::Roster { stale: true } => (Given, Now, &[Unjoined], Status),
-            R::LeaderWarnings => (Leader, Now, &[Direct], Status),
+            R::LeaderWarnings => (Leader, Now, &[], Status),
             R::ChangeMembers { .. } => (Leader, Now, &[Changes], Admin),
             R::Transfer { .. } => (Leader, Now, &[Changes], Admin),
             R::ListSessions => (Any, Read, &[], Admin),
-            R::Hash { stale: false, .. } => (Given, Read, &[Keys], Admin),
-            R::Hash { stale: true, .. } => (Given, Stale, &[Keys], Admin),
+            R::Hash { stale: false, .. } => (Given, Read, &[], Admin),
+            R::Hash { stale: true, .. } => (Given, Stale, &[], Admin),
             R::Snapshot => (Given, Now, &[Slow], Admin),
             // A download begins with a linearizable read, so that it contains every acknowledged
             // write.
-            R::Export(ExportStep::Begin) => (Any, Read, &[Keys, Slow], Admin),
+            R::Export(ExportStep::Begin) => (Any, Read, &[Slow], Admin),
             R::Export(_) => (Any, Now, &[Slow], Admin),
             R::RecordBackup => (Any, Now, &[], Admin),
-            R::LogIn { .. } => (Leader, Read, &[NeedsUsers], Status),
-            R::HashPassword { .. } => (Leader, Read, &[NeedsUsers], Admin),
-            R::Users(query) => (Any, Read, &[NeedsUsers], Users(query)),
+            R::LogIn { .. } => (Leader, Read, &[Login], Status),
+            R::HashPassword { .. } => (Leader, Read, &[], Admin),
+            R::Users(query) => (Any, Read, &[], Users(query)),
             R::AsUser { body, .. } | R::Limited { body, .. } => return body.properties(),
         };
         Properties { route, timing, flags, subject }
@@ -225,9 +208,6 @@ impl RequestBody {
 /// A property that only some write operations have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It can change keys, leases or the start of the history, so it fails on the data of an
-    /// unfinished live move.
-    ChangesData,
     /// It can store more data, so it fails while disk space or memory is low.
     AddsData,
     /// It deletes, revokes or compacts, and adds nothing.
@@ -236,8 +216,6 @@ pub enum Effect {
     ManagesLease,
     /// It starts the TTL of a lease.
     StartsTtl,
-    /// It acts on the users and roles.
-    OnUsers,
 }
 
 impl Operation {
@@ -245,19 +223,17 @@ impl Operation {
     pub fn has(&self, effect: Effect) -> bool {
         use Effect::*;
         let effects: &[Effect] = match self {
-            Self::Put { .. } | Self::CompareAndSet { .. } => &[ChangesData, AddsData],
-            Self::Delete { .. } | Self::Compact { .. } => &[ChangesData, OnlyRemoves],
-            Self::GrantLease { .. } => &[ChangesData, AddsData, ManagesLease, StartsTtl],
-            Self::RevokeLease { .. } => &[ChangesData, OnlyRemoves, ManagesLease],
-            Self::CloseSession { .. } | Self::SetLeaseLimit { .. } | Self::Follow { .. } => &[],
+            Self::Put { .. } | Self::CompareAndSet { .. } => &[AddsData],
+            Self::Delete { .. } | Self::Compact { .. } => &[OnlyRemoves],
+            Self::GrantLease { .. } => &[AddsData, ManagesLease, StartsTtl],
+            Self::RevokeLease { .. } => &[OnlyRemoves, ManagesLease],
+            Self::CloseSession { .. } | Self::SetLeaseLimit { .. } | Self::ChangeUsers(_) => &[],
             Self::SetHistoryLimit { .. } | Self::SetHistoryAge { .. } => &[],
-            Self::ChangeUsers(_) => &[OnUsers],
             // A transaction can be long, so examine it only for the effect in question.
             Self::Txn(txn) => match effect {
-                ChangesData => return true,
                 AddsData => return txn.has_put(),
                 OnlyRemoves => return !txn.has_put() && !txn.is_read_only(),
-                ManagesLease | StartsTtl | OnUsers => return false,
+                ManagesLease | StartsTtl => return false,
             },
         };
         effects.contains(&effect)

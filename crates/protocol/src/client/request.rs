@@ -54,8 +54,7 @@ pub enum RequestBody {
     },
     /// Requests the status of the receiving node.
     Status,
-    /// Requests the [warnings](super::Warning) of the receiving node. A node of version 0.1.0
-    /// responds with `Malformed`.
+    /// Requests the [warnings](super::Warning) of the receiving node.
     Warnings,
     /// Requests the warnings of the leader, which is the only node that measures all members. It is
     /// never relayed.
@@ -77,8 +76,7 @@ pub enum RequestBody {
     RecordBackup,
     /// Requests the leader's view of the members.
     Members,
-    /// Requests the [configuration](super::Roster). A node of version 0.1.0 responds with
-    /// `Malformed`.
+    /// Requests the [configuration](super::Roster).
     Roster {
         /// Whether the receiving node responds immediately. Otherwise the leader serves a
         /// linearizable read.

@@ -8,8 +8,8 @@ use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
 
 use super::command::Outcome;
 use super::export::ExportId;
-use super::legacy_move::Following;
 use super::members::{MemberList, Roster};
+use super::move_record::MoveRecord;
 use super::range::{Event, ITEM_BYTES, RangeResult};
 use super::status::{NodeStatus, QuotaStatus, SessionInfo, Warning};
 use super::store_error::StoreError;
@@ -94,7 +94,7 @@ pub enum ResponseBody {
     Outline(TxnResult),
     /// The state of the history, of the quota that it shares with the live data, and of a live move
     /// by release 0.1.
-    History(HistoryInfo, QuotaStatus, Option<Box<Following>>),
+    History(HistoryInfo, QuotaStatus, Option<Box<MoveRecord>>),
     /// The hash of the responding node's key-value pairs.
     Hash {
         /// A hash of the keys, values and metadata at the requested revision. It is not
@@ -237,9 +237,6 @@ pub enum RequestError {
     /// The membership has changed since the client listed it, or another change is pending. The
     /// client can list the members again and retry.
     MembersMoved,
-    /// The client's certificate lacks a permission, which the text names. Only nodes of release 0.1
-    /// send this.
-    Forbidden(String),
     /// The store rejected a read, a watch, or a write before it reached the log. A write that fails
     /// when it is applied gets [`Outcome::Failed`] instead.
     Store(StoreError),
@@ -257,11 +254,9 @@ impl ResponseBody {
             ResponseBody::Value(value) => ITEM_BYTES + value.as_ref().map_or(0, Bytes::len),
             ResponseBody::Sessions(sessions) => ITEM_BYTES * (1 + sessions.len()),
             ResponseBody::ExportChunk { chunk, .. } => ITEM_BYTES + chunk.len(),
-            ResponseBody::History(_, quota, following) => {
-                let addresses = following.iter().flat_map(|following| &following.addresses);
-                3 * ITEM_BYTES
-                    + quota.alarm.len()
-                    + addresses.map(|address| 4 + address.len()).sum::<usize>()
+            ResponseBody::History(_, quota, record) => {
+                let record_bytes = record.as_ref().map_or(0, |record| to_bytes(record).len());
+                3 * ITEM_BYTES + quota.alarm.len() + record_bytes
             }
             ResponseBody::Range(range) => range.payload_bytes(),
             ResponseBody::Txn(result)
@@ -303,7 +298,7 @@ layout! {
         12 => MembersChanged(message: Line),
         13 => Range(result),
         14 => Txn(result),
-        15 => History(info, quota, following),
+        15 => History(info, quota, move_record),
         16 => LeaseRenewed { ttl_ms },
         17 => Lease(info),
         18 => Leases(ids),
@@ -346,7 +341,6 @@ layout! {
         12 => NoCluster(message: Line),
         13 => Members(message: Line),
         14 => MembersMoved,
-        15 => Forbidden(message: Line),
         16 => Store(error),
     }
 }

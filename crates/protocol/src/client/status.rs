@@ -6,7 +6,7 @@ use kvstore_core::types::{
 use kvstore_core::wire::layout::layout;
 use kvstore_core::wire::raft::RoleName;
 
-use super::legacy_move::Following;
+use super::move_record::MoveRecord;
 use crate::hello::MemberAddress;
 use crate::limited_fields::Line;
 
@@ -39,7 +39,7 @@ pub struct NodeStatus {
     /// The size of the node's data, and the cluster's quota.
     pub quota: QuotaStatus,
     /// What a live move by release 0.1 has left, if there was one.
-    pub following: Option<Following>,
+    pub move_record: Option<MoveRecord>,
     /// Whether the node accepts plain-text connections from other machines, and when its
     /// certificates expire.
     pub security: SecurityStatus,
@@ -141,7 +141,8 @@ pub struct SessionInfo {
 layout! {
     struct NodeStatus {
         id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index,
-        last_index, cluster_time, disk, quota, following, security, version, members, resources
+        last_index, cluster_time, disk, quota, move_record, security, version, members,
+        resources
     }
 }
 layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }

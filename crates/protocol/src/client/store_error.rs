@@ -57,8 +57,8 @@ pub enum StoreError {
         MAX_LEASE_TTL_MS / 1000
     )]
     TtlOutOfRange,
-    /// The lease has a key that the prefixes of a
-    /// [`RestrictedWrite`](super::Command::RestrictedWrite) do not cover.
+    /// The lease had a key outside the prefixes in the client's certificate. Only release 0.1
+    /// failed a write like this, but a session may still hold that result.
     #[error("lease {0} has keys outside this client's permissions")]
     LeaseForbidden(LeaseId),
     /// The request would examine too many keys and changes, and so delay all other requests.
@@ -96,16 +96,13 @@ pub enum StoreError {
         /// The cluster's quota, in bytes.
         quota_bytes: u64,
     },
-    /// The store holds the data of a live move that release 0.1 did not finish, so it rejects reads
-    /// and writes.
-    #[error(
-        "this cluster has the incomplete data of an unfinished live move from etcd. Discard it, \
-         and convert etcd's data directories instead (see CHANGELOG.md)"
-    )]
+    /// The write arrived during a live move. Only earlier releases failed a write like this, but a
+    /// session may still hold that result.
+    #[error("the write was rejected, because a live move from etcd was in progress")]
     Following,
-    /// A [`FollowStep`](super::FollowStep) was sent in a request, or is in an old log but did not
-    /// fit the store.
-    #[error("the step of a live move was rejected, because the live move has been removed")]
+    /// A step of a live move did not fit the store. Only release 0.1 failed a write like this, but
+    /// a session may still hold that result.
+    #[error("a step of a live move from etcd was rejected")]
     OutOfStep,
     /// The user may not make the request, or a change of the users is invalid.
     #[error("{0}")]

@@ -42,13 +42,13 @@ pub enum PeerMessage {
     RelayRequest(Box<RelayRequest>),
     /// The response to a relayed request.
     RelayResponse(Box<RelayResponse>),
-    /// Reports digests of the sender's state. It is sent from cluster version 0.2 on.
+    /// Reports digests of the sender's state.
     DigestReport(DigestReport),
     /// The sender's latest configuration, committed or not, from which a lagging member learns the
     /// addresses of the others, and their keys. It is sent to nodes that support cluster version
     /// 0.2.
     Introduction(Configuration),
-    /// Asks the leader to propose a command. It is sent from cluster version 0.2 on.
+    /// Asks the leader to propose a command.
     Users(UserCommand),
 }
 

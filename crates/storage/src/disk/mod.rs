@@ -10,7 +10,7 @@ mod workers;
 use std::ffi::OsStr;
 use std::fmt::Debug;
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -69,6 +69,12 @@ pub trait Disk: Debug {
 
     /// Returns the path of the file `name`, for use in messages.
     fn path_of(&self, name: &str) -> String;
+
+    /// Marks the directory as in use by this process. Recovery calls this once it has accepted the
+    /// directory, before its first write.
+    fn occupy(&mut self) -> OpenResult {
+        Ok(())
+    }
 
     /// Switches to running jobs in the background, if this disk supports it. `wake` is called
     /// whenever a job completes.
@@ -167,8 +173,8 @@ const LOCK: &str = "lock";
 pub struct FileDisk {
     path: PathBuf,
     directory: Arc<File>,
-    /// The open lock file. `None` for a backup's directory, and for a read-only directory that has
-    /// no lock file.
+    /// The open lock file. `None` for a backup's directory, and for a directory without that file
+    /// that this process has not occupied.
     lock: Option<Arc<File>>,
     is_read_only: bool,
     workers: Option<Workers>,
@@ -205,21 +211,25 @@ impl FileDisk {
     /// - [`OpenError::Read`] if the lock file is not accessible.
     /// - [`OpenError::NoFile`] if something other than a regular file has the name of a data file.
     pub fn open(path: &Path) -> OpenResult<Self> {
+        let mut disk = Self::for_recovery(path)?;
+        disk.occupy()?;
+        Ok(disk)
+    }
+
+    /// Does the same as [`FileDisk::open`], but changes no file until [`Disk::occupy`] is called.
+    /// So a directory that [`Storage::open`](crate::Storage::open) rejects stays exactly as it was.
+    ///
+    /// # Errors
+    /// The same as for [`FileDisk::open`].
+    pub fn for_recovery(path: &Path) -> OpenResult<Self> {
         let rejected = |cause| directory_error(path, &cause);
         create_durably(path).map_err(rejected)?;
         check_access(path).map_err(rejected)?;
         let directory = File::open(path).map_err(rejected)?;
         lock_directory(path, directory.try_lock())?;
         check_files(path)?;
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create(true).truncate(false).mode(PRIVATE);
-        let mut lock = options.open(path.join(LOCK)).map_err(|cause| lock_error(path, cause))?;
-        take_lock(path, lock.try_lock())?;
-        make_private(path);
-        // The process id in the lock file is only used in error messages, so ignore write errors. A
-        // node must be able to start on a full disk, because running it may free space.
-        let _ = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
-        Ok(Self::of(path, directory, Some(lock), false))
+        let lock = path.join(LOCK).exists().then(|| lock_file(path)).transpose()?;
+        Ok(Self::of(path, directory, lock, false))
     }
 
     /// Opens an existing directory read-only, without modifying even the lock file. A shared lock
@@ -298,6 +308,15 @@ fn check_access(path: &Path) -> io::Result<()> {
     Ok(rustix::fs::access(path, rustix::fs::Access::WRITE_OK)?)
 }
 
+/// Opens and locks the lock file in the directory `path`, creating that file if needed.
+fn lock_file(path: &Path) -> OpenResult<File> {
+    let mut options = OpenOptions::new();
+    options.read(true).write(true).create(true).truncate(false).mode(PRIVATE);
+    let lock = options.open(path.join(LOCK)).map_err(|cause| lock_error(path, cause))?;
+    take_lock(path, lock.try_lock())?;
+    Ok(lock)
+}
+
 fn take_lock(path: &Path, taken: Result<(), TryLockError>) -> OpenResult {
     match taken {
         Ok(()) => Ok(()),
@@ -372,6 +391,20 @@ fn locked_error(path: &Path) -> OpenError {
 }
 
 impl Disk for FileDisk {
+    fn occupy(&mut self) -> OpenResult {
+        self.writable().map_err(|cause| directory_error(&self.path, &cause))?;
+        let lock = match &self.lock {
+            Some(lock) => lock,
+            None => self.lock.insert(Arc::new(lock_file(&self.path)?)),
+        };
+        make_private(&self.path);
+        // The process id in the lock file is only used in error messages, so ignore write errors. A
+        // node must be able to start on a full disk, because running it may free space.
+        let pid = std::process::id().to_string();
+        let _ = lock.set_len(0).and_then(|()| lock.write_all_at(pid.as_bytes(), 0));
+        Ok(())
+    }
+
     fn list(&mut self) -> io::Result<Vec<String>> {
         // Skip subdirectories and names that are not UTF-8: kvstore creates neither.
         let mut names = Vec::new();

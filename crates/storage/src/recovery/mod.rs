@@ -16,13 +16,14 @@
 //! diverges. Any sync positions in the dropped bytes remain true.
 
 mod entries;
+mod old_formats;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::DecodeResult;
-use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::cluster_version::{self, VersionRange};
 use kvstore_core::wire::entry::{Entry, SnapshotId};
 use kvstore_core::wire::layout::take_whole;
 
@@ -163,7 +164,7 @@ pub(super) fn survey(
         return Err(damaged(disk, name, scan.end, what));
     }
     survey.join_snapshot(disk, known)?;
-    survey.check_cluster_version(disk, versions)
+    survey.check_formats(disk, versions)
 }
 
 /// Checks that a directory without log segments is really new. A snapshot or an old segment kept
@@ -442,21 +443,27 @@ impl Survey {
         Ok(())
     }
 
-    /// Checks that this build supports the cluster version in the latest configuration. A build
-    /// that no longer supports that version would write data that the other members cannot read.
-    fn check_cluster_version(&self, disk: &dyn Disk, versions: VersionRange) -> OpenResult {
-        let of_entry = |entry: &Entry| Some(entry.configuration()?.cluster_version);
-        let of_snapshot =
-            self.snapshot.as_ref().map(|known| known.snapshot.configuration.cluster_version);
-        let mut after_snapshot =
-            self.entries.iter().rev().take_while(|entry| entry.index > self.base);
-        let Some(version) = after_snapshot.find_map(of_entry).or(of_snapshot) else {
-            return Ok(());
-        };
-        versions.check(version).map_err(|cause| OpenError::ClusterVersion {
-            path: disk.path_of(&self.last.name),
-            cause,
-        })
+    /// Checks that this build can replay the snapshot and the entries after it, and supports the
+    /// cluster version in the latest configuration. A build that no longer supports that version
+    /// would write data that the other members cannot read.
+    fn check_formats(&self, disk: &dyn Disk, versions: VersionRange) -> OpenResult {
+        let after_snapshot =
+            || self.entries.iter().rev().take_while(|entry| entry.index > self.base);
+        let of_snapshot = self.snapshot.as_ref().map(|known| &known.snapshot.configuration);
+        let latest = after_snapshot().find_map(Entry::configuration).or(of_snapshot);
+        let unsupported = latest.and_then(|latest| versions.check(latest.cluster_version).err());
+        if unsupported.is_some_and(|cause| cause.cluster_version == cluster_version::FIRST)
+            || after_snapshot().any(old_formats::has_old_command)
+        {
+            return Err(OpenError::OldFormats { path: disk.path_of("") });
+        }
+        if let Some(cause) = unsupported {
+            return Err(OpenError::ClusterVersion { path: disk.path_of(&self.last.name), cause });
+        }
+        if self.snapshot.as_ref().is_some_and(old_formats::has_unfinished_move) {
+            return Err(OpenError::UnfinishedMove { path: disk.path_of("") });
+        }
+        Ok(())
     }
 }
 

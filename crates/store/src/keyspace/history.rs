@@ -312,14 +312,9 @@ impl History {
     /// Completes the next revision, if it has any changes.
     pub(crate) fn commit(&mut self) {
         if self.open > 0 {
-            self.commit_even_if_empty();
+            self.newest = self.newest.next();
+            self.open = 0;
         }
-    }
-
-    /// Completes the next revision.
-    pub(crate) fn commit_even_if_empty(&mut self) {
-        self.newest = self.newest.next();
-        self.open = 0;
     }
 
     /// Appends the change at `position` with its previous and its new pair. Positions must be

@@ -63,14 +63,6 @@ impl Keyspace {
         })
     }
 
-    /// Like [`Keyspace::put`], for a pair of the next revision that has its metadata already.
-    pub(super) fn set(&mut self, timestamp: ClusterTime, pair: Pair<'_>) -> LeaseId {
-        self.store.set(pair, |previous, new| {
-            self.history.record(timestamp, [previous, Some(new)]);
-            previous.map_or(LeaseId::NONE, |previous| previous.pair.lease)
-        })
-    }
-
     /// Deletes up to `most` keys, and calls `observe` with each. It starts at the key `first`, and
     /// stops after at most a few hundred. If `lease` is given, it deletes only keys of that lease.
     pub(super) fn delete_some(
@@ -130,15 +122,6 @@ impl Keyspace {
             self.view(range.revision, readable)?.range(range, PageLimits::STANDARD, &mut budget);
         *work_bytes += budget.work_bytes();
         page
-    }
-
-    /// Returns all keys and changes, and continues without them at `revision`, whose changes are
-    /// unknown.
-    pub(super) fn restart(&mut self, revision: Revision) -> Self {
-        // The first revision has no changes, so nothing is missing there.
-        let compacted = if revision == Revision::FIRST { Revision(0) } else { revision };
-        let history = History::new(compacted, compacted.next(), revision, self.history.limits);
-        std::mem::replace(self, Self { store: Store::default(), history })
     }
 
     /// Discards the history, and continues at `revision`.

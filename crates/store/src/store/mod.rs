@@ -106,45 +106,19 @@ impl Store {
         revision: Revision,
         observe: impl FnOnce(Option<Hashed<'_>>, Hashed<'_>) -> R,
     ) -> R {
-        let origin = |previous: Option<Pair<'_>>| {
-            previous
-                .map_or((revision, 1), |previous| (previous.create_revision, previous.version + 1))
-        };
-        self.replace(
-            Pair { key, value, mod_revision: revision, lease, ..Pair::default() },
-            origin,
-            observe,
-        )
-    }
-
-    /// Like [`Store::put`], but keeps the metadata of `pair`.
-    pub(super) fn set<R>(
-        &mut self,
-        pair: Pair<'_>,
-        observe: impl FnOnce(Option<Hashed<'_>>, Hashed<'_>) -> R,
-    ) -> R {
-        self.replace(pair, |_| (pair.create_revision, pair.version), observe)
-    }
-
-    /// Stores `pair` with the create revision and version that `origin` derives from the previous
-    /// pair.
-    fn replace<R>(
-        &mut self,
-        pair: Pair<'_>,
-        origin: impl FnOnce(Option<Pair<'_>>) -> (Revision, u64),
-        observe: impl FnOnce(Option<Hashed<'_>>, Hashed<'_>) -> R,
-    ) -> R {
+        let pair = Pair { key, value, mod_revision: revision, lease, ..Pair::default() };
         self.pairs.change(pair.key, |pairs, at| {
             let previous = at.ok().map(|at| pairs.pair(at).hashed());
             // A put that keeps the key's value must not copy it, or a small transaction could
             // double the data.
             let kept = previous.filter(|previous| std::ptr::eq(previous.pair.value, pair.value));
-            let shared = pair
-                .shared
-                .or_else(|| kept?.pair.shared)
+            let shared = kept
+                .and_then(|kept| kept.pair.shared)
                 .cloned()
                 .or_else(|| SharedValue::new(pair.value));
-            let (create_revision, version) = origin(previous.map(|previous| previous.pair));
+            let (create_revision, version) = previous.map_or((revision, 1), |previous| {
+                (previous.pair.create_revision, previous.pair.version + 1)
+            });
             let new = Pair { shared: shared.as_ref(), create_revision, version, ..pair }.hashed();
             self.sums.add(new);
             if let Some(previous) = previous {

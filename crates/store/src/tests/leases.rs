@@ -43,25 +43,6 @@ impl Applier {
     }
 }
 
-/// Old logs have such entries, and must give the same state as when they were written.
-#[test]
-fn restricted_write_cannot_revoke_a_lease_with_a_key_outside_its_prefixes() {
-    let mut applier = Applier::new();
-    applier.grant(LEASE, 1_000);
-    applier.attach(LEASE, "app/key");
-    for (prefix, expected) in
-        [("other/", Outcome::Failed(StoreError::LeaseForbidden(LEASE))), ("app/", Outcome::Done)]
-    {
-        let write = applier.next_write(Operation::RevokeLease { id: LEASE });
-        let applied =
-            applier.apply(Command::RestrictedWrite(Account(1), vec![prefix.into()], write));
-        assert!(
-            matches!(&applied, Applied::Written { outcome, .. } if *outcome == expected),
-            "{applied:?}"
-        );
-    }
-}
-
 #[test]
 fn lease_expires_only_at_a_timestamp_after_its_deadline() {
     let mut applier = Applier::new();
@@ -264,6 +245,6 @@ fn size_of_the_leases_in_a_snapshot_is_predicted() {
     };
     let with_leases = bytes(&applier.machine);
     let predicted = applier.machine.leases.snapshot_bytes();
-    applier.machine.leases.clear();
+    applier.machine.leases = Leases::default();
     assert_eq!((with_leases - bytes(&applier.machine)) as u64, predicted);
 }

@@ -158,7 +158,7 @@ fn invalid_change_gets_its_error_and_changes_nothing() {
 #[test]
 fn authentication_needs_the_root_user_with_its_role() {
     let mut driver = Driver::new();
-    assert_eq!(driver.state.users.digest(), 0, "release 0.1 must compute the same digest");
+    assert_eq!(driver.state.users.digest(), 0, "earlier releases compute the same digest");
     assert_eq!(driver.change(Enable), Err(NoRootUser));
     driver.change(AddUser(ROOT.into(), Some(Secret::new(ROOT)))).unwrap();
     assert_eq!((driver.change(Enable), driver.log_in(ROOT, 1)), (Err(NoRootRole), Err(NotEnabled)));

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore_core::types::{ClientId, LeaseId, Revision};
 use kvstore_protocol::client::{
-    Compare, CompareTarget, FollowStep, Op, Put, RangeEnd, Relation, StoreError, StoreResult, Txn,
+    Compare, CompareTarget, Op, Put, RangeEnd, Relation, StoreError, StoreResult, Txn,
 };
 use smallvec::SmallVec;
 
 use crate::Leases;
 use crate::keyspace::{Budget, Keyspace};
 use crate::lease::Payer;
-use crate::legacy_move::revision_after;
 use crate::sessions::Summary;
 use crate::store::{Pair, Span, Spans, put_varint};
 use crate::users::Table;
@@ -44,8 +43,6 @@ pub(crate) enum Step {
     SetHistoryAge(u64),
     CloseSession(ClientId),
     SetUsers(Arc<Table>),
-    /// Replays a step that this owner of a live move sent.
-    Follow(u64, Box<FollowStep>),
 }
 
 /// The changes that a log entry will make, in order. All changes to keys form one revision.
@@ -74,11 +71,7 @@ impl Plan {
 
     /// Returns the revision of a store at `current` after this plan.
     pub(crate) fn revision_after(&self, current: Revision) -> Revision {
-        match self.steps.first() {
-            Some(Step::Follow(_, step)) => revision_after(step, current),
-            _ if self.changes_keys() => current.next(),
-            _ => current,
-        }
+        if self.changes_keys() { current.next() } else { current }
     }
 
     /// Returns whether the plan is certain to need little work beside that for the bytes of its
@@ -87,16 +80,12 @@ impl Plan {
         !matches!(&self.steps[..], [Step::DeleteAll(_)] | [_, _, ..])
     }
 
-    /// Plans a transaction that `check_txn` has accepted. `check_lease` decides whether a put may
-    /// attach its key to a lease.
-    pub(crate) fn txn(
-        keyspace: &Keyspace,
-        txn: &Txn,
-        check_lease: &mut dyn FnMut(LeaseId) -> StoreResult,
-    ) -> (Self, Summary) {
+    /// Plans a transaction that `check_txn` has accepted. A put may attach its key only to one of
+    /// `leases`.
+    pub(crate) fn txn(keyspace: &Keyspace, txn: &Txn, leases: &Leases) -> (Self, Summary) {
         let mut planner = Planner {
             keyspace,
-            check_lease,
+            leases,
             plan: Self::default(),
             trace: Vec::new(),
             deleted: Spans::default(),
@@ -151,7 +140,7 @@ impl Plan {
 /// key that is put.
 struct Planner<'a> {
     keyspace: &'a Keyspace,
-    check_lease: &'a mut dyn FnMut(LeaseId) -> StoreResult,
+    leases: &'a Leases,
     plan: Plan,
     /// See [`Summary::Txn`].
     trace: Vec<u8>,
@@ -220,7 +209,8 @@ impl Planner<'_> {
         let lease = match put.lease {
             None => store.pair(&key).ok_or(StoreError::KeyNotFound)?.lease,
             Some(LeaseId::NONE) => LeaseId::NONE,
-            Some(lease) => (self.check_lease)(lease).map(|()| lease)?,
+            Some(lease) if self.leases.contains(lease) => lease,
+            Some(lease) => return Err(StoreError::LeaseNotFound(lease)),
         };
         self.plan.steps.push(Step::Put { key, value, lease });
         Ok(())

@@ -185,8 +185,7 @@ impl Permissions<'_> {
             | Operation::Compact { .. }
             | Operation::SetHistoryAge { .. }
             | Operation::SetHistoryLimit { .. }
-            | Operation::SetLeaseLimit { .. }
-            | Operation::Follow { .. } => false,
+            | Operation::SetLeaseLimit { .. } => false,
         }
     }
 

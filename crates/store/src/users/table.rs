@@ -113,8 +113,7 @@ impl Default for Content {
 type RolesByUser = std::collections::HashMap<String, Option<SmallVec<[Arc<Role>; 2]>>>;
 
 /// A [`Content`] that no longer changes, with its size and digest. Both are 0 for the default
-/// content, so the state of a cluster without users has the same digest and snapshot as in release
-/// 0.1.
+/// content, which a snapshot leaves out.
 #[derive(Default)]
 pub(crate) struct Table {
     pub(crate) content: Content,

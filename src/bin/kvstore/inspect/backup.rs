@@ -1,7 +1,7 @@
 //! Reads a backup, verifies all of it, and prints a summary.
 //!
 //! A backup is a snapshot in etcd's format. The snapshot file of a data directory is accepted too,
-//! because it may be all that is left of a node. Release 0.1.0 wrote such files as its backups.
+//! because it may be all that is left of a node.
 
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
@@ -178,6 +178,8 @@ pub(crate) fn rejection(path: &Path, error: &anyhow::Error) -> String {
         format!("cannot use etcd's snapshot in {name}: {error}, or add --skip-hash-check")
     } else if error.is::<EtcdSnapshotError>() {
         format!("cannot use etcd's snapshot in {name}: {error}")
+    } else if let Some(SnapshotError::UnfinishedMove) = error.downcast_ref() {
+        format!("cannot use {name}: {error}. `kvstore restore` of release 0.2 recovers that data")
     } else if is_other_version {
         format!(
             "{name} was written by another version of kvstore: {error}. Use the version that wrote \

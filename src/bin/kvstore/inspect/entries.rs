@@ -47,7 +47,6 @@ pub(super) fn describe(entry: &Entry) -> Value {
             Ok(
                 Command::Write(write)
                 | Command::AuthenticatedWrite(_, write)
-                | Command::RestrictedWrite(_, _, write)
                 | Command::UserWrite(.., write),
             ) => {
                 client = Some(write.client.to_string());
@@ -100,7 +99,6 @@ fn operation(write: &Write) -> (&'static str, String) {
         Operation::Compact { revision } => ("compact", format!("below revision {revision}")),
         Operation::SetLeaseLimit { max_leases } => ("lease limit", max_leases.to_string()),
         Operation::ChangeUsers(change) => ("users", format!("{change:?}")),
-        Operation::Follow { .. } => ("follow", "a step of a live move from etcd".to_owned()),
         Operation::SetHistoryAge { max_age_ms } => ("history age", format!("{max_age_ms} ms")),
         Operation::SetHistoryLimit { max_bytes } => ("history limit", format!("{max_bytes} bytes")),
     }

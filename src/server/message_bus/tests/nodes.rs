@@ -269,7 +269,7 @@ fn restarted_node_is_linked_again_and_its_previous_boot_reported_dead() {
     assert_eq!(inbound[..2], [Inbound::LinkDown(member(1)), Inbound::PeerDead(member(1))]);
     assert_eq!(
         inbound[2],
-        Inbound::LinkUp(member(1), BootNumber(2), address(1).to_string(), VersionRange::SUPPORTED)
+        Inbound::LinkUp(member(1), BootNumber(2), address(1).to_string(), MEMBER_VERSIONS)
     );
 }
 

@@ -13,10 +13,10 @@ use kvstore::server::peers::{LocalIdentity, MembershipView, NodeKey, PeerEntry, 
 use kvstore_core::raft::{Heartbeat, Message};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
-use kvstore_core::wire::Writer;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, JoinRecord, Member};
 use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_core::wire::{MAX_HELLO_BYTES, Reader, Writer};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver};
 use kvstore_protocol::client::{Request, RequestBody};
 use kvstore_protocol::hello::{Confirmation, DialNumber, PeerHello, Process, Proof, ServerHello};
@@ -32,13 +32,19 @@ const OWNED_DIALS: u64 = 200;
 #[derive(Debug)]
 enum Move {
     Bytes(Vec<u8>),
+    /// Sends this hello, and signs the challenge that the node responds with.
+    SignedHello(Box<PeerHello>),
     End,
     Reset,
 }
 
 /// A socket whose remote end follows a script.
 #[derive(Debug)]
-struct Scripted(VecDeque<Move>);
+struct Scripted {
+    moves: VecDeque<Move>,
+    /// The hello whose challenge has not arrived yet.
+    hello: Option<Box<PeerHello>>,
+}
 
 /// The connections that wait to be accepted, and the ids of those already accepted.
 struct Outside {
@@ -55,7 +61,8 @@ impl SocketDriver for Outside {
         let confirmation = Confirmation { node, incarnation, boot: BootNumber(3), dials };
         let mut out = Writer::new();
         frame::encode(FrameKind::Confirmation, &mut out, |out| confirmation.encode(out));
-        Ok(Box::new(Scripted(VecDeque::from([Move::Bytes(out.into_bytes().to_vec())]))))
+        let moves = VecDeque::from([Move::Bytes(out.into_bytes().to_vec())]);
+        Ok(Box::new(Scripted { moves, hello: None }))
     }
 
     fn accept(&mut self, _: ListenerKind, id: ConnectionId) -> io::Result<Box<dyn Socket>> {
@@ -71,15 +78,22 @@ impl Socket for Scripted {
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match self.0.pop_front() {
+        match self.moves.pop_front() {
             None => Err(ErrorKind::WouldBlock.into()),
             Some(Move::Bytes(mut bytes)) => {
                 let rest = bytes.split_off(bytes.len().min(buffer.len()));
                 if !rest.is_empty() {
-                    self.0.push_front(Move::Bytes(rest));
+                    self.moves.push_front(Move::Bytes(rest));
                 }
                 buffer[..bytes.len()].copy_from_slice(&bytes);
                 Ok(bytes.len())
+            }
+            Some(Move::SignedHello(hello)) => {
+                let mut out = Writer::new();
+                frame::encode(FrameKind::PeerHello, &mut out, |out| hello.encode(out));
+                self.moves.push_front(Move::Bytes(out.into_bytes().to_vec()));
+                self.hello = Some(hello);
+                self.read(buffer)
             }
             Some(Move::End) => Ok(0),
             Some(Move::Reset) => Err(ErrorKind::ConnectionReset.into()),
@@ -87,6 +101,18 @@ impl Socket for Scripted {
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if let Ok(Some(frame)) = frame::cut(&mut bytes.into(), MAX_HELLO_BYTES)
+            && frame.kind == FrameKind::Proof
+            && let Some(hello) = self.hello.take()
+        {
+            let challenge = Proof::decode(&mut Reader::new(frame.payload)).expect("a valid proof");
+            // The challenge may belong to an earlier hello of the script.
+            if let Ok(proof) = NodeKey::new([1; 32]).respond(&hello, &challenge, None) {
+                let mut out = Writer::new();
+                frame::encode(FrameKind::Proof, &mut out, |out| proof.encode(out));
+                self.moves.push_front(Move::Bytes(out.into_bytes().to_vec()));
+            }
+        }
         Ok(bytes.len())
     }
 }
@@ -99,7 +125,7 @@ fn bus(outside: Outside, is_bootstrapped: bool) -> MessageBus {
     let address = |id: u64| SocketAddr::from(([10, 0, 0, id as u8], 9000));
     let configuration = Configuration::bootstrap(
         CLUSTER,
-        1,
+        VersionRange::SUPPORTED.highest,
         (1..=3).map(|id| (member(id), address(id).to_string())),
     )
     .expect("distinct members");
@@ -147,7 +173,7 @@ pub fn handshake(data: &[u8]) {
     let mut waiting = VecDeque::new();
     while !source.is_empty() && waiting.len() < 12 {
         let moves = (0..source.choice(8)).map(|_| next_move(&mut source)).collect();
-        waiting.push_back(Scripted(moves));
+        waiting.push_back(Scripted { moves, hello: None });
     }
     let connections = waiting.len();
     let accepted = Rc::new(RefCell::new(Vec::new()));
@@ -189,12 +215,13 @@ fn server_hello() -> ServerHello {
         term: Term::ZERO,
         leader: None,
         members: Vec::new(),
-        cluster_version: 1,
+        cluster_version: VersionRange::SUPPORTED.highest,
     }
 }
 
 fn next_move(source: &mut Source<'_>) -> Move {
     let mut out = Writer::new();
+    let mut signed = None;
     match source.choice(8) {
         0 => return Move::End,
         1 => return Move::Reset,
@@ -206,6 +233,7 @@ fn next_move(source: &mut Source<'_>) -> Move {
         4 | 5 => {
             let hello = hello(source);
             frame::encode(FrameKind::PeerHello, &mut out, |out| hello.encode(out));
+            signed = (hello.dial.0 % 8 != 5).then(|| Box::new(hello));
         }
         6 if source.byte() > 200 => {
             let proof = Proof {
@@ -234,8 +262,9 @@ fn next_move(source: &mut Source<'_>) -> Move {
     if source.byte() > 250 && !bytes.is_empty() {
         let at = source.choice(bytes.len());
         bytes[at] ^= source.byte();
+        signed = None;
     }
-    Move::Bytes(bytes)
+    signed.map_or(Move::Bytes(bytes), Move::SignedHello)
 }
 
 fn hello(source: &mut Source<'_>) -> PeerHello {
@@ -254,13 +283,8 @@ fn hello(source: &mut Source<'_>) -> PeerHello {
     let dial = DialNumber(u64::from(source.byte()));
     let joined = LogIndex(source.number(4));
     let node = NodeId(node);
-    // A script cannot sign the node's challenge, so only a hello of release 0.1 reaches the rules
-    // for links.
-    let versions = if dial.0 % 8 == 5 {
-        VersionRange::SUPPORTED
-    } else {
-        VersionRange { lowest: 1, highest: 1 }
-    };
+    let outdated = VersionRange { lowest: 1, highest: 1 };
+    let versions = if dial.0 % 32 == 22 { outdated } else { VersionRange::SUPPORTED };
     let has_moved = dial.0 % 4 == 3;
     PeerHello {
         cluster,
@@ -303,7 +327,9 @@ impl Heard {
                 assert!(!is_known || boot >= BootNumber(3), "boot {boot} was seen before");
                 self.linked.insert(node, true);
             }
-            Inbound::UnrecordedKeys(..) => panic!("a cluster of version 0.1 records no keys"),
+            Inbound::UnrecordedKeys(..) => {
+                assert!(is_bootstrapped, "only a member has keys to record")
+            }
             Inbound::JoinRequest(_) => {
                 assert!(is_bootstrapped, "only a member receives join requests")
             }

@@ -9,19 +9,21 @@ use bytes::Bytes;
 use kvstore_core::types::{
     BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term,
 };
-use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::cluster_version::{FIRST, VersionRange};
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload};
 use kvstore_storage::{Batch, Disk, OpenError, Recovered, Storage, StorageOptions};
 use testkit::memory_disk::Memory;
 
 use super::source::Source;
 
+/// The corpus was recorded at the first cluster version, and must still get past that check.
+const VERSIONS: VersionRange = VersionRange { lowest: FIRST, ..VersionRange::SUPPORTED };
 /// The peer that the test node votes for and records progress of.
 const VOTE: Member = Member { id: NodeId(2), incarnation: Incarnation(2) };
 const NODE: NodeId = NodeId(2);
 const INCARNATION: Incarnation = Incarnation(5);
 const OPTIONS: StorageOptions =
-    StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VersionRange::SUPPORTED };
+    StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VERSIONS };
 const PAGE: usize = 4096;
 const RECORD_HEADER: usize = 40;
 const TURNS: u64 = 40;
@@ -59,6 +61,7 @@ pub fn log_scanner(data: &[u8]) {
         Err(
             OpenError::Damaged { .. }
             | OpenError::NotUnderstood { .. }
+            | OpenError::OldFormats { .. }
             | OpenError::UnknownVersion { .. }
             | OpenError::OtherNode { .. },
         ) => assert!(!disk.is_touched(), "a rejected directory is not modified"),

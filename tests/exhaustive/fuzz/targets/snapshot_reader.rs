@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
-use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::cluster_version::{FIRST, VersionRange};
 use kvstore_core::wire::entry::{
     Configuration, Entry, HardState, Member, Payload, Snapshot, SnapshotId,
 };
@@ -21,8 +21,10 @@ use testkit::memory_disk::Memory;
 
 use super::source::Source;
 
+/// The corpus was recorded at the first cluster version, and must still get past that check.
+const VERSIONS: VersionRange = VersionRange { lowest: FIRST, ..VersionRange::SUPPORTED };
 const OPTIONS: StorageOptions =
-    StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VersionRange::SUPPORTED };
+    StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VERSIONS };
 const INDEX: u64 = 9;
 
 /// Runs the target. The first byte selects whether the rest mutates a snapshot file or the state in

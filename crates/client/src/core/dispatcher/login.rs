@@ -46,18 +46,13 @@ pub(super) struct Login {
     failures: u32,
     /// When the last login began.
     last_start: Instant,
-    /// Whether the cluster is known to understand proofs. One of release 0.1 does not, and needs
-    /// none.
-    pub(super) is_supported: bool,
 }
 
 impl Login {
     /// Returns the request that makes `body` for `requester` or, if that names no user, for the
     /// client's user.
     pub(super) fn wrap(&self, mut requester: Requester, body: RequestBody) -> RequestBody {
-        if !self.is_supported {
-            requester.proof = None;
-        } else if self.proof.is_some() && !matches!(body.properties().subject, Subject::Status) {
+        if self.proof.is_some() && !matches!(body.properties().subject, Subject::Status) {
             // The status needs no user, and must stay available while there is no leader to log in
             // with.
             requester.proof = requester.proof.or_else(|| self.proof.clone());
@@ -94,10 +89,6 @@ impl Dispatcher {
         request: u64,
     ) -> bool {
         let login = &mut self.login;
-        if !login.is_supported {
-            login.is_supported = true;
-            login.since = self.next_request;
-        }
         if request < login.since {
             // The attempt lacked what the client has by now.
             pending.pause_until = Some(now);

@@ -108,7 +108,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Revision};
-use kvstore_core::wire::cluster_version::USERS;
 use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{
     Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
@@ -463,7 +462,6 @@ impl Dispatcher {
         if self.next_spare_at == Instant::MAX {
             self.schedule_spare(now);
         }
-        self.login.is_supported |= server_hello.cluster_version >= USERS;
         self.cluster_clock.on_hello(now, server_hello);
         self.revision = self.revision.max(server_hello.revision);
     }

@@ -202,7 +202,6 @@ fn limited_user_can_use_no_method_on_the_data_of_others() -> Result<()> {
     Ok(())
 }
 
-/// Release 0.1 allowed the list and the renewal.
 #[test]
 fn limited_user_cannot_find_or_renew_the_lease_of_a_foreign_lock() -> Result<()> {
     let mut store = Protected::start()?;

@@ -8,7 +8,6 @@ impl Script {
     fn with_user() -> Self {
         let mut script = Self::new(&[A]);
         script.dispatcher.set_user("alice".into(), Secret::new("password"), [0; 32]);
-        script.dispatcher.login.is_supported = true;
         script
     }
 
