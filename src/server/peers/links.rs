@@ -13,6 +13,7 @@ use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::{DecodeError, DecodeResult};
 use kvstore_net::ConnectionId;
+use kvstore_protocol::client::Command;
 use kvstore_protocol::hello::{Confirmation, ConnectionResult, DialBack, PeerHello, Proof, Reject};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_tls::Tls;
@@ -528,6 +529,11 @@ impl Links {
                 inbox.push_back(Inbound::Unfit(hint.clone()));
             }
             return Err(malformed(hint));
+        }
+        // A follower of release 0.2.0 relays any client's step of a live move. That client must not
+        // be able to close the link, so drop the request and let it time out.
+        if decoded.as_ref().is_err_and(Command::is_of_release_0_1) {
+            return Ok(());
         }
         let message = decoded.map_err(|error| malformed(format!("message: {error}")))?;
         // Before the bootstrap, a node that this node has not dialled yet is not trusted, so drop

@@ -56,8 +56,7 @@ pub enum RequestBody {
     Status,
     /// Requests the [warnings](super::Warning) of the receiving node.
     Warnings,
-    /// Requests the warnings of the leader, which is the only node that measures all members. It is
-    /// never relayed.
+    /// Requests the warnings of the leader, which is the only node that measures all members.
     LeaderWarnings,
     /// Transfers leadership to another node. Only the leader accepts it.
     Transfer {

@@ -45,8 +45,7 @@ pub enum PeerMessage {
     /// Reports digests of the sender's state.
     DigestReport(DigestReport),
     /// The sender's latest configuration, committed or not, from which a lagging member learns the
-    /// addresses of the others, and their keys. It is sent to nodes that support cluster version
-    /// 0.2.
+    /// addresses of the others, and their keys.
     Introduction(Configuration),
     /// Asks the leader to propose a command.
     Users(UserCommand),

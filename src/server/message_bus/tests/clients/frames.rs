@@ -123,6 +123,35 @@ fn malformed_message_closes_the_link_without_a_panic() {
 }
 
 #[test]
+fn relayed_step_of_a_live_move_is_dropped_and_keeps_the_link() {
+    use kvstore_core::types::account::Account;
+    use kvstore_core::types::{ClientId, Sequence};
+    use kvstore_protocol::client::{Operation, Write};
+    use kvstore_protocol::peer::RelayRequest;
+
+    let write = Write {
+        client: ClientId::Ephemeral { born: ClusterTime::ZERO, nonce: 1 },
+        sequence: Sequence(1),
+        acknowledged: Sequence(1),
+        operation: Operation::SetHistoryAge { max_age_ms: 0 },
+    };
+    let request = Request { body: RequestBody::Write(write), ..request(1) };
+    let relayed = RelayRequest { boot: BootNumber(1), account: Account::ANONYMOUS, request };
+    let mut out = Writer::new();
+    PeerMessage::RelayRequest(Box::new(relayed)).encode(&mut out);
+    // This build cannot encode a step, so replace the type of the operation, 11, by that of a step.
+    let mut bytes = out.into_bytes().to_vec();
+    *bytes.iter_mut().rfind(|byte| **byte == 11).unwrap() = 12;
+
+    let mut world = World::bootstrapped(2);
+    let link = world.node(2).bus.link(member(1)).unwrap();
+    world.node(2).bus.connections.queue(link, FrameKind::Message, |out| out.put(&bytes));
+    world.node(2).bus.flush();
+    world.settle();
+    assert_eq!(world.inbound(1), []);
+}
+
+#[test]
 fn entry_from_a_newer_version_stops_the_node_and_is_not_delivered() {
     let mut newer = cluster_of(&[1, 2]);
     newer.cluster_version = VersionRange::SUPPORTED.highest + 1;
