@@ -224,7 +224,7 @@ impl SimNode {
             unmounted: None,
             purpose: Purpose::Node,
             peers: Vec::new(),
-            installed: NEW_RELEASE,
+            installed: VersionRange::SUPPORTED,
             process: None,
             is_on: true,
             slow_until,
