@@ -82,6 +82,8 @@ fn build() -> Result<PathBuf> {
     }
     let output = cargo.output().context("cannot start cargo")?;
     ensure!(output.status.success(), "cannot build kvstore: cargo ended with {}", output.status);
+    // The nodes' syncs would otherwise wait while the kernel writes the build's files to the disk.
+    rustix::fs::sync();
     serde_json::Deserializer::from_slice(&output.stdout)
         .into_iter::<Value>()
         .map_while(Result::ok)
