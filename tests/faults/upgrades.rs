@@ -28,11 +28,7 @@ const OLD_FORMATS: &str = "Run kvstore 0.2 on this node";
 
 /// Returns the node of the previous release. Skips the test if it has not been built.
 fn previous_release() -> PathBuf {
-    testkit::find_program("kvstore-previous").unwrap_or_else(|| {
-        testkit::skip(
-            "kvstore-previous is not in PATH (run `PATH=$(.ci/fetch releases)/bin:$PATH`)",
-        )
-    })
+    testkit::previous_release("kvstore")
 }
 
 /// Returns the command that starts `node` with the binary `program`.

@@ -64,6 +64,16 @@ pub fn require_program(name: &str) {
     }
 }
 
+/// Returns the path of `program` as the previous release has it, which is "kvstore" or "kv_etcd".
+/// Skips the calling test if that has not been built.
+pub fn previous_release(program: &str) -> PathBuf {
+    find_program(&format!("{program}-previous")).unwrap_or_else(|| {
+        skip(&format!(
+            "{program}-previous is not in PATH (run `PATH=$(.ci/fetch releases)/bin:$PATH`)"
+        ))
+    })
+}
+
 /// Lets `fill` write the contents of `directory` once for all tests of this run, which may be
 /// separate processes.
 ///

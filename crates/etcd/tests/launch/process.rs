@@ -16,7 +16,9 @@ use rustix::process::{Resource, Rlimit, Signal, prlimit};
 use serde_json::Value;
 use testkit::setup::{ChildGuard, eventually};
 
-use crate::harness::{KV_ETCD, Member, READY, http_get, leader, new_cluster, output_of, running};
+use crate::harness::{
+    KV_ETCD, Member, READY, http_get, leader, new_cluster, output_of, running, start_all,
+};
 
 /// Where Debian installs Go libraries. Building from there needs no network.
 const GOPATH: &str = "/usr/share/gocode";
@@ -62,6 +64,31 @@ fn rolling_restart_fails_no_call_and_a_kill_fails_only_calls_in_flight() -> Resu
     assert!(failed <= CALLERS, "{failed} calls failed");
     members[killed].start()?;
     assert_eq!(failures()?, failed);
+    Ok(())
+}
+
+#[test]
+fn members_upgrade_from_the_previous_release_and_go_back_one_at_a_time() -> Result<()> {
+    let previous = testkit::previous_release("kv_etcd");
+    let mut members = new_cluster(3, |member| {
+        member.program = previous.clone();
+        Ok(())
+    })?;
+    start_all(&mut members)?;
+    let mut keys = Vec::new();
+    for program in [Path::new(KV_ETCD), &previous] {
+        for index in 0..3 {
+            members[index].terminate()?;
+            let key = format!("key{}", keys.len());
+            members[(index + 1) % 3].put(&key, "written while a member was down")?;
+            keys.push(key);
+            members[index].program = program.to_owned();
+            members[index].start()?;
+            for key in &keys {
+                assert!(members[index].get(key)?.is_some(), "{program:?} lacks {key}");
+            }
+        }
+    }
     Ok(())
 }
 
