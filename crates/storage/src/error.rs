@@ -110,8 +110,8 @@ pub enum OpenError {
     #[error(
         "{path} still needs the formats of kvstore 0.1, which this release does not read; nothing \
          was changed. Run kvstore 0.2 on this node and on every node that still has 0.1, wait \
-         until the cluster version is 0.2, make this node take a snapshot, and then upgrade it \
-         (see \"Data of release 0.1\" in docs/reference/operations-reference.md)"
+         up to ten minutes until the cluster version is 0.2, make this node take a snapshot, and \
+         then upgrade it (see \"Data of release 0.1\" in docs/reference/operations-reference.md)"
     )]
     OldFormats {
         /// The path of the directory.
