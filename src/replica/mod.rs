@@ -72,7 +72,7 @@ use integrity::Integrity;
 use kvstore_core::raft::{self, LinkEvent, Message, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{BootNumber, LogIndex};
+use kvstore_core::types::{BootNumber, Incarnation, LogIndex};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{ClusterSecret, Configuration, HighWaterMark, Member, PublicKey};
 use kvstore_protocol::client::Request;
@@ -418,6 +418,12 @@ impl Replica {
     /// handled, or forwarded to the leader, in this turn of the event loop.
     pub fn on_join_request(&mut self, now: Instant, join_request: JoinRequest) {
         self.membership.reconfiguration.on_join_request(now, join_request);
+    }
+
+    /// As the leader, gives the unresponsive `member` an empty data directory with this
+    /// `incarnation` and the same key, at the next opportunity.
+    pub fn renew(&mut self, member: Member, incarnation: Incarnation) {
+        self.membership.reconfiguration.renewal = Some((member, incarnation));
     }
 
     /// Sets the keys that members have proven and that the configuration lacks. As the leader, this

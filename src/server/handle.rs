@@ -7,12 +7,15 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use kvstore_core::time::{Clock, Duration, Instant};
+use kvstore_core::types::Incarnation;
+use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::{MAX_MEMBERS, Reader};
 use kvstore_core::worker::Wake;
 use kvstore_net::{PassedConnection, PipeSocket};
 use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 
 use super::NodeMetrics;
+use super::peers::NodeKey;
 
 /// The event loop counts as hung if it has not reported for this long. The same limit applies to a
 /// disk write.
@@ -33,7 +36,7 @@ struct Shared {
     wake: Option<Wake>,
     waiting: VecDeque<PipeSocket>,
     requests: Requests,
-    survey_response: Option<SurveyResponse>,
+    survey_response: Option<(SurveyResponse, Arc<NodeKey>)>,
     /// At most [`MAX_MEMBERS`] addresses.
     callers: BTreeSet<String>,
     /// The node's latest report, and a clock that started then.
@@ -47,6 +50,8 @@ pub(super) struct Requests {
     pub(super) passed: Vec<(PassedConnection, bool)>,
     /// The threads that wait in [`NodeHandle::observe`].
     pub(super) observers: Vec<Sender<Observation>>,
+    /// The arguments of the latest [`NodeHandle::renew`].
+    pub(super) renewal: Option<(Member, Incarnation)>,
     pub(super) should_stop: bool,
 }
 
@@ -113,9 +118,18 @@ impl NodeHandle {
     }
 
     /// Sets the response to surveys that arrive before the event loop starts. Until this call, they
-    /// are rejected. The event loop keeps the note, and takes the other fields from its log.
-    pub fn set_survey_response(&self, response: SurveyResponse) {
-        self.lock().survey_response = Some(response);
+    /// are rejected. The event loop keeps the note, and takes the other fields from its log. `key`
+    /// signs all responses.
+    pub fn set_survey_response(&self, response: SurveyResponse, key: NodeKey) {
+        self.lock().survey_response = Some((response, Arc::new(key)));
+    }
+
+    /// Makes the node, if it leads, give the unresponsive `member` an empty data directory with
+    /// this `incarnation` and the same key. The member then votes only once it has caught up. The
+    /// request may be dropped, so repeat it until the configuration has changed.
+    pub fn renew(&self, member: Member, incarnation: Incarnation) {
+        self.lock().requests.renewal = Some((member, incarnation));
+        self.wake();
     }
 
     /// Returns the `HOST:PORT` of each process that has sent a survey since the last call, or a
@@ -149,7 +163,16 @@ impl NodeHandle {
     }
 
     pub(super) fn survey_response(&self) -> Option<SurveyResponse> {
-        self.lock().survey_response.clone()
+        Some(self.lock().survey_response.as_ref()?.0.clone())
+    }
+
+    /// Signs the `response` to the survey with the payload `request`, if a key has been set.
+    pub(super) fn sign(&self, request: &[u8], response: SurveyResponse) -> SurveyResponse {
+        let key = self.lock().survey_response.as_ref().map(|(_, key)| Arc::clone(key));
+        match key {
+            Some(key) => key.sign_survey(request, response),
+            None => response,
+        }
     }
 
     pub(super) fn set_wake(&self, wake: Wake) {

@@ -65,6 +65,9 @@ impl Server {
             reactor.is_leaving = true;
             node.begin_leadership_transfer(now);
         }
+        if let Some((member, incarnation)) = requests.renewal {
+            node.replica.renew(member, incarnation);
+        }
         let registry = reactor.poll.registry();
         // A pipe waits until the node is in a cluster, so that its client need not poll for that.
         while node.replica.configuration().is_some()

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::cluster_version::VersionRange;
@@ -32,8 +33,9 @@ pub enum Inbound {
     ClientGone(ClientConnection),
     /// An HTTP client requested a page and waits for the response.
     Http(ConnectionId, HttpRoute),
-    /// A program that is about to start a node sent a survey and waits for the response.
-    Survey(ConnectionId),
+    /// A program that is about to start a node sent a survey with this payload, and waits for the
+    /// response.
+    Survey(ConnectionId, Bytes),
     /// A link (the verified connection to a member) was established or replaced. Carries the
     /// member's boot number, its advertised address (empty unless verified), and the cluster
     /// versions that it supports.

@@ -123,7 +123,9 @@ impl Node {
                 Inbound::ClientDrained(client) => self.replica.on_client_drained(client),
                 Inbound::ClientGone(client) => self.replica.on_client_gone(client),
                 Inbound::Http(id, page) => self.serve_page(now, id, page),
-                Inbound::Survey(id) => self.bus.respond_to_survey(id, self.replica.raft()),
+                Inbound::Survey(id, request) => {
+                    self.bus.respond_to_survey(id, &request, self.replica.raft())
+                }
                 Inbound::LinkUp(node, boot, address, versions) => {
                     self.replica.on_link_up(now, node, boot, &address, versions);
                 }

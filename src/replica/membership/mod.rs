@@ -173,13 +173,19 @@ impl Membership {
         storage: &mut Storage,
     ) {
         let before = raft.log().configuration_at(index.prev()).into_iter();
-        let removed = before
-            .flat_map(Configuration::members)
-            .filter(|member| now.member(member.id) != Some(*member));
-        for member in removed {
+        for record in before.flat_map(Configuration::records) {
+            let Some(member) = record.member().filter(|old| now.member(old.id) != Some(*old))
+            else {
+                continue;
+            };
             self.members.forget(member);
             storage.forget(member);
-            self.join.record_removal(member, index);
+            // A member that keeps its key has only changed its directory, and must not exit if it
+            // returns with the old one.
+            let key = now.record(member.id).and_then(|record| record.key);
+            if key.is_none() || key != record.key {
+                self.join.record_removal(member, index);
+            }
         }
     }
 

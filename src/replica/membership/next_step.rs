@@ -10,7 +10,7 @@
 
 use std::collections::BTreeMap;
 
-use kvstore_core::types::NodeId;
+use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, Goal, Member, MemberRecord, MemberRole, PublicKey,
@@ -273,6 +273,27 @@ fn newcomers_are_filled_in(
             }
         })
     })
+}
+
+/// Returns the step that gives `member` an empty data directory with this `incarnation`. Returns
+/// `None` if the member responds or is not listed, or if the step could not commit.
+///
+/// For Raft, the old directory is a voter that is removed, and the new one a member that joins. So
+/// nothing depends on the votes and entries that the old directory may have lost.
+pub(super) fn renew(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    member: Member,
+    incarnation: Incarnation,
+) -> Option<MembershipStep> {
+    let next = with_record(now, member.id, |record| {
+        record.directory = Some(incarnation);
+        if record.role == MemberRole::Voter {
+            record.role = MemberRole::Joining;
+        }
+    })?;
+    let is_due = now.member(member.id) == Some(member) && !facts.is_responsive(Some(member));
+    (is_due && facts.has_majority(&next)).then_some(MembershipStep::Change(next))
 }
 
 /// Returns the step that cancels all pending removals.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use kvstore_core::raft::{ChangeError, Raft};
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::types::{Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
 use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, PublicKey};
 use kvstore_protocol::client::{MemberChange, RequestError, RequestResult};
@@ -18,7 +18,7 @@ use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};
 use super::members::Members;
 use super::next_step::{
-    ClusterFacts, MemberFacts, MembershipStep, cancel_removals, next_step, with_keys,
+    ClusterFacts, MemberFacts, MembershipStep, cancel_removals, next_step, renew, with_keys,
 };
 use super::upgrade::{Program, Upgrade};
 use crate::replica::space::Space;
@@ -48,6 +48,8 @@ pub(crate) struct Reconfiguration {
     /// The keys that members have proven, and that the configuration lacked when they were
     /// reported. The secret is for a configuration that has none.
     unrecorded_keys: Option<(Vec<(Member, PublicKey)>, ClusterSecret)>,
+    /// A member that waits for a new data directory, and the incarnation of that directory.
+    pub(crate) renewal: Option<(Member, Incarnation)>,
     /// When this node became leader, or `None` if it is not the leader.
     leads_since: Option<Instant>,
     /// Since when this leader has had a committed removal to complete.
@@ -71,6 +73,7 @@ impl Reconfiguration {
             upgrade_after,
             join_requests: BTreeMap::new(),
             unrecorded_keys: None,
+            renewal: None,
             leads_since: None,
             removing_since: None,
             look_at: Instant::ZERO,
@@ -165,6 +168,7 @@ impl Reconfiguration {
     /// a step once per heartbeat interval, and immediately after each step.
     pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, members: &Members, space: &Space) {
         if !raft.is_leader() {
+            self.renewal = None;
             self.leads_since = None;
             self.removing_since = None;
             self.leadership_transfer = None;
@@ -207,7 +211,10 @@ impl Reconfiguration {
         if raft.log().has_uncommitted_configuration() || is_too_early {
             return;
         }
-        let mut step = next_step(configuration, &facts);
+        let renewal = self.renewal.take();
+        let mut step = renewal
+            .and_then(|(member, incarnation)| renew(configuration, &facts, member, incarnation))
+            .or_else(|| next_step(configuration, &facts));
         let is_overdue =
             self.removing_since.is_some_and(|since| now.since(since) >= REMOVAL_TIMEOUT);
         if is_overdue && !matches!(step, Some(MembershipStep::Change(_))) {

@@ -386,8 +386,9 @@ impl MessageBus {
     }
 
     /// Sends the response to an [`Inbound::Survey`], and closes the connection.
-    pub(super) fn respond_to_survey(&mut self, id: ConnectionId, raft: &Raft) {
-        let response = self.survey_response(raft);
+    pub(super) fn respond_to_survey(&mut self, id: ConnectionId, request: &[u8], raft: &Raft) {
+        let handle = self.handle.as_ref().expect("only a node with a handle accepts surveys");
+        let response = handle.sign(request, self.survey_response(raft));
         self.connections.queue(id, FrameKind::SurveyResponse, |out| response.encode(out));
         self.connections.dismiss(id);
     }
@@ -602,8 +603,8 @@ impl MessageBus {
                 links.on_reject_frame(connections, inbox, id, payload)
             }
             (ConnectionKind::Unknown, FrameKind::Survey) if let Some(handle) = &self.handle => {
-                handle.on_survey(payload);
-                inbox.push_back(Inbound::Survey(id))
+                handle.on_survey(payload.clone());
+                inbox.push_back(Inbound::Survey(id, payload))
             }
             (ConnectionKind::Unknown, FrameKind::DialBack) => {
                 links.on_dial_back(connections, id, payload)?

@@ -310,6 +310,9 @@ impl Peers {
     /// majority with nodes that are unaware of the problem, such as other clones. A sole voter
     /// could lead alone, so it exits.
     pub(super) fn on_rejected_as_stale(&mut self, line: String) {
+        if self.follows_despite_rollback && self.view.has_leader {
+            return;
+        }
         self.clone_check = CloneCheck::Confirmed;
         if self.view.is_only_voter() {
             self.effects.push(Effect::Exit(line));

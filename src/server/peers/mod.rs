@@ -73,7 +73,7 @@ use self::link_table::LinkTable;
 pub(super) use self::links::Links;
 pub use self::list::{PeerEntry, warn_of_list};
 pub use self::membership::MembershipView;
-pub use self::proof::NodeKey;
+pub use self::proof::{NodeKey, SurveySignature};
 
 /// An action that [`Peers`] asks its caller to perform, or an event for the replica. Effects must
 /// be handled in order.
@@ -149,6 +149,8 @@ pub struct Peers {
     book: AddressBook,
     /// The check for whether this node runs on a clone of another node's data directory.
     clone_check: CloneCheck,
+    /// See [`Peers::keep_following_despite_rollback`].
+    follows_despite_rollback: bool,
     /// Whether this node may bootstrap a cluster.
     discovery: Discovery,
     /// The verified connections, and the link to each member.
@@ -178,6 +180,7 @@ impl Peers {
             view: ClusterView::new(identity, membership, high_water_mark),
             book: AddressBook::new(entries, heartbeat),
             clone_check: CloneCheck::Clear,
+            follows_despite_rollback: false,
             discovery: Discovery::new(),
             links: LinkTable::default(),
             claims: BTreeMap::new(),
@@ -198,6 +201,13 @@ impl Peers {
         self.place_members(now);
         self.report_keys();
         self.bootstrap_if_ready();
+    }
+
+    /// Makes this node keep its links while it has a leader, even if a member reports that the
+    /// local data directory was rolled back. That leader may have acknowledged writes since. The
+    /// caller must then keep the reporting member away from the cluster.
+    pub fn keep_following_despite_rollback(&mut self) {
+        self.follows_despite_rollback = true;
     }
 
     /// Takes the effects that were queued since the last call.

@@ -19,10 +19,16 @@
 //!
 //! One node may have joined after the end of the other's log. Each therefore adds an *endorsement*
 //! of its key, which only a node with the cluster's secret can compute.
+//!
+//! A [survey](kvstore_protocol::survey) has only one round trip. The sender appends a nonce to its
+//! request, and the response is signed together with that request.
 
 use kvstore_core::wire::entry::{ClusterSecret, PublicKey};
-use kvstore_core::wire::layout::to_bytes;
+use kvstore_core::wire::layout::{layout, put, take, to_bytes};
+use kvstore_core::wire::{Reader, Writer};
 use kvstore_protocol::hello::{ConnectionResult, PeerHello, Process, Proof, Reject, RejectReason};
+use kvstore_protocol::survey::SurveyResponse;
+use ring::digest::{SHA256, digest};
 use ring::hmac;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
@@ -30,6 +36,7 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 /// back to it.
 const ACCEPTING: &[u8] = b"kvstore/accepting";
 const DIALLING: &[u8] = b"kvstore/dialling/";
+const SURVEYED: &[u8] = b"kvstore/surveyed/";
 
 /// The value that both ends derive from their TLS session, or `None` in plain text.
 type ChannelBinding = Option<[u8; 32]>;
@@ -91,9 +98,58 @@ impl NodeKey {
         tag.as_ref().try_into().expect("a SHA-256 hash has 32 bytes")
     }
 
+    /// Returns `response` with a signature in front of its note. `request` is the whole payload of
+    /// the survey.
+    pub fn sign_survey(&self, request: &[u8], response: SurveyResponse) -> SurveyResponse {
+        let secret = response.configuration.as_ref().and_then(|configuration| configuration.secret);
+        let signature = SurveySignature {
+            key: self.public(),
+            signature: self.sign(&survey_transcript(request, &response)),
+            endorsement: secret.map(|secret| self.endorsement(secret)),
+        };
+        let mut note = Writer::new();
+        put(&signature, &mut note);
+        note.put(&response.note);
+        SurveyResponse { note: note.into_bytes(), ..response }
+    }
+
     fn sign(&self, transcript: &[u8]) -> [u8; 64] {
         self.0.sign(transcript).as_ref().try_into().expect("a signature has 64 bytes")
     }
+}
+
+/// The proof that the holder of a key has responded to one particular survey.
+#[derive(Debug)]
+pub struct SurveySignature {
+    /// The key of the responding process.
+    pub key: PublicKey,
+    signature: [u8; 64],
+    endorsement: Option<[u8; 32]>,
+}
+
+layout! { struct SurveySignature { key, signature, endorsement } }
+
+impl SurveySignature {
+    /// Removes the signature from the note of `response`, and returns it. Returns `None` unless it
+    /// is valid for `request`, which is the whole payload of the survey. Release 0.2.0 signs
+    /// nothing.
+    pub fn take_from(response: &mut SurveyResponse, request: &[u8]) -> Option<Self> {
+        let mut note = Reader::new(response.note.clone());
+        let signed: Self = take(&mut note, "signature").ok()?;
+        response.note = note.rest();
+        let key = UnparsedPublicKey::new(&ED25519, signed.key.0);
+        key.verify(&survey_transcript(request, response), &signed.signature).ok()?;
+        Some(signed)
+    }
+
+    /// Returns whether the responding process knows `secret`.
+    pub fn is_endorsed(&self, secret: ClusterSecret) -> bool {
+        endorses(self.endorsement, self.key, secret)
+    }
+}
+
+fn survey_transcript(request: &[u8], response: &SurveyResponse) -> Vec<u8> {
+    [SURVEYED, digest(&SHA256, request).as_ref(), &to_bytes(response)].concat()
 }
 
 /// Verifies the dialling node's response to the [challenge](NodeKey::challenge) that this node has
@@ -109,9 +165,11 @@ pub(super) fn check_response(
 
 /// Returns whether a node that knows `secret` has endorsed the key in `proof`.
 pub(super) fn is_endorsed(proof: &Proof, secret: ClusterSecret) -> bool {
-    proof
-        .endorsement
-        .is_some_and(|tag| hmac::verify(&endorsing_key(secret), &proof.key.0, &tag).is_ok())
+    endorses(proof.endorsement, proof.key, secret)
+}
+
+fn endorses(tag: Option<[u8; 32]>, key: PublicKey, secret: ClusterSecret) -> bool {
+    tag.is_some_and(|tag| hmac::verify(&endorsing_key(secret), &key.0, &tag).is_ok())
 }
 
 fn endorsing_key(secret: ClusterSecret) -> hmac::Key {
@@ -156,6 +214,21 @@ mod tests {
         assert!(is_endorsed(&endorsed, secret));
         assert!(!is_endorsed(&endorsed, ClusterSecret([2; 32])));
         assert!(!is_endorsed(&Proof { key: key_of(66).public(), ..endorsed }, secret));
+    }
+
+    #[test]
+    fn signed_survey_response_holds_only_for_its_request_and_contents() {
+        let response = SurveyResponse { note: "note".into(), ..SurveyResponse::default() };
+        let signed = key_of(1).sign_survey(b"request", response.clone());
+        let mut received = signed.clone();
+        let signature = SurveySignature::take_from(&mut received, b"request").unwrap();
+        assert_eq!((signature.key, &received), (key_of(1).public(), &response));
+        assert!(!signature.is_endorsed(ClusterSecret([1; 32])));
+
+        assert!(SurveySignature::take_from(&mut signed.clone(), b"replayed").is_none());
+        for mut forged in [SurveyResponse { is_leader: true, ..signed }, response] {
+            assert!(SurveySignature::take_from(&mut forged, b"request").is_none());
+        }
     }
 
     #[test]

@@ -149,6 +149,10 @@ fn create_node(
     if config.join {
         peers.forbid_bootstrap();
     }
+    // A program that responds to surveys settles rollbacks through them.
+    if config.handle.is_some() {
+        peers.keep_following_despite_rollback();
+    }
     let mut bus = MessageBus::new(Box::new(driver), peers, limits, ports.encryption, now);
     bus.connections.port_role = config.role;
     bus.handle = config.handle.clone();

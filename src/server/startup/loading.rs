@@ -236,6 +236,7 @@ impl EarlyConnection {
             && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES).transpose()?
         {
             if let (FrameKind::Survey, Some(response)) = (frame.kind, handle.survey_response()) {
+                let response = handle.sign(&frame.payload, response);
                 handle.on_survey(frame.payload);
                 frame::encode(FrameKind::SurveyResponse, stream.output(), |out| {
                     response.encode(out)

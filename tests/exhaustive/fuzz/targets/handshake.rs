@@ -339,7 +339,7 @@ impl Heard {
             Inbound::LinkDown(node) => {
                 assert_eq!(self.linked.insert(node, false), Some(true), "{node} had no link");
             }
-            Inbound::Survey(_) => panic!("only a node with a handle responds to surveys"),
+            Inbound::Survey(..) => panic!("only a node with a handle responds to surveys"),
             Inbound::ClientDrained(_) => panic!("no frames of watches were sent"),
             Inbound::ClientHello(client, _) => {
                 assert_eq!(self.clients.insert(client.0, true), None, "a client connects once");
