@@ -3,9 +3,14 @@
 //!
 //! The gateway reports what concerns its callers. `docs/reference/metrics.md` describes both parts.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use kvstore::server::NodeMetrics;
 use kvstore_process::Exposition;
 use kvstore_protocol::client::RoleName;
+
+/// Whether the watchdog's latest survey has found a conflict that only the operator can settle.
+pub(super) static HAS_CONFLICT: AtomicBool = AtomicBool::new(false);
 
 /// Writes the node's metrics, and then those that etcd also has under etcd's names.
 pub(super) fn write(
@@ -13,6 +18,11 @@ pub(super) fn write(
     NodeMetrics { page, status, syncs, peers }: &NodeMetrics,
 ) {
     out.append(page);
+    out.gauge(
+        "kvstore_cluster_conflict",
+        "1 while this member's cluster and another one claim the same address, else 0.",
+        u8::from(HAS_CONFLICT.load(Ordering::Relaxed)),
+    );
     out.family("gauge", "etcd_server_id", "Always 1. The label gives this member's id.");
     out.sample_of("server_id", status.id, 1);
     let is_leader = u8::from(status.role == RoleName::Leader);

@@ -7,10 +7,10 @@
 
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use kv_gateway::url::Url;
 use kvstore_cli::shell_word;
+use kvstore_core::wire::entry::MemberRecord;
 
 use super::directory::{Marker, move_aside};
 use super::report::{Cluster, Report};
@@ -58,18 +58,26 @@ impl Advice {
         )
     }
 
-    pub(super) fn stalemate(&self, rival: &Cluster) -> String {
+    pub(super) fn conflict(&self, ours: &Report, rival: &Cluster) -> String {
+        let describe = |report: &Report| {
+            let (term, index) = report.last_entry;
+            let id = report.visible_id().unwrap_or_default();
+            format!("{} (cluster {id:x}, term {term}, log index {index})", report.address)
+        };
         format!(
-            "this member has no quorum, and the member at {} has other data, which may be older or \
-             unrelated, so check it first. {}. Alternatively, to keep this member's data, stop \
-             that cluster, and start the other members or force a new cluster here",
-            rival.newest.address,
+            "conflict: this member at {} and the member at {} have different data, but one \
+             cluster lists an address of the other. Neither stops, so check which data counts. {}. \
+             Alternatively, to keep this member's data, run the commands in the log of that \
+             member, or stop it. If the two clusters are unrelated, correct the address with \
+             etcdctl member update or etcdctl member remove",
+            describe(ours),
+            describe(rival.newest),
             self.rejoin(rival)
         )
     }
 
     pub(super) fn unusable(&self, defect: &str, local: &Local, cluster: Option<Cluster>) -> String {
-        let consent = if local.was_forced {
+        let consent = if local.has_flag {
             format!("run {}, and ", self.delete(Marker::Forced))
         } else {
             String::new()
@@ -109,27 +117,36 @@ impl Advice {
         )
     }
 
-    pub(super) fn old_copy(&self, cluster: &Cluster) -> String {
+    pub(super) fn unlisted_copy(&self, cluster: &Cluster) -> String {
         format!(
-            "the data directory is an old copy, and its cluster serves without it. {}. \
+            "the data directory is a copy of a member that its cluster no longer has. {}. \
              Alternatively, put the current directory back, or restore the directories of all \
              members",
             self.rejoin(cluster)
         )
     }
 
-    pub(super) fn unverified(
-        &self,
-        cluster: &Cluster,
-        survey: &Survey,
-        is_outdated: bool,
-    ) -> String {
-        let hint = if cluster.has_leader() { self.rejoin(cluster) } else { force_advice(cluster) };
+    pub(super) fn moved_copy(&self, record: &MemberRecord) -> String {
+        format!(
+            "the data directory is a copy of the member at {}. If that member has moved here, run \
+             `etcdctl member update {:x} --peer-urls={}`",
+            record.address,
+            record.id.0,
+            quoted(self.urls().join(","))
+        )
+    }
+
+    pub(super) fn copy(&self, cluster: &Cluster, survey: &Survey, is_outdated: bool) -> String {
         let mut message = format!(
-            "the data directory is a copy; waiting until the other voters show that no write \
-             depends on it{}. {hint}",
+            "the data directory is a copy; waiting until a leader takes this member in again, or \
+             until all voters respond{}",
             missing(survey)
         );
+        // A leader needs no help, and deleting the file could cost a write.
+        if cluster.may_serve() {
+            return message;
+        }
+        message += &format!(". {}", force_advice(cluster));
         if !is_outdated {
             let delete = self.delete(Marker::Unverified);
             message += &format!(
@@ -157,24 +174,21 @@ impl Advice {
         )
     }
 
-    pub(super) fn repeated_force(&self, wait: Duration) -> String {
+    pub(super) fn ignored_flag(&self, reason: &str) -> String {
         format!(
-            "--force-new-cluster was also set at the last start. Unless a majority responds within \
-             {wait:?}, this member discards the others again, but yields if they return with a \
-             quorum and later writes, so wipe them. If the flag was only left set, stop this \
-             member now and remove the flag. Never start a spare copy of a data directory without \
-             the flag, because it would take the original's place"
+            "ignoring --force-new-cluster, because {reason}. Remove the flag. To let it act, stop \
+             the other members, delete {}, and restart this member",
+            quoted(Marker::Forced.path(&self.directory))
         )
     }
 
-    pub(super) fn force_would_split(&self, other: &Report) -> String {
+    pub(super) fn flag_at_another_address(&self) -> String {
         format!(
-            "--force-new-cluster would create a second cluster, because the member at {} {}. Start \
-             this member with `--force-new-cluster=false`, unless it runs on a spare copy of a \
-             data directory, which would then take the original's place. Alternatively, stop the \
-             other members first",
-            other.address,
-            if other.note.is_forcing { "has that flag too" } else { "still has a quorum" }
+            "--force-new-cluster was ignored, and the cluster has another address for this member. \
+             If the member has moved here, start it with `--force-new-cluster=false`. \
+             Alternatively, to form a separate cluster from a clone, cut it off from the other \
+             members, run {}, and start it again",
+            self.delete(Marker::Forced)
         )
     }
 
@@ -184,7 +198,7 @@ impl Advice {
             return force_advice(cluster);
         }
         let name = &self.name;
-        let urls = Vec::from_iter(self.peer_urls.iter().map(Url::to_string));
+        let urls = self.urls();
         let mut commands = vec![self.move_aside.clone()];
         let record = self.peer_urls.iter().find_map(|url| cluster.newest.record_at(&url.address()));
         if let Some(record) = record {
@@ -205,6 +219,10 @@ impl Advice {
             commands.join("`, `"),
             list.join(",")
         )
+    }
+
+    fn urls(&self) -> Vec<String> {
+        self.peer_urls.iter().map(Url::to_string).collect()
     }
 
     fn delete(&self, marker: Marker) -> String {

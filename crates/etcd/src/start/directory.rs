@@ -33,7 +33,7 @@ use kvstore_store::StateMachine;
 
 use super::advice::quoted;
 use super::etcd_files;
-use super::report::{Lineage, Note, Report};
+use super::report::{History, Note, Report};
 
 const SNAP: &str = "snap";
 const WAL: &str = "wal";
@@ -44,6 +44,8 @@ const NEXT: &str = "kvstore.new";
 const IMPORTED: &str = "kvstore.imported";
 const ID: &str = "id";
 const ORIGIN: &str = "origin";
+/// The node's file with its private key.
+const KEY: &str = "key";
 
 /// The text of the file that takes the place of etcd's directory `snap`.
 const SNAP_TEXT: &str = "This data directory belongs to kvstore, whose files etcd cannot read. \
@@ -55,22 +57,23 @@ const SNAP_TEXT: &str = "This data directory belongs to kvstore, whose files etc
 /// it.
 #[derive(Clone, Copy)]
 pub(super) enum Marker {
-    /// The [`Lineage`] of the cluster.
-    Lineage,
+    /// The member's [`History`].
+    History,
     /// The addresses of the cluster that the store has joined. They matter while its log is empty.
     Joined,
-    /// Exists if the last start had `--force-new-cluster`.
+    /// Exists from the time that `--force-new-cluster` has acted or was rejected, until a start
+    /// without that flag.
     Forced,
     /// The address of a member in whose favour this one has stopped.
     Yielded,
-    /// The value of [`Note::unverified`].
+    /// The value of [`Note::rejoins_as`].
     Unverified,
 }
 
 impl Marker {
     fn name(self) -> &'static str {
         match self {
-            Self::Lineage => "lineage",
+            Self::History => "history",
             Self::Joined => "joined",
             Self::Forced => "forced",
             Self::Yielded => "yielded",
@@ -106,11 +109,7 @@ impl Store {
         let Recovered { node: id, incarnation, boot, ref snapshot, ref entries, ref peers, .. } =
             self.recovered;
         let report = describe_log(snapshot.as_ref(), entries);
-        let note = Note {
-            sender: Member { id, incarnation },
-            opened: (boot, report.last_entry.1),
-            ..Note::default()
-        };
+        let note = Note { sender: Member { id, incarnation }, boot, ..Note::default() };
         Report { high_water_marks: peers.clone(), note, ..report }
     }
 }
@@ -144,7 +143,7 @@ pub(super) struct Contents {
 /// The directory `member`, locked against other starts.
 ///
 /// Invariant: a store appears only by a rename, so it is always complete. A store with a log is
-/// never deleted.
+/// never deleted. A new store has the key of the one that it replaces.
 pub(super) struct Directory {
     pub(super) path: PathBuf,
     options: StorageOptions,
@@ -274,9 +273,16 @@ impl Directory {
 
     fn open_store(&self, id: NodeId) -> OpenResult<Store> {
         let disk = FileDisk::for_recovery(&self.store_path())?;
-        let (storage, recovered) =
+        let (mut storage, recovered) =
             Storage::open(disk, id, self.options, Incarnation(rand::random()))?;
+        // The member signs its responses to surveys before its node runs.
+        storage.private_key(rand::random())?;
         Ok(Store { storage, recovered, restored_state: None })
+    }
+
+    /// Returns the private key of the store, if there is one.
+    pub(super) fn private_key(&self) -> Option<[u8; 32]> {
+        fs::read(self.store_path().join(KEY)).ok()?.first_chunk().copied()
     }
 
     /// Returns the snapshot and all entries of a store that is not open, up to any damage.
@@ -307,21 +313,15 @@ impl Directory {
         }
     }
 
-    /// Returns an empty store that fits `record`, in the cluster that has `lineage` and further
-    /// members at `peers`.
+    /// Returns an empty store that fits `record`, in the cluster that has further members at
+    /// `peers`.
     pub(super) fn joining_store(
         &self,
         current: Option<Store>,
         record: &MemberRecord,
-        lineage: &Lineage,
         peers: &[String],
     ) -> Result<Store> {
-        let mark = |store: &Path| {
-            self.change(|_| {
-                Marker::Lineage.write_to(store, lineage)?;
-                Marker::Joined.write_to(store, &peers.to_vec())
-            })
-        };
+        let mark = |store: &Path| self.change(|_| Marker::Joined.write_to(store, &peers.to_vec()));
         // A replacement must not pass for the lost directory, whose votes and entries it lacks.
         let incarnation = if record.is_awaited() { None } else { record.directory };
         match current.filter(|store| !store.has_log()) {
@@ -339,7 +339,7 @@ impl Directory {
         empty: Option<Store>,
         member: Member,
         configuration: Configuration,
-        lineage: &Lineage,
+        history: &History,
         (term, state): (Term, StateMachine),
     ) -> Result<Store> {
         let partial = self.path.join(PARTIAL);
@@ -351,7 +351,7 @@ impl Directory {
             term,
             state.clone(),
         )?;
-        self.change(|_| Marker::Lineage.write_to(&partial, lineage))?;
+        self.change(|_| Marker::History.write_to(&partial, history))?;
         self.install_partial(empty, member.id)?;
         let (storage, recovered) = Storage::open_restored(
             FileDisk::open(&self.store_path())?,
@@ -383,6 +383,14 @@ impl Directory {
     fn install_partial(&self, empty: Option<Store>, id: NodeId) -> Result<()> {
         let partial = self.path.join(PARTIAL);
         self.change(|_| {
+            // These files describe the member, whichever store it has.
+            for name in [KEY, Marker::Forced.name(), Marker::History.name()] {
+                match fs::read(self.store_path().join(name)) {
+                    Err(error) if error.kind() == ErrorKind::NotFound => {}
+                    _ if partial.join(name).exists() => {}
+                    content => write_durably(&partial, name, content?)?,
+                }
+            }
             mark_as_original(&partial.join(ORIGIN))?;
             write_durably(&partial, ID, format!("{:x}\n", id.0))?;
             fs::rename(&partial, self.path.join(NEXT))?;
@@ -440,27 +448,24 @@ impl Directory {
             read => read.with_context(|| format!("cannot read {}", path.display()))?,
         };
         let value = take_whole(bytes.into());
-        value.map(Some).with_context(|| {
-            format!("{} is damaged, so copy it from another member or delete it", path.display())
-        })
+        value.map(Some).with_context(|| format!("{} is damaged, so delete it", path.display()))
     }
 
     pub(super) fn write(&self, marker: Marker, value: &impl Field) -> Result<()> {
         self.change(|_| marker.write_to(&self.store_path(), value))
     }
 
-    /// Records that this member has stopped in favour of the one at `address`. It must stop even if
-    /// that fails.
-    pub(super) fn record_yield(&self, address: &str) {
-        if let Err(error) = self.write(Marker::Yielded, &address.to_owned()) {
+    /// Like [`Directory::write`], but only logs an error.
+    pub(super) fn record(&self, marker: Marker, value: &impl Field) {
+        if let Err(error) = self.write(marker, value) {
             log::warn!("{error:#}");
         }
     }
 
-    /// Marks the store as unverified, and returns the incarnation with which the member would join
-    /// a successor.
+    /// Marks the store as a copy, and returns the incarnation with which the member would join
+    /// again.
     ///
-    /// That incarnation survives a restart, because a successor may already list it. Each copy gets
+    /// That incarnation survives a restart, because a cluster may already list it. Each copy gets
     /// a new one, because the original may already have voted with it.
     pub(super) fn suspend(&self, reason: &str) -> Result<Incarnation> {
         log::warn!(
@@ -474,18 +479,14 @@ impl Directory {
 
     /// Records that the store has passed all checks. An ordinary restart succeeds even on a full
     /// disk.
-    pub(super) fn finish_start(&self, is_forced: bool) -> Result<()> {
+    pub(super) fn finish_start(&self) -> Result<()> {
         // Each start gets a new file, so that an earlier one is noticed even if it is copied over
         // the current one.
         if let Err(error) = mark_as_original(&self.origin_path()) {
             log::warn!("cannot renew {}: {error}", self.origin_path().display());
         }
         self.change(Self::shut_out_etcd)?;
-        self.remove(Marker::Unverified)?;
-        if is_forced && !self.has(Marker::Forced) {
-            self.write(Marker::Forced, &true)?;
-        }
-        Ok(())
+        self.remove(Marker::Unverified)
     }
 
     pub(super) fn remove(&self, marker: Marker) -> Result<()> {

@@ -28,12 +28,12 @@ mod successor;
 mod survey;
 mod watchdog;
 
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{mem, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::server::config::ServerConfig;
-use kvstore::server::peers::PeerEntry;
+use kvstore::server::peers::{NodeKey, PeerEntry};
 use kvstore::server::{Server, take_ports};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::MemberRecord;
@@ -69,6 +69,8 @@ struct Start<'a> {
     directory: Directory,
     /// The store, if there is one on which a node could run.
     store: Option<Store>,
+    /// Whether `--force-new-cluster` is set, and has neither acted nor been rejected yet.
+    may_force: bool,
     surveyor: Surveyor,
     config: ServerConfig,
 }
@@ -84,7 +86,7 @@ pub(super) fn open(settings: &Settings, config: ServerConfig) -> Result<(Server,
     let ports = take_ports(&config).context("--listen-peer-urls")?;
     let directory = Directory::lock(&settings.data_dir, config.storage_options())?;
     let surveyor = Surveyor::new(&config);
-    let mut start = Start { settings, directory, store: None, surveyor, config };
+    let mut start = Start { settings, directory, store: None, may_force: false, surveyor, config };
     let local = start.read_directory()?;
     let local = start.prepare(local)?;
     let Start { directory, store, surveyor, config, .. } = start;
@@ -108,6 +110,11 @@ impl Start<'_> {
         self.store = store;
         if !self.settings.force_new_cluster {
             self.directory.remove(Marker::Forced)?;
+        } else if self.directory.has(Marker::Forced) {
+            let advice = Advice::new(self.settings, &self.directory.path);
+            log::warn!("{}", advice.ignored_flag("it was set at the last start too"));
+        } else {
+            self.may_force = true;
         }
         let mut peers = self.listed_peers();
         let mut plan = None;
@@ -133,17 +140,21 @@ impl Start<'_> {
         let mut local = Local { peers, defect, ..self.describe(report)? };
         if let Some(plan) = &plan {
             local.report.address = plan.address();
-            local.report.note.lineage = plan.lineage.clone();
+            local.report.note.history.left_out = plan.left_out.clone();
         }
         let is_forceable = local.report.records().len() > 1 || local.defect.is_some();
         local.report.note.is_forcing =
-            self.settings.force_new_cluster && is_forceable && local.report.configuration.is_some();
-        Ok(Local { plan, ..local })
+            self.may_force && is_forceable && local.report.configuration.is_some();
+        Ok(Local { plan, has_flag: self.settings.force_new_cluster, ..local })
     }
 
     /// Completes the `report` about a log with the settings, and with the files beside that log.
-    fn describe(&self, mut report: Report) -> Result<Local> {
-        let Self { settings, directory, .. } = self;
+    fn describe(&mut self, mut report: Report) -> Result<Local> {
+        if let Some(private_key) = self.directory.private_key() {
+            self.surveyor.private_key = private_key;
+            report.key = Some(NodeKey::new(private_key).public());
+        }
+        let Self { settings, directory, .. } = &*self;
         let record = report.records().iter().find(|record| record.id == report.note.sender.id);
         let known = record.and_then(|record| {
             record.addresses().filter(|address| self.advertises(address)).last()
@@ -151,13 +162,12 @@ impl Start<'_> {
         report.address =
             known.map_or_else(|| main_address(&settings.advertise_peer_urls), str::to_owned);
         report.note.process = self.surveyor.process;
-        report.note.lineage = directory.read(Marker::Lineage)?.unwrap_or_default();
-        report.note.unverified = directory.read(Marker::Unverified)?;
+        report.note.history = directory.read(Marker::History)?.unwrap_or_default();
+        report.note.rejoins_as = directory.read(Marker::Unverified)?;
         Ok(Local {
             report,
             addresses: settings.advertise_peer_urls.iter().map(Url::address).collect(),
             yielded_to: directory.read(Marker::Yielded)?,
-            was_forced: directory.has(Marker::Forced),
             advice: Advice::new(settings, &directory.path),
             ..Local::default()
         })
@@ -173,16 +183,14 @@ impl Start<'_> {
             self.surveyor.prepare(&local);
             let Local { report, defect, .. } = &local;
             let is_restart = report.configuration.is_some()
-                && report.is_verified()
+                && !report.is_copy()
                 && !report.note.is_forcing
                 && defect.is_none();
-            let survey = self.surveyor.survey(
-                &local,
-                &[],
-                if is_restart { RESTART_SURVEY_TIMEOUT } else { Duration::MAX },
-            );
+            let survey = self
+                .surveyor
+                .survey(&local, if is_restart { RESTART_SURVEY_TIMEOUT } else { Duration::MAX });
             match rules::decide(&local, &survey) {
-                Decision::Run | Decision::Warn(_) => {
+                Decision::Run | Decision::Alert(_) | Decision::Renew(..) => {
                     if report.records().len() > 1 {
                         self.set_peers(self.listed_peers());
                     }
@@ -196,8 +204,8 @@ impl Start<'_> {
                     self.force(report)?;
                     break;
                 }
-                Decision::Recover(records) => {
-                    self.recover(report, records)?;
+                Decision::Resume(records) => {
+                    self.resume(report, records)?;
                     break;
                 }
                 Decision::Join(record, cluster) => {
@@ -206,23 +214,24 @@ impl Start<'_> {
                     break;
                 }
                 Decision::Fail(message) => {
+                    // A missing store has nothing to force.
+                    _ = self.use_up_flag();
                     if local.plan.is_some() {
                         thread::sleep(CONFLICT_LINGER);
                     }
                     bail!(message)
                 }
                 Decision::Yield { address, message } => {
-                    self.directory.record_yield(&address);
+                    _ = self.use_up_flag();
+                    self.directory.record(Marker::Yielded, &address);
                     bail!(message)
                 }
                 Decision::Suspend(reason) => {
-                    local.report.note.unverified = Some(self.directory.suspend(reason)?)
+                    local.report.note.rejoins_as = Some(self.directory.suspend(reason)?)
                 }
-                Decision::IgnoreForce => {
-                    log::warn!(
-                        "ignoring --force-new-cluster, because a majority responds. Remove the \
-                         flag"
-                    );
+                Decision::RejectForce(reason) => {
+                    self.use_up_flag()?;
+                    log::warn!("{}", local.advice.ignored_flag(&reason));
                     local.report.note.is_forcing = false;
                 }
                 Decision::Wait(reason) if log_at <= Instant::now() => {
@@ -235,16 +244,18 @@ impl Start<'_> {
                 plan.update_digests(&survey.reports);
                 local.report.note.proposal = Some(plan.proposal(local.report.note.sender));
             }
-            local.earlier = survey.reports;
+            local.earlier = survey.addresses();
         }
         self.finish(local)
     }
 
     /// Records that the start has succeeded, and returns the member's state on its final store.
-    fn finish(&self, local: Local) -> Result<Local> {
-        self.directory.finish_start(self.settings.force_new_cluster)?;
+    fn finish(&mut self, local: Local) -> Result<Local> {
+        self.directory.finish_start()?;
+        self.use_up_flag()?;
         let mut running = self
             .describe(self.store.as_ref().expect("a member that may run has a store").report())?;
+        running.report.note.is_running = true;
         running.peers = self.directory.joined_peers()?.unwrap_or_default();
         running.report.address = local.report.address;
         // A slower member of a new cluster still has to compare its proposal with this one.
@@ -253,23 +264,27 @@ impl Start<'_> {
         Ok(running)
     }
 
+    /// Records that `--force-new-cluster` has had its outcome, if it is set. A supervisor would
+    /// otherwise repeat the start until the other members happen to be down.
+    fn use_up_flag(&mut self) -> Result<()> {
+        if mem::take(&mut self.may_force) {
+            self.directory.write(Marker::Forced, &true)?;
+        }
+        Ok(())
+    }
+
     /// Prepares an empty store for the member that has `record` in `cluster`.
     fn join(&mut self, record: &MemberRecord, cluster: &Report) -> Result<()> {
         let others = cluster.member_addresses().filter(|address| *address != record.address);
         let peers = Vec::from_iter(others.map(str::to_owned));
         if self.store.as_ref().is_some_and(Store::has_log) {
             log::warn!(
-                "the cluster continues from the copy of the member at {}. Any later writes are \
-                 gone",
+                "this member sets its data aside, and receives that of the member at {}. Any \
+                 writes that only this member had are gone",
                 cluster.address
             );
         }
-        self.store = Some(self.directory.joining_store(
-            self.store.take(),
-            record,
-            &cluster.note.lineage.established(),
-            &peers,
-        )?);
+        self.store = Some(self.directory.joining_store(self.store.take(), record, &peers)?);
         self.set_peers(peers);
         self.config.join = true;
         Ok(())

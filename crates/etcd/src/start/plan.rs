@@ -23,7 +23,7 @@ use super::comparison::{self, Summary, Verdict};
 use super::directory::Marker;
 use super::etcd_files::{self, EtcdFiles, EtcdLog};
 use super::progress::with_progress;
-use super::report::{Lineage, Report, Source};
+use super::report::{History, Report};
 use super::rules::{Decision, Local};
 use super::successor::skip_ahead;
 use super::survey::Survey;
@@ -35,7 +35,10 @@ pub(super) struct Plan {
     /// The cluster id in response headers.
     pub(super) cluster: u64,
     pub(super) local: NodeId,
-    pub(super) lineage: Lineage,
+    /// Whether `--force-new-cluster` lets the plan replace a cluster that has lost its quorum.
+    pub(super) is_forced: bool,
+    /// The addresses of the members that a forced or restored member leaves out.
+    pub(super) left_out: Vec<String>,
     /// The members, sorted by id. They include `local`.
     members: Vec<MemberRecord>,
     /// Describes the data. All members must have the same text.
@@ -59,15 +62,16 @@ struct Import {
 #[derive(Clone)]
 pub(super) struct Proposal {
     sender: Member,
+    /// The cluster id in response headers.
+    pub(super) cluster: u64,
     ids: Vec<NodeId>,
     addresses: Vec<String>,
     source: String,
     term: Term,
-    created_ms: u64,
     summary: Option<Summary>,
 }
 
-layout! { struct Proposal { sender, ids, addresses, source, term, created_ms, summary } }
+layout! { struct Proposal { sender, cluster, ids, addresses, source, term, summary } }
 
 impl Proposal {
     /// Returns whether the sender has the data of an etcd cluster that has run with a member at
@@ -108,9 +112,7 @@ impl Start<'_> {
             local,
             members,
             source: "an empty data directory".to_owned(),
-            lineage: Lineage::new(Source::Empty, Vec::new()),
-            term: Term::ZERO,
-            data: None,
+            ..Plan::default()
         })
     }
 
@@ -126,23 +128,19 @@ impl Start<'_> {
         } else {
             format!("the data of the stopped etcd cluster {cluster:x}")
         };
-        let mut lineage = Lineage::new(Source::Imported, Vec::new());
+        let mut left_out = Vec::new();
         if is_restored && members.len() == 1 {
             // By default, `etcdutl` restores a cluster of one, even if the operator runs it on
             // three members.
-            lineage.left_out = self.listed_peers();
+            left_out = self.listed_peers();
         }
-        if self.settings.force_new_cluster {
-            if self.advertises(&local.address) {
-                lineage.source = Source::Succession;
-            }
-            if members.len() > 1 {
-                let addresses = members.iter().map(|record| record.address.clone());
-                lineage.left_out = addresses.filter(|address| !self.advertises(address)).collect();
-                (term, revision) = skip_ahead(term, revision);
-            }
+        let is_forced = self.may_force && self.advertises(&local.address);
+        if self.may_force && members.len() > 1 {
+            let addresses = members.iter().map(|record| record.address.clone());
+            left_out = addresses.filter(|address| !self.advertises(address)).collect();
+            (term, revision) = skip_ahead(term, revision);
         }
-        if self.settings.force_new_cluster || members.len() == 1 {
+        if self.may_force || members.len() == 1 {
             let address = main_address(&self.settings.advertise_peer_urls);
             local = MemberRecord::invited(local.id, MemberRole::Voter, address);
             members = vec![local.clone()];
@@ -163,7 +161,7 @@ impl Start<'_> {
             quota_bytes: self.settings.max_data_bytes,
         };
         let data = Some(Import { state, revision, key_digests: database.key_digests, summary });
-        Plan { cluster, local: local.id, members, source, lineage, term, data }
+        Plan { cluster, local: local.id, is_forced, left_out, members, source, term, data }
     }
 
     /// Prepares the node to bootstrap with the others or, if `plan` has data, writes the first log
@@ -171,12 +169,15 @@ impl Start<'_> {
     pub(super) fn form(&mut self, plan: Plan, proposals: &[Proposal]) -> Result<()> {
         self.set_peers(plan.peers());
         let first_log = plan.first_log(proposals);
-        let Plan { local, mut lineage, .. } = plan;
-        lineage.created_ms = proposals.iter().map(|proposal| proposal.created_ms).fold(0, u64::max);
+        let is_alone = plan.is_empty() && proposals.len() == 1;
+        // A clone that was forced at another address has no claim on the real members.
+        let is_clone = self.may_force && !plan.is_forced;
+        let Plan { local, left_out, .. } = plan;
+        let left_out = if is_clone { Vec::new() } else { left_out };
+        let history = History { is_alone, discarded: Vec::new(), left_out };
         let Some(Import { state, revision, .. }) = plan.data else {
             self.config.new_cluster = Some(new_cluster_id(plan.cluster));
-            let lineage = if proposals.len() > 1 { lineage.established() } else { lineage };
-            return self.directory.write(Marker::Lineage, &lineage);
+            return self.directory.write(Marker::History, &history);
         };
         let Verdict { importers, unconfirmed } =
             compare_data(proposals)?.expect("the comparison has ended");
@@ -186,7 +187,7 @@ impl Start<'_> {
                 "ignoring etcd's data at {address}, which differs from that of the majority"
             );
         }
-        for peer in &lineage.left_out {
+        for peer in &history.left_out {
             log::warn!("the new cluster does not include {peer}");
         }
         let (configuration, term) = first_log.context("etcd had too many members")?;
@@ -194,7 +195,7 @@ impl Start<'_> {
         let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
         let data = (term, state.into_restored(configuration.cluster, revision));
         let mut store = with_progress(&step, || {
-            self.directory.restored_store(self.store.take(), member, configuration, &lineage, data)
+            self.directory.restored_store(self.store.take(), member, configuration, &history, data)
         })?;
         if importers[0] == local {
             // A node that has voted for itself campaigns without waiting for the election timeout.
@@ -210,6 +211,11 @@ impl Start<'_> {
 }
 
 impl Plan {
+    /// Returns whether the cluster would start without data.
+    pub(super) fn is_empty(&self) -> bool {
+        self.data.is_none()
+    }
+
     /// Returns whether the plan has only one or two members. That is typical of the flags of a
     /// cluster that has grown since, and whose other members the survey has not reached.
     pub(super) fn may_have_grown(&self) -> bool {
@@ -236,11 +242,11 @@ impl Plan {
             self.members.iter().map(|record| (record.id, record.address.clone())).unzip();
         Proposal {
             sender,
+            cluster: self.cluster,
             ids,
             addresses,
             source: self.source.clone(),
             term: self.term,
-            created_ms: self.lineage.created_ms,
             summary: self.data.as_ref().map(|data| data.summary.clone()),
         }
     }
@@ -304,9 +310,7 @@ impl Plan {
 
     /// Fails if a member that this plan leaves out is running, because two clusters would result.
     fn check_left_out(&self, local: &Local, survey: &Survey) -> Result<()> {
-        for other in
-            survey.reports.iter().filter(|other| self.lineage.left_out.contains(&other.address))
-        {
+        for other in survey.reports.iter().filter(|other| self.left_out.contains(&other.address)) {
             let is_forming = other.configuration.is_none() && other.note.proposal.is_some();
             let cluster = survey.cluster_of(other);
             // A cluster that has added this member counts even while it has no quorum.
@@ -378,7 +382,7 @@ impl Plan {
             "two peer URLs lead to members with the same id. Give each member its own --name and \
              peer URL, also for a restore"
         );
-        if self.data.is_none() {
+        if self.is_empty() {
             return Ok(Decision::Form(proposals));
         }
         Ok(match compare_data(&proposals)? {

@@ -1,92 +1,64 @@
 //! What members report about themselves in a survey, and what follows from the reports of one
 //! cluster.
 
-use std::time::SystemTime;
-
+use kv_gateway::service::cluster::short_id;
 use kvstore_core::layout;
-use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, Term};
-use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, MemberRecord};
+use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::entry::{
+    ClusterSecret, Configuration, HighWaterMark, Member, MemberRecord, PublicKey,
+};
 use kvstore_core::wire::layout::{take_whole, to_bytes};
 use kvstore_protocol::survey::SurveyResponse;
 
 use super::plan::Proposal;
 
-/// How a cluster got its first data.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Source {
-    /// The cluster started without data, and may be the result of one wiped disk.
-    Empty,
-    /// The data came from etcd, from a snapshot, or from a `--force-new-cluster` that may have been
-    /// a mistake. This is also assumed for a store of an earlier release, which has no lineage.
-    #[default]
-    Imported,
-    /// The cluster took the data and the place of an earlier one.
-    Succession,
-    /// The cluster started without data, but has had several members, which only an operator can
-    /// bring about.
-    Established,
-}
-
-layout! { enum Source "source" { 1 => Empty, 2 => Imported, 3 => Succession, 4 => Established } }
-
-/// How and when a cluster was created. Each member stores this, and a new member takes it from the
-/// others.
+/// The facts about a member's past that its log does not show.
 #[derive(Clone, Default)]
-pub(super) struct Lineage {
-    pub(super) source: Source,
-    /// The full id of the cluster from whose log this one was formed, if any.
-    pub(super) predecessor: Option<ClusterId>,
-    /// The end of the predecessor's log, if a repeated `--force-new-cluster` formed this cluster at
-    /// the member's address.
-    pub(super) forced_again_at: Option<(Term, LogIndex)>,
-    /// The Unix time in milliseconds, or 0 if it is unknown. It is above that of the predecessor.
-    pub(super) created_ms: u64,
-    /// The addresses of the members that were left out when the cluster was created. They may still
-    /// have its data.
+pub(super) struct History {
+    /// Whether the member started without data as a cluster of one, and has never had a second
+    /// voter. A wiped disk leads to that.
+    pub(super) is_alone: bool,
+    /// The clusters out of which the member was forced while it was at its recorded address.
+    pub(super) discarded: Vec<ClusterId>,
+    /// The addresses of the members that it left out when it was last forced or restored.
     pub(super) left_out: Vec<String>,
 }
 
-layout! { struct Lineage { source, predecessor, forced_again_at, created_ms, left_out } }
+layout! { struct History { is_alone, discarded, left_out } }
 
-impl Lineage {
-    /// Returns the lineage of a cluster that is created now.
-    pub(super) fn new(source: Source, left_out: Vec<String>) -> Self {
-        let created_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        Self { source, created_ms, left_out, ..Self::default() }
-    }
-
-    /// Returns this lineage as it is once the cluster has several members.
-    pub(super) fn established(&self) -> Self {
-        let source = if self.source == Source::Empty { Source::Established } else { self.source };
-        Self { source, ..self.clone() }
-    }
-}
-
-/// The part of a report that comes from `kv_etcd` instead of its node. Only its lineage changes
-/// while the node runs.
+/// The part of a report that comes from `kv_etcd` instead of its node.
 #[derive(Clone, Default)]
 pub(super) struct Note {
     pub(super) sender: Member,
     /// A random number, by which a process recognises itself under a second address.
     pub(super) process: u64,
-    /// The boot number and the last log index when the store was opened.
-    pub(super) opened: (BootNumber, LogIndex),
-    pub(super) lineage: Lineage,
-    /// Set while the member is *unverified*: its store may have been rolled back, so its node does
-    /// not run. Holds the incarnation with which the member would join a successor of its cluster.
-    pub(super) unverified: Option<Incarnation>,
-    /// Whether the member has yet to act on `--force-new-cluster`.
+    pub(super) boot: BootNumber,
+    pub(super) history: History,
+    /// Set while the store is a *copy*: it may have been rolled back, so its node does not run.
+    /// Holds the incarnation of the empty store with which the member would join again.
+    pub(super) rejoins_as: Option<Incarnation>,
+    /// Whether the start has ended, and the node runs.
+    pub(super) is_running: bool,
+    /// Whether the member has yet to act on `--force-new-cluster`, or to reject it.
     pub(super) is_forcing: bool,
     /// The cluster that a member without a log wants to form.
     pub(super) proposal: Option<Proposal>,
 }
 
-layout! { struct Note { sender, process, opened, lineage, unverified, is_forcing, proposal } }
+layout! {
+    struct Note { sender, process, boot, history, rejoins_as, is_running, is_forcing, proposal }
+}
 
-/// A [`SurveyResponse`] with its note decoded, and with the address of its sender.
+/// A [`SurveyResponse`] with its note decoded, and with what is known about its sender.
 #[derive(Clone, Default)]
 pub(super) struct Report {
+    /// The address that was dialled or, for the local member, the advertised one.
     pub(super) address: String,
+    /// The key that the sender has proven, if any.
+    pub(super) key: Option<PublicKey>,
+    /// Whether the sender has shown that it knows the secret in the local log. Any signed response
+    /// passes if that log has no secret yet.
+    pub(super) is_endorsed: bool,
     pub(super) configuration: Option<Configuration>,
     pub(super) last_entry: (Term, LogIndex),
     pub(super) is_leader: bool,
@@ -95,13 +67,21 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Decodes the response from `address`. A note in the format of another release counts as
-    /// empty.
-    pub(super) fn new(address: String, response: SurveyResponse) -> Self {
+    /// Decodes the response from `address`, which has proven `key`. Without a key, and in the
+    /// format of another release, the note counts as empty.
+    pub(super) fn new(address: String, key: Option<PublicKey>, response: SurveyResponse) -> Self {
         let SurveyResponse { configuration, last_entry, is_leader, high_water_marks, note } =
             response;
-        let note = take_whole(note).unwrap_or_default();
-        Self { address, configuration, last_entry, is_leader, high_water_marks, note }
+        Self {
+            address,
+            key,
+            is_endorsed: false,
+            configuration,
+            last_entry,
+            is_leader,
+            high_water_marks,
+            note: key.and_then(|_| take_whole(note).ok()).unwrap_or_default(),
+        }
     }
 
     pub(super) fn to_response(&self) -> SurveyResponse {
@@ -116,60 +96,90 @@ impl Report {
         }
     }
 
+    pub(super) fn id(&self) -> NodeId {
+        self.note.sender.id
+    }
+
     /// Returns the full id of the sender's cluster, or `None` if the sender has no log.
     pub(super) fn cluster(&self) -> Option<ClusterId> {
         Some(self.configuration.as_ref()?.cluster)
+    }
+
+    /// Returns the cluster id that clients see, or `None` if the sender has no log.
+    pub(super) fn visible_id(&self) -> Option<u64> {
+        self.cluster().map(short_id)
+    }
+
+    /// Returns the cluster's secret, which only the report of the local member can have.
+    pub(super) fn secret(&self) -> Option<ClusterSecret> {
+        self.configuration.as_ref()?.secret
     }
 
     pub(super) fn records(&self) -> &[MemberRecord] {
         self.configuration.as_ref().map_or(&[], Configuration::records)
     }
 
-    pub(super) fn voters(&self) -> Vec<Member> {
-        self.configuration.iter().flat_map(Configuration::voters).collect()
-    }
-
-    /// Returns whether the sender is its cluster's only voter, and can therefore serve without any
-    /// other member.
-    pub(super) fn is_only_voter(&self) -> bool {
-        self.voters() == [self.note.sender]
-    }
-
-    pub(super) fn is_verified(&self) -> bool {
-        self.note.unverified.is_none()
-    }
-
-    pub(super) fn member_addresses(&self) -> impl Iterator<Item = &str> {
-        self.records().iter().flat_map(MemberRecord::addresses)
+    pub(super) fn record(&self, id: NodeId) -> Option<&MemberRecord> {
+        self.configuration.as_ref()?.record(id)
     }
 
     pub(super) fn record_at(&self, address: &str) -> Option<&MemberRecord> {
         self.records().iter().find(|record| record.addresses().any(|listed| listed == address))
     }
 
-    /// Returns the member at the address of `other`. One that has never started does not count,
-    /// because a mistyped `member add` must not affect whatever runs at that address.
-    pub(super) fn member_at(&self, other: &Self) -> Option<Member> {
-        self.record_at(&other.address)?.member()
+    pub(super) fn member_addresses(&self) -> impl Iterator<Item = &str> {
+        self.records().iter().flat_map(MemberRecord::addresses)
     }
 
-    /// Returns whether `other` is a member, and has responded at that member's address. A copy
-    /// elsewhere is not.
+    pub(super) fn voters(&self) -> Vec<NodeId> {
+        self.configuration.iter().flat_map(Configuration::voters).map(|voter| voter.id).collect()
+    }
+
+    /// Returns whether the sender is its cluster's only voter, and can therefore serve without any
+    /// other member.
+    pub(super) fn is_only_voter(&self) -> bool {
+        self.configuration.iter().flat_map(Configuration::voters).eq([self.note.sender])
+    }
+
+    pub(super) fn is_copy(&self) -> bool {
+        self.note.rejoins_as.is_some()
+    }
+
+    /// Returns whether some member has the address of `other`. One that has never started does not
+    /// count, because a mistyped `member add` must not affect whatever runs at that address.
+    pub(super) fn lists_address_of(&self, other: &Self) -> bool {
+        self.record_at(&other.address).is_some_and(|record| record.directory.is_some())
+    }
+
+    /// Returns whether `other` has proven that it is a member: it has responded at that member's
+    /// address, with that member's key. A member keeps its key in all its stores.
     pub(super) fn has_member(&self, other: &Self) -> bool {
-        self.member_at(other) == Some(other.note.sender)
+        self.record_at(&other.address).is_some_and(|record| other.is_holder_of(record))
     }
 
-    /// Returns whether `other` is at the address of a member, or of one that was left out.
-    pub(super) fn watches(&self, other: &Self) -> bool {
-        self.member_at(other).is_some() || self.note.lineage.left_out.contains(&other.address)
+    /// Returns whether the sender has the id and the key in `record`. Until a key is recorded, the
+    /// incarnation stands in for it.
+    pub(super) fn is_holder_of(&self, record: &MemberRecord) -> bool {
+        record.id == self.id()
+            && match record.key {
+                Some(key) => self.key == Some(key),
+                None => record.member() == Some(self.note.sender) || self.is_usable_as(record),
+            }
     }
 
-    /// Returns whether the sender has seen `other` with more data than `other` found in its store.
-    pub(super) fn proves_outdated(&self, other: &Self) -> bool {
-        let (boot, last_index) = other.note.opened;
-        let mut marks =
-            self.high_water_marks.iter().filter(|(member, _)| *member == other.note.sender);
-        marks.any(|(_, mark)| mark.forgotten_by(boot, last_index).is_some())
+    /// Returns whether `record` lists the store on which the sender's node runs, or would run next.
+    pub(super) fn is_usable_as(&self, record: &MemberRecord) -> bool {
+        record.directory == Some(self.note.rejoins_as.unwrap_or(self.note.sender.incarnation))
+    }
+
+    /// Returns whether the sender has seen `other` in a later state than a log that ends at
+    /// `last_entry`: with more entries, with a higher boot number, or with a later store.
+    pub(super) fn has_seen_later(&self, other: &Self, last_entry: (Term, LogIndex)) -> bool {
+        let Note { sender, boot, .. } = other.note;
+        let mut marks = self.high_water_marks.iter().filter(|(member, _)| *member == sender);
+        let listed = self.record(sender.id).and_then(MemberRecord::member);
+        marks.any(|(_, mark)| mark.forgotten_by(boot, last_entry.1).is_some())
+            || self.last_entry > last_entry && listed.is_some_and(|listed| listed != sender)
     }
 }
 
@@ -181,48 +191,42 @@ pub(super) struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Selects the `reports` from the cluster of `member`. If there are none, `member` counts as
-    /// the newest.
-    pub(super) fn of(member: &'a Report, reports: impl IntoIterator<Item = &'a Report>) -> Self {
+    /// Selects the `reports` that claim to be from the cluster of `member`, without any proof. If
+    /// there are none, `member` counts as the newest.
+    pub(super) fn of(member: &'a Report, reports: &'a [Report]) -> Self {
         let reports =
-            Vec::from_iter(reports.into_iter().filter(|other| other.cluster() == member.cluster()));
-        let newest = reports.iter().max_by_key(|report| (report.last_entry, report.is_leader));
-        Self { newest: newest.unwrap_or(&member), reports }
+            Vec::from_iter(reports.iter().filter(|other| other.cluster() == member.cluster()));
+        Self { newest: newest_of(reports.iter().copied()).unwrap_or(member), reports }
     }
 
-    /// Returns one report for each of `voters` that has responded.
-    pub(super) fn reports_of(&self, voters: &[Member]) -> Vec<&'a Report> {
-        let members = self.reports.iter().copied().filter(|report| self.newest.has_member(report));
-        voters
-            .iter()
-            .filter_map(|voter| members.clone().find(|report| report.note.sender == *voter))
-            .collect()
-    }
-
-    pub(super) fn have_all_responded(&self) -> bool {
+    /// Returns whether a majority of the voters have sent, from their addresses, a report that
+    /// meets `condition`.
+    pub(super) fn has_majority(&self, condition: impl Fn(&Report) -> bool) -> bool {
         let voters = self.newest.voters();
-        self.reports_of(&voters).len() == voters.len()
+        let has_responded = |voter: &&NodeId| {
+            self.reports.iter().any(|report| {
+                let record = self.newest.record_at(&report.address);
+                record.is_some_and(|record| record.id == **voter) && condition(report)
+            })
+        };
+        2 * voters.iter().filter(has_responded).count() > voters.len()
     }
 
-    /// Returns whether a majority of the voters have responded and are verified.
-    fn has_quorum(&self) -> bool {
-        let voters = self.newest.voters();
-        2 * self.reports_of(&voters).iter().filter(|report| report.is_verified()).count()
-            > voters.len()
+    pub(super) fn has_quorum(&self) -> bool {
+        self.has_majority(|voter| !voter.is_copy())
     }
 
-    pub(super) fn has_leader(&self) -> bool {
-        self.reports.iter().any(|report| report.is_leader)
+    pub(super) fn leader(&self) -> Option<&'a Report> {
+        newest_of(self.reports.iter().copied().filter(|report| report.is_leader))
     }
 
     /// Returns whether the cluster has a leader or is about to elect one.
     pub(super) fn may_serve(&self) -> bool {
-        self.has_leader() || self.has_quorum()
+        self.leader().is_some() || self.has_quorum()
     }
+}
 
-    /// Returns whether the cluster certainly serves. A leader alone is no proof, because it may
-    /// have been deposed.
-    pub(super) fn serves(&self) -> bool {
-        self.has_leader() && self.has_quorum()
-    }
+/// Returns the report whose log has the highest term and index. All members break a tie alike.
+pub(super) fn newest_of<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Option<&'a Report> {
+    reports.into_iter().max_by_key(|report| (report.last_entry, report.is_leader, report.id()))
 }

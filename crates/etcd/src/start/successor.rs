@@ -13,11 +13,10 @@ use kvstore::replica::whole_state;
 use kvstore::server::revision_at;
 use kvstore_core::types::{Incarnation, Revision, Term};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, MemberRecord, MemberRole};
+use kvstore_core::wire::entry::{ClusterSecret, Configuration, MemberRecord, MemberRole};
 use kvstore_store::SessionLimits;
 
-use super::directory::Marker;
-use super::report::{Lineage, Report, Source};
+use super::report::{History, Report};
 use super::{Start, new_cluster_id};
 
 /// The number of revisions by which [`revision_at`] rises in a second.
@@ -30,6 +29,7 @@ impl Start<'_> {
     pub(super) fn force(&mut self, report: &Report) -> Result<()> {
         let record = MemberRecord {
             directory: Some(Incarnation(rand::random())),
+            key: report.key,
             cluster_version: VersionRange::SUPPORTED.highest,
             ..MemberRecord::invited(
                 report.note.sender.id,
@@ -37,16 +37,16 @@ impl Start<'_> {
                 report.address.clone(),
             )
         };
-        // Neither a copy at another address nor a flag that was only left set may replace a cluster
-        // that still serves.
-        let is_in_place = report.has_member(report);
-        let is_repeated = self.directory.has(Marker::Forced);
-        let source =
-            if is_in_place && !is_repeated { Source::Succession } else { Source::Imported };
-        let others = report.member_addresses().filter(|address| *address != report.address);
-        let mut lineage = Lineage::new(source, others.map(str::to_owned).collect());
-        lineage.forced_again_at = (is_in_place && is_repeated).then_some(report.last_entry);
-        let revision = self.form_successor(report, vec![record], lineage)?;
+        let mut history = History { is_alone: false, ..report.note.history.clone() };
+        // A clone at another address leaves the real cluster alone.
+        if report.record_at(&report.address).is_some_and(|record| record.id == report.id()) {
+            history.discarded.extend(report.cluster());
+            let others = report.member_addresses().filter(|address| *address != report.address);
+            history.left_out = others.map(str::to_owned).collect();
+        } else {
+            history.left_out.clear();
+        }
+        let revision = self.form_successor(report, vec![record], &history)?;
         log::warn!(
             "--force-new-cluster: this member forms a new cluster alone, at revision {revision}. \
              Restart it without the flag before you add members"
@@ -56,9 +56,8 @@ impl Start<'_> {
 
     /// Forms a successor with the members in `records`. All except the member of `report` start
     /// empty.
-    pub(super) fn recover(&mut self, report: &Report, records: Vec<MemberRecord>) -> Result<()> {
-        let lineage = Lineage::new(Source::Succession, report.note.lineage.left_out.clone());
-        let revision = self.form_successor(report, records, lineage)?;
+    pub(super) fn resume(&mut self, report: &Report, records: Vec<MemberRecord>) -> Result<()> {
+        let revision = self.form_successor(report, records, &report.note.history)?;
         log::warn!(
             "the cluster was started from copies of its data directories. It continues from the \
              newest log, which is this member's, at revision {revision}. Any later writes are gone"
@@ -71,7 +70,7 @@ impl Start<'_> {
         &mut self,
         report: &Report,
         records: Vec<MemberRecord>,
-        mut lineage: Lineage,
+        history: &History,
     ) -> Result<Revision> {
         // This closes the store, which has only the end of its log in memory.
         let voted_term =
@@ -81,17 +80,16 @@ impl Start<'_> {
             .context("the log is empty")?;
         let cluster = new_cluster_id(short_id(old.configuration.cluster));
         let configuration = Configuration::new(cluster, old.configuration.cluster_version, records);
-        let configuration =
+        let mut configuration =
             configuration.context("the members have reported an invalid configuration")?;
+        // By the secret, a backup recognises the members that have joined since it was made.
+        configuration.secret = old.configuration.secret.or(Some(ClusterSecret(rand::random())));
         let member =
             configuration.member(report.note.sender.id).expect("the local member is a voter");
         let (term, revision) = skip_ahead(old.term.max(voted_term), state.revision());
-        lineage.predecessor = report.cluster();
-        lineage.created_ms =
-            lineage.created_ms.max(report.note.lineage.created_ms.saturating_add(1));
         let data = (term, state.into_restored(cluster, revision));
         self.store =
-            Some(self.directory.restored_store(None, member, configuration, &lineage, data)?);
+            Some(self.directory.restored_store(None, member, configuration, history, data)?);
         Ok(revision)
     }
 }

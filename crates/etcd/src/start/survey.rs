@@ -1,7 +1,8 @@
 //! Asks other members about their logs, through their peer ports.
 //!
 //! The rules depend only on responses from addresses that this member has dialled, with the peers'
-//! TLS. An incoming survey or hello can only suggest a further address to ask.
+//! TLS. Each response is signed with its sender's key. An incoming survey or hello can only suggest
+//! a further address to ask.
 
 use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
@@ -13,7 +14,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, anyhow, ensure};
 use kvstore::server::NodeHandle;
 use kvstore::server::config::ServerConfig;
+use kvstore::server::peers::{NodeKey, SurveySignature};
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
+use kvstore_core::wire::layout::to_bytes;
 use kvstore_core::wire::{MAX_MEMBERS, MAX_PEER_FRAME_BYTES, Reader};
 use kvstore_net::{Stream, TcpSocket, is_exhausted, readiness, resolve, tls_error};
 use kvstore_protocol::hello::{Reject, RejectReason};
@@ -68,9 +71,9 @@ impl Survey {
         Cluster::of(member, &self.reports)
     }
 
-    /// Returns the cluster of the local member, including that member's report `local`.
-    pub(super) fn cluster_with<'a>(&'a self, local: &'a Report) -> Cluster<'a> {
-        Cluster::of(local, self.reports.iter().chain([local]))
+    /// Returns the addresses that have responded.
+    pub(super) fn addresses(&self) -> Vec<String> {
+        self.reports.iter().map(|report| report.address.clone()).collect()
     }
 }
 
@@ -79,13 +82,20 @@ pub(super) struct Surveyor {
     pub(super) node: NodeHandle,
     /// The random number that identifies this process.
     pub(super) process: u64,
+    /// The private key of the store. It is random until a store has been opened.
+    pub(super) private_key: [u8; 32],
     tls: Option<Credential>,
 }
 
 impl Surveyor {
     pub(super) fn new(config: &ServerConfig) -> Self {
         let node = config.handle.clone().expect("the gateway has a handle of the node");
-        Self { node, process: rand::random(), tls: config.peer_tls.clone() }
+        Self {
+            node,
+            process: rand::random(),
+            private_key: rand::random(),
+            tls: config.peer_tls.clone(),
+        }
     }
 
     /// Sets the response to surveys. A running node does that itself.
@@ -93,30 +103,28 @@ impl Surveyor {
         // The others must not count on a log that the node cannot use.
         let response = (local.defect.is_none() && local.yielded_to.is_none())
             .then(|| local.report.to_response());
-        self.node.set_survey_response(response.unwrap_or_default());
+        self.node.set_survey_response(response.unwrap_or_default(), NodeKey::new(self.private_key));
     }
 
-    /// Asks all addresses that concern `local` except those in `linked`, and then the members that
+    /// Asks all addresses that concern `local` except the linked ones, and then the members that
     /// the responses list. Each of the two rounds ends after `timeout`, or once every attempt has
     /// ended.
-    pub(super) fn survey(&self, local: &Local, linked: &[String], timeout: Duration) -> Survey {
-        let Local { report, peers, yielded_to, earlier, .. } = local;
+    pub(super) fn survey(&self, local: &Local, timeout: Duration) -> Survey {
+        let Local { report, peers, linked, yielded_to, earlier, .. } = local;
         let mut addresses = BTreeSet::from_iter(report.member_addresses().map(str::to_owned));
-        addresses.extend(report.note.lineage.left_out.iter().chain(yielded_to).cloned());
-        // A verified member of a larger cluster follows only its log, so that no other process can
-        // stop it.
+        addresses.extend(report.note.history.left_out.iter().chain(yielded_to).cloned());
+        // The log of a larger cluster lists every address that matters, unless it is a copy.
         if report.voters().len() <= 1
-            || !report.is_verified()
+            || report.is_copy()
             || report.note.is_forcing
             || yielded_to.is_some()
         {
             addresses.extend(self.node.take_callers());
-            addresses
-                .extend(peers.iter().chain(earlier.iter().map(|other| &other.address)).cloned());
+            addresses.extend(peers.iter().chain(earlier).cloned());
         }
         addresses.retain(|address| !linked.contains(address));
         let mut survey = Survey::default();
-        self.ask_all(&report.address, &addresses, timeout, &mut survey);
+        self.ask_all(report, &addresses, timeout, &mut survey);
         if survey.reports.is_empty() {
             return survey;
         }
@@ -128,28 +136,41 @@ impl Surveyor {
             .flat_map(Report::member_addresses)
             .map(str::to_owned);
         let further = listed.filter(|address| !addresses.contains(address)).collect();
-        self.ask_all(&report.address, &further, timeout, &mut survey);
+        self.ask_all(report, &further, timeout, &mut survey);
         survey
     }
 
-    /// Asks `addresses` in parallel, in the name of the member at `from`, and adds the results to
+    /// Asks `addresses` in parallel, in the name of the member `local`, and adds the results to
     /// `survey`.
     fn ask_all(
         &self,
-        from: &str,
+        local: &Report,
         addresses: &BTreeSet<String>,
         timeout: Duration,
         survey: &mut Survey,
     ) {
         let (sender, results) = mpsc::channel();
         let began = Instant::now();
-        for address in addresses.iter().filter(|address| *address != from).take(MAX_ADDRESSES) {
+        let others = addresses.iter().filter(|address| **address != local.address);
+        for address in others.take(MAX_ADDRESSES) {
             let sender = sender.clone();
             let tls = self.tls.clone();
-            let request = SurveyRequest { sender: from.to_owned() };
+            let request = SurveyRequest { sender: local.address.clone() };
+            let nonce: [u8; 16] = rand::random();
+            let request = [&to_bytes(&request), &nonce[..], LINE_END].concat();
+            let secret = local.secret();
             let target = address.clone();
-            // Sending fails if the survey has timed out.
-            let work = move || _ = sender.send((ask(&target, &request, tls.as_ref()), target));
+            let work = move || {
+                let report = ask(&target, &request, tls.as_ref()).map(|mut response| {
+                    let signed = SurveySignature::take_from(&mut response, &request);
+                    let key = signed.as_ref().map(|signed| signed.key);
+                    let is_endorsed = signed
+                        .is_some_and(|signed| secret.is_none_or(|ours| signed.is_endorsed(ours)));
+                    Report { is_endorsed, ..Report::new(target.clone(), key, response) }
+                });
+                // Sending fails if the survey has timed out.
+                _ = sender.send((report, target));
+            };
             if let Err(error) = thread::Builder::new().spawn(work) {
                 survey.add_failure(address.clone(), error.into());
             }
@@ -158,7 +179,7 @@ impl Surveyor {
         while let Ok((result, address)) =
             results.recv_timeout(timeout.saturating_sub(began.elapsed()))
         {
-            match result.map(|response| Report::new(address.clone(), response)) {
+            match result {
                 Ok(report) if report.note.process != self.process => survey.reports.push(report),
                 Ok(_) => survey.add_failure(address, anyhow!("it leads to this member itself")),
                 Err(error) => survey.add_failure(address, error),
@@ -184,7 +205,7 @@ fn is_inconclusive(error: &anyhow::Error) -> bool {
 }
 
 /// Tries each IP address of `address` until one responds.
-fn ask(address: &str, request: &SurveyRequest, tls: Option<&Credential>) -> Result<SurveyResponse> {
+fn ask(address: &str, request: &[u8], tls: Option<&Credential>) -> Result<SurveyResponse> {
     first_response(resolve(address)?.into_iter().map(|ip| exchange(ip, address, request, tls)))
 }
 
@@ -208,7 +229,7 @@ fn first_response(
 fn exchange(
     target: SocketAddr,
     address: &str,
-    request: &SurveyRequest,
+    request: &[u8],
     tls: Option<&Credential>,
 ) -> Result<SurveyResponse> {
     let mut poll = Poll::new()?;
@@ -218,10 +239,7 @@ fn exchange(
     if let Some(tls) = tls {
         stream.secure(tls.dial(address)?)?;
     }
-    frame::encode(FrameKind::Survey, stream.output(), |out| {
-        request.encode(out);
-        out.put(LINE_END);
-    });
+    frame::encode(FrameKind::Survey, stream.output(), |out| out.put(request));
     loop {
         let remaining = TIMEOUT.checked_sub(began.elapsed()).context("no response")?;
         if !(stream.is_connected() && stream.is_readable()) {

@@ -3,6 +3,7 @@
 //! A start can only consider the members that run at that moment. The others may boot at any later
 //! time.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
@@ -10,9 +11,10 @@ use anyhow::{Error, anyhow};
 
 use super::LOG_PERIOD;
 use super::directory::{Directory, Marker};
-use super::report::{Report, Source};
+use super::report::Report;
 use super::rules::{self, Decision, Local};
 use super::survey::Surveyor;
+use crate::metrics::HAS_CONFLICT;
 
 /// The pause between two surveys.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -38,64 +40,70 @@ impl Watchdog {
         let mut log_at = Instant::now();
         loop {
             thread::sleep(PERIOD);
-            match self.decide() {
-                Decision::Warn(message) if log_at <= Instant::now() => {
+            let decision = self.decide();
+            HAS_CONFLICT.store(matches!(decision, Decision::Alert(_)), Ordering::Relaxed);
+            match decision {
+                Decision::Alert(message) if log_at <= Instant::now() => {
                     log::warn!("{message}");
                     log_at = Instant::now() + LOG_PERIOD;
                 }
-                Decision::Run | Decision::Warn(_) => {}
+                Decision::Renew(member, incarnation) => {
+                    self.surveyor.node.renew(member, incarnation)
+                }
                 Decision::Yield { address, message } => {
-                    self.directory.record_yield(&address);
+                    self.directory.record(Marker::Yielded, &address);
                     return anyhow!(message);
                 }
-                Decision::Suspend(reason) => return self.restart(reason),
-                // The only other decision for a running member is to join a successor.
-                _ => return self.restart("the cluster has been restored"),
+                Decision::Suspend(reason) => {
+                    return self.directory.suspend(reason).err().unwrap_or(Restart.into());
+                }
+                // The other decisions concern only a start.
+                _ => {}
             }
         }
     }
 
-    /// Marks the store as unverified, so that the next start waits for the other members'
-    /// responses.
-    fn restart(&self, reason: &str) -> Error {
-        self.directory.suspend(reason).err().unwrap_or(Restart.into())
-    }
-
     fn decide(&mut self) -> Decision {
-        let (response, linked) = self.surveyor.node.observe();
+        self.observe();
         let report = &mut self.local.report;
-        *report = Report::new(report.address.clone(), response);
         if report.configuration.is_none() {
             // The cluster may have discarded this member while it was joining. It serves nothing,
             // so it need not exit.
-            let survey = self.surveyor.survey(&self.local, &[], Duration::MAX);
+            let survey = self.surveyor.survey(&self.local, Duration::MAX);
             return match rules::decide(&self.local, &survey) {
-                Decision::Fail(message) => Decision::Warn(message),
+                Decision::Fail(message) => Decision::Alert(message),
                 _ => Decision::Run,
             };
         }
         // From now on, the log lists the other members.
         self.local.peers.clear();
-        if report.voters().len() > 1 && report.note.lineage.source == Source::Empty {
-            report.note.lineage = report.note.lineage.established();
+        if report.voters().len() > 1 && mem::take(&mut report.note.history.is_alone) {
             // After a failure, the first survey after the next start tries again.
-            _ = self.directory.write(Marker::Lineage, &report.note.lineage);
+            self.directory.record(Marker::History, &report.note.history);
             self.surveyor.prepare(&self.local);
         }
-        let survey = self.surveyor.survey(&self.local, &linked, Duration::MAX);
-        if survey.reports.is_empty() {
+        let survey = self.surveyor.survey(&self.local, Duration::MAX);
+        self.local.earlier.clear();
+        // A survey can take seconds, in which the local cluster may have elected a leader. If it
+        // has changed its members, reports from before and after would look like a contradiction.
+        if survey.reports.is_empty()
+            || self.observe().configuration != self.local.report.configuration
+        {
             return Decision::Run;
         }
-        // A survey can take seconds, in which the local cluster may have elected a leader or
-        // changed its members.
-        let current =
-            Report::new(self.local.report.address.clone(), self.surveyor.node.observe().0);
-        let earlier = mem::replace(&mut self.local.report, current);
-        if earlier.configuration == self.local.report.configuration {
-            rules::decide(&self.local, &survey)
-        } else {
-            // Reports from before and after that change would look like a contradiction.
-            Decision::Run
+        let decision = rules::decide(&self.local, &survey);
+        if matches!(decision, Decision::Alert(_)) {
+            self.local.earlier = survey.addresses();
         }
+        decision
+    }
+
+    /// Takes the local report and the links from the node, and returns the previous report.
+    fn observe(&mut self) -> Report {
+        let Local { report, linked, .. } = &mut self.local;
+        let response;
+        (response, *linked) = self.surveyor.node.observe();
+        let current = Report::new(report.address.clone(), report.key, response);
+        mem::replace(report, current)
     }
 }

@@ -2,22 +2,27 @@
 //! must reject.
 
 use std::fs;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::StatusRequest;
+use kvstore_core::wire::frame::FrameKind;
 use rustix::process::Signal;
 use testkit::setup::eventually;
 
 use crate::harness::{
-    Ca, KV_ETCD, Member, READY, initial_cluster, leader, new_cluster, output_of, running, start_all,
+    Ca, KV_ETCD, Member, READY, http_get, initial_cluster, leader, new_cluster, output_of, running,
+    start_all,
 };
-use crate::peer_port::survey;
+use crate::peer_port::{receive, send, survey};
 
 const WAITING: &str = "a first start needs all members";
 const YIELDED: &str = "this member would serve other data";
+const IGNORED: &str = "ignoring --force-new-cluster";
+const CONFLICT: &str = "conflict: ";
 const MAY_BE_RUNNING: &str = "a member may be running at";
 
 pub(crate) fn file(member: &Member, name: &str) -> PathBuf {
@@ -49,6 +54,46 @@ pub(crate) fn fails_with(member: &mut Member, text: &str) -> Result<()> {
 fn yields(member: &mut Member) -> Result<()> {
     assert_eq!(member.wait_for_exit()?.code(), Some(1));
     member.wait_for_log(YIELDED).map(drop)
+}
+
+/// Starts `member`, and checks that it ignores `--force-new-cluster` for `reason`.
+fn ignores_flag(member: &mut Member, reason: &str) -> Result<()> {
+    member.spawn()?;
+    let line = member.wait_for_log(IGNORED)?;
+    ensure!(line.contains(reason), "expected {reason:?} in {line}");
+    Ok(())
+}
+
+/// Kills `member`, and lets `--force-new-cluster` act again.
+fn rearm_flag(member: &mut Member) -> Result<()> {
+    member.kill()?;
+    Ok(fs::remove_file(file(member, "kvstore/forced"))?)
+}
+
+/// Makes the next start of `member` overlook that its directory is a copy, as after the rollback of
+/// a whole disk.
+fn hide_copy(member: &Member) -> Result<()> {
+    Ok(fs::remove_file(file(member, "kvstore/origin"))?)
+}
+
+/// Waits until `observer` knows that `member` has stored its whole log, and has stored that too.
+fn wait_until_witnessed(observer: &Member, member: &Member) -> Result<()> {
+    let (id, (_, stored)) = (member.id()?, survey(member)?.last_entry);
+    eventually("a member knows how much another has stored", || {
+        let marks = survey(observer).ok()?.high_water_marks;
+        marks.into_iter().find(|(member, mark)| member.id.0 == id && mark.index >= stored)
+    })?;
+    // The marks are stored with the next entry.
+    observer.put("witness", "").map(drop)
+}
+
+/// Waits until all of `members` are voters in the log of each.
+fn wait_until_all_vote(members: &[Member]) -> Result<()> {
+    members.iter().try_for_each(|member| {
+        eventually("all members vote", || {
+            (survey(member).ok()?.configuration?.voters().count() == members.len()).then_some(())
+        })
+    })
 }
 
 /// Runs the commands with which the member at `failed` has exited, against the one at `serving`,
@@ -264,20 +309,16 @@ fn wiped_member_is_rejected_until_it_is_added_again() -> Result<()> {
 }
 
 #[test]
-fn wiped_restored_or_copied_first_member_forms_no_second_cluster() -> Result<()> {
-    for case in ["wiped", "restored", "copied"] {
+fn wiped_or_restored_first_member_forms_no_second_cluster() -> Result<()> {
+    for case in ["wiped", "restored"] {
         let mut members = running(1)?;
         let snapshot = save(&members[0], "snapshot")?;
-        members[0].kill()?;
-        let copy_back = back_up(&members[0])?;
-        members[0].start()?;
         members.push(Member::new("second")?);
         add_last(&mut members)?;
         members[0].kill()?;
         match case {
             "wiped" => fs::remove_dir_all(members[0].data_dir())?,
-            "restored" => restore(&members[0], &members[..1], &snapshot, &[])?,
-            _ => copy_back()?,
+            _ => restore(&members[0], &members[..1], &snapshot, &[])?,
         }
         fails_with(&mut members[0], YIELDED)?;
         members[1].kill()?;
@@ -452,15 +493,17 @@ fn imported_files_are_never_served_again() -> Result<()> {
 }
 
 #[test]
-fn force_new_cluster_splits_no_cluster_and_can_be_repeated() -> Result<()> {
+fn force_new_cluster_acts_only_once() -> Result<()> {
     let mut members = running(3)?;
     members[0].put("key", "kept")?;
     all_have(&members, "key", "kept")?;
     let (cluster, id, _) = header(&members[0])?;
     members[0].terminate()?;
     let missed = members[1].put("missed", "")?;
-    fails_with(members[0].add_options(&["--force-new-cluster"]), "would create a second cluster")?;
+    members[2].kill()?;
+    members[1].kill()?;
     members.truncate(1);
+    members[0].add_options(&["--force-new-cluster"]);
     members[0].start()?;
     let forced = header(&members[0])?;
     assert_eq!((forced.0, forced.1), (cluster, id));
@@ -474,8 +517,38 @@ fn force_new_cluster_splits_no_cluster_and_can_be_repeated() -> Result<()> {
     all_have(&members, "shared", "yes")?;
 
     members.iter_mut().try_for_each(Member::kill)?;
+    ignores_flag(&mut members[0], "at the last start too")?;
+    members[1].start()?;
+    all_have(&members, "shared", "yes")?;
+
+    members[1].kill()?;
+    rearm_flag(&mut members[0])?;
     members[0].start()?;
     all_have(&members[..1], "key", "kept")
+}
+
+#[test]
+fn rejected_flag_never_acts_although_the_others_are_down_at_a_later_start() -> Result<()> {
+    for (running_others, reason) in [(2, "still has a quorum"), (1, "has a newer log")] {
+        let mut members = running(3)?;
+        members[2].terminate()?;
+        members[0].put("key", "missed")?;
+        if running_others == 1 {
+            members[..2].iter_mut().try_for_each(Member::kill)?;
+            members[1].spawn()?;
+            eventually("a response", || survey(&members[1]).ok())?;
+        }
+        ignores_flag(members[2].add_options(&["--force-new-cluster"]), reason)?;
+        members[2].wait_for_log(READY)?;
+        members[1].put("later", "kept")?;
+
+        members.iter_mut().filter(|member| member.is_running()).try_for_each(Member::kill)?;
+        ignores_flag(&mut members[2], "at the last start too")?;
+        start_all(&mut members[..2])?;
+        all_have(&members, "key", "missed")?;
+        all_have(&members, "later", "kept")?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -503,16 +576,54 @@ fn old_members_yield_to_a_forced_member_in_either_order() -> Result<()> {
 }
 
 #[test]
-fn forced_copy_at_another_address_yields_to_the_real_cluster() -> Result<()> {
+fn forced_clone_at_the_address_of_a_dead_member_only_raises_an_alert() -> Result<()> {
     let mut members = running(3)?;
     let mut clone = Member::new("m0")?;
     members.iter_mut().try_for_each(Member::kill)?;
     copy(&members[0].data_dir(), &clone.data_dir())?;
     clone.add_options(&["--force-new-cluster"]).start()?;
-    start_all(&mut members[1..])?;
-    yields(&mut clone)?;
+    start_all(&mut members[..2])?;
+    clone.kill()?;
+    clone.peer_port = members[2].peer_port.clone();
+    clone.start()?;
+    for member in [&members[0], &members[1], &clone] {
+        let alert = member.wait_for_log(CONFLICT)?;
+        assert!(alert.contains(&format!(":{}", clone.peer_port.number())), "{alert}");
+        assert!(alert.contains("etcdctl member add"), "{alert}");
+        eventually("the metric", || {
+            let (_, metrics) = http_get(member.client_port.number(), "/metrics").ok()?;
+            metrics.contains("kvstore_cluster_conflict 1").then_some(())
+        })?;
+    }
+    clone.put("key", "staging")?;
     members[1].put("key", "served")?;
-    all_have(&members[1..], "key", "served")
+    all_have(&members[..2], "key", "served")
+}
+
+#[test]
+fn replayed_response_of_a_forced_member_stops_no_member() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].put("key", "kept")?;
+    all_have(&members, "key", "kept")?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    members[0].add_options(&["--force-new-cluster"]).start()?;
+    let recorded = survey(&members[0])?;
+    members[0].kill()?;
+    let listener = TcpListener::bind(("127.0.0.1", members[0].peer_port.number()))?;
+    listener.set_nonblocking(true)?;
+    members[1..].iter_mut().try_for_each(Member::spawn)?;
+    // The alert shows that a member has judged the response.
+    eventually("an alert on both members", || {
+        while let Ok((mut stream, _)) = listener.accept() {
+            _ = stream.set_nonblocking(false);
+            if receive(&mut stream).is_ok_and(|frame| frame.kind == FrameKind::Survey) {
+                _ = send(&mut stream, FrameKind::SurveyResponse, |out| recorded.encode(out));
+            }
+        }
+        members[1..].iter().all(|member| member.log().contains(CONFLICT)).then_some(())
+    })?;
+    drop(listener);
+    all_have(&members[1..], "key", "kept")
 }
 
 #[test]
@@ -555,9 +666,7 @@ fn newest_of_the_restored_volumes_leads() -> Result<()> {
         members.iter_mut().try_for_each(Member::kill)?;
         backups.into_iter().try_for_each(|copy_back| copy_back())?;
         if !leaves_trace {
-            // Without this file, the newest copy still looks like the original, as after the
-            // rollback of a disk.
-            fs::remove_file(file(&members[2], "kvstore/origin"))?;
+            hide_copy(&members[2])?;
         }
         members[2].spawn()?;
         eventually("a response", || survey(&members[2]).ok())?;
@@ -616,7 +725,7 @@ fn files_in_the_wrong_place_are_not_taken_for_an_empty_directory() -> Result<()>
     // This is the layout that `kvstore restore` writes.
     fs::rename(&data, &aside)?;
     fs::rename(aside.join("kvstore"), &data)?;
-    ["id", "origin", "lineage"].iter().try_for_each(|name| fs::remove_file(data.join(name)))?;
+    ["id", "origin", "history"].iter().try_for_each(|name| fs::remove_file(data.join(name)))?;
     fails_with(&mut members[0], "has the files of a kvstore node")?;
     follow_advice(&mut members, 0, 0)?;
     members[0].start()?;
@@ -652,30 +761,101 @@ fn copied_back_directory_cannot_lose_a_write() -> Result<()> {
 }
 
 #[test]
-fn directory_can_move_to_another_disk_but_an_old_copy_is_rejected() -> Result<()> {
+fn moved_directory_and_old_copies_rejoin_without_an_operator() -> Result<()> {
+    for leaves_trace in [true, false] {
+        let mut members = running(3)?;
+        let id = members[0].id()?;
+        let first = members[1].put("key", "first")?;
+        members[0].terminate()?;
+        let backup = members[0].directory.path().join("first backup");
+        copy(&members[0].data_dir(), &backup)?;
+        back_up(&members[0])?()?;
+        members[0].start()?;
+        // Each time, the backup is from before the member's current store.
+        for value in ["second", "third"] {
+            wait_until_all_vote(&members)?;
+            members[0].put("key", value)?;
+            members[0].kill()?;
+            fs::remove_dir_all(members[0].data_dir())?;
+            copy(&backup, &members[0].data_dir())?;
+            if !leaves_trace {
+                hide_copy(&members[0])?;
+            }
+            members[0].start()?;
+            all_have(&members, "key", value)?;
+        }
+        wait_until_all_vote(&members)?;
+        members[1].kill()?;
+        assert_eq!((members[0].id()?, members[0].put("key", "last")?), (id, first + 3));
+    }
+    Ok(())
+}
+
+#[test]
+fn copy_at_another_address_waits_for_an_update_of_the_member() -> Result<()> {
     let mut members = running(3)?;
+    members[0].put("key", "kept")?;
+    let id = format!("{:x}", members[0].id()?);
     members[0].terminate()?;
     back_up(&members[0])?()?;
-    let copy_back = back_up(&members[0])?;
-    members[1].put("key", "meanwhile")?;
-    members[0].start()?;
-    all_have(&members, "key", "meanwhile")?;
+    members[0].change_peer_port()?;
+    members[0].spawn()?;
+    members[0].wait_for_log(&format!("etcdctl member update {id}"))?;
+    members[1].etcdctl(&["member", "update", &id, "--peer-urls", &members[0].peer_url()])?;
+    members[0].wait_for_log(READY)?;
+    all_have(&members, "key", "kept")
+}
+
+#[test]
+fn backup_from_before_the_cluster_grew_or_was_resumed_rejoins() -> Result<()> {
+    let mut members = running(1)?;
+    members[0].put("key", "old")?;
+    let backup = members[0].directory.path().join("first backup");
+    copy(&members[0].data_dir(), &backup)?;
+    for name in ["m1", "m2"] {
+        members.push(Member::new(name)?);
+        add_last(&mut members)?;
+    }
+    for resumes in [false, true] {
+        wait_until_all_vote(&members)?;
+        members[1].put("key", "kept")?;
+        if resumes {
+            members.iter_mut().try_for_each(Member::kill)?;
+            members.iter().try_for_each(|member| back_up(member)?())?;
+            start_all(&mut members)?;
+        }
+        members[0].kill()?;
+        fs::remove_dir_all(members[0].data_dir())?;
+        copy(&backup, &members[0].data_dir())?;
+        members[0].start()?;
+        all_have(&members, "key", "kept")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn member_that_arrives_after_an_unnoticed_rollback_undoes_nothing() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].put("key", "old")?;
+    members[..2].iter_mut().try_for_each(Member::kill)?;
+    let backups = members[..2].iter().map(back_up).collect::<Result<Vec<_>>>()?;
+    start_all(&mut members[..2])?;
+    (0..20).try_for_each(|_| members[0].put("key", "rolled back").map(drop))?;
+    all_have(&members, "key", "rolled back")?;
+    wait_until_witnessed(&members[2], &members[0])?;
     members[2].terminate()?;
-    members[0].put("key", "later")?;
-    // A follower learns how much the leader has stored up to one heartbeat later. Without that
-    // proof, the copy would catch up instead of exiting.
-    let (id, (_, stored)) = (members[0].id()?, survey(&members[0])?.last_entry);
-    eventually("the second member knows how much the first has stored", || {
-        let marks = survey(&members[1]).ok()?.high_water_marks;
-        marks.into_iter().find(|(member, mark)| member.id.0 == id && mark.index >= stored)
-    })?;
-    members[0].terminate()?;
-    copy_back()?;
-    start_all(&mut members[2..])?;
-    fails_with(&mut members[0], "the data directory is an old copy")?;
-    follow_advice(&mut members, 0, 1)?;
-    members[0].start()?;
-    all_have(&members, "key", "later")
+    members[..2].iter_mut().try_for_each(Member::kill)?;
+    backups.into_iter().try_for_each(|copy_back| copy_back())?;
+    members[..2].iter().try_for_each(hide_copy)?;
+    start_all(&mut members[..2])?;
+    members[0].put("key", "since")?;
+
+    members[2].spawn()?;
+    yields(&mut members[2])?;
+    all_have(&members[..2], "key", "since")?;
+    follow_advice(&mut members, 2, 0)?;
+    members[2].start()?;
+    all_have(&members, "key", "since")
 }
 
 #[test]
@@ -723,7 +903,7 @@ fn force_new_cluster_is_rejected_while_a_majority_has_yet_to_elect() -> Result<(
     for member in &members[1..] {
         eventually("a status", || member.id().ok())?;
     }
-    fails_with(members[0].add_options(&["--force-new-cluster"]), "would create a second cluster")
+    ignores_flag(members[0].add_options(&["--force-new-cluster"]), "still has a quorum")
 }
 
 #[test]
@@ -734,11 +914,11 @@ fn force_new_cluster_is_rejected_if_its_survey_fails_locally() -> Result<()> {
     for (fault, message) in [
         ("connect:error=ENOBUFS", MAY_BE_RUNNING),
         // Each address is asked on a new thread, so every attempt is interrupted once.
-        ("/^epoll_p?wait:error=EINTR:when=1", "would create a second cluster"),
+        ("/^epoll_p?wait:error=EINTR:when=1", "still has a quorum"),
     ] {
         spawn_with_fault(forced, fault)?;
-        assert_eq!(forced.wait_for_exit()?.code(), Some(1));
-        forced.wait_for_log(message)?;
+        assert!(forced.wait_for_log(IGNORED)?.contains(message));
+        rearm_flag(forced)?;
     }
     Ok(())
 }
@@ -753,8 +933,10 @@ fn force_new_cluster_is_rejected_if_either_side_distrusts_a_certificate() -> Res
     members[0].terminate()?;
     let other_ca = Ca::new()?;
     other_ca.secure_peers(&mut members[0])?;
-    fails_with(members[0].add_options(&["--force-new-cluster"]), MAY_BE_RUNNING)?;
-    fails_with(members[0].add_options(&["--peer-trusted-ca-file", &ca.path()]), MAY_BE_RUNNING)?;
+    for options in [&["--force-new-cluster"][..], &["--peer-trusted-ca-file", &ca.path()]] {
+        ignores_flag(members[0].add_options(options), MAY_BE_RUNNING)?;
+        rearm_flag(&mut members[0])?;
+    }
     members.truncate(1);
     members[0].start()?;
     all_have(&members, "key", "kept")

@@ -1,0 +1,151 @@
+//! Decides how a member whose store may have been rolled back takes part again.
+//!
+//! Such a *copy* may have forgotten entries and votes, so it never votes with that store. There are
+//! two ways out. Either a leader gives the member an empty store, which Raft treats like any new
+//! member. Or **all** voters stop their nodes, and the one with the newest log *resumes* the
+//! cluster as a successor. The first way needs a running voter and the second excludes one, so they
+//! cannot both happen.
+
+use kvstore_core::types::Incarnation;
+use kvstore_core::wire::entry::{MemberRecord, MemberRole};
+
+use super::{Decision, Local, after_dials};
+use crate::start::report::{Cluster, Report, newest_of};
+use crate::start::survey::Survey;
+
+/// Returns the members that have proven that they belong with `ours`, and `ours` itself. Their full
+/// ids may differ, because a backup can be from before its cluster was resumed.
+pub(super) fn proven_cluster<'a>(ours: &'a Report, survey: &'a Survey) -> Cluster<'a> {
+    let others = survey.reports.iter().filter(|other| other.id() != ours.id());
+    // A copy can be older than all the other members, so the cluster's secret has to do for them.
+    let is_trusted = |other: &Report| {
+        ours.has_member(other) || ours.is_copy() && other.is_endorsed && other.has_member(other)
+    };
+    // A clone that was forced elsewhere has a key and the secret, but lists no other member.
+    let is_related = |other: &Report| other.cluster() == ours.cluster() || other.has_member(ours);
+    let candidates = others.clone().filter(|other| is_trusted(other) && is_related(other));
+    let newest = newest_of(candidates.chain([ours])).unwrap_or(ours);
+    let members = others.filter(|other| {
+        let may_join = other.is_copy() || other.configuration.is_none();
+        newest.has_member(other)
+            && (may_join || is_related(other) || other.cluster() == newest.cluster())
+    });
+    Cluster { newest, reports: members.chain([ours]).collect() }
+}
+
+/// Rule 5: returns a leader that serves without entries that the local member has, because the disk
+/// of one of its voters was rolled back unnoticed. That leader may have acknowledged writes since,
+/// so the local member must neither depose it nor follow it.
+pub(super) fn find_diverged_leader<'a>(local: &Local, cluster: &Cluster<'a>) -> Option<&'a Report> {
+    let ours = &local.report;
+    let leader = cluster.leader().filter(|leader| !follows(local, leader))?;
+    let is_rolled_back = |voter: &&Report| {
+        voter.note.is_running
+            && voter.id() != ours.id()
+            && leader.voters().contains(&voter.id())
+            && ours.has_seen_later(voter, leader.last_entry)
+            && !leader.has_seen_later(voter, voter.last_entry)
+    };
+    // A leader with other voters may be only a backup from before the cluster grew.
+    (leader.voters() == ours.voters() && cluster.reports.iter().any(is_rolled_back))
+        .then_some(leader)
+}
+
+/// Returns whether the local node is `leader`, or has a link to it.
+fn follows(local: &Local, leader: &Report) -> bool {
+    leader.id() == local.report.id() || local.linked.contains(&leader.address)
+}
+
+/// Applies rule 7 to a member that has a log. `cluster` is the result of [`proven_cluster`].
+pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decision {
+    let Local { report: ours, advice, .. } = local;
+    let is_outdated = cluster.reports.iter().any(|other| {
+        other.id() != ours.id()
+            && ours.has_member(other)
+            && other.has_seen_later(ours, ours.last_entry)
+    });
+    let stranded = stranded_voters(cluster);
+    if !ours.is_copy() {
+        let is_accepted = cluster.leader().is_some_and(|leader| {
+            follows(local, leader) && !leader.has_seen_later(ours, ours.last_entry)
+        });
+        return if is_outdated && !is_accepted {
+            Decision::Suspend("another member has seen this one with more data than it has now")
+        } else if stranded.iter().any(|voter| voter.id() == ours.id()) {
+            Decision::Suspend("too many voters run on copies to elect a leader")
+        } else {
+            find_renewal(ours, survey).unwrap_or(Decision::Run)
+        };
+    }
+    let record = cluster.newest.record(ours.id()).filter(|record| ours.is_holder_of(record));
+    if let Some(record) = record.filter(|record| ours.is_usable_as(record)) {
+        // A successor lists its voters from its first entry. A leader's change can still be lost
+        // until a majority has it, and the data must not be set aside before then.
+        let has_change = |voter: &Report| {
+            voter.record(ours.id()).is_some_and(|record| ours.is_usable_as(record))
+        };
+        if record.role == MemberRole::Voter
+            || survey.cluster_of(cluster.newest).has_majority(has_change)
+        {
+            return Decision::Join(record.clone(), Box::new(cluster.newest.clone()));
+        }
+    }
+    if ours.is_only_voter() && !is_outdated && cluster.newest.last_entry == ours.last_entry {
+        return after_dials(local, Decision::Run);
+    }
+    if stranded.iter().all(|voter| voter.is_copy())
+        && newest_of(stranded.iter().copied()).is_some_and(|newest| newest.id() == ours.id())
+    {
+        return after_dials(local, Decision::Resume(successor_of(cluster, &stranded)));
+    }
+    match record {
+        None if cluster.leader().is_some() => Decision::Fail(advice.unlisted_copy(cluster)),
+        Some(record) if !cluster.newest.has_member(ours) && cluster.leader().is_some() => {
+            Decision::Wait(advice.moved_copy(record))
+        }
+        _ => Decision::Wait(advice.copy(cluster, survey, is_outdated)),
+    }
+}
+
+/// Returns the reports of all voters, if all have responded and too few of them can vote to elect a
+/// leader. Otherwise returns an empty list.
+fn stranded_voters<'a>(cluster: &Cluster<'a>) -> Vec<&'a Report> {
+    let newest = cluster.newest;
+    let report_of = |id| {
+        let mut reports = cluster.reports.iter().copied();
+        reports.find(|report| report.id() == id && newest.has_member(report))
+    };
+    let can_vote =
+        |voter: &Report| newest.record(voter.id()).is_some_and(|record| voter.is_usable_as(record));
+    if cluster.leader().is_some() || cluster.has_majority(can_vote) {
+        return Vec::new();
+    }
+    newest.voters().into_iter().map(report_of).collect::<Option<_>>().unwrap_or_default()
+}
+
+/// Returns the decision of a leader to give an empty store to a member that runs on a copy, if
+/// there is one.
+fn find_renewal(ours: &Report, survey: &Survey) -> Option<Decision> {
+    let members = survey.reports.iter().filter(|other| ours.is_leader && ours.has_member(other));
+    members.filter(|other| other.id() != ours.id()).find_map(|other| {
+        let record = ours.record(other.id()).filter(|record| !other.is_usable_as(record))?;
+        Some(Decision::Renew(record.member()?, other.note.rejoins_as?))
+    })
+}
+
+/// Returns the members of the successor that `voters` form.
+fn successor_of(cluster: &Cluster, voters: &[&Report]) -> Vec<MemberRecord> {
+    let renew = |record: &MemberRecord| match voters.iter().find(|voter| voter.id() == record.id) {
+        Some(voter) => {
+            MemberRecord { directory: voter.note.rejoins_as, key: voter.key, ..record.clone() }
+        }
+        // A learner notices that another store is listed, and then asks the leader for a new one.
+        // Without a key it could not ask, so it is invited instead.
+        None => {
+            let directory = record.key.and(record.directory);
+            let directory = directory.map(|old| Incarnation(old.0.wrapping_add(1)));
+            MemberRecord { directory, ..record.clone() }
+        }
+    };
+    cluster.newest.records().iter().map(renew).collect()
+}

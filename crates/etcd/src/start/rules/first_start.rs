@@ -1,0 +1,99 @@
+//! Rule 2: decides whether a member without a log joins a cluster, forms one, or must not start.
+//!
+//! Such a member has no keys with which to verify the others, but also no writes to lose.
+
+use kvstore_core::wire::entry::MemberRecord;
+
+use super::{Decision, Local, after_dials, if_conclusive};
+use crate::start::report::Report;
+use crate::start::survey::Survey;
+
+pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
+    let Local { report, advice, plan, .. } = local;
+    if let Some(address) = &survey.http {
+        return Decision::Fail(advice.etcd_is_running(address));
+    }
+    if let Some(other) = find_cluster(local, survey) {
+        let cluster = survey.cluster_of(other);
+        if let Some(record) = find_place(local, cluster.newest) {
+            let import = plan.as_ref().and_then(|plan| plan.import_like(other, local, survey));
+            return import.unwrap_or_else(|| {
+                Decision::Join(record.clone(), Box::new(cluster.newest.clone()))
+            });
+        }
+        let address = other.address.clone();
+        return match plan {
+            // A follower may not have received the `MemberAdd` yet.
+            None if cluster.leader().is_none() => Decision::Wait(advice.not_added(&cluster)),
+            // Without that cluster, the next start would succeed.
+            Some(_) if !local.peers.contains(&address) => {
+                Decision::Yield { message: advice.yielded(local, &address, Some(cluster)), address }
+            }
+            _ => Decision::Fail(advice.not_added(&cluster)),
+        };
+    }
+    let Some(plan) = plan else { return Decision::Wait(advice.no_cluster_found(survey)) };
+    if plan.is_empty()
+        && let Some(other) = survey.reports.iter().find(|other| converts(other, report))
+    {
+        return Decision::Fail(advice.wiped_before_conversion(&other.address));
+    }
+    match plan.compare(local, survey) {
+        decision if !plan.may_have_grown() => decision,
+        form @ Decision::Form(_) => if_conclusive(local, survey, form, |reason| {
+            Decision::Fail(format!(
+                "cannot form a new cluster, because {reason}. Correct that error, or stop that \
+                 server if you mean to discard it"
+            ))
+        }),
+        other => after_dials(local, other),
+    }
+}
+
+/// Returns whether `converter` is converting an etcd cluster that had a member at the address of
+/// `other`.
+fn converts(converter: &Report, other: &Report) -> bool {
+    let proposal = converter.note.proposal.as_ref();
+    converter.configuration.is_none()
+        && proposal.is_some_and(|proposal| proposal.converts(&other.address))
+}
+
+/// Returns a report from the cluster in which a member without a usable log belongs. A cluster that
+/// awaits the member is preferred, then one that serves, and then one that does not run on a copy.
+pub(super) fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a Report> {
+    let Local { report, plan, .. } = local;
+    let has_place = |other: &Report| find_place(local, other).is_some();
+    let is_ours = |other: &&Report| {
+        let knows_us =
+            other.lists_address_of(report) || other.note.history.left_out.contains(&report.address);
+        let is_related = match plan {
+            None => knows_us || other.visible_id() == report.visible_id(),
+            // A member that has been added must not serve an empty store because its flags were not
+            // changed.
+            Some(plan) => {
+                knows_us && other.visible_id() == Some(plan.cluster)
+                    || plan.is_empty() && has_place(other)
+            }
+        };
+        is_related || local.peers.contains(&other.address)
+    };
+    // An import with `--force-new-cluster` may replace a cluster that has lost its quorum, and a
+    // wiped member that has started alone yields to a conversion.
+    let is_forced = plan.as_ref().is_some_and(|plan| plan.is_forced);
+    let gives_way = |other: &Report| {
+        is_forced && !survey.cluster_of(other).may_serve()
+            || other.note.history.is_alone && converts(report, other)
+    };
+    survey.with_logs().filter(is_ours).filter(|other| !gives_way(other)).max_by_key(|other| {
+        (has_place(other), survey.cluster_of(other).may_serve(), !other.is_copy())
+    })
+}
+
+/// Returns the record in `cluster` that lists the local store, or that awaits a member at one of
+/// the local addresses.
+fn find_place<'a>(local: &Local, cluster: &'a Report) -> Option<&'a MemberRecord> {
+    cluster.records().iter().find(|record| {
+        record.member() == Some(local.report.note.sender)
+            || record.is_awaited() && local.addresses.contains(&record.address)
+    })
+}
