@@ -143,7 +143,7 @@ impl Advice {
             missing(survey)
         );
         // A leader needs no help, and deleting the file could cost a write.
-        if cluster.may_serve() {
+        if survey.cluster_of(cluster.newest).may_serve() {
             return message;
         }
         message += &format!(". {}", force_advice(cluster));
@@ -176,8 +176,10 @@ impl Advice {
 
     pub(super) fn ignored_flag(&self, reason: &str) -> String {
         format!(
-            "ignoring --force-new-cluster, because {reason}. Remove the flag. To let it act, stop \
-             the other members, delete {}, and restart this member",
+            "ignoring --force-new-cluster, because {reason}. Remove the flag. If the cluster has \
+             lost its quorum permanently, force the member with the newest log, because writes \
+             that only the others have are lost. If that is this member, stop the others, delete \
+             {}, and restart it",
             quoted(Marker::Forced.path(&self.directory))
         )
     }

@@ -75,7 +75,7 @@ impl Report {
         Self {
             address,
             key,
-            is_endorsed: false,
+            is_endorsed: key.is_some(),
             configuration,
             last_entry,
             is_leader,
@@ -158,12 +158,15 @@ impl Report {
     }
 
     /// Returns whether the sender has the id and the key in `record`. Until a key is recorded, the
-    /// incarnation stands in for it.
+    /// cluster's secret and the incarnation stand in for it.
     pub(super) fn is_holder_of(&self, record: &MemberRecord) -> bool {
         record.id == self.id()
             && match record.key {
                 Some(key) => self.key == Some(key),
-                None => record.member() == Some(self.note.sender) || self.is_usable_as(record),
+                None => {
+                    self.is_endorsed
+                        && (record.member() == Some(self.note.sender) || self.is_usable_as(record))
+                }
             }
     }
 
@@ -173,13 +176,17 @@ impl Report {
     }
 
     /// Returns whether the sender has seen `other` in a later state than a log that ends at
-    /// `last_entry`: with more entries, with a higher boot number, or with a later store.
+    /// `last_entry`: with more entries, with a higher boot number, with a later store, or in a
+    /// later cluster.
     pub(super) fn has_seen_later(&self, other: &Self, last_entry: (Term, LogIndex)) -> bool {
         let Note { sender, boot, .. } = other.note;
         let mut marks = self.high_water_marks.iter().filter(|(member, _)| *member == sender);
+        let has_moved_on = |listed: Member| {
+            listed != sender || other.cluster().is_some_and(|id| Some(id) != self.cluster())
+        };
         let listed = self.record(sender.id).and_then(MemberRecord::member);
         marks.any(|(_, mark)| mark.forgotten_by(boot, last_entry.1).is_some())
-            || self.last_entry > last_entry && listed.is_some_and(|listed| listed != sender)
+            || self.last_entry > last_entry && listed.is_some_and(has_moved_on)
     }
 }
 

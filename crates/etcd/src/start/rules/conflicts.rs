@@ -1,8 +1,8 @@
 //! Decides what a member does when it finds another cluster at an address that concerns it.
 //!
 //! Addresses are reused, and a staging cluster can have the ids, the names and the keys of the real
-//! one. A member therefore stops in only two cases, and leaves every other conflict to the
-//! operator.
+//! one. A member therefore stops for another cluster in only two cases, and leaves every other
+//! conflict to the operator.
 
 use crate::start::report::{Cluster, Report};
 use crate::start::survey::Survey;
@@ -15,10 +15,9 @@ pub(super) fn must_yield(ours: &Report, other: &Report, survey: &Survey) -> bool
 /// Rule 3: returns whether `other` proves that it is a member that was forced out of the cluster of
 /// `ours`.
 fn is_discarded_by(ours: &Report, other: &Report) -> bool {
-    // Forcing changes the incarnation, so a member whose key is not recorded yet has only its id.
-    let is_member = ours.record_at(&other.address).is_some_and(|record| {
-        record.id == other.id() && record.key.is_none_or(|key| other.key == Some(key))
-    });
+    let is_member = ours
+        .record_at(&other.address)
+        .is_some_and(|record| record.key.is_some() && other.is_holder_of(record));
     // A forced member whose disk was rolled back is in the old cluster again.
     is_member
         && other.cluster() != ours.cluster()

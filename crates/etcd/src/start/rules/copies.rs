@@ -6,10 +6,9 @@
 //! cluster as a successor. The first way needs a running voter and the second excludes one, so they
 //! cannot both happen.
 
-use kvstore_core::types::Incarnation;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 
-use super::{Decision, Local, after_dials};
+use super::{Decision, Local, after_dials, if_conclusive};
 use crate::start::report::{Cluster, Report, newest_of};
 use crate::start::survey::Survey;
 
@@ -43,6 +42,8 @@ pub(super) fn find_diverged_leader<'a>(local: &Local, cluster: &Cluster<'a>) -> 
         voter.note.is_running
             && voter.id() != ours.id()
             && leader.voters().contains(&voter.id())
+            // A voter that is ahead of the leader shows that the leader has been deposed.
+            && voter.last_entry <= leader.last_entry
             && ours.has_seen_later(voter, leader.last_entry)
             && !leader.has_seen_later(voter, voter.last_entry)
     };
@@ -91,7 +92,8 @@ pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decis
         }
     }
     if ours.is_only_voter() && !is_outdated && cluster.newest.last_entry == ours.last_entry {
-        return after_dials(local, Decision::Run);
+        // A member that is loading may have a newer log. One that cannot be asked never will.
+        return if_conclusive(local, survey, Decision::Run, |_| after_dials(local, Decision::Run));
     }
     if stranded.iter().all(|voter| voter.is_copy())
         && newest_of(stranded.iter().copied()).is_some_and(|newest| newest.id() == ours.id())
@@ -117,7 +119,10 @@ fn stranded_voters<'a>(cluster: &Cluster<'a>) -> Vec<&'a Report> {
     };
     let can_vote =
         |voter: &Report| newest.record(voter.id()).is_some_and(|record| voter.is_usable_as(record));
-    if cluster.leader().is_some() || cluster.has_majority(can_vote) {
+    // A member that is catching up has only the beginning of the log, whose voters are outdated.
+    let is_complete =
+        newest.record(newest.id()).and_then(MemberRecord::member) == Some(newest.note.sender);
+    if !is_complete || cluster.leader().is_some() || cluster.has_majority(can_vote) {
         return Vec::new();
     }
     newest.voters().into_iter().map(report_of).collect::<Option<_>>().unwrap_or_default()
@@ -133,19 +138,14 @@ fn find_renewal(ours: &Report, survey: &Survey) -> Option<Decision> {
     })
 }
 
-/// Returns the members of the successor that `voters` form.
+/// Returns the members of the successor that `voters` form. A learner that has a log later notices
+/// the new full id, and asks the leader for an empty store.
 fn successor_of(cluster: &Cluster, voters: &[&Report]) -> Vec<MemberRecord> {
     let renew = |record: &MemberRecord| match voters.iter().find(|voter| voter.id() == record.id) {
         Some(voter) => {
             MemberRecord { directory: voter.note.rejoins_as, key: voter.key, ..record.clone() }
         }
-        // A learner notices that another store is listed, and then asks the leader for a new one.
-        // Without a key it could not ask, so it is invited instead.
-        None => {
-            let directory = record.key.and(record.directory);
-            let directory = directory.map(|old| Incarnation(old.0.wrapping_add(1)));
-            MemberRecord { directory, ..record.clone() }
-        }
+        None => record.clone(),
     };
     cluster.newest.records().iter().map(renew).collect()
 }
