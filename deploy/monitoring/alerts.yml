@@ -31,6 +31,13 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "A member of the kvstore cluster has wrong data, and has not been repaired"
+      # Only kv_etcd exports this metric. Both clusters may accept writes, and one side's will have to be discarded.
+      - alert: KvstoreClusterConflict
+        expr: kvstore_cluster_conflict == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has found another cluster that claims a member's address: check its log"
       # A repair usually ends between two scrapes, so only the counter shows it.
       - alert: KvstoreNodeQuarantined
         expr: increase(kvstore_quarantines_total[1h]) > 0

@@ -9,6 +9,7 @@ tests:
       - { series: 'up{job="kvstore",namespace="x",instance="a"}', values: '1x60' }
       - { series: 'kvstore_has_leader{job="kvstore",namespace="x",instance="a"}', values: '0x60' }
       - { series: 'kvstore_corruption_alarm{job="kvstore",namespace="x",instance="a"}', values: '1x60' }
+      - { series: 'kvstore_cluster_conflict{job="kvstore",namespace="x",instance="a"}', values: '1x60' }
       - { series: 'kvstore_quarantines_total{job="kvstore",namespace="x",instance="a"}', values: '0x20 1x39' }
       - { series: 'kvstore_voters{job="kvstore",namespace="x",instance="a"}', values: '3x60' }
       - { series: 'kvstore_tolerated_failures{job="kvstore",namespace="x",instance="a"}', values: '0x60' }
@@ -54,6 +55,7 @@ tests:
       - { series: 'up{job="kvstore",namespace="y",instance="a"}', values: '1x60' }
       - { series: 'kvstore_has_leader{job="kvstore",namespace="y",instance="a"}', values: '1x20 0 1x38' }
       - { series: 'kvstore_corruption_alarm{job="kvstore",namespace="y",instance="a"}', values: '0x20 1 0x38' }
+      - { series: 'kvstore_cluster_conflict{job="kvstore",namespace="y",instance="a"}', values: '0x20 1 0x38' }
       - { series: 'kvstore_quarantines_total{job="kvstore",namespace="y",instance="a"}', values: '1x60' }
       - { series: 'kvstore_voters{job="kvstore",namespace="y",instance="a"}', values: '3x60' }
       - { series: 'kvstore_tolerated_failures{job="kvstore",namespace="y",instance="a"}', values: '1x60' }
@@ -101,6 +103,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="KvstoreNoLeader",namespace="x"}', value: 1 }
           - { labels: '{alertname="KvstoreDataCorrupt",namespace="x"}', value: 1 }
+          - { labels: '{alertname="KvstoreClusterConflict",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreNodeQuarantined",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreNoFailureTolerated",namespace="x"}', value: 1 }
           - { labels: '{alertname="KvstoreFrequentElections",namespace="x"}', value: 1 }

@@ -374,6 +374,8 @@ fn check_queries(site: &Site) -> Result<()> {
         ensure!(rule["health"] == "ok", "{rule}");
         all_selectors.extend(selectors(text(&rule["query"])));
     }
+    // Only `kv_etcd` exports this series, so the tests of its start check it instead.
+    ensure!(all_selectors.remove("kvstore_cluster_conflict"));
     for selector in all_selectors {
         site.check_selector(selector)?;
     }
