@@ -7,8 +7,9 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
-    AuthenticateRequest, HashKvRequest, LeaseGrantRequest, PutRequest, RangeRequest,
-    SnapshotRequest, Status, StatusRequest,
+    AuthRoleGrantPermissionRequest, AuthenticateRequest, DefragmentRequest, HashKvRequest,
+    LeaseGrantRequest, Permission, PutRequest, RangeRequest, SnapshotRequest, Status,
+    StatusRequest,
 };
 use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
@@ -325,6 +326,37 @@ fn users_of_etcd_3_5_and_3_4_are_converted_and_etcd_serves_them_from_our_snapsho
         }
     }
     Ok(())
+}
+
+#[test]
+fn grants_that_allow_nothing_in_etcd_3_4_are_dropped_with_a_warning() -> Result<()> {
+    testkit::require_program("/usr/bin/etcd");
+    let mut members = new_cluster(1, |member| {
+        member.add_options(&[FAST_HASHES, "--heartbeat-interval=10", "--election-timeout=50"]);
+        member.program = "/usr/bin/etcd".into();
+        Ok(())
+    })?;
+    start_all(&mut members)?;
+    close(&mut members)?;
+    let member = &mut members[0];
+    let root = log_in(member, "root")?;
+    // Type 2 allows reading and writing, and type 7 does not exist.
+    for (perm_type, key, end) in
+        [(2, "", "\0"), (2, "", "z"), (2, "", ""), (2, "other", "c"), (2, "p", "p"), (7, "n", "z")]
+    {
+        let perm = Some(Permission { perm_type, key: key.into(), range_end: end.into() });
+        let grant = AuthRoleGrantPermissionRequest { name: APP.into(), perm };
+        member.client()?.call_with(&grant, &[("token", &root)])?;
+    }
+    let token = log_in(member, APP)?;
+    assert_eq!(put(member, &token, "other"), Err(Status::PERMISSION_DENIED));
+    put(member, &token, APP)?;
+    member.signal(Signal::TERM)?;
+    member.wait_for_exit()?;
+    member.program = KV_ETCD.into();
+    member.start()?;
+    assert_enforced(&members, &log_in(&members[0], APP)?)?;
+    members[0].wait_for_log("an unknown type (count: 6, first role: ").map(drop)
 }
 
 #[test]

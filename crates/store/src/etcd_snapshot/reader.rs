@@ -168,7 +168,7 @@ impl EtcdSnapshot {
             |key: &[u8]| u64::from_str_radix(str::from_utf8(key).ok()?, 16).ok().map(NodeId);
         let member_ids = database.keys(members)?.iter().filter_map(|key| parse_id(key)).collect();
         let mut state = builder.finish();
-        state.users.table = users::read(&mut database, user_buckets)?.into();
+        state.users.table = users::read(&mut database, user_buckets, &mut warnings)?.into();
         let count = state.leases.len();
         let limit = state.leases.limit;
         if limit > DEFAULT_MAX_LEASES {

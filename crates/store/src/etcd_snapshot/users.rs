@@ -56,11 +56,23 @@ struct GrantRecord {
     range_end: Bytes,
 }
 
-/// Reads the table of users. A damaged switch is an error, because taking it as off would open the
-/// store.
+impl GrantRecord {
+    /// Returns the grant, or `None` if it allows nothing in etcd. etcd stores grants of unknown
+    /// types. Version 3.4 also stores empty ranges and ranges that start at the empty key, which
+    /// etcd sorts after all other keys when it checks a permission.
+    fn to_grant(&self) -> Option<Grant> {
+        let keys = KeyRange::from_etcd(&self.key, &self.range_end);
+        let access = *Access::ALL.get(self.access as usize)?;
+        (!keys.start.is_empty() && !keys.is_empty()).then_some(Grant { keys, access })
+    }
+}
+
+/// Reads the table of users, and adds a warning to `warnings` if it drops any grant. A damaged
+/// switch is an error, because taking it as off would open the store.
 pub(super) fn read(
     database: &mut BoltReader<impl Read + Seek>,
     [switch, users, roles]: [Option<Entry>; 3],
+    warnings: &mut Vec<String>,
 ) -> Result<Table, Error> {
     let mut content = Content::default();
     database.for_each(switch, |entry| {
@@ -83,18 +95,24 @@ pub(super) fn read(
         content.users.insert(name, User { hash, roles });
         Ok(())
     })?;
+    let mut dropped = 0;
+    let mut first_role = None;
     database.for_each(roles, |entry| {
-        let RoleRecord { name, grants } = decode(&entry, &mut total_bytes)?;
-        // etcd stores a grant of an unknown type, which allows nothing.
-        let grants = grants.into_iter().filter_map(|GrantRecord { access, key, range_end }| {
-            Some(Grant {
-                keys: KeyRange::from_etcd(&key, &range_end),
-                access: *Access::ALL.get(access as usize)?,
-            })
-        });
-        content.roles.insert(name, Role::new(grants.collect()));
+        let RoleRecord { name, grants: records } = decode(&entry, &mut total_bytes)?;
+        let grants = Vec::from_iter(records.iter().filter_map(GrantRecord::to_grant));
+        if grants.len() < records.len() {
+            dropped += records.len() - grants.len();
+            first_role.get_or_insert_with(|| name.clone());
+        }
+        content.roles.insert(name, Role::new(grants));
         Ok(())
     })?;
+    warnings.extend(first_role.map(|role| {
+        format!(
+            "grants that allow nothing in etcd are dropped, because they have an empty key, an \
+             empty range or an unknown type (count: {dropped}, first role: {role:?})"
+        )
+    }));
     let encoded = to_bytes(&content);
     check_size(encoded.len())?;
     // A node must be able to load its own snapshot of this table.
