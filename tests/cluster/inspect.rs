@@ -66,7 +66,7 @@ fn overwrite(directory: &Path, offset: u64, bytes: &[u8]) -> Result<()> {
     Ok(file.write_all_at(bytes, offset)?)
 }
 
-const DAMAGES: [(&str, Damage); 8] = [
+const DAMAGES: [(&str, Damage); 7] = [
     ("none", |_, _| Ok(())),
     ("a torn tail", |directory, used| overwrite(directory, used, &[1, 2, 3])),
     ("a header page", |directory, _| overwrite(directory, 20, b"x")),
@@ -83,12 +83,6 @@ const DAMAGES: [(&str, Damage); 8] = [
     }),
     ("a segment that is another's copy", |directory, _| {
         fs::copy(directory.join(SEGMENT), directory.join("0000000002.wal"))?;
-        Ok(())
-    }),
-    ("everything gone", |directory, _| {
-        for file in fs::read_dir(directory)? {
-            fs::remove_file(file?.path())?;
-        }
         Ok(())
     }),
 ];
@@ -141,6 +135,15 @@ fn inspect_predicts_startup_from_a_damaged_directory_and_changes_nothing() -> Re
         }
         fs::remove_dir_all(&data)?;
     }
+    Ok(())
+}
+
+#[test]
+fn inspect_fails_on_an_empty_directory_and_leaves_it_empty() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let said = inspect(directory.path(), &["--json"])?;
+    ensure!(said.status == 1 && said.stderr.contains("no cluster data"), "{said:?}");
+    ensure!(said.json()["would_start"].is_null() && content(directory.path())?.is_empty());
     Ok(())
 }
 

@@ -105,7 +105,7 @@ fn named_pipe_blocks_neither_inspect_nor_restore() -> Result<()> {
     let pipe = place.path().join("pipe");
     OBSTACLES[2].1(&pipe)?;
     let listed = inspect(place.path(), &[])?;
-    ensure!(listed.status == 0 && listed.text().contains("pipe"), "{listed:?}");
+    ensure!(rejection(&listed)?.contains("no cluster data"), "{listed:?}");
     let mut restore = Command::new(program());
     restore.arg("restore").arg(&pipe).args(["--id", "1", "--port", "9001", "--data-dir"]);
     restore.arg(place.path().join("node-1"));

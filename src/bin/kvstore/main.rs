@@ -7,6 +7,7 @@
 mod advice;
 mod certs;
 mod demo;
+mod etcd_layout;
 mod inspect;
 mod probe;
 mod restore;
@@ -215,7 +216,7 @@ fn serve(config: &ServerConfig) -> anyhow::Result<()> {
     allocator::start_purging(Some(config.memory_bytes)).context("cannot start a thread")?;
     log_warnings(config);
     anyhow::ensure!(
-        !config.data_dir.join("member").is_dir(),
+        !etcd_layout::is_data_dir(&config.data_dir),
         "{} is a data directory of kv_etcd or etcd, on which this node would start empty. Start \
          kv_etcd instead, or choose another --data-dir",
         config.data_dir.display()

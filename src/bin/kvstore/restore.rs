@@ -25,6 +25,7 @@ use kvstore_storage::{
 use kvstore_store::{SessionLimits, StateMachine};
 
 use crate::advice::with_advice;
+use crate::etcd_layout::{describe_missing_data, node_directory};
 use crate::inspect::{BackupFile, STDIN_PATH, rejection, watch_reading};
 use crate::{Cli, fail, wrong_usage};
 
@@ -32,7 +33,7 @@ use crate::{Cli, fail, wrong_usage};
 #[derive(Debug, Args)]
 pub(crate) struct RestoreFlags {
     /// A backup from `kv_client backup` or `etcdctl snapshot save`, etcd's member/snap/db, a
-    /// snapshot file from a data directory, or the whole data directory of a stopped node. `-`
+    /// snapshot file from a data directory, or the --data-dir of a stopped kvstore or kv_etcd. `-`
     /// reads a file from standard input.
     #[arg(value_name = "FILE|DIR")]
     file: PathBuf,
@@ -85,7 +86,7 @@ pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
         Err(error) => return wrong_usage(&error.to_string()),
     };
     let found = if file != Path::new(STDIN_PATH) && file.is_dir() {
-        read_directory(&file, up_to_damage)
+        read_directory(&node_directory(&file), up_to_damage)
     } else {
         BackupFile::read(&file, skip_hash_check).map(|backup| {
             let notes = backup.notes();
@@ -150,7 +151,7 @@ fn read_directory(
     let Some((Snapshot { index, term, .. }, state)) =
         whole_state(snapshot, entries, SessionLimits::STANDARD)?
     else {
-        let damage = first_damage.context("the directory contains no cluster data")?;
+        let damage = first_damage.with_context(|| describe_missing_data(directory))?;
         return Err(SourceError::NothingLeft(damage).into());
     };
     let whole_log = format!(

@@ -1,6 +1,7 @@
 //! Tests the snapshots that an operator saves around an outage.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result};
@@ -101,4 +102,40 @@ fn directory_that_kvstore_restores_from_a_snapshot_starts_and_grows() -> Result<
     new.add_options(&["--initial-cluster", &all, "--initial-cluster-state", "existing"]).start()?;
     assert_eq!(new.get("key")?.as_deref(), Some("saved"));
     Ok(())
+}
+
+#[test]
+fn kvstore_inspects_and_restores_the_data_directory_of_a_member() -> Result<()> {
+    let mut members = running(1)?;
+    members[0].put("key", "saved")?;
+    members[0].kill()?;
+    let data = members[0].data_dir();
+    let inspect = |path: &Path| output_of(Command::new(program()).arg("inspect").arg(path));
+    let restore = |path: &Path, target: &Member| {
+        let mut command = Command::new(program());
+        command.arg("restore").arg(path).args(["--id", "1", "--port"]);
+        command.arg(target.peer_port.number().to_string());
+        output_of(command.arg("--data-dir").arg(target.data_dir().join("member/kvstore")))
+    };
+    let report = inspect(&data.join("member/kvstore"))?;
+    for path in [data.clone(), data.join("member")] {
+        assert_eq!(inspect(&path)?, report);
+        let mut restored = Member::new("restored")?;
+        restore(&path, &restored)?;
+        restored.start()?;
+        assert_eq!(restored.get("key")?.as_deref(), Some("saved"));
+    }
+
+    let assert_both_fail_with = |advice: &str| {
+        for result in [inspect(&data), restore(&data, &Member::new("unused")?)] {
+            let error = format!("{:#}", result.expect_err("there is no data of a node"));
+            assert!(error.contains("no cluster data") && error.contains(advice), "{error}");
+        }
+        Ok(())
+    };
+    fs::remove_dir_all(data.join("member"))?;
+    assert_both_fail_with("its disk is mounted")?;
+    fs::create_dir_all(data.join("member/snap"))?;
+    fs::write(data.join("member/snap/db"), "")?;
+    assert_both_fail_with("member/snap/db instead")
 }

@@ -16,19 +16,20 @@ use entries::Span;
 use kvstore::replica::{check_commands, state_of};
 use kvstore::server::StartError;
 use kvstore_process::stdout;
-use kvstore_storage::{FileDisk, FileUse, Inspection, OpenError, RecoveredSnapshot, inspect};
+use kvstore_storage::{FileDisk, FileUse, Inspection, RecoveredSnapshot, inspect};
 use kvstore_store::{SessionLimits, StateMachine};
 pub(crate) use progress::watch_reading;
 use serde_json::json;
 
 use crate::advice::with_advice;
+use crate::etcd_layout::{describe_missing_data, node_directory};
 use crate::{after_printing, fail};
 
 /// The arguments of `kvstore inspect`.
 #[derive(Debug, Args)]
 pub(crate) struct InspectFlags {
-    /// A node's data directory, or a backup, which is a snapshot in etcd's format. `-` reads a
-    /// backup from standard input.
+    /// The --data-dir of a kvstore or kv_etcd, or a backup, which is a snapshot in etcd's format.
+    /// `-` reads a backup from standard input.
     #[arg(value_name = "DIR|FILE")]
     path: PathBuf,
     /// Also prints the log entries in this inclusive range of indexes. Either end may be omitted.
@@ -43,7 +44,7 @@ pub(crate) struct InspectFlags {
 }
 
 /// Inspects a data directory or a backup, and prints the report. For a directory, succeeds only if
-/// a node could start from it.
+/// it has the data of a node, and that node could start from it.
 pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
     if flags.path == Path::new(STDIN_PATH) || flags.path.is_file() {
         return run_on_backup(flags);
@@ -54,16 +55,16 @@ pub(crate) fn run(flags: &InspectFlags) -> ExitCode {
             flags.path.display()
         ));
     }
-    let findings = match Findings::of_directory(&flags.path) {
+    let directory = node_directory(&flags.path);
+    let findings = match Findings::of_directory(&directory) {
         Ok(findings) => findings,
         Err(error) => {
             let status = fail(&error);
             if !flags.json {
                 return status;
             }
-            let directory = flags.path.to_string_lossy();
             let object = json!({
-                "directory": directory,
+                "directory": directory.to_string_lossy(),
                 "would_start": null,
                 "message": error.to_string(),
             });
@@ -99,6 +100,7 @@ fn run_on_backup(flags: &InspectFlags) -> ExitCode {
 
 /// The results of inspecting a data directory.
 struct Findings {
+    directory: PathBuf,
     inspection: Inspection,
     /// The state machine decoded from the snapshot, or the decoding error. `None` if no snapshot
     /// was recovered.
@@ -108,9 +110,15 @@ struct Findings {
 }
 
 impl Findings {
-    fn of_directory(path: &Path) -> Result<Self, OpenError> {
+    fn of_directory(path: &Path) -> anyhow::Result<Self> {
         let _progress = watch_reading();
         let inspection = inspect(&mut FileDisk::read_only(path)?);
+        anyhow::ensure!(
+            inspection.recovered.is_some() || inspection.verdict.is_err(),
+            "{}: {}",
+            path.display(),
+            describe_missing_data(path)
+        );
         let read = |found: &RecoveredSnapshot| {
             let state = state_of(&found.snapshot, found.state.clone(), SessionLimits::STANDARD);
             state.map_err(|error| error.to_string())
@@ -129,7 +137,8 @@ impl Findings {
                 .map(|error| error.to_string()),
             writable.err().map(|error| error.to_string()),
         ];
-        Ok(Self { inspection, state, rejection: rejections.into_iter().flatten().next() })
+        let rejection = rejections.into_iter().flatten().next();
+        Ok(Self { directory: path.to_owned(), inspection, state, rejection })
     }
 }
 

@@ -42,9 +42,7 @@ impl Findings {
         if let Some(rejection) = &self.rejection {
             return format!("would refuse: {rejection}");
         }
-        let Some(recovered) = self.recovered() else {
-            return "would start as a new node: the directory holds no node data".to_owned();
-        };
+        let recovered = self.recovered().expect("a directory without a node has no findings");
         let last = last_index(recovered);
         let entries = match recovered.entries.len() {
             1 => "1 entry".to_owned(),
@@ -161,7 +159,7 @@ impl Findings {
         };
         let vote = recovered.and_then(|recovered| recovered.hard_state.voted_for);
         let mut object = json!({
-            "directory": flags.path.display().to_string(),
+            "directory": self.directory.display().to_string(),
             "node": header.map(|header| status_json::id(header.node)),
             "incarnation": header.map(|header| hex(header.incarnation)),
             "boot": recovered.map(|recovered| recovered.boot.0),
