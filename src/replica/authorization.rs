@@ -13,6 +13,9 @@
 //! Writes are also checked on arrival, so that a client without permission cannot fill the log. A
 //! request that fails on arrival is checked again after a read index, because this node may not
 //! have applied its login or its grant yet.
+//!
+//! A node that cannot tell how much of its log is committed acts as if authentication were on as
+//! soon as its log has an entry that turns it on.
 
 use kvstore_core::raft::{Priority, ProposeError};
 use kvstore_core::time::Instant;
@@ -54,6 +57,38 @@ impl Replica {
         self.user_upkeep.has_root_password() && !self.state.users().is_enabled()
     }
 
+    /// Returns whether this node may have committed entries in its log without knowing it.
+    fn may_miss_commits(&self) -> bool {
+        self.leader().is_none() || !self.has_caught_up()
+    }
+
+    /// Returns whether the applied state is open, although an entry that closes it may have been
+    /// acknowledged.
+    pub(super) fn is_closed_only_in_log(&self) -> bool {
+        !self.state.users().is_enabled()
+            && self.may_miss_commits()
+            && self.switch_search.is_unapplied(self.raft.log())
+    }
+
+    /// Checks a request as if authentication were on, if only the log says so. The node then knows
+    /// neither the tokens nor the roles.
+    fn authorize_by_log(&self, pending: &PendingRequest) -> RequestResult {
+        let body = &pending.request.body;
+        // An export checks its author against the whole log.
+        if !self.is_closed_only_in_log()
+            || needs_no_user(pending)
+            || matches!(body, RequestBody::Export(_))
+        {
+            return Ok(());
+        }
+        match &pending.author {
+            Author::Anonymous => Err(AuthError::NoUser.into()),
+            // Every name in a certificate may read the status, even that of an unknown user.
+            Author::Name(name) if !name.is_empty() && needs_no_role(pending) => Ok(()),
+            _ => Err(RequestError::NoLeader),
+        }
+    }
+
     /// Checks a request against the users that this node has applied.
     pub(super) fn authorize(&self, pending: &PendingRequest) -> RequestResult {
         let PendingRequest { requester, author, request, .. } = pending;
@@ -62,10 +97,7 @@ impl Replica {
             return Ok(());
         }
         let body = &request.body;
-        let is_status = is_status(body);
-        // Clients need the status to find the leader, before they can log in. A one-way request
-        // cannot be rejected.
-        if is_status && requester.proof.is_none() || body.has(Flag::OneWay) {
+        if needs_no_user(pending) {
             return Ok(());
         }
         // The applied users may be far older than the log. The export checks its author itself, and
@@ -76,7 +108,7 @@ impl Replica {
         {
             return Ok(());
         }
-        if awaits_root && !(is_status && self.leader().is_none()) {
+        if awaits_root && !(needs_no_role(pending) && self.leader().is_none()) {
             return Err(busy(
                 "this node serves no data until the cluster has stored its root password",
             ));
@@ -91,7 +123,7 @@ impl Replica {
     /// this check.
     pub(super) fn authorize_on_arrival(&mut self, pending: &PendingRequest) -> RequestResult<bool> {
         let body = &pending.request.body;
-        match self.authorize(pending) {
+        match self.authorize(pending).and_then(|()| self.authorize_by_log(pending)) {
             Err(_) if self.leader().is_some() && !self.raft.status().is_quarantined() => Ok(true),
             // The token may be from a login that this node has not applied, and a new login would
             // need a leader.
@@ -122,6 +154,11 @@ impl Replica {
             {
                 self.reject(waiter, error);
             }
+        }
+        // A node that follows a leader applies such an entry within a round trip, so it is spared
+        // the work of decoding each entry twice.
+        if self.may_miss_commits() {
+            self.switch_search.advance(self.raft.log());
         }
         if self.has_caught_up() {
             self.user_upkeep.observe(self.state.users());
@@ -194,6 +231,18 @@ impl Replica {
             }
         }
     }
+}
+
+/// Returns whether a request is served without a user. Clients need the status to find the leader,
+/// before they can log in. A one-way request cannot be rejected.
+fn needs_no_user(pending: &PendingRequest) -> bool {
+    let body = &pending.request.body;
+    is_status(body) && pending.requester.proof.is_none() || body.has(Flag::OneWay)
+}
+
+/// Returns whether every user may make a request.
+fn needs_no_role(pending: &PendingRequest) -> bool {
+    is_status(&pending.request.body) && !pending.requester.needs_root
 }
 
 /// Returns whether a request only asks for the state of the cluster.

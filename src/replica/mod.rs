@@ -94,7 +94,7 @@ use time::{ClusterClock, ReplicaTimer, SessionExpiry, Timers};
 pub(crate) use transport::resource_usage;
 pub use transport::{ClientConnection, Transport};
 use transport::{Header, Responses};
-use users::{Passwords, UserUpkeep};
+use users::{Passwords, SwitchSearch, UserUpkeep};
 pub use users::{UserOptions, hash_password};
 pub(crate) use viewers::ViewerLogin;
 pub use watches::WatchCounters;
@@ -184,6 +184,7 @@ pub struct Replica {
     /// The logins of browsers that have finished in this turn.
     viewer_logins: Vec<ViewerLogin>,
     user_upkeep: UserUpkeep,
+    switch_search: SwitchSearch,
 
     /// Whether applying entries used up the last turn. A waiting scan then runs first in this turn,
     /// so that expensive writes cannot starve scans.
@@ -232,6 +233,7 @@ impl Replica {
             options.max_data_bytes,
         );
         let Recovered { hard_state, entries, .. } = recovered;
+        let switch_search = SwitchSearch::new(&entries);
         let raft = Raft::new(config, hard_state, snapshot, storage.term_starts(), entries, now);
         Ok(Self {
             event_log: EventLog::new(now, &raft),
@@ -261,6 +263,7 @@ impl Replica {
             viewer_logins: Vec::new(),
             passwords: Passwords::new(options.users.bcrypt_cost),
             user_upkeep: UserUpkeep::new(options.users),
+            switch_search,
             is_scan_due: false,
             counters: Counters::default(),
         })

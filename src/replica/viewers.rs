@@ -31,7 +31,7 @@ impl Replica {
     /// certificate names.
     pub(crate) fn admits_viewer(&self, certified: Option<&str>, ticket: Option<&str>) -> bool {
         let users = self.state.users();
-        !users.is_enabled() && !self.awaits_root()
+        !users.is_enabled() && !self.awaits_root() && !self.is_closed_only_in_log()
             || certified.is_some_and(|name| users.exists(name))
             || ticket.is_some_and(|ticket| self.verify_ticket(ticket).is_some())
     }

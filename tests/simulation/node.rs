@@ -18,7 +18,7 @@ use kvstore_core::wire::Writer;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Entry, HighWaterMark, Member, Payload};
 use kvstore_core::worker::Wake;
-use kvstore_protocol::client::Response;
+use kvstore_protocol::client::{Command, Response};
 use kvstore_protocol::hello::ServerHello;
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{self as storage, OpenError, Recovered, Storage, WriteError};
@@ -475,7 +475,8 @@ pub(crate) fn encoded(encode: impl FnOnce(&mut Writer)) -> Bytes {
 fn omit_commands(entries: &mut Vec<Entry>) {
     let last = entries.last().map(|entry| entry.index);
     entries.dedup_by(|entry, kept| {
-        matches!(entry.payload, Payload::Command(_))
+        let Payload::Command(command) = &entry.payload else { return false };
+        Command::decode(command.clone()).is_ok_and(|command| !command.enables_authentication())
             && entry.term == kept.term
             && Some(entry.index) != last
     });

@@ -153,7 +153,8 @@ pub struct Recovered {
     ///
     /// The log may not fit in memory, so [`Storage::open`] omits commands that precede the last
     /// 4 MiB, and [`Storage::read_entries`] reads them later. It never omits the first entry of a
-    /// term, or a command that this program cannot decode. `inspect` omits nothing.
+    /// term, a command that this program cannot decode, or one that turns authentication on.
+    /// `inspect` omits nothing.
     pub entries: Vec<Entry>,
     /// The furthest progress known for each peer, sorted by id. Used to detect a peer that was
     /// rolled back.

@@ -2,6 +2,7 @@
 //! that are in use, and setting the root password that the operator has configured.
 
 mod passwords;
+mod switch;
 
 use std::collections::BTreeSet;
 
@@ -14,6 +15,7 @@ use kvstore_protocol::client::{Command, Operation};
 
 pub(super) use self::passwords::Passwords;
 pub use self::passwords::hash_password;
+pub(super) use self::switch::SwitchSearch;
 use super::requests::command_of;
 use kvstore_store::{MAX_TOKENS, Users};
 

@@ -471,6 +471,65 @@ fn node_that_restarts_without_a_leader_exports_only_to_root() {
     assert_eq!(call(&mut world, 2, with_token(ROOT, read())), first);
 }
 
+/// Checks that `node`, which has no leader, acts as if authentication were on.
+fn assert_closed_only_in_log(world: &mut World, node: usize) {
+    assert!(!world.node(node).state().users().is_enabled(), "the switch is only in the log");
+    let no_leader = ResponseBody::Error(RequestError::NoLeader);
+    for body in [RequestBody::RecordBackup, RequestBody::Snapshot] {
+        assert_eq!(call(world, node, body.clone()), failed(NoUser));
+        assert_eq!(call(world, node, with_token("forged", body)), no_leader);
+    }
+    for body in [RequestBody::Status, as_root(RequestBody::Status)] {
+        assert!(matches!(call(world, node, body), ResponseBody::Status(_)));
+    }
+}
+
+#[test]
+fn node_that_restarts_without_a_leader_is_closed_by_the_switch_in_its_log() {
+    let mut world = closed();
+    for node in 0..3 {
+        world.kill(node);
+    }
+    world.restart(2);
+    assert_closed_only_in_log(&mut world, 2);
+}
+
+#[test]
+fn follower_that_loses_its_leader_is_closed_by_the_switch_in_its_log() {
+    let mut world = closed();
+    commit(&mut world, changing(UserChange::Disable));
+    world.pass(50);
+    let enable = new_write(&mut world, changing(UserChange::Enable));
+    world.ask(0, 9, enable);
+    // The leader acknowledges the change, and dies before the followers learn that it is committed.
+    for node in [0, 1, 2, 0] {
+        world.deliver_all();
+        world.turn(node);
+    }
+    assert_eq!(body_of(&mut world, 9), Some(written(false)));
+    world.network.queue.clear();
+    world.kill(1);
+    world.kill(0);
+    world.pass(600);
+    assert_closed_only_in_log(&mut world, 2);
+    assert_eq!(call(&mut world, 2, stale_get()), failed(NoUser));
+}
+
+#[test]
+fn node_that_awaits_its_root_password_without_a_leader_serves_no_call_that_needs_root() {
+    let mut world = World::bootstrapped(3);
+    for node in 0..3 {
+        world.kill(node);
+    }
+    world.free[2].users.replace(options(Some("first")));
+    world.restart(2);
+    // The gateway sends etcd's `Defragment` as a request for the status that needs `root`.
+    for needs_root in [false, true] {
+        let body = Requester { proof: Some(Proof::Missing), needs_root }.wrap(RequestBody::Status);
+        assert_eq!(is_busy(&call(&mut world, 2, body)), needs_root);
+    }
+}
+
 #[test]
 fn cluster_with_a_root_password_is_never_open_and_only_a_reset_replaces_that_password() {
     let mut world = cluster_with(&options(Some("first")), SnapshotOptions::default());

@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use testkit::setup::eventually;
 
 use crate::conversion::{INCOMPLETE, RARE_FLUSHES, etcd_with, kill_all};
-use crate::harness::{KV_ETCD, Member, READY, new_cluster, start_all};
+use crate::harness::{KV_ETCD, Member, READY, http_get, new_cluster, start_all};
 use crate::start::{add_last, fails_with, file, follow_advice, restore, save, stop_etcd};
 
 /// The password of every user. It is distinctive, so that a search finds it in no other text.
@@ -231,6 +231,11 @@ fn member_that_restarts_without_a_quorum_stays_closed() -> Result<()> {
     close(&mut members)?;
     let root = log_in(&members[0], "root")?;
     let app = log_in(&members[0], APP)?;
+    // A node that starts keeps only the last 4 MiB of its commands in memory.
+    for _ in 0..6 {
+        let large = PutRequest { value: vec![0; 1 << 20].into(), ..put_request("large") };
+        members[0].client()?.call_with(&large, &[("token", &root)])?;
+    }
     kill_all(&mut members)?;
     members[0].spawn()?;
     let mut client = eventually("a connection", || members[0].client().ok())?;
@@ -242,6 +247,11 @@ fn member_that_restarts_without_a_quorum_stays_closed() -> Result<()> {
         let mut download = client.start(&SnapshotRequest {}, metadata)?;
         assert_eq!(client.receive(&mut download).map(drop), expected);
     }
+    assert_eq!(client.call(&DefragmentRequest {}).map(drop), Err(Status::USER_EMPTY));
+    assert_eq!(client.call(&StatusRequest {}).map(drop), Err(Status::USER_EMPTY));
+    let as_app = [("token", app.as_str()), SHORT_TIMEOUT[0]];
+    assert!(client.call_with(&DefragmentRequest {}, &as_app).is_err());
+    assert_eq!(http_get(members[0].client_port.number(), "/")?.0, 401, "the live view");
     assert!(client.call_with(&serializable_read(), SHORT_TIMEOUT).is_err());
     assert!(client.call_with(&HashKvRequest::default(), SHORT_TIMEOUT).is_err());
     members[1].spawn()?;

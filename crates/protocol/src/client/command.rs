@@ -300,6 +300,14 @@ layout! {
 formats! { part Operation }
 
 impl Command {
+    /// Returns whether this command turns authentication on if it succeeds.
+    pub fn enables_authentication(&self) -> bool {
+        match self.as_write().map(|write| &write.operation) {
+            Some(Operation::ChangeUsers(change)) => matches!(**change, UserChange::Enable),
+            _ => matches!(self, Self::Users(UserCommand::SetRoot { .. })),
+        }
+    }
+
     /// Returns the command for a write that `account` sent.
     #[must_use]
     pub fn write(account: Account, write: Write) -> Self {

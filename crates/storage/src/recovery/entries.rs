@@ -44,7 +44,8 @@ impl ReplayedEntries {
     fn may_omit(&self, entry: &Entry) -> bool {
         let Payload::Command(command) = &entry.payload else { return false };
         self.older.last().is_some_and(|last| last.term == entry.term)
-            && Command::decode(command.clone()).is_ok()
+            && Command::decode(command.clone())
+                .is_ok_and(|command| !command.enables_authentication())
     }
 
     /// Removes the entries from `index` on.
