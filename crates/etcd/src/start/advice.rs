@@ -64,14 +64,22 @@ impl Advice {
             let id = report.visible_id().unwrap_or_default();
             format!("{} (cluster {id:x}, term {term}, log index {index})", report.address)
         };
+        let other = rival.newest;
+        let stale = [(ours, other), (other, ours)].into_iter().find_map(|(lister, listed)| {
+            let id = lister.record_at(&listed.address)?.id.0;
+            Some(format!(
+                "If the clusters are unrelated, run etcdctl member remove {id:x} on that of {}. ",
+                lister.address
+            ))
+        });
         format!(
-            "conflict: this member at {} and the member at {} have different data, but one \
-             cluster lists an address of the other. Neither stops, so check which data counts. {}. \
-             Alternatively, to keep this member's data, run the commands in the log of that \
-             member, or stop it. If the two clusters are unrelated, correct the address with \
-             etcdctl member update or etcdctl member remove",
+            "conflict: this member at {} and the member at {} have different data, but their \
+             clusters share an address. {}If they are meant to be one cluster, check which data \
+             counts. {}. Alternatively, to keep this member's data, run the commands in the log of \
+             that member, or stop it",
             describe(ours),
-            describe(rival.newest),
+            describe(other),
+            stale.unwrap_or_default(),
             self.rejoin(rival)
         )
     }
