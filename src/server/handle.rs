@@ -15,7 +15,7 @@ use kvstore_net::{PassedConnection, PipeSocket};
 use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 
 use super::NodeMetrics;
-use super::peers::NodeKey;
+use super::peers::{Guest, NodeKey};
 
 /// The event loop counts as hung if it has not reported for this long. The same limit applies to a
 /// disk write.
@@ -36,11 +36,12 @@ struct Shared {
     wake: Option<Wake>,
     waiting: VecDeque<PipeSocket>,
     requests: Requests,
-    survey_response: Option<(SurveyResponse, Arc<NodeKey>)>,
+    survey_response: Option<(SurveyResponse, NodeKey)>,
     /// At most [`MAX_MEMBERS`] addresses.
     callers: BTreeSet<String>,
     /// The node's latest report, and a clock that started then.
     report: Option<(Report, Clock)>,
+    guest: Option<Guest>,
 }
 
 /// What other threads have asked of the node since its last turn.
@@ -52,6 +53,7 @@ pub(super) struct Requests {
     pub(super) observers: Vec<Sender<Observation>>,
     /// The arguments of the latest [`NodeHandle::renew`].
     pub(super) renewal: Option<(Member, Incarnation)>,
+    pub(super) should_close_pipes: bool,
     pub(super) should_stop: bool,
 }
 
@@ -80,6 +82,18 @@ impl NodeHandle {
         drop(shared);
         self.wake();
         Ok(client_end)
+    }
+
+    /// Makes the node close all connections from [`NodeHandle::connect`].
+    pub fn close_connections(&self) {
+        self.lock().requests.should_close_pipes = true;
+        self.wake();
+    }
+
+    /// Returns what this process needs to be another member's guest, or `None` unless the node has
+    /// no leader and its dials are rejected. It is updated once per second.
+    pub fn guest(&self) -> Option<Guest> {
+        self.lock().guest.clone()
     }
 
     /// Lets the node serve a connection that a listener for clients has accepted. The client gets
@@ -121,7 +135,7 @@ impl NodeHandle {
     /// are rejected. The event loop keeps the note, and takes the other fields from its log. `key`
     /// signs all responses.
     pub fn set_survey_response(&self, response: SurveyResponse, key: NodeKey) {
-        self.lock().survey_response = Some((response, Arc::new(key)));
+        self.lock().survey_response = Some((response, key));
     }
 
     /// Makes the node, if it leads, give the unresponsive `member` an empty data directory with
@@ -168,7 +182,7 @@ impl NodeHandle {
 
     /// Signs the `response` to the survey with the payload `request`, if a key has been set.
     pub(super) fn sign(&self, request: &[u8], response: SurveyResponse) -> SurveyResponse {
-        let key = self.lock().survey_response.as_ref().map(|(_, key)| Arc::clone(key));
+        let key = self.lock().survey_response.as_ref().map(|(_, key)| key.clone());
         match key {
             Some(key) => key.sign_survey(request, response),
             None => response,
@@ -185,6 +199,10 @@ impl NodeHandle {
 
     pub(super) fn publish(&self, report: Report) {
         self.lock().report = Some((report, Clock::start()));
+    }
+
+    pub(super) fn set_guest(&self, guest: Option<Guest>) {
+        self.lock().guest = guest;
     }
 
     pub(super) fn take_requests(&self) -> Requests {

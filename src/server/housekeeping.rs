@@ -77,6 +77,10 @@ impl Server {
                 Ok(Stream::connected(Box::new(pipe.register(registry, id.token())?)))
             });
         }
+        if requests.should_close_pipes {
+            let is_pipe = |adopted: &Adopted| matches!(adopted, Adopted::Pipe);
+            node.bus.connections.fail_adopted("the proxy now uses another member", is_pipe);
+        }
         for (PassedConnection { stream, slot }, is_confined) in requests.passed {
             node.bus.connections.adopt(Adopted::Passed { is_confined, _slot: slot }, |id| {
                 stream.map_socket(|socket| {
@@ -91,6 +95,7 @@ impl Server {
         if housekeeping.report_at.is_some_and(|at| at <= now) {
             housekeeping.report_at = Some(now + REPORT_PERIOD);
             handle.publish(node.report(now));
+            handle.set_guest(node.bus.links.peers.as_guest());
         }
     }
 }

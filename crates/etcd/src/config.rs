@@ -18,6 +18,7 @@ use kvstore_core::types::NodeId;
 use kvstore_net::ListenerKind;
 use kvstore_tls::{Credential, Policy, Role};
 
+use super::relay::Relay;
 use super::settings::Settings;
 use super::{contact, local_node, peer_tls};
 
@@ -55,8 +56,9 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
     })
 }
 
-/// Reads the certificates for clients, and returns the configuration of a gateway for `node`.
-pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
+/// Reads the certificates for clients, and returns the configuration of a gateway for the node
+/// behind `relay`.
+pub(super) fn gateway(settings: &Settings, relay: Relay) -> Result<Config> {
     let member = local_member(settings);
     let peer_address = settings.advertise_peer_urls[0].address();
     let client_url = contact::client_url(&settings.advertise_client_urls, &peer_address).cloned();
@@ -78,7 +80,12 @@ pub(super) fn gateway(settings: &Settings, node: NodeHandle) -> Result<Config> {
                 .within_watches(budget.watches),
             tuning: settings.tuning,
         },
-        node: Some(Box::new(local_node::Node { handle: node, client_url, max_clients })),
+        node: Some(Box::new(local_node::Node {
+            handle: relay.node.clone(),
+            relay,
+            client_url,
+            max_clients,
+        })),
     })
 }
 

@@ -12,6 +12,8 @@
 //! | `start` | the data directory, and whether to restart, bootstrap, join or import |
 //! | `peer_tls` | TLS between members, with ordinary certificates |
 //! | `local_node` | the gateway's connections to the node, and those that it passes to the node |
+//! | `relay` | the gateway's connections to another member, while the node cannot get a link |
+//! | `peer_address` | the address that the node advertises, if its flag is stale |
 //! | `contact` | the name and the address by which native clients and browsers know a member |
 //! | `metrics` | the node's metrics under etcd's names |
 //!
@@ -25,7 +27,9 @@ mod config;
 mod contact;
 mod local_node;
 mod metrics;
+mod peer_address;
 mod peer_tls;
+mod relay;
 pub mod settings;
 mod start;
 
@@ -45,6 +49,7 @@ use kvstore_process::log_writer::{self, LogWriter, write_with_timeout};
 use kvstore_process::{allocator, notify_systemd, pid_one, stderr, stdout};
 use rustls::crypto::CryptoProvider;
 
+use self::relay::Relay;
 use self::settings::Settings;
 pub use self::start::check_conversion;
 use kv_gateway::server::Server;
@@ -53,7 +58,7 @@ use kv_gateway::server::Server;
 /// runs the node.
 const NODE_STACK_BYTES: usize = 8 << 20;
 
-/// What the threads of the node and the watchdog report. Each sends `Ended` last.
+/// What the threads of the node, the watchdog and the relay report. Each sends `Ended` last.
 enum NodeEvent {
     /// The event loop begins.
     Started,
@@ -134,22 +139,30 @@ fn serve(settings: Settings) -> Result<()> {
 
     let node = NodeHandle::default();
     let node_config = config::node(&settings, node.clone())?;
-    let gateway = Server::start(config::gateway(&settings, node.clone())?)?;
+    let relay = Relay::new(node.clone(), node_config.peer_tls.clone());
+    let gateway = Server::start(config::gateway(&settings, relay.clone())?)?;
     kvstore_process::exit_on_second_signal().context("cannot handle signals")?;
     pid_one::stop_exiting_on_signal();
     for endpoint in gateway.endpoints() {
         log::info!("{}: listening on {}", endpoint.option, endpoint.address);
     }
-    let events = spawn_node(settings, node_config, gateway.waker())?;
+    let events = spawn_node(settings, node_config, relay, gateway.waker())?;
     supervise(gateway, &node, &events)
 }
 
-/// Starts the node's thread, which later starts the watchdog's. Each calls `wake` when it ends.
-fn spawn_node(settings: Settings, config: ServerConfig, wake: Wake) -> Result<Receiver<NodeEvent>> {
+/// Starts the node's thread, which later starts those of the watchdog and the relay. Each calls
+/// `wake` when it ends.
+fn spawn_node(
+    settings: Settings,
+    config: ServerConfig,
+    relay: Relay,
+    wake: Wake,
+) -> Result<Receiver<NodeEvent>> {
     let (sender, events) = mpsc::channel();
     spawn("node", sender.clone(), wake.clone(), move || {
         let (server, watchdog) = start::open(&settings, config)?;
         _ = sender.send(NodeEvent::Started);
+        spawn("relay", sender.clone(), wake.clone(), move || Err(relay.run()))?;
         spawn("watchdog", sender, wake, || Err(watchdog.run()))?;
         Ok(server.run()?)
     })?;

@@ -14,6 +14,7 @@ use mio::net::UnixStream;
 use mio::{Registry, Token};
 
 use crate::metrics;
+use crate::relay::Relay;
 
 /// The endpoint to give to a driver of the local node. A driver needs one, but it is never dialled.
 pub(super) const ENDPOINT: &str = "0.0.0.0:1";
@@ -21,6 +22,7 @@ pub(super) const ENDPOINT: &str = "0.0.0.0:1";
 /// The node as the gateway sees it.
 pub(super) struct Node {
     pub(super) handle: NodeHandle,
+    pub(super) relay: Relay,
     /// The URL to which native clients are sent for this member, if it has one.
     pub(super) client_url: Option<Url>,
     /// See [`LocalNode::max_clients`].
@@ -29,11 +31,15 @@ pub(super) struct Node {
 
 impl LocalNode for Node {
     fn network(&self, registry: Registry) -> Arc<dyn Network> {
-        Arc::new(LocalNetwork { registry, node: self.handle.clone() })
+        Arc::new(LocalNetwork { registry, relay: self.relay.clone() })
     }
 
     fn is_running(&self) -> bool {
         self.handle.is_running()
+    }
+
+    fn is_relaying(&self) -> bool {
+        self.relay.is_active()
     }
 
     fn max_clients(&self) -> usize {
@@ -62,12 +68,12 @@ impl LocalNode for Node {
 #[derive(Debug)]
 struct LocalNetwork {
     registry: Registry,
-    node: NodeHandle,
+    relay: Relay,
 }
 
 impl Network for LocalNetwork {
     fn connect(&self, token: Token, _: SocketAddr) -> io::Result<Box<dyn Socket + Send>> {
-        Ok(Box::new(self.node.connect()?.register(&self.registry, token)?))
+        Ok(Box::new(self.relay.connect()?.register(&self.registry, token)?))
     }
 
     fn register_lookup(&self, token: Token, signal: &mut UnixStream) -> io::Result<()> {

@@ -18,7 +18,8 @@ use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};
 use super::members::Members;
 use super::next_step::{
-    ClusterFacts, MemberFacts, MembershipStep, cancel_removals, next_step, renew, with_keys,
+    ClusterFacts, MemberFacts, MembershipStep, addresses_are_noted, cancel_removals, next_step,
+    renew, with_keys,
 };
 use super::upgrade::{Program, Upgrade};
 use crate::replica::space::Space;
@@ -199,6 +200,16 @@ impl Reconfiguration {
             return;
         }
         let facts = self.facts(now, raft, members, space);
+        // After a mistyped `member update`, a member that restarts with the wrong address in its
+        // log cannot be told from a clone. A new leader therefore corrects it immediately.
+        if members.contact_of.is_some()
+            && let Some(next) = addresses_are_noted(configuration, &facts)
+        {
+            if raft.change_configuration(now, next).is_err() {
+                self.look_at = now;
+            }
+            return;
+        }
         let is_removing = !raft.log().has_uncommitted_configuration()
             && configuration.records().iter().any(|record| record.goal == Some(Goal::Leave));
         self.removing_since = is_removing.then(|| self.removing_since.unwrap_or(now));

@@ -111,9 +111,9 @@ struct ClientState {
     certified: Certified,
     address: Option<SocketAddr>,
     account: Account,
-    /// Whether the client is a proxy in this process. Its connection, input and output count
-    /// against no shared limit.
-    is_in_process: bool,
+    /// Whether the client is the proxy of this member or of a guest. Its connection, input and
+    /// output count against no shared limit.
+    is_proxy: bool,
     /// When the client last sent a request or was sent a frame of a watch.
     active_at: Instant,
     /// The number of requests received whose response has not been encoded into the output buffer
@@ -141,7 +141,7 @@ impl ClientState {
 
     /// Counts the client's `unsent` bytes in `output`, the unsent output of all clients.
     fn count_output(&mut self, id: ConnectionId, output: &mut AccountShares, unsent: usize) {
-        if !self.is_in_process {
+        if !self.is_proxy {
             output.update(self.account, id, &mut self.output_bytes, unsent);
         }
     }
@@ -149,7 +149,7 @@ impl ClientState {
     /// Sets the `bytes` of the client's withheld responses, and counts them in `withheld`, those of
     /// all clients.
     fn count_withheld(&mut self, id: ConnectionId, withheld: &mut AccountShares, bytes: usize) {
-        if self.is_in_process {
+        if self.is_proxy {
             self.withheld_bytes = bytes;
         } else {
             withheld.update(self.account, id, &mut self.withheld_bytes, bytes);
@@ -292,7 +292,7 @@ impl Clients {
     pub(super) fn input_allowance(&self, connections: &Connections, id: ConnectionId) -> usize {
         if !self.is_input_scarce()
             || self.input_turn.is_some_and(|turn| turn.id == id)
-            || connections.is_in_process(id)
+            || connections.is_proxy(id)
         {
             return usize::MAX;
         }
@@ -365,15 +365,19 @@ impl Clients {
         id: ConnectionId,
         payload: Bytes,
     ) -> ConnectionResult {
-        let certified = connections.identify(id)?;
+        // A proxy names the caller of each request, so its certificate and address do not count.
+        let (certified, address) = if connections.is_proxy(id) {
+            (Certified::default(), None)
+        } else {
+            (connections.identify(id)?, connections.peer_address(id))
+        };
         decode_all("client hello", payload, ClientHello::decode)?;
-        let address = connections.peer_address(id);
         let account = certified.account;
         let mut client = ClientState {
             certified,
             address,
             account,
-            is_in_process: connections.is_in_process(id),
+            is_proxy: connections.is_proxy(id),
             active_at: connections.now(),
             ..ClientState::default()
         };
@@ -385,7 +389,7 @@ impl Clients {
             client.account = Account::of_machine(address);
         }
 
-        if client.is_in_process {
+        if client.is_proxy {
             connections.recognise(id, ConnectionKind::Client, Priority::Later);
         } else {
             connections.recognise_client(id, client.account)?;
@@ -419,7 +423,7 @@ impl Clients {
         let (request, rejected) = match Request::decode(payload) {
             Ok(mut request) => {
                 self.counts.on_request(&request.body);
-                if !client.is_in_process {
+                if !client.is_proxy {
                     claims::restrict(&mut request.body, &client.certified, client.address);
                 }
                 if request.body.has(Flag::OneWay) {
@@ -460,7 +464,7 @@ impl Clients {
         self.forget(id);
         self.ungreeted.remove(&id);
         let Some(client) = self.clients.remove(id) else { return };
-        if !client.is_in_process {
+        if !client.is_proxy {
             connections.limits.on_client_gone(client.account);
         }
         inbox.push_back(Inbound::ClientGone(ClientConnection(id.to_u64())));
@@ -474,7 +478,7 @@ impl Clients {
             return;
         };
         let bytes = connection.stream.arriving();
-        if client.is_in_process || bytes == 0 && client.input_bytes == 0 {
+        if client.is_proxy || bytes == 0 && client.input_bytes == 0 {
             return;
         }
         self.slowest.remove(&(client.account, client.input_since, id));
@@ -525,7 +529,7 @@ impl Clients {
         let held = self.withheld.held_by(client.account);
         let free = self.budget.withheld_bytes - self.withheld.sum();
         let is_too_much = client.withheld_bytes + bytes > self.budget.client_withheld_bytes()
-            || !client.is_in_process
+            || !client.is_proxy
                 && bytes as u64 > client.account.allowance(held as u64, free as u64);
         if bytes == 0 || !is_too_much {
             client.count_withheld(id, &mut self.withheld, client.withheld_bytes + bytes);
@@ -569,8 +573,8 @@ impl Clients {
         // connection.
         let free = (self.budget.output_bytes / 4 * 3).saturating_sub(used);
         bytes <= LARGE_RESPONSE_BYTES
-            || self.clients.get(id).is_none_or(|ClientState { account, is_in_process, .. }| {
-                *is_in_process
+            || self.clients.get(id).is_none_or(|ClientState { account, is_proxy, .. }| {
+                *is_proxy
                     || bytes as u64
                         <= account.allowance(self.output.held_by(*account) as u64, free as u64)
             })
@@ -602,7 +606,7 @@ impl Clients {
     pub(super) fn may_stream(&mut self, id: ConnectionId) -> bool {
         let Some(client) = self.clients.get(id) else { return false };
         let is_open = client.stream_window.is_open();
-        if is_open && !client.is_in_process && self.is_output_scarce() {
+        if is_open && !client.is_proxy && self.is_output_scarce() {
             self.paused_streams.push(id);
             return false;
         }

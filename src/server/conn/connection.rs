@@ -133,7 +133,10 @@ impl ConnectionSlot {
 
     /// Returns whether the remote end is a client that can reach no other member.
     pub(crate) fn is_confined(&self) -> bool {
-        matches!(self.adopted, Some(Adopted::Pipe | Adopted::Passed { is_confined: true, .. }))
+        matches!(
+            self.adopted,
+            Some(Adopted::Pipe | Adopted::Guest(_) | Adopted::Passed { is_confined: true, .. })
+        )
     }
 
     /// Returns when the incomplete frame or request in the input began to arrive, or last made

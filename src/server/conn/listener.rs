@@ -2,6 +2,7 @@
 
 use std::any::Any;
 
+use kvstore_core::wire::entry::Member;
 use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 
 /// Whom a listener serves.
@@ -30,14 +31,17 @@ impl ListenerRole {
     }
 }
 
-/// A client's connection that the node did not accept itself. The TLS settings of the node's port
-/// do not apply to it.
+/// A client's connection that the node did not accept as such. The settings of the node's port do
+/// not apply to it.
 #[derive(Debug)]
 pub(crate) enum Adopted {
     /// A pipe from a proxy in this process, which may speak for any user and can reach no other
     /// member. The proxy limits its own callers, and no other client may hold it up, so it is
     /// exempt from the limits that clients share.
     Pipe,
+    /// A connection from the proxy of this member, which is a [guest](crate::server::peers::Guest).
+    /// It is served like a pipe.
+    Guest(Member),
     /// A connection that a listener for clients has accepted under its own TLS settings.
     Passed {
         /// Whether the client can reach no other member. It is then told no addresses, and its

@@ -39,8 +39,8 @@ use kvstore_tls::Tls;
 use super::clients::{Clients, confinement};
 use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
 use super::conn::{
-    CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits, ListenerRole,
-    Priority, malformed,
+    Adopted, CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits,
+    ListenerRole, Priority, malformed,
 };
 pub use super::encryption::Encryption;
 use super::handle::NodeHandle;
@@ -335,6 +335,12 @@ impl MessageBus {
             if self.is_confined(ClientConnection(id.to_u64())) {
                 confinement::hide_addresses(&mut hello.members);
             }
+            // A guest's proxy takes the id of its member from the hello.
+            if let Some(ConnectionSlot { adopted: Some(Adopted::Guest(guest)), .. }) =
+                self.connections.get(id)
+            {
+                hello.node = guest.id;
+            }
             self.connections.queue(id, FrameKind::ServerHello, |out| hello.encode(out));
             self.connections.enlist(id);
         }
@@ -566,6 +572,12 @@ impl MessageBus {
         let Self { connections, links, clients, inbox, steps, .. } = self;
         let Some(connection_kind) = connections.kind(id) else { return Ok(()) };
         if connection_kind == ConnectionKind::Unknown {
+            if kind == FrameKind::ClientHello
+                && connections.role(id) == ListenerRole::Peers
+                && connections.get(id).is_some_and(|connection| connection.key_exchange.is_some())
+            {
+                links.on_guest_proof(connections, id, payload.clone())?;
+            }
             connections.role(id).admit(kind == FrameKind::ClientHello)?;
         }
         match (connection_kind, kind) {

@@ -86,6 +86,7 @@ impl Links {
         membership: MembershipView,
     ) {
         self.peers.set_membership(connections.now(), membership);
+        self.close_removed_guests(connections);
         self.drive_bootstrap(connections);
     }
 

@@ -23,6 +23,8 @@
 //! A [survey](kvstore_protocol::survey) has only one round trip. The sender appends a nonce to its
 //! request, and the response is signed together with that request.
 
+use std::sync::Arc;
+
 use kvstore_core::wire::entry::{ClusterSecret, PublicKey};
 use kvstore_core::wire::layout::{layout, put, take, to_bytes};
 use kvstore_core::wire::{Reader, Writer};
@@ -37,21 +39,20 @@ use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 const ACCEPTING: &[u8] = b"kvstore/accepting";
 const DIALLING: &[u8] = b"kvstore/dialling/";
 const SURVEYED: &[u8] = b"kvstore/surveyed/";
+const GUEST: &[u8] = b"kvstore/guest////";
 
 /// The value that both ends derive from their TLS session, or `None` in plain text.
 type ChannelBinding = Option<[u8; 32]>;
 
 /// The key pair of a data directory.
-#[derive(Debug)]
-pub struct NodeKey(Ed25519KeyPair);
+#[derive(Clone, Debug)]
+pub struct NodeKey(Arc<Ed25519KeyPair>);
 
 impl NodeKey {
     /// Derives the pair from a [private key](kvstore_storage::Storage::private_key).
     pub fn new(private_key: [u8; 32]) -> Self {
-        Self(
-            Ed25519KeyPair::from_seed_unchecked(&private_key)
-                .expect("any 32 bytes are a private key"),
-        )
+        let pair = Ed25519KeyPair::from_seed_unchecked(&private_key);
+        Self(Arc::new(pair.expect("any 32 bytes are a private key")))
     }
 
     /// Returns the key by which the configuration knows the directory.
@@ -87,8 +88,33 @@ impl NodeKey {
         challenge: &Proof,
         binding: ChannelBinding,
     ) -> ConnectionResult<Proof> {
+        self.respond_as(DIALLING, hello, challenge, binding)
+    }
+
+    /// Like [`respond`](Self::respond), but returns the proof of a [guest](super::Guest). The two
+    /// differ, because no dial-back checks a guest. Without TLS, any process that a member dials
+    /// could otherwise pass that member's proof on, and become a guest.
+    ///
+    /// # Errors
+    /// Fails if the signature is invalid.
+    pub fn respond_as_guest(
+        &self,
+        hello: &PeerHello,
+        challenge: &Proof,
+        binding: ChannelBinding,
+    ) -> ConnectionResult<Proof> {
+        self.respond_as(GUEST, hello, challenge, binding)
+    }
+
+    fn respond_as(
+        &self,
+        side: &[u8],
+        hello: &PeerHello,
+        challenge: &Proof,
+        binding: ChannelBinding,
+    ) -> ConnectionResult<Proof> {
         verify(&transcript(ACCEPTING, hello, challenge, binding), challenge)?;
-        let signature = self.sign(&transcript(DIALLING, hello, challenge, binding));
+        let signature = self.sign(&transcript(side, hello, challenge, binding));
         Ok(Proof { key: self.public(), signature, endorsement: None, ..challenge.clone() })
     }
 
@@ -163,6 +189,16 @@ pub(super) fn check_response(
     verify(&transcript(DIALLING, hello, challenge, binding), response)
 }
 
+/// Verifies a guest's response to the [challenge](NodeKey::challenge) that this node has sent.
+pub(super) fn check_guest_response(
+    hello: &PeerHello,
+    challenge: &Proof,
+    response: &Proof,
+    binding: ChannelBinding,
+) -> ConnectionResult {
+    verify(&transcript(GUEST, hello, challenge, binding), response)
+}
+
 /// Returns whether a node that knows `secret` has endorsed the key in `proof`.
 pub(super) fn is_endorsed(proof: &Proof, secret: ClusterSecret) -> bool {
     endorses(proof.endorsement, proof.key, secret)
@@ -229,6 +265,17 @@ mod tests {
         for mut forged in [SurveyResponse { is_leader: true, ..signed }, response] {
             assert!(SurveySignature::take_from(&mut forged, b"request").is_none());
         }
+    }
+
+    #[test]
+    fn proof_for_a_link_does_not_make_a_guest() {
+        let sent = hello(1, 1);
+        let challenge = key_of(2).challenge(&sent, hello(2, 1).process(), 7, None);
+        let for_link = key_of(1).respond(&sent, &challenge, None).unwrap();
+        let for_guest = key_of(1).respond_as_guest(&sent, &challenge, None).unwrap();
+        assert_eq!(check_guest_response(&sent, &challenge, &for_guest, None), Ok(()));
+        assert!(check_guest_response(&sent, &challenge, &for_link, None).is_err());
+        assert!(check_response(&sent, &challenge, &for_guest, None).is_err());
     }
 
     #[test]

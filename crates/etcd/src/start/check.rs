@@ -15,6 +15,7 @@ use kvstore_store::EtcdSnapshot;
 
 use super::etcd_files::{self, Ending};
 use crate::config;
+use crate::relay::Relay;
 use crate::settings::Settings;
 
 /// The assumed speed of the disk, which a read-only command cannot measure.
@@ -85,7 +86,7 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
 /// Checks that the member could load its certificates and keys.
 fn check_files(settings: &Settings) -> Result<String> {
     config::node(settings, NodeHandle::default())?;
-    config::gateway(settings, NodeHandle::default())?;
+    config::gateway(settings, Relay::default())?;
     Ok("the flags, and the files that they name, are valid".to_owned())
 }
 

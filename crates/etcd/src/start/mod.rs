@@ -45,6 +45,7 @@ use self::report::Report;
 use self::rules::{Decision, Local};
 use self::survey::Surveyor;
 pub(super) use self::watchdog::{Restart, Watchdog};
+use super::peer_address;
 use super::settings::Settings;
 use kv_gateway::url::Url;
 
@@ -159,8 +160,9 @@ impl Start<'_> {
         let known = record.and_then(|record| {
             record.addresses().filter(|address| self.advertises(address)).last()
         });
-        report.address =
+        let flagged =
             known.map_or_else(|| main_address(&settings.advertise_peer_urls), str::to_owned);
+        report.address = peer_address::choose(flagged, record, &settings.listen_peer_urls);
         report.note.process = self.surveyor.process;
         report.note.history = directory.read(Marker::History)?.unwrap_or_default();
         report.note.rejoins_as = directory.read(Marker::Unverified)?;

@@ -73,6 +73,9 @@ pub trait LocalNode {
     /// Returns whether the node's event loop has started.
     fn is_running(&self) -> bool;
 
+    /// Returns whether the network's connections currently lead to another member instead.
+    fn is_relaying(&self) -> bool;
+
     /// Returns the number of client connections for which the node has memory.
     fn max_clients(&self) -> usize;
 
@@ -276,6 +279,7 @@ impl Server {
         self.metrics_page.take();
         if let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections) {
             node_connections.is_node_running.update(|was_running| was_running || node.is_running());
+            self.service.set_relaying(node.is_relaying());
         }
         self.advance_tls(now);
         let accept_due = self.accept(now);

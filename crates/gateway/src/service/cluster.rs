@@ -382,7 +382,8 @@ impl Cluster {
             ResponseBody::Status(status) => {
                 self.id = self.id.or(status.cluster.as_ref().ok().copied().map(short_id));
                 self.member = if self.local.is_some() {
-                    status.id
+                    // The status is that of another member while the calls are relayed.
+                    reply.node
                 } else {
                     status.leader.unwrap_or(status.id)
                 };

@@ -136,6 +136,9 @@ pub struct Service {
     locks: Locks,
     snapshots: Snapshots,
     publication: Option<Publication>,
+    /// Whether another member serves the calls. The local member may then be a clone, whose URLs
+    /// must not replace those of the original, so the publication waits.
+    is_relaying: bool,
     next_expiry: Instant,
     is_shutting_down: bool,
 }
@@ -165,6 +168,7 @@ impl Service {
             callers: Callers::default(),
             health: Health::default(),
             publication: config.member.clone().map(Publication::new).transpose()?,
+            is_relaying: false,
             config,
             registration,
             generation: 0,
@@ -246,7 +250,9 @@ impl Service {
             self.next_expiry = now + EXPIRY_INTERVAL;
         }
         turn.cluster.start_probes(now);
-        if let Some(publication) = &mut self.publication {
+        if let Some(publication) = &mut self.publication
+            && !self.is_relaying
+        {
             publication.start_if_due(now, turn.cluster);
         }
         if turn.cluster.is_identified() {
@@ -280,7 +286,9 @@ impl Service {
         if self.has_calls_that_expire() {
             due = due.min(self.next_expiry);
         }
-        if let Some(publication) = &self.publication {
+        if let Some(publication) = &self.publication
+            && !self.is_relaying
+        {
             due = due.min(publication.due(&self.cluster).max(now));
         }
         due.min(self.cluster.next_probe())
@@ -362,9 +370,14 @@ impl Service {
     }
 
     /// Returns whether the cluster has stored the local member's name and client URLs, or there is
-    /// no such member.
+    /// no member that may publish them.
     pub fn is_published(&self) -> bool {
-        self.publication.is_none()
+        self.publication.is_none() || self.is_relaying
+    }
+
+    /// Records whether another member serves the calls in place of the local node.
+    pub fn set_relaying(&mut self, is_relaying: bool) {
+        self.is_relaying = is_relaying;
     }
 
     /// Returns whether no call is open, and no waiter is still leaving its queue.

@@ -88,9 +88,18 @@ impl Connections {
         if self.is_adopted(id) { ListenerRole::Clients } else { self.port_role }
     }
 
-    /// Returns whether the remote end of a connection is another thread of this process.
-    pub(crate) fn is_in_process(&self, id: ConnectionId) -> bool {
-        self.get(id).is_some_and(|connection| matches!(connection.adopted, Some(Adopted::Pipe)))
+    /// Returns whether the remote end of a connection is the proxy of this member or of a guest.
+    pub(crate) fn is_proxy(&self, id: ConnectionId) -> bool {
+        self.get(id).is_some_and(|connection| {
+            matches!(connection.adopted, Some(Adopted::Pipe | Adopted::Guest(_)))
+        })
+    }
+
+    /// Queues the adopted connections that match `filter` for closing, with the reason `why`.
+    pub(crate) fn fail_adopted(&mut self, why: &'static str, filter: impl Fn(&Adopted) -> bool) {
+        let slots = self.slots.iter().map(|(_, slot)| slot);
+        let matching = slots.filter(|slot| slot.adopted.as_ref().is_some_and(&filter));
+        self.failed.extend(matching.map(|slot| (slot.id, CloseCause::Local(why))));
     }
 
     /// Records that a listener may have connections waiting to be accepted.

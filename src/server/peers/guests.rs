@@ -1,0 +1,113 @@
+//! Lets a member that cannot get a link use another member as a client.
+//!
+//! A member at a new address gets no link while its old address does not respond, because it could
+//! be a clone. A clone endangers Raft only if it votes or acknowledges entries, and a client does
+//! neither. The member may therefore connect as a *guest*:
+//!
+//! ```text
+//! guest                         host
+//!     PeerHello   ---------->
+//!                 <----------   Proof
+//!     ClientHello ---------->                 (its payload is the guest's Proof)
+//!                 <----------   ServerHello or Reject
+//! ```
+//!
+//! The host then serves the connection like one from the proxy in its own process. It trusts the
+//! guest to name each caller, as it trusts any member, and checks that caller's permissions. The
+//! guest's boot number is not recorded, so the original of a clone can still return.
+
+use bytes::Bytes;
+use kvstore_core::wire::entry::Configuration;
+use kvstore_net::ConnectionId;
+use kvstore_protocol::hello::{
+    ConnectionResult, DialNumber, PeerHello, Proof, Reject, RejectReason,
+};
+use kvstore_tls::Tls;
+
+use super::dialler::Dialler;
+use super::proof::check_guest_response;
+use super::{Links, NodeKey, Peers};
+use crate::server::conn::{Adopted, Connections, KeyExchange, decode_all, malformed};
+
+/// What a process needs to connect to other members as a guest.
+#[derive(Clone, Debug)]
+pub struct Guest {
+    /// The node's hello, without a dial number.
+    pub hello: PeerHello,
+    /// The key pair of the node's data directory.
+    pub key: NodeKey,
+    /// The latest configuration in the node's log.
+    pub configuration: Configuration,
+}
+
+impl Peers {
+    /// Returns this node as a guest, if it has no leader and another node rejects its dials.
+    pub(crate) fn as_guest(&self) -> Option<Guest> {
+        let Self { view, book, .. } = self;
+        if !view.is_member() || view.has_leader || !book.iter().any(Dialler::is_rejected) {
+            return None;
+        }
+        Some(Guest {
+            hello: view.hello(DialNumber::NONE, Default::default()),
+            key: view.identity.key.clone(),
+            configuration: view.membership.configurations.last()?.clone(),
+        })
+    }
+
+    /// Checks that the sender of `hello` is a current member that lacks only a recorded address.
+    fn may_host(&self, hello: &PeerHello) -> ConnectionResult {
+        self.may_link(None, hello)?;
+        let why = match self.view.membership.current_record(hello.member()) {
+            Some(record) if record.addresses().any(|at| at == hello.advertise) => {
+                "its address is recorded"
+            }
+            Some(_) if !self.view.has_leader => "there is no leader",
+            Some(record) if record.key.is_some() && record.key == hello.key => return Ok(()),
+            _ => "its key is not recorded",
+        };
+        Err(not_hosted(self, hello, why))
+    }
+}
+
+impl Links {
+    /// Handles a client's hello that follows a challenge. If its proof is that of a member which
+    /// may be a guest, marks the connection as that guest's.
+    pub(crate) fn on_guest_proof(
+        &self,
+        connections: &mut Connections,
+        id: ConnectionId,
+        payload: Bytes,
+    ) -> ConnectionResult {
+        let proof = decode_all("proof", payload, Proof::decode)?;
+        let binding = connections.tls(id).and_then(Tls::channel_binding);
+        let state = connections.get_mut(id).and_then(|connection| connection.key_exchange.take());
+        let Some(KeyExchange::Challenged(mut hello, challenge)) = state.map(|state| *state) else {
+            return Err(malformed("unexpected client hello on this connection".to_owned()));
+        };
+        check_guest_response(&hello, &challenge, &proof, binding)?;
+        hello.key = Some(proof.key);
+        self.peers.may_host(&hello)?;
+        if self.hears(connections, hello.member()) {
+            return Err(not_hosted(&self.peers, &hello, "that member has a working link"));
+        }
+        if let Some(connection) = connections.get_mut(id) {
+            connection.adopted = Some(Adopted::Guest(hello.member()));
+        }
+        Ok(())
+    }
+
+    /// Closes the connections of guests that are no longer members.
+    pub(super) fn close_removed_guests(&self, connections: &mut Connections) {
+        let membership = &self.peers.view.membership;
+        connections.fail_adopted("the guest is no longer a member", |adopted| {
+            matches!(adopted, Adopted::Guest(guest) if membership.current_record(*guest).is_none())
+        });
+    }
+}
+
+fn not_hosted(peers: &Peers, hello: &PeerHello, why: &str) -> Reject {
+    let local = peers.view.local_id();
+    let PeerHello { node, advertise, .. } = hello;
+    let message = format!("node {local} serves no calls for node {node} at {advertise}: {why}");
+    Reject::new(RejectReason::Early, message)
+}
