@@ -10,7 +10,7 @@ use kvstore_core::raft::{ChangeError, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
-use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, PublicKey};
+use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, MemberRecord, PublicKey};
 use kvstore_protocol::client::{MemberChange, RequestError, RequestResult};
 use kvstore_protocol::peer::{JoinRequest, PeerMessage, SpaceLevel};
 
@@ -201,14 +201,21 @@ impl Reconfiguration {
         }
         let facts = self.facts(now, raft, members, space);
         // After a mistyped `member update`, a member that restarts with the wrong address in its
-        // log cannot be told from a clone. A new leader therefore corrects it immediately.
-        if members.contact_of.is_some()
-            && let Some(next) = addresses_are_noted(configuration, &facts)
-        {
-            if raft.change_configuration(now, next).is_err() {
+        // log cannot be told from a clone. A new leader therefore corrects it without waiting, and
+        // looks in every turn whether the member has caught up.
+        if members.contact_of.is_some() && now.since(since) < raft.status().election_min() {
+            let is_elsewhere = |record: &MemberRecord| {
+                let found = record.member().and_then(|member| facts.members.get(&member));
+                found.and_then(|fact| fact.address.as_ref()).is_some_and(|at| *at != record.address)
+            };
+            if configuration.records().iter().any(is_elsewhere) {
                 self.look_at = now;
+                if let Some(next) = addresses_are_noted(configuration, &facts) {
+                    // This fails until the leader's first entry is committed.
+                    _ = raft.change_configuration(now, next);
+                    return;
+                }
             }
-            return;
         }
         let is_removing = !raft.log().has_uncommitted_configuration()
             && configuration.records().iter().any(|record| record.goal == Some(Goal::Leave));
