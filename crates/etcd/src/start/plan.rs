@@ -107,13 +107,7 @@ impl Start<'_> {
         members.sort_by_key(|record| record.id);
         let cluster =
             etcd_hash(&Vec::from_iter(members.iter().flat_map(|record| record.id.0.to_be_bytes())));
-        Ok(Plan {
-            cluster,
-            local,
-            members,
-            source: "an empty data directory".to_owned(),
-            ..Plan::default()
-        })
+        Ok(Plan::without_data(cluster, local, members))
     }
 
     /// Plans a cluster with etcd's data, ids and members. `--initial-cluster` often lacks members
@@ -211,6 +205,13 @@ impl Start<'_> {
 }
 
 impl Plan {
+    /// Returns the plan of the member `local` for an empty cluster that has the visible id
+    /// `cluster`. `members` must be sorted by id.
+    pub(super) fn without_data(cluster: u64, local: NodeId, members: Vec<MemberRecord>) -> Self {
+        let source = "an empty data directory".to_owned();
+        Self { cluster, local, members, source, ..Self::default() }
+    }
+
     /// Returns whether the cluster would start without data.
     pub(super) fn is_empty(&self) -> bool {
         self.data.is_none()
