@@ -67,8 +67,9 @@ pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decis
     });
     let stranded = stranded_voters(cluster);
     if !ours.is_copy() {
-        let is_accepted = cluster.leader().is_some_and(|leader| {
-            follows(local, leader) && !leader.has_seen_later(ours, ours.last_entry)
+        // The newest leader may be a clone that has resumed elsewhere, so any leader counts.
+        let is_accepted = cluster.reports.iter().any(|other| {
+            other.is_leader && follows(local, other) && !other.has_seen_later(ours, ours.last_entry)
         });
         return if is_outdated && !is_accepted {
             Decision::Suspend("another member has seen this one with more data than it has now")
