@@ -86,9 +86,7 @@ pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decis
         let has_change = |voter: &Report| {
             voter.record(ours.id()).is_some_and(|record| ours.is_usable_as(record))
         };
-        if record.role == MemberRole::Voter
-            || survey.cluster_of(cluster.newest).has_majority(has_change)
-        {
+        if record.role == MemberRole::Voter || cluster.has_majority(has_change) {
             return Decision::Join(record.clone(), Box::new(cluster.newest.clone()));
         }
     }
