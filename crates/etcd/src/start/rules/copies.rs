@@ -121,7 +121,12 @@ fn stranded_voters<'a>(cluster: &Cluster<'a>) -> Vec<&'a Report> {
     // A member that is catching up has only the beginning of the log, whose voters are outdated.
     let is_complete =
         newest.record(newest.id()).and_then(MemberRecord::member) == Some(newest.note.sender);
-    if !is_complete || cluster.leader().is_some() || cluster.has_majority(can_vote) {
+    // A candidate counts the votes by its own log, which may lack a change that only a copy has.
+    let candidate = newest_of(cluster.reports.iter().copied().filter(|report| !report.is_copy()));
+    let has_votes =
+        |newest| Cluster { newest, reports: cluster.reports.clone() }.has_majority(can_vote);
+    let can_elect = has_votes(newest) && candidate.is_some_and(has_votes);
+    if !is_complete || cluster.leader().is_some() || can_elect {
         return Vec::new();
     }
     newest.voters().into_iter().map(report_of).collect::<Option<_>>().unwrap_or_default()
