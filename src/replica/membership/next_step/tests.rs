@@ -635,3 +635,29 @@ fn removal_of_a_dead_voter_must_name_a_healthy_one_that_would_leave_with_it() {
         wish(&pending, &[2], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
     assert!(wish(&kept, &[2], &remove(&[3], false)).is_ok());
 }
+
+#[test]
+fn renewed_member_keeps_its_key_and_votes_again_once_it_has_caught_up() {
+    let mut records = cluster(&[1, 2, 3]).records().to_vec();
+    records[2].key = Some(PublicKey([3; 32]));
+    let now = Configuration::new(ClusterId(1), MEMBER_KEYS, records).unwrap();
+    let step = renew(&now, &facts(&now, &[1, 2]), member(3), Incarnation(103));
+    let Some(MembershipStep::Change(next)) = step else { panic!("the member was not renewed") };
+    let directory = Some(Incarnation(103));
+    let joining = MemberRecord { directory, role: MemberRole::Joining, ..now.records()[2].clone() };
+    assert_eq!(next.records()[2], joining);
+    assert_eq!(run(next, &[1, 2]).0, [vec![1, 2], vec![1, 2, 3]]);
+}
+
+#[test]
+fn renewal_needs_a_listed_and_unresponsive_directory_and_a_majority() {
+    let now = cluster(&[1, 2, 3]);
+    let is_renewed = |responsive: &[u64], member| {
+        renew(&now, &facts(&now, responsive), member, Incarnation(103)).is_some()
+    };
+    assert!(is_renewed(&[1, 2], member(3)));
+    assert!(!is_renewed(&[1, 2, 3], member(3)));
+    assert!(!is_renewed(&[1], member(3)));
+    assert!(!is_renewed(&[1, 2], member(4)));
+    assert!(!is_renewed(&[1, 2], Member { incarnation: Incarnation(99), ..member(3) }));
+}
