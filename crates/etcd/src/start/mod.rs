@@ -143,7 +143,10 @@ impl Start<'_> {
             local.report.address = plan.address();
             local.report.note.history.left_out = plan.left_out.clone();
         }
-        let is_forceable = local.report.records().len() > 1 || local.defect.is_some();
+        // The only member of a cluster has nothing to discard, unless it is a clone or is damaged.
+        let is_forceable = local.report.records().len() > 1
+            || local.report.record_at(&local.report.address).is_none()
+            || local.defect.is_some();
         local.report.note.is_forcing =
             self.may_force && is_forceable && local.report.configuration.is_some();
         Ok(Local { plan, has_flag: self.settings.force_new_cluster, ..local })

@@ -146,9 +146,11 @@ impl Report {
     }
 
     /// Returns whether some member has the address of `other`. One that has never started does not
-    /// count, because a mistyped `member add` must not affect whatever runs at that address.
+    /// count, because a mistyped `member add` must not affect whatever runs at that address. Nor
+    /// does the sender, which has evidently left that address.
     pub(super) fn lists_address_of(&self, other: &Self) -> bool {
-        self.record_at(&other.address).is_some_and(|record| record.directory.is_some())
+        let member = self.record_at(&other.address).and_then(MemberRecord::member);
+        member.is_some_and(|member| member != self.note.sender)
     }
 
     /// Returns whether `other` has proven that it is a member: it has responded at that member's
@@ -170,9 +172,15 @@ impl Report {
             }
     }
 
-    /// Returns whether `record` lists the store on which the sender's node runs, or would run next.
+    /// Returns the sender with the store on which its node runs, or would run next.
+    pub(super) fn next_member(&self) -> Member {
+        let Note { sender, rejoins_as, .. } = self.note;
+        Member { incarnation: rejoins_as.unwrap_or(sender.incarnation), ..sender }
+    }
+
+    /// Returns whether `record` lists the store of [`Report::next_member`].
     pub(super) fn is_usable_as(&self, record: &MemberRecord) -> bool {
-        record.directory == Some(self.note.rejoins_as.unwrap_or(self.note.sender.incarnation))
+        record.member() == Some(self.next_member())
     }
 
     /// Returns whether the sender has seen `other` in a later state than a log that ends at

@@ -6,6 +6,7 @@
 //! cluster as a successor. The first way needs a running voter and the second excludes one, so they
 //! cannot both happen.
 
+use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 
 use super::{Decision, Local, after_dials, if_conclusive};
@@ -79,6 +80,11 @@ pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decis
             find_renewal(ours, survey).unwrap_or(Decision::Run)
         };
     }
+    // A snapshot of the whole disk can bring back a copy whose empty store has been used since.
+    let mut marks = cluster.reports.iter().flat_map(|other| &other.high_water_marks);
+    if marks.any(|(member, mark)| *member == ours.next_member() && mark.index > LogIndex::ZERO) {
+        return Decision::Suspend("another member has seen this one after it had joined again");
+    }
     let record = cluster.newest.record(ours.id()).filter(|record| ours.is_holder_of(record));
     if let Some(record) = record.filter(|record| ours.is_usable_as(record)) {
         // A successor lists its voters from its first entry. A leader's change can still be lost
@@ -94,7 +100,8 @@ pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decis
         // A member that is loading may have a newer log. One that cannot be asked never will.
         return if_conclusive(local, survey, Decision::Run, |_| after_dials(local, Decision::Run));
     }
-    if stranded.iter().all(|voter| voter.is_copy())
+    // A voter that has no log yet cannot lead, and joins whichever cluster lists its store.
+    if stranded.iter().all(|voter| voter.is_copy() || voter.configuration.is_none())
         && newest_of(stranded.iter().copied()).is_some_and(|newest| newest.id() == ours.id())
     {
         return after_dials(local, Decision::Resume(successor_of(cluster, &stranded)));
@@ -146,9 +153,11 @@ fn find_renewal(ours: &Report, survey: &Survey) -> Option<Decision> {
 /// the new full id, and asks the leader for an empty store.
 fn successor_of(cluster: &Cluster, voters: &[&Report]) -> Vec<MemberRecord> {
     let renew = |record: &MemberRecord| match voters.iter().find(|voter| voter.id() == record.id) {
-        Some(voter) => {
-            MemberRecord { directory: voter.note.rejoins_as, key: voter.key, ..record.clone() }
-        }
+        Some(voter) => MemberRecord {
+            directory: Some(voter.next_member().incarnation),
+            key: voter.key,
+            ..record.clone()
+        },
         None => record.clone(),
     };
     cluster.newest.records().iter().map(renew).collect()

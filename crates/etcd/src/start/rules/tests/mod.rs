@@ -238,7 +238,7 @@ fn single_members_that_swap_their_addresses_keep_serving() {
     other.configuration = Some(configuration(full_id(4), vec![voter(1)]));
     other.key = voter(1).key;
     let moved = Report { address: address(2), ..alone() };
-    assert_eq!(decisions(&[&moved, &other]), "alert alert");
+    assert_eq!(decisions(&[&moved, &other]), "run run");
 }
 
 #[test]

@@ -249,11 +249,7 @@ fn restored_members_serve(world: &World) -> bool {
     let is_left_out =
         any(world, |machine| is_wiped(machine) || is_forced(machine) || has_yielded(machine));
     let runs_on_first_backup = world.size > 1 && world.machines[0].store.is_alone;
-    // This is a known limit. A member that has set its data aside is not suspended again before it
-    // has a log, so a further incident in that time can leave it, or its cluster, waiting.
-    let is_join_interrupted = world.incidents > 1
-        && any(world, |machine| machine.store.has_joined && machine.store.log.is_none());
-    if !is_at_rest(world) || is_left_out || runs_on_first_backup || is_join_interrupted {
+    if !is_at_rest(world) || is_left_out || runs_on_first_backup {
         return true;
     }
     // After an unnoticed rollback, a copy can have more data than the leader (rule 5).
