@@ -1,10 +1,17 @@
 //! Surveys, with which a program that embeds a node asks other members how to start it.
 //!
 //! ```text
-//! survey:          sender string | bytes that are ignored
+//! survey:          sender string | nonce (16 bytes) | line end
 //! survey response: option configuration | last term u64 | last index u64 | is leader bool
 //!                  | list of (member, high-water mark) | note bytes
+//! note:            public key (32 bytes) | signature (64 bytes) | option endorsement (32 bytes)
+//!                  | the program's message
 //! ```
+//!
+//! The receiver decodes nothing after `sender`. Its signature covers the hash of the survey's whole
+//! payload, and the response with only the program's message as its note. The random nonce
+//! therefore keeps a response from being replayed. Release 0.2.0 sends no nonce, and its note has
+//! only the program's message.
 
 use bytes::Bytes;
 use kvstore_core::types::{LogIndex, Term};
@@ -36,7 +43,8 @@ pub struct SurveyResponse {
     pub is_leader: bool,
     /// The furthest progress that the node knows of each other member.
     pub high_water_marks: Vec<(Member, HighWaterMark)>,
-    /// A message from the program that runs the node. Nodes do not interpret it.
+    /// A message from the program that runs the node. Nodes do not interpret it, but put their
+    /// signature in front of it when they send it.
     pub note: Bytes,
 }
 

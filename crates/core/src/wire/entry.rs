@@ -166,8 +166,9 @@ pub struct MemberRecord {
     /// At most [`MAX_METADATA_BYTES`] that describe the member to the program that runs it. Nodes
     /// do not interpret them.
     pub metadata: Bytes,
-    /// The key of the data directory, or `None` until a leader has recorded it. Reset it whenever
-    /// `directory` changes.
+    /// The member's public key, or `None` until it has been recorded. Reset it when an operator
+    /// replaces the member. It stays when `directory` changes because the holder of this key has
+    /// set its data aside.
     pub key: Option<PublicKey>,
 }
 
