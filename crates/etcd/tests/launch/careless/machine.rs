@@ -14,11 +14,19 @@ use testkit::grpc_client::{ClientLimits, GrpcClient};
 
 use super::advice::Advice;
 use super::oracle::{Data, Header, Machines, Writes};
+use super::plan::CLONE;
 use crate::harness::{Member, READY, http_get, output_of};
 
 pub(super) const FORCE: &str = "--force-new-cluster";
 /// The pause between two looks at the processes.
 pub(super) const POLL: Duration = Duration::from_millis(50);
+/// How long clients wait for a member that is allowed not to serve. No verdict depends on this
+/// time.
+pub(super) const GRACE: Duration = Duration::from_millis(1500);
+/// The start of the warning that another cluster uses or lists an address of this one.
+pub(super) const CONFLICT: &str = "conflict: ";
+/// The file by whose creation time `kv_etcd` notices a copy.
+const ORIGIN: &str = "member/kvstore/origin";
 /// Rare heartbeats save CPU time. Without the last flag, etcd rejects a new member for 5 s after
 /// each start.
 const OPTIONS: [&str; 3] =
@@ -34,6 +42,11 @@ pub(super) struct Machine {
     pub(super) started_at: Option<Instant>,
     /// Whether the last start had `--force-new-cluster`.
     pub(super) is_forced: bool,
+    /// The peer URL of another machine, at which this one listens too.
+    pub(super) reused_url: Option<String>,
+    /// The peer URL that it had before a swap, and that its cluster may still list.
+    pub(super) former_url: Option<String>,
+    number: usize,
     /// The logs of all starts before the last.
     earlier_logs: String,
     /// The number of lines at the start of the log whose warnings are outdated.
@@ -42,7 +55,8 @@ pub(super) struct Machine {
 
 impl Machine {
     pub(super) fn new(number: usize) -> Result<Self> {
-        let mut member = Member::new(&format!("m{number}"))?;
+        // Both deployments use the same names, as two installations of one chart do.
+        let mut member = Member::new(&format!("m{}", number % CLONE))?;
         member.add_options(&OPTIONS);
         Ok(Self {
             member,
@@ -50,25 +64,42 @@ impl Machine {
             copy: None,
             started_at: None,
             is_forced: false,
+            reused_url: None,
+            former_url: None,
+            number,
             earlier_logs: String::new(),
             skipped_lines: 0,
         })
     }
 
-    /// Starts `program`, with `flags` for only this start.
-    pub(super) fn spawn(&mut self, program: &Path, flags: &[&str]) -> Result<()> {
+    /// Starts `program`, with `--force-new-cluster` if `is_forced`.
+    pub(super) fn spawn(&mut self, program: &Path, is_forced: bool) -> Result<()> {
+        self.end(Signal::KILL)?;
         (self.earlier_logs, self.skipped_lines) = (self.take_logs(), 0);
         self.member.program = program.into();
-        self.is_forced = flags.contains(&FORCE);
+        self.is_forced = is_forced;
         self.started_at = Some(Instant::now());
-        self.member.spawn_command(self.member.command().args(flags))
+        let mut command = self.member.command();
+        if let Some(reused) = &self.reused_url {
+            command.arg(format!("--listen-peer-urls={},{reused}", self.member.peer_url()));
+        }
+        self.member.spawn_command(command.args(is_forced.then_some(FORCE)))
+    }
+
+    /// Sends `signal` to the process, if there is one, and waits for the exit.
+    pub(super) fn end(&mut self, signal: Signal) -> Result<()> {
+        if self.member.pid().is_ok() {
+            self.member.signal(signal)?;
+            self.member.wait_for_exit()?;
+        }
+        Ok(())
     }
 
     /// Returns the logs of all starts, and deletes them so that the harness does not print them.
     pub(super) fn take_logs(&mut self) -> String {
         let log = self.member.log();
         _ = fs::remove_file(self.member.directory.path().join("log"));
-        let lines = log.lines().map(|line| format!("{} {line}\n", self.member.name));
+        let lines = log.lines().map(|line| format!("m{} {line}\n", self.number));
         mem::take(&mut self.earlier_logs) + &String::from_iter(lines)
     }
 
@@ -76,10 +107,31 @@ impl Machine {
         self.member.program.as_os_str() == "etcd"
     }
 
+    pub(super) fn has_had_url(&self, url: &str) -> bool {
+        self.member.peer_url() == url || self.former_url.as_deref() == Some(url)
+    }
+
+    /// Returns whether the member has started less than [`GRACE`] ago, and does not serve yet.
+    pub(super) fn is_starting(&self) -> bool {
+        self.started_at.is_some_and(|time| time.elapsed() < GRACE)
+            && self.member.is_running()
+            && !self.member.log().contains(READY)
+    }
+
+    pub(super) fn has_conflict(&self) -> bool {
+        self.member.log().contains(CONFLICT)
+    }
+
+    pub(super) fn ignores_force(&self) -> bool {
+        self.member.log().contains(&format!("ignoring {FORCE}"))
+    }
+
     /// Returns whether the member claims to serve. Calls to other members would only wait for their
     /// timeout.
     pub(super) fn is_ready(&self) -> bool {
-        if self.is_etcd() {
+        if !self.member.is_running() {
+            return false;
+        } else if self.is_etcd() {
             // etcd logs this once it also handles SIGTERM.
             return self.member.log().contains("notifying init daemon");
         }
@@ -105,7 +157,7 @@ impl Machine {
     /// operator.
     pub(super) fn waits_for_others(&self) -> bool {
         let log = self.member.log();
-        self.message().is_some()
+        self.member.exit_reason().is_none() && self.message().is_some()
             || log.contains("needs all members")
             || log.contains("waiting for a member")
     }
@@ -131,6 +183,45 @@ impl Machine {
         Ok(())
     }
 
+    /// Waits until the process has written `bytes`, but for at most twice [`GRACE`]. Returns
+    /// immediately if the system does not report that number.
+    pub(super) fn wait_until_written(&self, bytes: usize) {
+        let written = || -> Option<usize> {
+            let pid = self.member.pid().ok()?.as_raw_nonzero();
+            let text = fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+            text.lines().find_map(|line| line.strip_prefix("wchar: "))?.parse().ok()
+        };
+        let began = Instant::now();
+        while written().is_some_and(|written| written < bytes) && began.elapsed() < 2 * GRACE {
+            // A member catches up within a few milliseconds.
+            thread::sleep(Duration::from_micros(200));
+        }
+    }
+
+    pub(super) fn wipe(&self) -> Result<()> {
+        delete(&self.member.data_dir())
+    }
+
+    pub(super) fn put_back(&self) -> Result<()> {
+        replace(&self.member.data_dir(), &self.copy_path())
+    }
+
+    /// Makes the copy look like a snapshot of the whole disk, which `kv_etcd` cannot tell from the
+    /// original.
+    pub(super) fn hide_copy(&self) -> Result<()> {
+        let origin = self.copy_path().join(ORIGIN);
+        if origin.exists() {
+            fs::remove_file(origin)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether the copy was hidden, or is of a directory that was put back from such a copy.
+    pub(super) fn is_copy_hidden(&self) -> bool {
+        let origin = self.copy_path().join(ORIGIN);
+        origin.parent().is_some_and(Path::exists) && !origin.exists()
+    }
+
     pub(super) fn copy_path(&self) -> PathBuf {
         self.member.directory.path().join("copy")
     }
@@ -138,14 +229,17 @@ impl Machine {
     /// Copies the data directory to `target`. A running member is paused meanwhile, so the copy is
     /// of one instant.
     pub(super) fn copy_to(&self, target: &Path) -> Result<()> {
-        let Ok(pid) = self.member.pid() else { return replace(target, &self.member.data_dir()) };
-        testkit::setup::freeze(pid)?;
+        if !self.member.is_running() {
+            return replace(target, &self.member.data_dir());
+        }
+        self.member.signal(Signal::STOP)?;
         replace(target, &self.member.data_dir())?;
         self.member.signal(Signal::CONT)
     }
 
-    /// Restores `snapshot` into the missing data directory, for the members in `initial_cluster`.
+    /// Replaces the data directory by a restore of `snapshot`, for the members in `initial_cluster`.
     pub(super) fn restore(&self, snapshot: &Path, initial_cluster: &str) -> Result<()> {
+        self.wipe()?;
         let mut command = Command::new("etcdutl");
         command
             .args(["snapshot", "restore"])
@@ -172,11 +266,11 @@ pub(super) fn write(client: &mut GrpcClient, key: String) -> Result<(i64, String
     Ok((response.header.context("no header")?.revision, key))
 }
 
-/// Reads all keys linearizably.
+/// Reads all keys that begin with `k`, linearizably.
 pub(super) fn read(client: &mut GrpcClient) -> Result<(Writes, Header)> {
     let range = client.call(&RangeRequest {
-        key: "\0".into(),
-        range_end: "\0".into(),
+        key: "k".into(),
+        range_end: "l".into(),
         ..Default::default()
     })?;
     let writes = range
@@ -191,7 +285,7 @@ pub(super) fn read(client: &mut GrpcClient) -> Result<(Writes, Header)> {
 }
 
 /// Deletes `directory`, if it exists.
-pub(super) fn delete(directory: &Path) -> Result<()> {
+fn delete(directory: &Path) -> Result<()> {
     if directory.exists() {
         fs::remove_dir_all(directory)?;
     }
@@ -199,7 +293,7 @@ pub(super) fn delete(directory: &Path) -> Result<()> {
 }
 
 /// Makes `target` a copy of `source`. Either directory may be missing.
-pub(super) fn replace(target: &Path, source: &Path) -> Result<()> {
+fn replace(target: &Path, source: &Path) -> Result<()> {
     delete(target)?;
     if source.exists() {
         output_of(Command::new("cp").args(["-a", "--sparse=always"]).args([source, target]))?;

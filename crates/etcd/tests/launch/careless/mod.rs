@@ -8,12 +8,16 @@
 //! | `repair` | follows the members' advice until all of them serve |
 //! | `advice` | finds the commands in a message |
 //! | `oracle` | decides what the members must and must not do, without any I/O |
+//! | `control` | replays the steps on etcd, and lists where `kv_etcd` may do worse |
+//! | `fleet` | all machines, and the operations that apply to `kv_etcd` and etcd alike |
 //! | `machine` | one member's process, files and responses |
 //!
 //! docs/internals/testing.md shows the commands, and the variables that select the seeds and the
 //! program.
 
 mod advice;
+mod control;
+mod fleet;
 mod machine;
 mod operator;
 mod oracle;
@@ -86,6 +90,7 @@ fn run_all(plans: Vec<(String, Plan)>) -> Result<()> {
     let mut started = 0;
     let mut done = 0;
     let mut followed = 0;
+    let mut compared = 0;
     let mut failed = Vec::new();
     let mut load = 0.0;
     thread::scope(|scope| {
@@ -106,7 +111,10 @@ fn run_all(plans: Vec<(String, Plan)>) -> Result<()> {
             }
             let Ok((name, result)) = results.recv_timeout(START_PERIOD) else { continue };
             match result {
-                Ok(count) => followed += count,
+                Ok((advice_count, was_compared)) => {
+                    followed += advice_count;
+                    compared += usize::from(was_compared);
+                }
                 Err(error) => {
                     eprintln!("\n{name} FAILED: {error:#}\n");
                     failed.push(name);
@@ -117,8 +125,8 @@ fn run_all(plans: Vec<(String, Plan)>) -> Result<()> {
             let total = plans.len();
             let failures = failed.len();
             eprintln!(
-                "{seconds:4} s: {done:3} of {total} plans, {failures} failed, advice followed \
-                 {followed} times"
+                "{seconds:4} s: {done:3} of {total} plans, {failures} failed, {compared} \
+                 replayed on etcd, advice followed {followed} times"
             );
         }
     });
@@ -132,17 +140,17 @@ fn runnable_threads() -> Option<f64> {
     fs::read_to_string("/proc/loadavg").ok()?.split([' ', '/']).nth(3)?.parse().ok()
 }
 
-/// Runs one plan, and returns how often it followed advice. An error says what happened and how to
-/// replay it.
-fn run(name: &str, plan: &Plan) -> Result<usize> {
+/// Runs one plan. Returns how often it followed advice, and whether it was replayed on etcd. An
+/// error says what happened and how to replay it.
+fn run(name: &str, plan: &Plan) -> Result<(usize, bool)> {
     let program = env::var_os("CARELESS_PROGRAM").unwrap_or(KV_ETCD.into());
     let mut operator = Operator::new(program.into())?;
     let result = plan.0.iter().try_for_each(|step| operator.run(step));
-    // All members must exit before any port is released, or they would dial the members of another
-    // test.
-    operator.machines.iter_mut().for_each(|machine| _ = machine.member.kill());
-    let logs = String::from_iter(operator.machines.iter_mut().map(machine::Machine::take_logs));
-    let Err(error) = result else { return Ok(operator.advice_count) };
+    let logs = operator.fleet.shut_down();
+    if result.is_ok() && env::var_os("CARELESS_STEPS").is_some() {
+        eprintln!("{}", operator.journal.join("\n"));
+    }
+    let Err(error) = result else { return Ok((operator.advice_count, operator.was_compared)) };
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("careless-{name}.log"));
     fs::write(&path, logs)?;
     bail!(

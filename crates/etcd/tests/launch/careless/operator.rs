@@ -1,46 +1,51 @@
-//! Runs the steps of a plan, and reports each step and each response to the oracle.
+//! Runs the steps of a plan, reports each step and each response to the oracle, and records each
+//! operation for the control.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::path::PathBuf;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
-use kv_gateway::api::{
-    MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest,
-};
+use anyhow::{Context, Result, bail, ensure};
 use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
-use testkit::grpc_client::GrpcClient;
 
-use super::machine::{self, FORCE, Machine, POLL};
-use super::oracle::{Data, Machines, Oracle, View, Writes};
-use super::plan::{Action, MACHINES, SPARE, Step};
-use crate::harness::{READY, initial_cluster};
+use super::control::{Control, Exception};
+use super::fleet::{BACKLOG_VALUE_BYTES, Fleet};
+use super::machine::{self, FORCE, GRACE, POLL};
+use super::oracle::{Data, Machines, Oracle, View, Writes, machines_of};
+use super::plan::{Action, CLONE, MACHINES, Step, is_second};
 
-/// How long clients wait for a member that is allowed not to serve. No verdict depends on this
-/// time.
-const GRACE: Duration = Duration::from_millis(1500);
+/// The time in which a running member surveys the others at least twice. A stop that must not
+/// happen is no event that the test could await.
+const NOTICE_TIME: Duration = Duration::from_millis(1500);
+/// How often a supervisor restarts its member within [`NOTICE_TIME`].
+const RESTARTS_PER_WAIT: u32 = 4;
 
 pub(super) struct Operator {
-    pub(super) machines: Vec<Machine>,
-    /// The machines that were bootstrapped or added, and not removed. A repair makes all of them
-    /// serve.
+    pub(super) fleet: Fleet,
+    /// The machines of the first deployment that were bootstrapped or added, and not removed. A
+    /// repair makes all of them serve.
     pub(super) wanted: Machines,
+    /// The machines that a supervisor restarts with the flags of their last start.
+    pub(super) supervised: Machines,
     pub(super) oracle: Oracle,
+    /// The operations so far, as long as etcd could follow them.
+    pub(super) control: Option<Control>,
     /// The steps and their effects so far, for the report of a failure.
     pub(super) journal: Vec<String>,
     pub(super) advice_count: usize,
-    /// Whether a start runs etcd instead of `program`.
-    pub(super) uses_etcd: bool,
+    pub(super) was_compared: bool,
+    pub(super) has_used_etcd: bool,
     /// Whether some files of etcd may be incomplete, which entitles the members to refuse the
     /// conversion.
     pub(super) was_etcd_killed: bool,
+    /// The program under test.
     program: PathBuf,
+    /// The machine whose peer address leads to [`CLONE`].
+    displaced: Option<usize>,
     /// The writes in the saved snapshot, if there is one.
     snapshot: Option<Writes>,
-    key_count: usize,
     began: Instant,
 }
 
@@ -48,16 +53,19 @@ impl Operator {
     /// Creates the machines for a test of `program`, and starts none.
     pub(super) fn new(program: PathBuf) -> Result<Self> {
         Ok(Self {
-            machines: (0..MACHINES).map(Machine::new).collect::<Result<_>>()?,
+            fleet: Fleet::new(program.clone())?,
             wanted: Machines::new(),
+            supervised: Machines::new(),
             oracle: Oracle::default(),
+            control: Some(Control::default()),
             journal: Vec::new(),
             advice_count: 0,
-            uses_etcd: false,
+            was_compared: false,
+            has_used_etcd: false,
             was_etcd_killed: false,
             program,
+            displaced: None,
             snapshot: None,
-            key_count: 0,
             began: Instant::now(),
         })
     }
@@ -66,23 +74,38 @@ impl Operator {
         self.note(step);
         let mut each = step.machines.iter().copied();
         match step.action {
+            Action::UseTls => self.perform(Fleet::use_tls),
             Action::UseEtcd | Action::Convert => {
-                self.uses_etcd = step.action == Action::UseEtcd;
+                let is_etcd = step.action == Action::UseEtcd;
+                self.fleet.program = if is_etcd { "etcd".into() } else { self.program.clone() };
+                self.has_used_etcd = true;
                 self.oracle.on_convert();
                 Ok(())
             }
-            Action::Bootstrap => self.bootstrap(&step.machines),
+            Action::Bootstrap => self.bootstrap(&each.collect()),
             Action::Add => each.try_for_each(|machine| self.add(machine)),
             Action::Remove => each.try_for_each(|machine| self.remove(machine)),
             Action::Move => each.try_for_each(|machine| self.change_address(machine, true)),
             Action::MoveUnannounced => {
                 each.try_for_each(|machine| self.change_address(machine, false))
             }
-            Action::Start => each.try_for_each(|machine| self.start(machine, &[])),
-            Action::Stop => each.try_for_each(|machine| self.end(machine, Signal::TERM)),
+            Action::ReuseAddress => each.try_for_each(|machine| self.reuse_address(machine)),
+            Action::SwapAddress => each.try_for_each(|machine| self.swap_address(machine)),
+            Action::Start => each.try_for_each(|machine| self.start(machine)),
+            Action::Stop => each.try_for_each(|machine| self.stop(machine)),
             Action::Kill => each.try_for_each(|machine| self.end(machine, Signal::KILL)),
+            Action::Supervise => {
+                self.supervised.extend(each);
+                Ok(())
+            }
+            Action::Lag => each.try_for_each(|machine| self.lag(machine)),
             Action::Wipe => each.try_for_each(|machine| self.wipe(machine)),
             Action::Copy => each.try_for_each(|machine| self.copy(machine)),
+            Action::CopyDisk => each.try_for_each(|machine| {
+                self.copy(machine)?;
+                self.fleet[machine].hide_copy()
+            }),
+            Action::CopyLagging => each.try_for_each(|machine| self.copy_lagging(machine)),
             Action::PutBack => each.try_for_each(|machine| self.put_back(machine)),
             Action::Save => self.save(),
             Action::Restore => {
@@ -94,8 +117,10 @@ impl Operator {
             Action::Force => each.try_for_each(|machine| self.force(machine, false)),
             Action::ForceElsewhere => each.try_for_each(|machine| self.force_elsewhere(machine)),
             Action::Write => self.settle().map(drop),
+            Action::Wait => self.wait(),
             Action::Repair => self.repair(),
-        }
+        }?;
+        self.supervise()
     }
 
     /// Appends to the journal, unless `text` repeats the last line.
@@ -105,75 +130,88 @@ impl Operator {
         }
     }
 
-    fn bootstrap(&mut self, machines: &[usize]) -> Result<()> {
-        self.wanted.extend(machines);
-        let list = self.initial_cluster(&self.wanted);
-        machines.iter().try_for_each(|&machine| {
-            self.machines[machine].bootstraps = self.wanted.clone();
-            let data = Data::new(self.snapshot.clone().unwrap_or_default(), self.wanted.clone());
-            self.oracle.on_replace(machine, data);
-            self.machines[machine].member.add_options(&[
-                "--initial-cluster",
-                &list,
-                "--initial-cluster-state=new",
-            ]);
-            self.start(machine, &[])
+    /// Performs `operation`, and records it for the control if it succeeds.
+    fn perform(&mut self, operation: impl Fn(&mut Fleet) -> Result<()> + 'static) -> Result<()> {
+        operation(&mut self.fleet)?;
+        if let Some(control) = &mut self.control {
+            control.record(operation);
+        }
+        Ok(())
+    }
+
+    fn configure(&mut self, machine: usize, members: Machines, state: &'static str) -> Result<()> {
+        self.perform(move |fleet| {
+            fleet.configure(machine, &members, state);
+            Ok(())
         })
+    }
+
+    fn bootstrap(&mut self, machines: &Machines) -> Result<()> {
+        for &machine in machines {
+            if is_second(machine) {
+                self.oracle.on_add(machine);
+            } else {
+                self.wanted.insert(machine);
+                self.fleet[machine].bootstraps = machines.clone();
+                let data = Data::new(self.snapshot.clone().unwrap_or_default(), machines.clone());
+                self.oracle.on_replace(machine, data);
+            }
+            self.configure(machine, machines.clone(), "new")?;
+            self.spawn(machine, false)?;
+        }
+        Ok(())
     }
 
     /// Forms a new cluster of all members, from the snapshot if there is one.
     pub(super) fn rebuild(&mut self) -> Result<()> {
         self.note("  rebuilding the cluster");
-        let machines = Vec::from_iter(self.wanted.clone());
+        let machines = self.wanted.clone();
         machines.iter().try_for_each(|machine| self.wipe(*machine))?;
-        machines.iter().try_for_each(|machine| self.restore(*machine, self.wanted.clone()))?;
+        machines.iter().try_for_each(|machine| self.restore(*machine, machines.clone()))?;
         self.bootstrap(&machines)
     }
 
     fn add(&mut self, machine: usize) -> Result<()> {
-        match self.healthy_view()? {
-            Some(view) if !view.members.contains(&machine) => self.add_through(&view, machine),
-            _ => Ok(()),
+        let view = self.healthy_view(is_second(machine))?;
+        let Some(view) = view.filter(|view| !view.members.contains(&machine)) else {
+            return Ok(());
+        };
+        if view.machine == CLONE && view.members.len() == 1 {
+            self.perform(|fleet| fleet.update_member(CLONE))?;
         }
+        self.add_through(&view, machine)
     }
 
     /// Adds `machine` to the cluster of `view`, and restarts it with the flags for joining.
     pub(super) fn add_through(&mut self, view: &View, machine: usize) -> Result<()> {
+        let through = view.machine;
         self.end(machine, Signal::KILL)?;
-        let peer_urls = vec![self.machines[machine].member.peer_url()];
-        self.machines[view.machine]
-            .connect(TIMEOUT)?
-            .call(&MemberAddRequest { peer_urls, is_learner: false })?;
+        self.perform(move |fleet| fleet.add_member(through, machine))?;
         self.oracle.on_add(machine);
-        self.wanted.insert(machine);
-        let list = self.initial_cluster(&(&view.members | &[machine].into()));
-        self.machines[machine].bootstraps.clear();
-        self.machines[machine].member.add_options(&[
-            "--initial-cluster",
-            &list,
-            "--initial-cluster-state=existing",
-        ]);
-        self.start(machine, &[])
+        if !is_second(machine) {
+            self.wanted.insert(machine);
+        }
+        self.fleet[machine].bootstraps.clear();
+        self.configure(machine, &view.members | &[machine].into(), "existing")?;
+        self.spawn(machine, false)
     }
 
     fn remove(&mut self, machine: usize) -> Result<()> {
-        let Some(view) = self.healthy_view()?.filter(|view| view.members.len() > 1) else {
-            return Ok(());
-        };
-        let mut client = self.machines[view.machine].connect(TIMEOUT)?;
-        let Some(&id) = self.member_ids(&mut client)?.get(&machine) else { return Ok(()) };
-        match client.call(&MemberRemoveRequest { id }) {
-            Ok(_) => {
+        let is_possible = |view: &View| view.members.len() > 1 && view.members.contains(&machine);
+        let Some(view) = self.healthy_view(false)?.filter(is_possible) else { return Ok(()) };
+        match self.perform(move |fleet| fleet.remove_member(view.machine, machine)) {
+            Ok(()) => {
                 self.oracle.on_remove(machine);
                 self.wanted.remove(&machine);
+                self.supervised.remove(&machine);
             }
-            Err(status)
-                if status.message.contains("unhealthy cluster")
-                    || status.message.contains("not enough started") =>
-            {
-                self.note(format!("  {status}"));
+            Err(error) => {
+                let text = format!("  {error}");
+                if !text.contains("unhealthy cluster") && !text.contains("not enough started") {
+                    return Err(error).context("cannot remove a member");
+                }
+                self.note(text);
             }
-            Err(status) => return Err(status).context("cannot remove a member"),
         }
         Ok(())
     }
@@ -182,100 +220,159 @@ impl Operator {
     /// `is_announced`, and otherwise afterwards.
     fn change_address(&mut self, machine: usize, is_announced: bool) -> Result<()> {
         let running = self.running()?;
-        if self.healthy_view()?.is_none() || !self.oracle.quorum(&running).contains(&machine) {
+        if self.healthy_view(false)?.is_none() || !self.oracle.quorum(&running).contains(&machine) {
             return Ok(());
         }
-        let id = self.machines[machine].member.id()?;
-        self.machines[machine].member.change_peer_port()?;
-        let request =
-            MemberUpdateRequest { id, peer_urls: vec![self.machines[machine].member.peer_url()] };
+        self.perform(move |fleet| fleet[machine].member.change_peer_port().map(drop))?;
         if is_announced {
-            self.machines[machine].connect(TIMEOUT)?.call(&request)?;
+            self.perform(move |fleet| fleet.update_member(machine))?;
         }
-        self.end(machine, Signal::TERM)?;
-        self.start(machine, &[])?;
+        self.stop(machine)?;
+        self.start(machine)?;
         self.oracle.on_move();
-        self.machines[machine].wait_until_ready()?;
+        self.perform(move |fleet| fleet[machine].wait_until_ready())?;
         if !is_announced {
-            self.machines[machine].connect(TIMEOUT)?.call(&request)?;
+            self.perform(move |fleet| fleet.update_member(machine))?;
         }
         Ok(())
     }
 
+    fn reuse_address(&mut self, machine: usize) -> Result<()> {
+        if !self.oracle.second_members().contains(&CLONE) {
+            return Ok(());
+        }
+        self.supervised.remove(&machine);
+        self.end(machine, Signal::KILL)?;
+        self.displace(Some(machine))
+    }
+
+    /// Restarts [`CLONE`] so that it also listens at the peer address of `machine`, if given.
+    fn displace(&mut self, machine: Option<usize>) -> Result<()> {
+        self.displaced = machine;
+        self.end(CLONE, Signal::KILL)?;
+        self.perform(move |fleet| {
+            fleet[CLONE].reused_url = machine.map(|machine| fleet[machine].member.peer_url());
+            Ok(())
+        })?;
+        self.fleet.machines.iter_mut().for_each(machine::Machine::skip_warnings);
+        self.start(CLONE)
+    }
+
+    fn swap_address(&mut self, machine: usize) -> Result<()> {
+        if self.wanted.len() > 1 || self.oracle.second_members().len() != 1 {
+            return Ok(());
+        }
+        [machine, CLONE].into_iter().try_for_each(|machine| self.stop(machine))?;
+        self.perform(move |fleet| fleet.swap_addresses(machine, CLONE))?;
+        [machine, CLONE].into_iter().try_for_each(|machine| self.start(machine))
+    }
+
     /// Starts `machine`, unless it is running or has never been a member.
-    pub(super) fn start(&mut self, machine: usize, flags: &[&str]) -> Result<()> {
+    pub(super) fn start(&mut self, machine: usize) -> Result<()> {
+        let has_flags = if is_second(machine) {
+            self.oracle.second_members().contains(&machine)
+        } else {
+            self.fleet[machine].started_at.is_some()
+        };
+        let keeps_flag = self.supervised.contains(&machine) && self.fleet[machine].is_forced;
+        if has_flags { self.spawn(machine, keeps_flag) } else { Ok(()) }
+    }
+
+    fn spawn(&mut self, machine: usize, is_forced: bool) -> Result<()> {
+        if self.displaced == Some(machine) {
+            self.displace(None)?;
+        }
         let mut running = self.running()?;
-        let has_flags =
-            self.wanted.contains(&machine) || self.machines[machine].started_at.is_some();
-        if has_flags && running.insert(machine) {
-            self.machines[machine]
-                .spawn(if self.uses_etcd { "etcd".as_ref() } else { &self.program }, flags)?;
-            self.oracle.on_start(machine, &running);
+        if running.insert(machine) {
+            self.perform(move |fleet| fleet.start(machine, is_forced))?;
+            self.oracle.on_start(&running);
         }
         Ok(())
+    }
+
+    fn supervise(&mut self) -> Result<()> {
+        self.supervised.clone().into_iter().try_for_each(|machine| self.start(machine))
+    }
+
+    fn wait(&mut self) -> Result<()> {
+        for _ in 0..RESTARTS_PER_WAIT {
+            self.perform(|_| {
+                thread::sleep(NOTICE_TIME / RESTARTS_PER_WAIT);
+                Ok(())
+            })?;
+            self.supervise()?;
+        }
+        self.settle().map(drop)
+    }
+
+    /// Stops `machine` cleanly, together with its supervisor.
+    pub(super) fn stop(&mut self, machine: usize) -> Result<()> {
+        self.supervised.remove(&machine);
+        self.end(machine, Signal::TERM)
     }
 
     /// Sends `signal` to `machine` if it is running, and waits for the exit.
     pub(super) fn end(&mut self, machine: usize, signal: Signal) -> Result<()> {
-        if self.running()?.contains(&machine) {
-            self.was_etcd_killed |= signal == Signal::KILL && self.machines[machine].is_etcd();
-            self.machines[machine].member.signal(signal)?;
-            self.machines[machine].member.wait_for_exit()?;
-        }
+        let is_running = self.running()?.contains(&machine);
+        self.was_etcd_killed |=
+            is_running && signal == Signal::KILL && self.fleet[machine].is_etcd();
+        self.perform(move |fleet| fleet[machine].end(signal))
+    }
+
+    /// Kills `machine` and its supervisor, and reports that its directory is about to hold `data`.
+    fn prepare_replacement(&mut self, machine: usize, data: Data) -> Result<()> {
+        self.supervised.remove(&machine);
+        self.end(machine, Signal::KILL)?;
+        self.oracle.on_replace(machine, data);
         Ok(())
     }
 
     fn wipe(&mut self, machine: usize) -> Result<()> {
-        self.end(machine, Signal::KILL)?;
-        self.oracle.on_replace(
-            machine,
-            Data::new(Writes::new(), self.machines[machine].bootstraps.clone()),
-        );
-        machine::delete(&self.machines[machine].member.data_dir())
+        let data = Data::new(Writes::new(), self.fleet[machine].bootstraps.clone());
+        self.prepare_replacement(machine, data)?;
+        self.perform(move |fleet| fleet[machine].wipe())
+    }
+
+    fn lag(&mut self, machine: usize) -> Result<()> {
+        self.stop(machine)?;
+        let Some(view) = self.healthy_view(false)? else { return Ok(()) };
+        self.perform(move |fleet| fleet.write_backlog(view.machine))
     }
 
     fn copy(&mut self, machine: usize) -> Result<()> {
-        let views = self.settle()?;
-        let key = self.new_key();
-        let client = views.first().and_then(|view| self.machines[view.machine].connect(GRACE).ok());
-        let source = &mut self.machines[machine];
-        source.copy = Some(self.oracle.copy(machine));
-        thread::scope(|scope| {
-            // This write is in flight during the copy, which may or may not have it.
-            scope.spawn(|| client.map(|mut client| machine::write(&mut client, key)));
-            source.copy_to(&source.copy_path())
+        let through = self.settle()?.first().map(|view| view.machine);
+        self.fleet[machine].copy = Some(self.oracle.copy(machine));
+        self.perform(move |fleet| fleet.copy(machine, through))
+    }
+
+    fn copy_lagging(&mut self, machine: usize) -> Result<()> {
+        self.start(machine)?;
+        self.fleet[machine].copy = Some(self.oracle.copy(machine));
+        self.perform(move |fleet| {
+            fleet[machine].wait_until_written(BACKLOG_VALUE_BYTES);
+            fleet[machine].copy_to(&fleet[machine].copy_path())
         })
     }
 
     fn put_back(&mut self, machine: usize) -> Result<()> {
-        let Some(data) = self.machines[machine].copy.clone() else { return Ok(()) };
-        self.end(machine, Signal::KILL)?;
-        self.oracle.on_replace(machine, data);
-        machine::replace(
-            &self.machines[machine].member.data_dir(),
-            &self.machines[machine].copy_path(),
-        )
+        let Some(mut data) = self.fleet[machine].copy.clone() else { return Ok(()) };
+        data.is_hidden_copy = self.fleet[machine].is_copy_hidden();
+        self.prepare_replacement(machine, data)?;
+        self.perform(move |fleet| fleet[machine].put_back())
     }
 
     fn save(&mut self) -> Result<()> {
-        let Some(view) = self.healthy_view()? else { return Ok(()) };
-        self.machines[view.machine].member.etcdctl(&[
-            "snapshot",
-            "save",
-            &self.snapshot_path().to_string_lossy(),
-        ])?;
+        let Some(view) = self.healthy_view(false)? else { return Ok(()) };
         self.snapshot = Some(view.writes);
-        Ok(())
+        self.perform(move |fleet| fleet.save(view.machine))
     }
 
     fn restore(&mut self, machine: usize, members: Machines) -> Result<()> {
         let Some(writes) = self.snapshot.clone().filter(|_| members.contains(&machine)) else {
             return Ok(());
         };
-        self.wipe(machine)?;
-        self.machines[machine].restore(&self.snapshot_path(), &self.initial_cluster(&members))?;
-        self.oracle.on_replace(machine, Data::new(writes, members));
-        Ok(())
+        self.prepare_replacement(machine, Data::new(writes, members.clone()))?;
+        self.perform(move |fleet| fleet.restore(machine, &members))
     }
 
     /// Restarts `machine` with `--force-new-cluster`, and waits for the outcome, which the oracle
@@ -287,55 +384,71 @@ impl Operator {
         self.end(machine, Signal::KILL)?;
         // A majority is protected only once its members listen.
         self.settle()?;
-        let others = self.running()?;
-        let must_act = is_advised || (!self.oracle.may_exit(machine) && others.is_empty());
-        let is_repeated = self.machines[machine].is_forced;
-        self.start(machine, &[FORCE])?;
-        let forced = &self.machines[machine];
+        let others = self.running_in_first()?;
+        let is_new = self.oracle.is_intact(machine) && !self.oracle.was_forced(machine);
+        let must_act = is_advised || (is_new && others.is_empty());
+        if self.start_forced(machine, must_act)? {
+            self.oracle.on_force(machine, &others, is_advised)?;
+        }
+        Ok(())
+    }
+
+    fn force_elsewhere(&mut self, source: usize) -> Result<()> {
+        for machine in CLONE..MACHINES {
+            self.end(machine, Signal::KILL)?;
+            self.perform(move |fleet| fleet[machine].wipe())?;
+        }
+        self.oracle.on_second_wiped();
+        self.displace(None)?;
+        self.perform(move |fleet| fleet[source].copy_to(&fleet[CLONE].member.data_dir()))?;
+        let exception = Exception::of_clone(source, &self.running_in_first()?, &self.oracle);
+        if self.start_forced(CLONE, self.oracle.is_intact(source) && exception.is_none())? {
+            self.oracle.on_add(CLONE);
+        } else {
+            self.end(CLONE, Signal::KILL)?;
+        }
+        self.settle().map(drop)
+    }
+
+    /// Starts `machine` with `--force-new-cluster`, and returns whether the flag has made it a
+    /// cluster of one. Kills it if it waits, because the oracle could not tell when the flag acts.
+    fn start_forced(&mut self, machine: usize, must_act: bool) -> Result<bool> {
+        self.spawn(machine, true)?;
+        self.oracle.on_forced_start(machine);
+        if let Some(control) = &mut self.control {
+            // etcd always obeys, and needs a moment for that.
+            control.record(move |fleet| fleet[machine].wait_until_ready().or(Ok(())));
+        }
+        let forced = &self.fleet[machine];
         let began = Instant::now();
-        let members = loop {
+        let (has_acted, waits) = loop {
             let client = forced.is_ready().then(|| forced.connect(GRACE).ok()).flatten();
-            let members = client.and_then(|mut client| self.member_ids(&mut client).ok());
-            let waits = !must_act && forced.waits_for_others();
-            if members.is_some() || waits || !forced.member.is_running() {
-                break members.unwrap_or_default();
+            let members = client.and_then(|mut it| self.fleet.member_ids(machine, &mut it).ok());
+            if forced.ignores_force() || !forced.member.is_running() {
+                break (false, false);
+            } else if let Some(members) = members {
+                break (members.len() == 1, false);
+            } else if !must_act && forced.waits_for_others() {
+                break (false, true);
             }
             ensure!(began.elapsed() < TIMEOUT, "m{machine} neither serves nor exits after {FORCE}");
             thread::sleep(POLL);
         };
-        if members.is_empty() {
-            self.note(format!(
-                "  m{machine} is not forced: {}",
-                forced.message().unwrap_or_default()
-            ));
-            self.machines[machine].member.kill()?;
-        } else if members.len() == 1 {
-            self.oracle.on_force(machine, &others, is_advised);
+        if has_acted {
+            return Ok(true);
         }
-        // An only voter that has just added a member serves without it. A flag that was left set
-        // must not drop that member.
-        let serves_anyway = is_repeated && !is_advised && !members.is_empty();
-        ensure!(
-            members.len() == 1 || !must_act || serves_anyway,
-            "{FORCE} has not made m{machine} a cluster of one"
-        );
-        Ok(())
-    }
-
-    fn force_elsewhere(&mut self, machine: usize) -> Result<()> {
-        self.end(SPARE, Signal::KILL)?;
-        self.machines[machine].copy_to(&self.machines[SPARE].member.data_dir())?;
-        self.oracle.on_copy_elsewhere(machine, SPARE);
-        self.machines[SPARE].spawn(&self.program, &[FORCE])?;
-        self.settle().map(drop)
-    }
-
-    fn snapshot_path(&self) -> PathBuf {
-        self.machines[SPARE].member.directory.path().join("snapshot")
-    }
-
-    fn initial_cluster(&self, machines: &Machines) -> String {
-        initial_cluster(machines.iter().map(|machine| &self.machines[*machine].member))
+        let message = forced.message().unwrap_or_default();
+        if must_act {
+            bail!("{FORCE} has not made m{machine} a cluster of one: {message}");
+        }
+        if waits {
+            self.supervised.remove(&machine);
+            self.end(machine, Signal::KILL)?;
+        } else if !forced.member.is_running() {
+            self.oracle.on_exit_after_force(machine);
+        }
+        self.note(format!("  m{machine} is not forced. {message}"));
+        Ok(false)
     }
 }
 
@@ -343,119 +456,84 @@ impl Operator {
 impl Operator {
     /// Returns the machines that are running. Fails if a member has crashed, or has exited without
     /// a reason.
-    pub(super) fn running(&mut self) -> Result<Machines> {
+    fn running(&mut self) -> Result<Machines> {
         let mut running = Machines::new();
         for machine in 0..MACHINES {
-            let member = &mut self.machines[machine].member;
+            let member = &mut self.fleet[machine].member;
             if member.is_running() {
                 running.insert(machine);
             } else if member.pid().is_ok() {
                 let status = member.wait_for_exit()?;
                 let has_panicked = member.log().contains("panicked");
-                self.note(format!(
-                    "  m{machine} has exited: {}",
-                    self.machines[machine].message().unwrap_or_default()
-                ));
+                let message = self.fleet[machine].message().unwrap_or_default();
+                self.note(format!("  m{machine} has exited: {message}"));
                 ensure!(
                     matches!(status.code(), Some(0 | 1)) && !has_panicked,
                     "m{machine} has crashed ({status})"
                 );
-                ensure!(
-                    self.oracle.may_exit(machine),
-                    "m{machine} has exited, although it is an intact member"
-                );
+                self.oracle.on_exit(machine)?;
             }
         }
         Ok(running)
     }
 
+    /// Like [`Self::running`], but returns only machines of the first deployment.
+    pub(super) fn running_in_first(&mut self) -> Result<Machines> {
+        Ok(self.running()?.into_iter().filter(|machine| !is_second(*machine)).collect())
+    }
+
+    /// Like [`Self::settle_both`], but returns only views of the first deployment.
+    pub(super) fn settle(&mut self) -> Result<Vec<View>> {
+        Ok(self.settle_both()?.into_iter().filter(|view| !is_second(view.machine)).collect())
+    }
+
     /// Repeats rounds of writes and reads until the oracle expects no more change, and returns the
     /// last round.
-    pub(super) fn settle(&mut self) -> Result<Vec<View>> {
+    fn settle_both(&mut self) -> Result<Vec<View>> {
         let began = Instant::now();
-        let is_starting = |machine: &Machine| {
-            machine.started_at.is_some_and(|time| time.elapsed() < GRACE)
-                && machine.member.is_running()
-                && !machine.member.log().contains(READY)
-        };
-        while self.machines.iter().any(is_starting) {
-            thread::sleep(POLL);
-        }
+        self.fleet.wait_for_starts();
         loop {
             let views = self.round(GRACE + began.elapsed() / 4)?;
             let running = self.running()?;
-            match self.oracle.check_settled(&views, &running) {
-                Err(_) if began.elapsed() < TIMEOUT => {
-                    thread::sleep(4 * POLL + began.elapsed() / 4)
+            let Err(error) = self.oracle.check_settled(&views, &running) else {
+                if let Some(control) = &mut self.control {
+                    control.record_writes(machines_of(&views));
                 }
-                result => {
-                    return result.map(|()| views).with_context(|| format!("after {TIMEOUT:?}"));
-                }
-            }
+                return Ok(views);
+            };
+            ensure!(began.elapsed() < TIMEOUT, "after {TIMEOUT:?}: {error}");
+            thread::sleep(4 * POLL + began.elapsed() / 4);
         }
     }
 
-    /// Writes through each member that is ready, and then reads from each. Returns the views of
-    /// those that responded.
     fn round(&mut self, timeout: Duration) -> Result<Vec<View>> {
-        let mut writers = Vec::new();
-        for machine in self.running()? {
-            if self.machines[machine].is_ready()
-                && let Ok(mut client) = self.machines[machine].connect(timeout)
-                && let Ok(written) = machine::write(&mut client, self.new_key())
-            {
-                writers.push((machine, client, written));
-            }
-        }
-        let views =
-            Vec::from_iter(writers.into_iter().filter_map(|(machine, mut client, written)| {
-                let (writes, header) = machine::read(&mut client).ok()?;
-                let members = self.member_ids(&mut client).ok()?.into_keys().collect();
-                Some(View {
-                    machine,
-                    written,
-                    writes,
-                    members,
-                    header,
-                    is_forced: self.machines[machine].is_forced,
-                })
-            }));
-        let serving = Vec::from_iter(
-            views.iter().map(|view| format!("m{} of {:?}", view.machine, view.members)),
-        );
-        self.note(format!("  serving: [{}]", serving.join(", ")));
+        let views = self.fleet.round(timeout);
+        let serving = views.iter().map(|view| format!("m{} of {:?}", view.machine, view.members));
+        self.note(format!("  serving: [{}]", Vec::from_iter(serving).join(", ")));
         self.oracle.check_round(&views)?;
         // Clients may still use etcd after the conversion has begun, but its directories remain to
         // be converted.
-        if !self.uses_etcd && views.iter().any(|view| self.machines[view.machine].is_etcd()) {
+        if views.iter().any(|view| self.is_unconverted(view.machine)) {
             self.oracle.on_convert();
         }
         Ok(views)
     }
 
+    /// Returns whether the last start of `machine` ran etcd, although the conversion has begun.
+    pub(super) fn is_unconverted(&self, machine: usize) -> bool {
+        self.fleet[machine].is_etcd() && self.fleet.program == self.program
+    }
+
     /// Returns the view of a member that must keep serving, so that a call to it has a definite
-    /// outcome.
-    fn healthy_view(&mut self) -> Result<Option<View>> {
-        let views = self.settle()?;
+    /// outcome. The member is of the second deployment if `of_second`, and otherwise of the first.
+    fn healthy_view(&mut self, of_second: bool) -> Result<Option<View>> {
+        let views = self.settle_both()?;
         let running = self.running()?;
-        Ok(views.into_iter().find(|view| self.oracle.quorum(&running).contains(&view.machine)))
-    }
-
-    /// Lists the members, and returns the id of each by its machine.
-    fn member_ids(&self, client: &mut GrpcClient) -> Result<BTreeMap<usize, u64>> {
-        let members = client.call(&MemberListRequest { linearizable: true })?.members;
-        let ids = members.iter().map(|listed| {
-            let machine = self
-                .machines
-                .iter()
-                .position(|machine| listed.peer_urls == [machine.member.peer_url()]);
-            Ok((machine.context("a member has an unknown URL")?, listed.id))
-        });
-        ids.collect()
-    }
-
-    fn new_key(&mut self) -> String {
-        self.key_count += 1;
-        format!("k{}", self.key_count)
+        let quorum = if of_second {
+            self.oracle.second_quorum(&running)
+        } else {
+            self.oracle.quorum(&running)
+        };
+        Ok(views.into_iter().find(|view| quorum.contains(&view.machine)))
     }
 }

@@ -4,13 +4,15 @@
 //! The oracle reads no file or log of a member, and shares no code with the rules for starting. It
 //! follows *the cluster*: the one that the last repair left, or that the operator has forced since.
 //! Each write has its own key, so the keys that a member returns are its history.
+//!
+//! No step damages the second deployment. Its members must never exit or lose a write, and a running
+//! majority of them must serve.
 
 use std::collections::BTreeSet;
-use std::mem;
 
 use anyhow::{Result, ensure};
 
-use super::plan::MACHINES;
+use super::plan::{CLONE, MACHINES, is_second};
 
 /// Keys, each after the revision that wrote it.
 pub(super) type Writes = BTreeSet<(i64, String)>;
@@ -19,6 +21,7 @@ pub(super) type Machines = BTreeSet<usize>;
 
 /// What a member returned in one round. A round first writes through all members, and then reads
 /// from all.
+#[derive(Clone)]
 pub(super) struct View {
     pub(super) machine: usize,
     /// The write that this member acknowledged in the round.
@@ -28,6 +31,12 @@ pub(super) struct View {
     pub(super) header: Header,
     /// Whether the process was started with `--force-new-cluster`.
     pub(super) is_forced: bool,
+    /// Whether the process has warned of a conflict with another cluster.
+    pub(super) has_conflict: bool,
+}
+
+pub(super) fn machines_of(views: &[View]) -> Machines {
+    views.iter().map(|view| view.machine).collect()
 }
 
 impl View {
@@ -52,8 +61,10 @@ enum Role {
     /// It has the cluster's data and members, but may need all other members to start: a copy, or
     /// etcd's files.
     Dormant,
-    /// It is a copy of an intact directory, at an address that the cluster does not list.
-    Elsewhere,
+    /// It was intact until another intact member was forced.
+    Discarded,
+    /// Its member has served in the second deployment.
+    Second,
     /// It is empty, restored or removed, or is from a time when the cluster had other members or
     /// another history.
     #[default]
@@ -75,14 +86,22 @@ pub(super) struct Data {
     era: u32,
     /// Whether its history began with a wipe.
     is_wiped: bool,
-    /// Whether it was forced, and its member has not served since without the flag.
+    /// Whether its history began with a wipe or a restore, and it has not served in the cluster.
+    is_new: bool,
+    /// Whether its member has started empty and alone, and has never listed another member.
+    is_lone: bool,
+    /// Whether its member had `--force-new-cluster`, and has not served since without the flag.
     was_forced: bool,
+    /// Whether it is a copy that its member cannot notice, and has not served in the cluster.
+    pub(super) is_hidden_copy: bool,
 }
 
 impl Data {
     /// Describes an empty or restored directory, from which `members` would form a new cluster.
     pub(super) fn new(writes: Writes, members: Machines) -> Self {
-        Self { is_wiped: writes.is_empty(), writes, members, ..Self::default() }
+        let is_wiped = writes.is_empty();
+        let is_lone = is_wiped && members.len() == 1;
+        Self { is_wiped, is_new: true, is_lone, writes, members, ..Self::default() }
     }
 
     fn is_of_cluster(&self) -> bool {
@@ -95,6 +114,8 @@ pub(super) struct Oracle {
     directories: [Data; MACHINES],
     /// The members of the cluster.
     members: Machines,
+    /// The members of the second deployment.
+    second_members: Machines,
     /// The writes that the cluster has served, and that no step has discarded.
     required: Writes,
     /// The cluster's latest header, unless a step has restored older data since.
@@ -127,19 +148,51 @@ impl Oracle {
         if remaining.is_empty() || (is_current && !remaining.iter().any(knows_latest)) {
             self.header = None;
         }
+        self.consider_hidden_copies();
     }
 
-    /// Records that advice has emptied a directory. Unlike the operator's mistakes, advice may
-    /// discard no write.
-    pub(super) fn on_advised_wipe(&mut self, machine: usize) {
+    /// Gives up the cluster if hidden copies can elect a leader that lacks its latest writes. No
+    /// member can prevent that, and only the control judges the outcome.
+    fn consider_hidden_copies(&mut self) {
+        let is_behind = |machine: &&usize| {
+            let data = &self.directories[**machine];
+            data.is_hidden_copy
+                || data.role == Role::Intact && !self.required.is_subset(&data.writes)
+        };
+        let can_elect = self.directories.iter().any(|data| {
+            data.is_hidden_copy
+                && 2 * data.members.iter().filter(is_behind).count() > data.members.len()
+        });
+        let current = Machines::from_iter(self.members.iter().filter(|it| !is_behind(it)).copied());
+        if !can_elect || !self.quorum(&current).is_empty() {
+            return;
+        }
+        let copies = self.directories.iter().filter(|data| data.is_hidden_copy);
+        let common = copies.map(|data| data.writes.clone()).reduce(|left, right| &left & &right);
+        let common = common.unwrap_or_default();
+        for data in self.first_mut().iter_mut().filter(|data| !data.is_new) {
+            data.writes = &data.writes & &common;
+            data.header = data.header.map(|header| Header { term: 0, revision: 0, ..header });
+        }
+        self.give_up_cluster();
+    }
+
+    /// Records that `machine` was emptied to join the cluster of `views`. Unlike the operator's
+    /// mistakes, advice may discard no write, unless the operator chooses between two clusters that
+    /// both have data, or that a warning has shown to be in conflict.
+    pub(super) fn on_rejoin(&mut self, machine: usize, views: &[View], is_conflict: bool) {
+        let other = Vec::from_iter(views.iter().map(|view| &self.directories[view.machine]));
+        let is_choice = !other.iter().any(|data| data.is_of_cluster())
+            && (is_conflict || !other.iter().any(|data| data.is_wiped));
+        if self.is_of_cluster(machine) && is_choice {
+            self.give_up_cluster();
+        }
         self.directories[machine] = Data::default();
     }
 
-    pub(super) fn on_copy_elsewhere(&mut self, from: usize, to: usize) {
-        let data = self.copy(from);
-        let has_peers = data.role == Role::Intact && data.members.len() > 1;
-        self.directories[to] =
-            Data { role: if has_peers { Role::Elsewhere } else { Role::Foreign }, ..data };
+    pub(super) fn on_second_wiped(&mut self) {
+        self.directories[CLONE..].fill(Data::default());
+        self.second_members.clear();
     }
 
     pub(super) fn on_convert(&mut self) {
@@ -151,8 +204,12 @@ impl Oracle {
     }
 
     pub(super) fn on_add(&mut self, machine: usize) {
-        self.members.insert(machine);
-        self.era += 1;
+        if is_second(machine) {
+            self.second_members.insert(machine);
+        } else {
+            self.members.insert(machine);
+            self.era += 1;
+        }
     }
 
     /// Records that a member has another address, which earlier copies lack.
@@ -166,50 +223,85 @@ impl Oracle {
         self.era += 1;
     }
 
-    /// Records that `machine` has started, and is now one of `running`.
-    pub(super) fn on_start(&mut self, machine: usize, running: &Machines) {
-        // An operator who replaces the data of all members of a list of several has built a rival
-        // on purpose.
-        let listed = &self.directories[machine].members;
-        let is_rebuilt = |member: &usize| {
-            self.directories[*member].role == Role::Foreign && running.contains(member)
-        };
-        if listed.len() > 1 && listed.iter().all(is_rebuilt) && self.quorum(running).is_empty() {
-            self.give_up_cluster();
-        }
+    /// Records that a member has started, and that the machines `running` run now.
+    pub(super) fn on_start(&mut self, running: &Machines) {
         // Copies may now become the cluster, with a history that departs from that in other copies.
         if self.members.is_subset(running) && !self.with_role(Role::Dormant).is_empty() {
             self.era += 1;
         }
     }
 
-    /// Records that `machine` serves alone after `--force-new-cluster`. Unless the flag
-    /// `was_advised`, that discards the writes that this member lacks.
-    pub(super) fn on_force(&mut self, machine: usize, others: &Machines, was_advised: bool) {
-        // A flag that the last start had too may only have been left set, so it need not win
-        // against the others.
-        let is_repeated = mem::replace(&mut self.directories[machine].was_forced, true);
+    /// Checks that `machine` had a reason to exit. No mistake on another machine may stop an intact
+    /// member, unless it has started empty and alone, and a larger cluster with its id lists it.
+    pub(super) fn on_exit(&mut self, machine: usize) -> Result<()> {
+        let role = self.directories[machine].role;
+        ensure!(role != Role::Second, "m{machine} of the second deployment has exited");
+        if role == Role::Intact {
+            let is_displaced = (0..CLONE).any(|other| self.displaces(other, machine));
+            ensure!(is_displaced, "m{machine} has exited, although it is an intact member");
+            self.give_up_cluster();
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_forced_start(&mut self, machine: usize) {
+        self.directories[machine].was_forced = true;
+    }
+
+    /// Records that `machine` has exited instead of obeying `--force-new-cluster`, as release 0.2.0
+    /// does. That alone harms no other member.
+    pub(super) fn on_exit_after_force(&mut self, machine: usize) {
+        if self.is_intact(machine) {
+            self.directories[machine].role = Role::Dormant;
+        }
+    }
+
+    /// Records that `machine` serves alone after `--force-new-cluster`, while `others` were running.
+    /// Unless the flag `was_advised`, that discards the writes that only stopped members have.
+    pub(super) fn on_force(
+        &mut self,
+        machine: usize,
+        others: &Machines,
+        was_advised: bool,
+    ) -> Result<()> {
         if !self.quorum(others).is_empty() {
-            // The flag is no reason to stop a cluster that serves, so the forced member has to
-            // yield.
-            self.directories[machine].role = Role::Foreign;
-        } else if (self.is_of_cluster(machine) && !is_repeated) || was_advised {
-            self.directories.iter_mut().for_each(|data| data.role = Role::Foreign);
+            ensure!(!self.is_of_cluster(machine), "m{machine} was forced beside a majority");
+        } else if self.is_of_cluster(machine) || was_advised {
+            let intact = self.with_role(Role::Intact);
+            let responding = &(&intact & others) | &[machine].into();
+            self.required.retain(|write| {
+                was_advised
+                    || responding.iter().any(|it| self.directories[*it].writes.contains(write))
+            });
+            self.disown_directories();
+            if intact.contains(&machine) {
+                for other in intact {
+                    (self.directories[other].role, self.directories[other].era) =
+                        (Role::Discarded, self.era);
+                }
+            }
             self.directories[machine].role = Role::Intact;
             self.members = Machines::from([machine]);
-            self.era += 1;
-            self.required
-                .retain(|write| was_advised || self.directories[machine].writes.contains(write));
         } else {
             self.give_up_cluster();
         }
+        Ok(())
     }
 
     /// Lets either of two clusters win, because the operator has asked for both.
     fn give_up_cluster(&mut self) {
-        self.directories.iter_mut().for_each(|data| data.role = Role::Foreign);
+        self.disown_directories();
         (self.required, self.header) = (Writes::new(), None);
+    }
+
+    fn disown_directories(&mut self) {
+        self.first_mut().iter_mut().for_each(|data| data.role = Role::Foreign);
         self.era += 1;
+    }
+
+    /// Returns the directories of the first deployment.
+    fn first_mut(&mut self) -> &mut [Data] {
+        &mut self.directories[..CLONE]
     }
 
     /// Records that a repair of `machines` begins. Whichever data wins, it must keep the writes
@@ -217,15 +309,8 @@ impl Oracle {
     pub(super) fn on_repair(&mut self, machines: &Machines) {
         let mut foreign =
             Vec::from_iter(machines.iter().map(|machine| &self.directories[*machine]));
-        foreign.retain(|data| data.role == Role::Foreign && !data.members.is_empty());
+        foreign.retain(|data| !data.is_of_cluster() && !data.members.is_empty());
         let may_start_empty = foreign.iter().any(|data| data.is_wiped && data.members != *machines);
-        // A member that was restored alone may win against a cluster that has lost its majority
-        // permanently.
-        if foreign.iter().any(|data| !data.is_wiped && data.members.len() == 1)
-            && self.quorum(machines).is_empty()
-        {
-            self.give_up_cluster();
-        }
         // Members that have yielded no longer report their data, so they cannot stop a wiped
         // member.
         if may_start_empty {
@@ -244,7 +329,7 @@ impl Oracle {
             self.era += 1;
             self.members = views[0].members.clone();
         }
-        self.directories.iter_mut().for_each(|data| data.role = Role::Foreign);
+        self.first_mut().iter_mut().for_each(|data| data.role = Role::Foreign);
         views.iter().for_each(|view| self.directories[view.machine].role = Role::Intact);
         self.check_round(views)
     }
@@ -256,17 +341,28 @@ impl Oracle {
         self.directories[machine].is_of_cluster()
     }
 
-    /// Returns whether `machine` has a reason to exit. No mistake on another machine may stop an
-    /// intact member.
-    pub(super) fn may_exit(&self, machine: usize) -> bool {
-        self.directories[machine].role != Role::Intact
+    pub(super) fn is_intact(&self, machine: usize) -> bool {
+        self.directories[machine].role == Role::Intact
+    }
+
+    /// Returns whether `machine` may have used up `--force-new-cluster`.
+    pub(super) fn was_forced(&self, machine: usize) -> bool {
+        self.directories[machine].was_forced
+    }
+
+    pub(super) fn second_members(&self) -> &Machines {
+        &self.second_members
     }
 
     /// Returns the intact members among `running` if they are a majority, and otherwise none. These
     /// must serve.
     pub(super) fn quorum(&self, running: &Machines) -> Machines {
-        let intact = &self.with_role(Role::Intact) & running;
-        if 2 * intact.len() > self.members.len() { intact } else { Machines::new() }
+        majority(&self.with_role(Role::Intact) & running, &self.members)
+    }
+
+    /// Like [`Self::quorum`], but for the second deployment.
+    pub(super) fn second_quorum(&self, running: &Machines) -> Machines {
+        majority(&self.second_members & running, &self.second_members)
     }
 
     /// Returns whether every member has the cluster's data, even if only as a copy, and is among
@@ -279,8 +375,18 @@ impl Oracle {
                 .all(|member| self.is_of_cluster(*member) && started.contains(member))
     }
 
-    /// Returns whether all of `machines` are empty or restored, but not all in the same way, or
-    /// cannot form a cluster.
+    /// Returns those of `machines` that were wiped or restored, unless all of them were in the same
+    /// way, and can therefore form a cluster.
+    pub(super) fn lost_directories(&self, machines: &Machines) -> Machines {
+        let all = Vec::from_iter(machines.iter().map(|machine| &self.directories[*machine]));
+        let is_uniform =
+            all.iter().all(|data| {
+                data.is_new && data.members == *machines && data.is_wiped == all[0].is_wiped
+            }) && all.iter().all(|data| data.header.is_some() || data.writes == all[0].writes);
+        machines.iter().filter(|it| !is_uniform && self.directories[**it].is_new).copied().collect()
+    }
+
+    /// Returns whether all of `machines` are empty or restored, and cannot form a cluster.
     pub(super) fn needs_rebuild(&self, machines: &Machines) -> bool {
         let all = Vec::from_iter(machines.iter().map(|machine| &self.directories[*machine]));
         all.iter().all(|data| data.header.is_none())
@@ -306,8 +412,14 @@ impl Oracle {
             let data = &mut self.directories[view.machine];
             data.writes.insert(view.written.clone());
             data.was_forced = view.is_forced;
+            data.is_lone &= view.members.len() == 1;
             check_continues(view, &data.writes, data.header, "its directory")?;
-            if known.iter().any(|other| other.agrees_with(view)) {
+            if is_second(machine) {
+                let has_merged =
+                    views.iter().any(|other| !is_second(other.machine) && other.agrees_with(view));
+                ensure!(!has_merged, "m{machine} serves the data of the first deployment");
+                data.role = Role::Second;
+            } else if known.iter().any(|other| other.agrees_with(view)) {
                 check_continues(view, &required, header, "the cluster")?;
                 ensure!(
                     view.members == self.members,
@@ -317,7 +429,8 @@ impl Oracle {
                 );
                 self.required.extend(view.writes.iter().cloned());
                 self.header = Some(view.header);
-                (data.role, data.era, data.is_wiped) = (Role::Intact, self.era, false);
+                (data.role, data.era) = (Role::Intact, self.era);
+                (data.is_wiped, data.is_new, data.is_hidden_copy) = (false, false, false);
             }
             (data.writes, data.members, data.header) =
                 (view.writes.clone(), view.members.clone(), Some(view.header));
@@ -329,28 +442,29 @@ impl Oracle {
     pub(super) fn check_settled(&self, views: &[View], running: &Machines) -> Result<()> {
         for view in views {
             let machine = view.machine;
-            let data = &self.directories[view.machine];
-            for other in views.iter().filter(|other| !other.agrees_with(view)) {
-                let is_source = data.role == Role::Elsewhere
-                    && data.era == self.era
-                    && self.is_of_cluster(other.machine);
+            let data = &self.directories[machine];
+            let is_listed_rival =
+                |other: &&View| view.members.contains(&other.machine) && !other.agrees_with(view);
+            for other in views.iter().filter(is_listed_rival) {
+                let rival = other.machine;
+                let is_discarded = data.role == Role::Discarded && data.era == self.era;
                 ensure!(
-                    !view.members.contains(&other.machine) && !is_source,
-                    "m{machine} and m{} serve different histories",
-                    other.machine
+                    !(is_discarded && self.is_intact(rival)),
+                    "m{machine} serves, although m{rival} was forced out of its cluster"
+                );
+                ensure!(
+                    view.has_conflict || other.has_conflict,
+                    "m{machine} and m{rival} serve different histories, and neither warns"
                 );
             }
-        }
-        let serving = Machines::from_iter(views.iter().map(|view| view.machine));
-        for witness in &self.with_role(Role::Intact) & running {
-            for machine in &(&self.directories[witness].members & &self.members) & &serving {
+            for witness in &self.with_role(Role::Intact) & running {
                 ensure!(
-                    !self.directories[machine].is_wiped,
+                    !(self.members.contains(&machine) && self.displaces(witness, machine)),
                     "m{machine} serves a wiped store, although m{witness} runs"
                 );
             }
         }
-        let missing = &self.quorum(running) - &serving;
+        let missing = &(&self.quorum(running) | &self.second_quorum(running)) - &machines_of(views);
         ensure!(
             missing.is_empty(),
             "a majority is intact and running, but {missing:?} do not serve"
@@ -358,9 +472,25 @@ impl Oracle {
         Ok(())
     }
 
+    /// Returns whether `machine` has started empty and alone, and `other` lists it in a larger
+    /// cluster with the same id.
+    fn displaces(&self, other: usize, machine: usize) -> bool {
+        let [other, lone] = [other, machine].map(|machine| &self.directories[machine]);
+        let cluster = |data: &Data| data.header.map(|header| header.cluster);
+        lone.is_lone
+            && other.members.len() > 1
+            && other.members.contains(&machine)
+            && cluster(other) == cluster(lone)
+    }
+
     fn with_role(&self, role: Role) -> Machines {
         (0..MACHINES).filter(|machine| self.directories[*machine].role == role).collect()
     }
+}
+
+/// Returns `machines` if they are a majority of `members`, and otherwise none.
+fn majority(machines: Machines, members: &Machines) -> Machines {
+    if 2 * machines.len() > members.len() { machines } else { Machines::new() }
 }
 
 /// Checks that `view` continues the history of `source`, which had `writes` and `header`.

@@ -1,8 +1,8 @@
 //! The steps of a careless operator, as text such as `bootstrap 0 1 2, repair, kill 1 2, force 0`.
 //!
-//! A generated plan builds a cluster, and then has two *incidents*. Each is a procedure that
-//! operators really use, with random mistakes in it, and ends with a repair. Half of the plans then
-//! change addresses. The seed determines the steps, but not the timing of the processes.
+//! A generated plan builds a cluster, and then has one or two *incidents*. Each is a procedure that
+//! operators really use, with random mistakes in it, and ends with a repair. Some plans then change
+//! addresses. The seed determines the steps, but not the timing of the processes.
 
 use std::fmt::{self, Display};
 use std::str::FromStr;
@@ -15,16 +15,23 @@ use rand::{RngExt, SeedableRng};
 
 use self::Action::*;
 
-/// The number of machines. Each has its own name, addresses and data directory.
-pub(super) const MACHINES: usize = 6;
-/// The machine that never becomes a member. [`Action::ForceElsewhere`] uses it.
-pub(super) const SPARE: usize = MACHINES - 1;
+/// The number of machines. Each has its own addresses and data directory.
+pub(super) const MACHINES: usize = 8;
+/// The first machine of the second deployment, which is either a forced copy of the first or an
+/// unrelated cluster. Steps may only bootstrap, add, start, stop and kill its members.
+pub(super) const CLONE: usize = 5;
+
+pub(super) fn is_second(machine: usize) -> bool {
+    machine >= CLONE
+}
 
 /// What a step does to each of its machines, in their order. An action that replaces a directory
 /// first kills the member. An action that is impossible, such as putting back a copy that was never
 /// made, is skipped.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 pub(super) enum Action {
+    /// Makes all members require certificates from their peers. It must be the first step.
+    UseTls,
     /// Selects etcd for all later starts.
     UseEtcd,
     /// Selects `kv_etcd` for all later starts.
@@ -42,16 +49,31 @@ pub(super) enum Action {
     /// Restarts the member at a new peer URL, and only then runs `etcdctl member update`, through
     /// that member.
     MoveUnannounced,
+    /// Kills the member. Until its next start, its peer address leads to [`CLONE`], as a name does
+    /// whose IP address has been given to another machine.
+    ReuseAddress,
+    /// Restarts the member and [`CLONE`] with each other's peer URL, if both are alone in their
+    /// clusters. Neither gets a `member update`.
+    SwapAddress,
     Start,
     /// Sends SIGTERM.
     Stop,
     /// Sends SIGKILL.
     Kill,
+    /// Restarts the member with the flags of its last start whenever it has exited or was killed,
+    /// until the operator stops it, replaces its directory or has to repair something.
+    Supervise,
+    /// Stops the member, and writes several megabytes that it will have to catch up on.
+    Lag,
     /// Deletes the data directory.
     Wipe,
     /// Copies the data directory as a volume snapshot does. Clients write during and between the
     /// copies.
     Copy,
+    /// Like `Copy`, but as a snapshot of the whole disk, which leaves no trace in the files.
+    CopyDisk,
+    /// Starts the member, and copies its data directory while it is catching up.
+    CopyLagging,
     /// Replaces the data directory by its latest copy.
     PutBack,
     /// Runs `etcdctl snapshot save`.
@@ -62,10 +84,13 @@ pub(super) enum Action {
     RestoreAlone,
     /// Restarts the member with `--force-new-cluster`.
     Force,
-    /// Copies the data directory to the spare machine, and starts that with `--force-new-cluster`.
+    /// Wipes the second deployment, copies the data directory to [`CLONE`], and starts that with
+    /// `--force-new-cluster`.
     ForceElsewhere,
     /// Writes and reads through each member that serves, until the oracle is satisfied.
     Write,
+    /// Gives the members time to notice each other, and then writes.
+    Wait,
     /// Starts all members, and follows their advice until all serve.
     Repair,
 }
@@ -84,8 +109,12 @@ impl Plan {
             steps: Vec::new(),
             size: 0,
             is_converting: false,
+            has_second: false,
         };
-        generator.is_converting = generator.random.random_bool(0.2);
+        if generator.random.random_bool(0.15) {
+            generator.push(UseTls, &[]);
+        }
+        generator.is_converting = generator.random.random_bool(0.1);
         if generator.is_converting {
             generator.push(UseEtcd, &[]);
         }
@@ -96,8 +125,12 @@ impl Plan {
             Generator::any_procedure
         });
         generator.is_converting = false;
-        generator.incident(Generator::any_procedure);
-        if generator.random.random_bool(0.5) {
+        if generator.random.random_bool(0.25) {
+            generator.incident(Generator::any_procedure);
+        }
+        if generator.size == 1 {
+            generator.swap();
+        } else if generator.random.random_bool(0.15) {
             generator.moves();
         }
         Self(generator.steps)
@@ -110,6 +143,8 @@ struct Generator {
     /// The machines below this number have been members.
     size: usize,
     is_converting: bool,
+    /// Whether a step may have created a second deployment.
+    has_second: bool,
 }
 
 impl Generator {
@@ -151,6 +186,9 @@ impl Generator {
             self.steps.extend(later);
         }
         self.push(Repair, &[]);
+        if self.has_second {
+            self.push(Wait, &[]);
+        }
     }
 
     fn mistake(&mut self) {
@@ -159,19 +197,24 @@ impl Generator {
             Stop,
             Kill,
             Wipe,
+            Supervise,
             Copy,
+            CopyDisk,
             PutBack,
             Restore,
             RestoreAlone,
             Force,
             ForceElsewhere,
+            ReuseAddress,
             Add,
             Remove,
         ];
         // A member that loses its data before the conversion has to be replaced under etcd, which
         // is not under test.
         if self.is_converting {
-            actions.retain(|action| ![Wipe, PutBack, Restore, RestoreAlone].contains(action));
+            actions.retain(|action| {
+                ![Wipe, PutBack, Restore, RestoreAlone, Supervise].contains(action)
+            });
         }
         let action = self.choose(&actions);
         self.on_one(action);
@@ -180,7 +223,7 @@ impl Generator {
 
     /// Changes addresses while other members are down, and then lets different majorities run.
     fn moves(&mut self) {
-        for _ in 0..self.choose(&[1, 2, 3]) {
+        for _ in 0..self.choose(&[1, 1, 2]) {
             let absent = &self.shuffled()[..(self.size - 1) / 2];
             let action = self.choose(&[Stop, Kill]);
             self.push(action, absent);
@@ -191,6 +234,16 @@ impl Generator {
             self.push(Write, &[]);
             self.push(Repair, &[]);
         }
+    }
+
+    /// Lets a single member swap its address with the single member of another deployment.
+    fn swap(&mut self) {
+        if !self.has_second {
+            self.push(Bootstrap, &[CLONE]);
+            self.push(Write, &[]);
+        }
+        self.push(SwapAddress, &[0]);
+        self.push(Wait, &[]);
     }
 
     fn conversion(&mut self) {
@@ -204,11 +257,10 @@ impl Generator {
     }
 
     fn any_procedure(&mut self) {
-        match self.random.random_range(0..10) {
+        match self.random.random_range(0..18) {
             0 | 1 => {
                 self.outage();
-                let action = self.choose(&[Force, Force, Force, ForceElsewhere]);
-                self.on_one(action);
+                self.on_one(Force);
             }
             2 => {
                 // In a cluster that has grown, the first member's flags and oldest copy list no
@@ -224,7 +276,8 @@ impl Generator {
                 self.on_some(Wipe);
             }
             4 | 5 => {
-                self.on_all(Copy);
+                let action = self.choose(&[Copy, Copy, CopyDisk]);
+                self.on_all(action);
                 self.roll_back(PutBack);
             }
             6 | 7 => {
@@ -236,8 +289,75 @@ impl Generator {
                 self.on_one(Remove);
                 self.grow();
             }
+            9 | 10 => self.restore_without_later_writes(),
+            11 => self.restore_with_lagging_member(),
+            12 | 13 => {
+                // The first site returns to an old backup after the second has taken over.
+                self.push(Save, &[]);
+                self.second_deployment();
+                let action = self.choose(&[Restore, Restore, Wipe, Start]);
+                self.on_all(action);
+            }
+            14 | 15 => {
+                self.second_deployment();
+                self.push(Repair, &[]);
+                self.on_one(ReuseAddress);
+                self.push(Wait, &[]);
+            }
+            16 => self.supervised_force(),
             _ => (0..4).for_each(|_| self.mistake()),
         }
+    }
+
+    /// Copies some members under writes and the others during an outage, and puts all copies back.
+    /// Together they have every write.
+    fn restore_without_later_writes(&mut self) {
+        let action = self.choose(&[Copy, CopyDisk, CopyDisk]);
+        let machines = self.shuffled();
+        let (early, late) = machines.split_at(self.choose(&[0, 1, 1, 1, 2]).min(self.size - 1));
+        self.push(action, early);
+        self.push(Write, &[]);
+        self.on_all(Stop);
+        self.push(action, late);
+        self.on_all(PutBack);
+    }
+
+    /// Puts back copies of all members, of which the latest has the shortest log.
+    fn restore_with_lagging_member(&mut self) {
+        let machines = self.shuffled();
+        let (lagging, others) = machines.split_at(1);
+        self.push(Lag, lagging);
+        self.push(Copy, others);
+        self.push(Write, &[]);
+        self.push(CopyLagging, lagging);
+        self.on_all(Kill);
+        self.on_all(PutBack);
+    }
+
+    /// Forces a member by mistake, and restarts another one while that flag is still set.
+    fn supervised_force(&mut self) {
+        let machines = self.shuffled();
+        self.push(Supervise, &machines[..1]);
+        self.push(Force, &machines[..1]);
+        self.push(Write, &[]);
+        self.push(Stop, &machines[self.size - 1..]);
+        if self.random.random_bool(0.5) {
+            self.push(Kill, &machines[..1]);
+        }
+        self.push(Wait, &[]);
+    }
+
+    /// Creates an unrelated cluster, or forces a copy during an outage and may let it grow.
+    fn second_deployment(&mut self) {
+        let machines = Vec::from_iter(CLONE..CLONE + self.choose(&[1, 2, 2, 3]));
+        if self.has_second || self.random.random_bool(0.7) {
+            self.outage();
+            self.on_one(ForceElsewhere);
+            self.push(Add, &machines[1..]);
+        } else {
+            self.push(Bootstrap, &machines);
+        }
+        self.push(Write, &[]);
     }
 
     /// Returns all members, or only some, to a backup.
@@ -261,7 +381,7 @@ impl Generator {
     }
 
     fn grow(&mut self) {
-        if self.size < SPARE {
+        if self.size < CLONE {
             self.push(Add, &[self.size]);
             self.size += 1;
         }
@@ -290,6 +410,7 @@ impl Generator {
     }
 
     fn push(&mut self, action: Action, machines: &[usize]) {
+        self.has_second |= action == ForceElsewhere || machines.contains(&CLONE);
         self.steps.push(Step { action, machines: machines.to_vec() });
     }
 

@@ -11,12 +11,12 @@ use rustix::process::Signal;
 use testkit::setup::eventually;
 
 use super::advice::Advice;
-use super::machine::{self, FORCE, Machine, POLL};
+use super::control::Exception;
+use super::machine::{CONFLICT, FORCE, Machine, POLL};
 use super::operator::Operator;
-use super::oracle::{Machines, View};
-use super::plan::MACHINES;
+use super::oracle::{Machines, View, machines_of};
+use super::plan::CLONE;
 use crate::harness::output_of;
-use crate::peer_port::survey;
 
 /// How long the operator lets the members try before following advice that is meant for a wait that
 /// does not end.
@@ -24,15 +24,14 @@ const STUCK_AFTER: Duration = Duration::from_secs(4);
 /// The shortest time between two restarts of a member.
 const RESTART_PAUSE: Duration = Duration::from_secs(2);
 /// Advice that takes more interventions than this leads in a circle.
-const MAX_INTERVENTIONS: usize = 2 * MACHINES;
+const MAX_INTERVENTIONS: usize = 2 * CLONE + 2;
 
 /// What a repair does next.
 enum Next {
     Finish,
     /// Follow the advice of this machine.
     Follow(usize, Advice),
-    /// Choose between clusters that do not list each other's members. No member can make that
-    /// choice.
+    /// Choose between clusters that all serve. No member can make that choice.
     Merge,
     /// Build a new cluster, because no member has any data left beyond that in the snapshot.
     Rebuild,
@@ -43,14 +42,15 @@ enum Next {
 
 impl Operator {
     pub(super) fn repair(&mut self) -> Result<()> {
-        for machine in self.running()? {
-            if self.machines[machine].is_etcd() && !self.uses_etcd {
+        for machine in self.running_in_first()? {
+            if self.is_unconverted(machine) {
                 self.end(machine, Signal::TERM)?;
             }
         }
         self.start_wanted()?;
+        self.oracle.second_members().clone().into_iter().try_for_each(|it| self.start(it))?;
         // Forgotten processes get their chance to do harm before the operator ends them.
-        if !self.running()?.is_subset(&self.wanted) {
+        if !self.running_in_first()?.is_subset(&self.wanted) {
             // A removed member that has bootstrapped a cluster with the others is needed again.
             let views = self.settle()?;
             for view in &views {
@@ -61,13 +61,19 @@ impl Operator {
                     self.wanted.insert(view.machine);
                 }
             }
-            (&self.running()? - &self.wanted)
+            (&self.running_in_first()? - &self.wanted)
                 .into_iter()
                 .try_for_each(|machine| self.end(machine, Signal::KILL))?;
         }
         self.oracle.on_repair(&self.wanted);
         for _ in 0..MAX_INTERVENTIONS {
-            match self.wait_for_next()? {
+            let mut next = self.wait_for_next()?;
+            if self.compare_with_etcd(&next.1)? {
+                next = self.wait_for_next()?;
+            }
+            // The operator now takes over from the supervisors, and removes their flags.
+            self.supervised.clear();
+            match next {
                 (Next::Finish, views) => {
                     self.was_etcd_killed = false;
                     return self.oracle.on_repaired(&views);
@@ -76,7 +82,7 @@ impl Operator {
                     self.follow(machine, advice, &views)
                         .with_context(|| format!("the advice of m{machine} does not work"))?;
                 }
-                (Next::Merge, views) => self.merge(&views)?,
+                (Next::Merge, views) => self.merge(views)?,
                 (Next::Recall(machines), _) => self.wanted.extend(machines),
                 (Next::Rebuild, _) => self.rebuild()?,
             }
@@ -84,8 +90,45 @@ impl Operator {
         bail!("the members do not all serve after {MAX_INTERVENTIONS} interventions")
     }
 
+    /// Fails if etcd does better than the members have done without help, as `views` show. Returns
+    /// whether etcd has run, which takes long enough to outdate `views`.
+    fn compare_with_etcd(&mut self, views: &[View]) -> Result<bool> {
+        let mut worse = &self.wanted - &self.fleet.with_all_writes(views);
+        let Some(control) = self.control.take_if(|_| !worse.is_empty()) else { return Ok(false) };
+        for machine in worse.clone() {
+            let exception =
+                Exception::of_repair(machine, &self.wanted, &self.oracle, self.has_used_etcd);
+            if let Some(exception) = exception {
+                self.note(format!("  m{machine} may do worse than etcd: {exception:?}"));
+                worse.remove(&machine);
+            }
+        }
+        if worse.is_empty() {
+            return Ok(false);
+        }
+        self.was_compared = true;
+        let better = control.reliable(&self.wanted, worse.clone())?;
+        self.note(format!("  {worse:?} need help or lack a write; etcd succeeds on {better:?}"));
+        // The members may only have been slow.
+        let began = Instant::now();
+        while !better.is_empty() {
+            self.start_wanted()?;
+            let views = self.settle()?;
+            let failing = &better - &self.fleet.with_all_writes(&views);
+            if failing.is_empty() {
+                break;
+            }
+            let claim = "after the same steps, etcd serves with every acknowledged write";
+            let lacking = &failing & &machines_of(&views);
+            ensure!(lacking.is_empty(), "{claim}, but {lacking:?} lack some");
+            ensure!(began.elapsed() < TIMEOUT, "{claim}, but {failing:?} do not serve");
+            thread::sleep(RESTART_PAUSE + began.elapsed() / 2);
+        }
+        Ok(true)
+    }
+
     fn start_wanted(&mut self) -> Result<()> {
-        self.wanted.clone().into_iter().try_for_each(|machine| self.start(machine, &[]))
+        self.wanted.clone().into_iter().try_for_each(|machine| self.start(machine))
     }
 
     /// Restarts members as a supervisor does, until there is something to do. Returns that, and the
@@ -97,7 +140,7 @@ impl Operator {
         self.start_wanted()?;
         loop {
             let views = self.settle()?;
-            let failing = &self.wanted - &views.iter().map(|view| view.machine).collect();
+            let failing = &self.wanted - &machines_of(&views);
             if views.iter().any(|view| !view.agrees_with(&views[0])) {
                 return Ok((Next::Merge, views));
             } else if failing.is_empty() {
@@ -105,7 +148,7 @@ impl Operator {
             } else if failing != failed_before {
                 (changed_at, failed_before) = (Instant::now(), failing.clone());
                 // Earlier warnings describe a time when the other members were in another state.
-                self.machines.iter_mut().for_each(Machine::skip_warnings);
+                self.fleet.machines.iter_mut().for_each(Machine::skip_warnings);
             }
             if views.is_empty() && self.oracle.is_complete(&self.wanted) && !self.was_etcd_killed {
                 ensure!(
@@ -135,7 +178,7 @@ impl Operator {
     }
 
     fn ready(&self, machines: &Machines) -> usize {
-        machines.iter().filter(|machine| self.machines[**machine].is_ready()).count()
+        machines.iter().filter(|machine| self.fleet[**machine].is_ready()).count()
     }
 
     /// Reads the messages of the `failing` members, and returns what to do after having `waited`,
@@ -146,8 +189,8 @@ impl Operator {
         }
         let mut ways = Vec::new();
         for &machine in failing {
-            let has_exited = !self.machines[machine].member.is_running();
-            let message = self.machines[machine].message().unwrap_or_default();
+            let has_exited = !self.fleet[machine].member.is_running();
+            let message = self.fleet[machine].message().unwrap_or_default();
             for (rank, way) in (1..).zip(Advice::parse(&message)) {
                 // A member may have yielded to a process that is gone, and know nothing of the
                 // cluster that serves now.
@@ -180,56 +223,60 @@ impl Operator {
         self.note(format!("  following m{machine}: {advice:?}"));
         self.advice_count += 1;
         let joins = advice.needs_cluster();
+        let is_conflict = self.conflict_advice(machine).is_some();
         let (commands, flags) = match advice {
             Advice::Run { commands, flags } => (commands, flags),
             Advice::StartAlone => {
-                self.running()?.into_iter().try_for_each(|other| self.end(other, Signal::TERM))?;
-                self.start(machine, &[])?;
-                return self.machines[machine].wait_until_ready();
+                self.running_in_first()?
+                    .into_iter()
+                    .try_for_each(|other| self.end(other, Signal::TERM))?;
+                self.start(machine)?;
+                return self.fleet[machine].wait_until_ready();
             }
             Advice::RerunEtcd => return self.rerun_etcd(),
             Advice::Force { address, stops_others } => {
                 if stops_others {
-                    self.running()?
+                    self.running_in_first()?
                         .into_iter()
                         .try_for_each(|machine| self.end(machine, Signal::TERM))?;
                 }
                 let target = self
+                    .fleet
                     .machines
                     .iter()
                     .position(|other| other.member.peer_url().ends_with(&address));
                 let target = target.context("no member has that address")?;
-                if self.machines[target].is_forced {
+                if self.fleet[target].is_forced {
                     self.end(target, Signal::TERM)?;
-                    self.start(target, &[])?;
-                    let member = &self.machines[target].member;
+                    self.start(target)?;
+                    let member = &self.fleet[target].member;
+                    let outcome = member.data_dir().join("member/kvstore/forced");
                     eventually("a start without the flag", || {
-                        (survey(member).is_ok() || !member.is_running()).then_some(())
+                        (!outcome.exists() || !member.is_running()).then_some(())
                     })?;
                 }
                 return self.force(target, true);
             }
         };
         self.end(machine, Signal::TERM)?;
-        let endpoints = Vec::from_iter(
-            views.iter().map(|view| self.machines[view.machine].member.client_url()),
-        );
+        let endpoints =
+            Vec::from_iter(views.iter().map(|view| self.fleet[view.machine].member.client_url()));
         for command in commands {
             let mut shell = Command::new("sh");
-            shell.args(["-c", &command]).current_dir(&self.machines[machine].member.directory);
+            shell.args(["-c", &command]).current_dir(&self.fleet[machine].member.directory);
             shell.envs([("ETCDCTL_DIAL_TIMEOUT", "30s"), ("ETCDCTL_COMMAND_TIMEOUT", "30s")]);
             output_of(shell.env("ETCDCTL_ENDPOINTS", endpoints.join(","))).context(command)?;
         }
         if flags == [FORCE] {
             return self.force(machine, true);
         }
-        self.machines[machine].member.options.extend(flags);
+        self.fleet[machine].member.options.extend(flags);
         if joins {
-            self.machines[machine].bootstraps.clear();
-            self.oracle.on_advised_wipe(machine);
+            self.fleet[machine].bootstraps.clear();
+            self.oracle.on_rejoin(machine, views, is_conflict);
             self.oracle.on_add(machine);
-            self.start(machine, &[])?;
-            self.machines[machine].wait_until_ready()?;
+            self.start(machine)?;
+            self.fleet[machine].wait_until_ready()?;
         }
         Ok(())
     }
@@ -239,35 +286,55 @@ impl Operator {
         let mut machines = self.wanted.clone();
         machines.iter().try_for_each(|machine| self.end(*machine, Signal::TERM))?;
         machines.retain(|machine| {
-            self.machines[*machine].member.data_dir().join("member/snap/db").is_file()
+            self.fleet[*machine].member.data_dir().join("member/snap/db").is_file()
         });
         machines
             .iter()
-            .try_for_each(|machine| self.machines[*machine].spawn("etcd".as_ref(), &[]))?;
-        machines.iter().try_for_each(|machine| self.machines[*machine].wait_until_ready())?;
+            .try_for_each(|machine| self.fleet[*machine].spawn("etcd".as_ref(), false))?;
+        machines.iter().try_for_each(|machine| self.fleet[*machine].wait_until_ready())?;
         self.settle()?;
         machines.iter().try_for_each(|machine| self.end(*machine, Signal::TERM))?;
         self.was_etcd_killed = false;
         Ok(())
     }
 
-    /// Keeps one of the clusters in `views`, and adds the members of the others to it.
-    fn merge(&mut self, views: &[View]) -> Result<()> {
-        let kept = views.iter().max_by_key(|view| {
-            (self.oracle.is_of_cluster(view.machine), self.oracle.has_required(view))
+    /// Keeps one of the clusters in `views`, and moves a member of another one into it.
+    fn merge(&mut self, views: Vec<View>) -> Result<()> {
+        let best = views.iter().max_by_key(|view| {
+            let size = view.members.len();
+            (self.oracle.is_of_cluster(view.machine), self.oracle.has_required(view), size)
         });
-        let kept = kept.context("no member serves")?;
-        self.note(format!("  keeping the cluster of m{}", kept.machine));
-        let others = Vec::from_iter(
-            views.iter().filter(|view| !view.agrees_with(kept)).map(|view| view.machine),
-        );
+        let best = best.context("no member serves")?.clone();
+        self.note(format!("  keeping the cluster of m{}", best.machine));
+        let (kept, others): (Vec<_>, Vec<_>) =
+            views.into_iter().partition(|view| view.agrees_with(&best));
+        // With a third side, a warning might be about the wrong one.
+        let has_two_sides = others.iter().all(|view| view.agrees_with(&others[0]))
+            && self.wanted.is_subset(&(&machines_of(&kept) | &machines_of(&others)));
+        let machine = others[0].machine;
+        if let Some(advice) = self.conflict_advice(machine).filter(|_| has_two_sides) {
+            return self
+                .follow(machine, advice, &kept)
+                .with_context(|| format!("the advice of m{machine} does not work"));
+        }
+        // Without a warning, the members that lose their quorum would not say how to join.
+        let others = machines_of(&others);
         others.iter().try_for_each(|machine| self.end(*machine, Signal::KILL))?;
         for machine in others {
-            machine::delete(&self.machines[machine].member.data_dir())?;
-            self.oracle.on_advised_wipe(machine);
-            self.add_through(kept, machine)?;
-            self.machines[machine].wait_until_ready()?;
+            self.fleet[machine].wipe()?;
+            self.oracle.on_rejoin(machine, &kept, true);
+            if best.members.contains(&machine) {
+                self.fleet.remove_member(best.machine, machine)?;
+            }
+            self.add_through(&best, machine)?;
+            self.fleet[machine].wait_until_ready()?;
         }
         Ok(())
+    }
+
+    /// Returns the commands for joining another cluster, if `machine` has warned of a conflict.
+    fn conflict_advice(&self, machine: usize) -> Option<Advice> {
+        let message = self.fleet[machine].message().filter(|text| text.starts_with(CONFLICT))?;
+        Advice::parse(&message).into_iter().flatten().find(Advice::needs_cluster)
     }
 }

@@ -1,0 +1,125 @@
+//! Uses etcd as the control: wherever etcd, after the same steps, serves with every acknowledged
+//! write, `kv_etcd` must do so too, with no further step. [`Exception`] lists where it need not.
+//!
+//! Only a repair in which a member of `kv_etcd` needs the operator, or lacks a write, can break
+//! that claim. etcd therefore runs only then, and only for the first such repair of a plan, because
+//! the advice that the operator follows from there on means nothing to etcd.
+
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+
+use super::fleet::Fleet;
+use super::machine::{GRACE, POLL};
+use super::oracle::{Machines, Oracle, View, machines_of};
+
+/// etcd counts as better only if it succeeds this many times in a row. After a rollback, its
+/// outcome depends on which member happens to win an election, and an operator cannot rely on luck.
+const REPLAYS: usize = 5;
+/// How long clients wait for a member of etcd. If that is too short, etcd only looks worse.
+const ETCD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The situations in which etcd may serve with every write, while `kv_etcd` needs the operator.
+/// `docs/reference/starting.md` has the same list.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Exception {
+    /// A member's directory was wiped, or replaced by `etcdutl snapshot restore`, and the other
+    /// directories were not replaced in the same way. etcd may let that member vote under its old
+    /// id, although it has forgotten its votes and the writes that it has acknowledged, so whether
+    /// a write survives depends on the next election. `kv_etcd` requires that the member is removed
+    /// and added again. If the intact members are no majority, they need a force.
+    LostDirectory,
+    /// A copy is forced on another machine, while a member of its cluster runs, or after the
+    /// original has used up the flag. etcd always obeys, and so splits a cluster that works.
+    /// `kv_etcd` may reject the flag, and the copy then exits.
+    RejectedClone,
+    /// The members began as etcd. A conversion needs all members and their complete files, whereas
+    /// for etcd the same steps are an ordinary restart.
+    Conversion,
+}
+
+impl Exception {
+    /// Returns the exception that lets `machine`, which is one of `wanted`, need a repair.
+    pub(super) fn of_repair(
+        machine: usize,
+        wanted: &Machines,
+        oracle: &Oracle,
+        has_used_etcd: bool,
+    ) -> Option<Self> {
+        let lost = oracle.lost_directories(wanted);
+        let has_lost_majority = !lost.is_empty() && oracle.quorum(wanted).is_empty();
+        if has_used_etcd {
+            Some(Self::Conversion)
+        } else {
+            (lost.contains(&machine) || has_lost_majority).then_some(Self::LostDirectory)
+        }
+    }
+
+    /// Returns the exception that lets a forced copy of the intact `source` exit, while the
+    /// machines `running` of its deployment run.
+    pub(super) fn of_clone(source: usize, running: &Machines, oracle: &Oracle) -> Option<Self> {
+        (!running.is_empty() || oracle.was_forced(source)).then_some(Self::RejectedClone)
+    }
+}
+
+type Operation = Box<dyn Fn(&mut Fleet) -> Result<()>>;
+
+/// The operations that the steps have performed so far. A step that was skipped has none.
+#[derive(Default)]
+pub(super) struct Control {
+    operations: Vec<Operation>,
+}
+
+impl Control {
+    pub(super) fn record(&mut self, operation: impl Fn(&mut Fleet) -> Result<()> + 'static) {
+        self.operations.push(Box::new(operation));
+    }
+
+    /// Records that clients have written through `machines`. The replay waits for the same
+    /// machines, because etcd would otherwise lose fewer writes merely by being slower.
+    pub(super) fn record_writes(&mut self, machines: Machines) {
+        self.record(move |fleet| {
+            write_through(fleet, &machines);
+            Ok(())
+        });
+    }
+
+    /// Replays the operations on etcd, and then keeps the `wanted` machines running. Returns those
+    /// of `candidates` that serve with every acknowledged write each time.
+    pub(super) fn reliable(&self, wanted: &Machines, mut candidates: Machines) -> Result<Machines> {
+        for _ in 0..REPLAYS {
+            if candidates.is_empty() {
+                break;
+            }
+            let mut fleet = Fleet::new("etcd".into())?;
+            // If etcd fails an operation, it has needed a further step.
+            candidates = &candidates & &self.replay(&mut fleet, wanted).unwrap_or_default();
+            fleet.shut_down();
+        }
+        Ok(candidates)
+    }
+
+    fn replay(&self, fleet: &mut Fleet, wanted: &Machines) -> Result<Machines> {
+        self.operations.iter().try_for_each(|operation| operation(fleet))?;
+        wanted.iter().try_for_each(|machine| fleet.start(*machine, false))?;
+        let views = write_through(fleet, wanted);
+        Ok(fleet.with_all_writes(&views))
+    }
+}
+
+/// Repeats rounds until each of `machines` responds or has exited, or for [`ETCD_TIMEOUT`]. Returns
+/// the last round.
+fn write_through(fleet: &mut Fleet, machines: &Machines) -> Vec<View> {
+    let began = Instant::now();
+    fleet.wait_for_starts();
+    loop {
+        let views = fleet.round(GRACE);
+        let missing = machines - &machines_of(&views);
+        let is_awaited = missing.iter().any(|machine| fleet[*machine].member.is_running());
+        if !is_awaited || began.elapsed() > ETCD_TIMEOUT {
+            return views;
+        }
+        thread::sleep(10 * POLL);
+    }
+}
