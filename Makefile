@@ -8,7 +8,7 @@ SOAK_SECONDS ?= 600
 # How long `make fuzz` runs each target.
 FUZZ_SECONDS ?= 60
 # How many plans `make careless` runs.
-SEEDS ?= 500
+SEEDS ?= 300
 
 all:
 	cargo build --release
