@@ -34,8 +34,8 @@ pub(super) enum Exception {
     /// original has used up the flag. etcd always obeys, and so splits a cluster that works.
     /// `kv_etcd` may reject the flag, and the copy then exits.
     RejectedClone,
-    /// The members began as etcd. A conversion needs all members and their complete files, whereas
-    /// for etcd the same steps are an ordinary restart.
+    /// A member still has to convert etcd's files. That needs all members and their complete files,
+    /// whereas for etcd the same steps are an ordinary restart.
     Conversion,
 }
 
@@ -45,11 +45,11 @@ impl Exception {
         machine: usize,
         wanted: &Machines,
         oracle: &Oracle,
-        has_used_etcd: bool,
+        is_converting: bool,
     ) -> Option<Self> {
         let lost = oracle.lost_directories(wanted);
         let has_lost_majority = !lost.is_empty() && oracle.quorum(wanted).is_empty();
-        if has_used_etcd {
+        if is_converting {
             Some(Self::Conversion)
         } else {
             (lost.contains(&machine) || has_lost_majority).then_some(Self::LostDirectory)
@@ -86,25 +86,37 @@ impl Control {
     }
 
     /// Replays the operations on etcd, and then keeps the `wanted` machines running. Returns those
-    /// of `candidates` that serve with every acknowledged write each time.
-    pub(super) fn reliable(&self, wanted: &Machines, mut candidates: Machines) -> Result<Machines> {
+    /// of `candidates` that serve with every acknowledged write each time, and a description of the
+    /// last replay.
+    pub(super) fn reliable(
+        &self,
+        wanted: &Machines,
+        mut candidates: Machines,
+    ) -> Result<(Machines, String)> {
+        let mut outcome = String::new();
         for _ in 0..REPLAYS {
+            let mut fleet = Fleet::new("etcd".into())?;
+            let result = self.replay(&mut fleet, wanted);
+            fleet.shut_down();
+            let views = match result {
+                Ok(views) => views,
+                Err(error) => return Ok((Machines::new(), format!("fails a step: {error:#}"))),
+            };
+            let complete = fleet.with_all_writes(&views);
+            outcome =
+                format!("serves on {:?}, with all writes on {complete:?}", machines_of(&views));
+            candidates = &candidates & &complete;
             if candidates.is_empty() {
                 break;
             }
-            let mut fleet = Fleet::new("etcd".into())?;
-            // If etcd fails an operation, it has needed a further step.
-            candidates = &candidates & &self.replay(&mut fleet, wanted).unwrap_or_default();
-            fleet.shut_down();
         }
-        Ok(candidates)
+        Ok((candidates, outcome))
     }
 
-    fn replay(&self, fleet: &mut Fleet, wanted: &Machines) -> Result<Machines> {
+    fn replay(&self, fleet: &mut Fleet, wanted: &Machines) -> Result<Vec<View>> {
         self.operations.iter().try_for_each(|operation| operation(fleet))?;
         wanted.iter().try_for_each(|machine| fleet.start(*machine, false))?;
-        let views = write_through(fleet, wanted);
-        Ok(fleet.with_all_writes(&views))
+        Ok(write_through(fleet, wanted))
     }
 }
 

@@ -107,6 +107,10 @@ impl Machine {
         self.member.program.as_os_str() == "etcd"
     }
 
+    pub(super) fn has_etcd_files(&self) -> bool {
+        self.member.data_dir().join("member/snap/db").is_file()
+    }
+
     pub(super) fn has_had_url(&self, url: &str) -> bool {
         self.member.peer_url() == url || self.former_url.as_deref() == Some(url)
     }

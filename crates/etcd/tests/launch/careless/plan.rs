@@ -226,11 +226,11 @@ impl Generator {
         for _ in 0..self.choose(&[1, 1, 2]) {
             let absent = &self.shuffled()[..(self.size - 1) / 2];
             let action = self.choose(&[Stop, Kill]);
-            self.push(action, absent);
+            self.on_each(action, absent);
             let action = self.choose(&[Move, MoveUnannounced]);
             self.on_some(action);
             self.on_one(Kill);
-            self.push(Start, absent);
+            self.on_each(Start, absent);
             self.push(Write, &[]);
             self.push(Repair, &[]);
         }
@@ -315,7 +315,7 @@ impl Generator {
         let action = self.choose(&[Copy, CopyDisk, CopyDisk]);
         let machines = self.shuffled();
         let (early, late) = machines.split_at(self.choose(&[0, 1, 1, 1, 2]).min(self.size - 1));
-        self.push(action, early);
+        self.on_each(action, early);
         self.push(Write, &[]);
         self.on_all(Stop);
         self.push(action, late);
@@ -327,7 +327,7 @@ impl Generator {
         let machines = self.shuffled();
         let (lagging, others) = machines.split_at(1);
         self.push(Lag, lagging);
-        self.push(Copy, others);
+        self.on_each(Copy, others);
         self.push(Write, &[]);
         self.push(CopyLagging, lagging);
         self.on_all(Kill);
@@ -353,7 +353,7 @@ impl Generator {
         if self.has_second || self.random.random_bool(0.7) {
             self.outage();
             self.on_one(ForceElsewhere);
-            self.push(Add, &machines[1..]);
+            self.on_each(Add, &machines[1..]);
         } else {
             self.push(Bootstrap, &machines);
         }
@@ -407,6 +407,12 @@ impl Generator {
     fn on_all(&mut self, action: Action) {
         let machines = self.shuffled();
         self.push(action, &machines);
+    }
+
+    fn on_each(&mut self, action: Action, machines: &[usize]) {
+        if !machines.is_empty() {
+            self.push(action, machines);
+        }
     }
 
     fn push(&mut self, action: Action, machines: &[usize]) {

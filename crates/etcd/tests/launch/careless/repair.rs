@@ -95,9 +95,11 @@ impl Operator {
     fn compare_with_etcd(&mut self, views: &[View]) -> Result<bool> {
         let mut worse = &self.wanted - &self.fleet.with_all_writes(views);
         let Some(control) = self.control.take_if(|_| !worse.is_empty()) else { return Ok(false) };
+        let is_converting = self.has_used_etcd
+            && self.wanted.iter().any(|machine| self.fleet[*machine].has_etcd_files());
         for machine in worse.clone() {
             let exception =
-                Exception::of_repair(machine, &self.wanted, &self.oracle, self.has_used_etcd);
+                Exception::of_repair(machine, &self.wanted, &self.oracle, is_converting);
             if let Some(exception) = exception {
                 self.note(format!("  m{machine} may do worse than etcd: {exception:?}"));
                 worse.remove(&machine);
@@ -107,8 +109,8 @@ impl Operator {
             return Ok(false);
         }
         self.was_compared = true;
-        let better = control.reliable(&self.wanted, worse.clone())?;
-        self.note(format!("  {worse:?} need help or lack a write; etcd succeeds on {better:?}"));
+        let (better, outcome) = control.reliable(&self.wanted, worse.clone())?;
+        self.note(format!("  {worse:?} need help or lack a write; etcd {outcome}"));
         // The members may only have been slow.
         let began = Instant::now();
         while !better.is_empty() {
@@ -285,9 +287,7 @@ impl Operator {
     fn rerun_etcd(&mut self) -> Result<()> {
         let mut machines = self.wanted.clone();
         machines.iter().try_for_each(|machine| self.end(*machine, Signal::TERM))?;
-        machines.retain(|machine| {
-            self.fleet[*machine].member.data_dir().join("member/snap/db").is_file()
-        });
+        machines.retain(|machine| self.fleet[*machine].has_etcd_files());
         machines
             .iter()
             .try_for_each(|machine| self.fleet[*machine].spawn("etcd".as_ref(), false))?;
