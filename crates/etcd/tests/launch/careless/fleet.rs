@@ -113,8 +113,13 @@ impl Fleet {
     pub(super) fn remove_member(&self, through: usize, machine: usize) -> Result<()> {
         let mut client = self[through].connect(TIMEOUT)?;
         let id = *self.member_ids(through, &mut client)?.get(&machine).context("not a member")?;
-        client.call(&MemberRemoveRequest { id })?;
-        Ok(())
+        match client.call(&MemberRemoveRequest { id }) {
+            // A member of etcd that removes itself may stop before it responds.
+            Err(status) if self[through].is_etcd() && status.message.contains("server stopped") => {
+                Ok(())
+            }
+            result => Ok(result.map(drop)?),
+        }
     }
 
     /// Runs `member update` through `machine`, with that machine's current peer URL.
