@@ -94,7 +94,7 @@ impl Control {
         mut candidates: Machines,
     ) -> Result<(Machines, String)> {
         let mut outcome = String::new();
-        for _ in 0..REPLAYS {
+        for replay in 1..=REPLAYS {
             let mut fleet = Fleet::new("etcd".into())?;
             let result = self.replay(&mut fleet, wanted);
             fleet.shut_down();
@@ -102,9 +102,10 @@ impl Control {
                 Ok(views) => views,
                 Err(error) => return Ok((Machines::new(), format!("fails a step: {error:#}"))),
             };
+            let serving = machines_of(&views);
             let complete = fleet.with_all_writes(&views);
             outcome =
-                format!("serves on {:?}, with all writes on {complete:?}", machines_of(&views));
+                format!("serves on {serving:?}, with all writes on {complete:?} (replay {replay})");
             candidates = &candidates & &complete;
             if candidates.is_empty() {
                 break;
