@@ -237,8 +237,10 @@ impl Oracle {
         let role = self.directories[machine].role;
         ensure!(role != Role::Second, "m{machine} of the second deployment has exited");
         if role == Role::Intact {
-            let is_displaced = (0..CLONE).any(|other| self.displaces(other, machine));
-            ensure!(is_displaced, "m{machine} has exited, although it is an intact member");
+            ensure!(
+                self.is_displaced(machine),
+                "m{machine} has exited, although it is an intact member"
+            );
             self.give_up_cluster();
         }
         Ok(())
@@ -472,8 +474,13 @@ impl Oracle {
         Ok(())
     }
 
-    /// Returns whether `machine` has started empty and alone, and `other` lists it in a larger
-    /// cluster with the same id.
+    /// Returns whether `machine` has started empty and alone, although a larger cluster with the
+    /// same id lists it.
+    pub(super) fn is_displaced(&self, machine: usize) -> bool {
+        (0..CLONE).any(|other| self.displaces(other, machine))
+    }
+
+    /// Like [`Self::is_displaced`], but considers only the directory of `other`.
     fn displaces(&self, other: usize, machine: usize) -> bool {
         let [other, lone] = [other, machine].map(|machine| &self.directories[machine]);
         let cluster = |data: &Data| data.header.map(|header| header.cluster);
