@@ -135,7 +135,8 @@ impl Machine {
     pub(super) fn is_ready(&self) -> bool {
         if !self.member.is_running() {
             return false;
-        } else if self.is_etcd() {
+        }
+        if self.is_etcd() {
             // etcd logs this once it also handles SIGTERM.
             return self.member.log().contains("notifying init daemon");
         }
@@ -187,7 +188,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Waits until the process has written `bytes`, but for at most twice [`GRACE`]. Returns
+    /// Waits until the process has written `bytes`, or until twice [`GRACE`] has passed. Returns
     /// immediately if the system does not report that number.
     pub(super) fn wait_until_written(&self, bytes: usize) {
         let written = || -> Option<usize> {
@@ -220,7 +221,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Returns whether the copy was hidden, or is of a directory that was put back from such a copy.
+    /// Returns whether the copy was hidden, or descends from a copy that was.
     pub(super) fn is_copy_hidden(&self) -> bool {
         let origin = self.copy_path().join(ORIGIN);
         origin.parent().is_some_and(Path::exists) && !origin.exists()
@@ -241,7 +242,7 @@ impl Machine {
         self.member.signal(Signal::CONT)
     }
 
-    /// Replaces the data directory by a restore of `snapshot`, for the members in `initial_cluster`.
+    /// Replaces the data directory by `snapshot`, restored for the members in `initial_cluster`.
     pub(super) fn restore(&self, snapshot: &Path, initial_cluster: &str) -> Result<()> {
         self.wipe()?;
         let mut command = Command::new("etcdutl");

@@ -5,8 +5,8 @@
 //! follows *the cluster*: the one that the last repair left, or that the operator has forced since.
 //! Each write has its own key, so the keys that a member returns are its history.
 //!
-//! No step damages the second deployment. Its members must never exit or lose a write, and a running
-//! majority of them must serve.
+//! No step damages the second deployment. Its members must never exit or lose a write, and a
+//! running majority of them must serve.
 
 use std::collections::BTreeSet;
 
@@ -258,7 +258,7 @@ impl Oracle {
         }
     }
 
-    /// Records that `machine` serves alone after `--force-new-cluster`, while `others` were running.
+    /// Records that `machine` serves alone after `--force-new-cluster`, while `others` ran.
     /// Unless the flag `was_advised`, that discards the writes that only stopped members have.
     pub(super) fn on_force(
         &mut self,
@@ -362,7 +362,7 @@ impl Oracle {
         majority(&self.with_role(Role::Intact) & running, &self.members)
     }
 
-    /// Like [`Self::quorum`], but for the second deployment.
+    /// Returns the second deployment's members among `running`, if they are a majority.
     pub(super) fn second_quorum(&self, running: &Machines) -> Machines {
         majority(&self.second_members & running, &self.second_members)
     }
