@@ -95,7 +95,10 @@ impl Relay {
         let record = guest.configuration.record(guest.hello.node)?;
         record.addresses().filter(|_| guest.hello.has_moved).find(|address| {
             Dial::open(guest, address, self.tls.as_ref()).is_ok_and(|Dial { challenge, .. }| {
-                challenge.key == guest.key.public() && challenge.acceptor != guest.hello.process()
+                // A clone that was forced has the key too, but it is another member.
+                challenge.key == guest.key.public()
+                    && challenge.acceptor.member == guest.hello.member()
+                    && challenge.acceptor != guest.hello.process()
             })
         })
     }
