@@ -340,10 +340,7 @@ pub(super) fn with_keys(
 
 /// Returns a step that updates all changed member addresses. It uses a single entry, because
 /// members may have swapped addresses.
-pub(super) fn addresses_are_noted(
-    now: &Configuration,
-    facts: &ClusterFacts,
-) -> Option<Configuration> {
+fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<Configuration> {
     let found = |record: &MemberRecord| match record.member()? {
         local if local == facts.local => facts.local_address.clone(),
         // The open link of a frozen process must not undo an operator's update of its address.

@@ -10,7 +10,7 @@ use kvstore_core::raft::{ChangeError, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
-use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, MemberRecord, PublicKey};
+use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, PublicKey};
 use kvstore_protocol::client::{MemberChange, RequestError, RequestResult};
 use kvstore_protocol::peer::{JoinRequest, PeerMessage, SpaceLevel};
 
@@ -18,8 +18,7 @@ use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};
 use super::members::Members;
 use super::next_step::{
-    ClusterFacts, MemberFacts, MembershipStep, addresses_are_noted, cancel_removals, next_step,
-    renew, with_keys,
+    ClusterFacts, MemberFacts, MembershipStep, cancel_removals, next_step, renew, with_keys,
 };
 use super::upgrade::{Program, Upgrade};
 use crate::replica::space::Space;
@@ -200,23 +199,6 @@ impl Reconfiguration {
             return;
         }
         let facts = self.facts(now, raft, members, space);
-        // After a mistyped `member update`, a member that restarts with the wrong address in its
-        // log cannot be told from a clone. A new leader therefore corrects it without waiting, and
-        // looks in every turn whether the member has caught up.
-        if members.contact_of.is_some() && now.since(since) < raft.status().election_min() {
-            let is_elsewhere = |record: &MemberRecord| {
-                let found = record.member().and_then(|member| facts.members.get(&member));
-                found.and_then(|fact| fact.address.as_ref()).is_some_and(|at| *at != record.address)
-            };
-            if configuration.records().iter().any(is_elsewhere) {
-                self.look_at = now;
-                if let Some(next) = addresses_are_noted(configuration, &facts) {
-                    // This fails until the leader's first entry is committed.
-                    _ = raft.change_configuration(now, next);
-                    return;
-                }
-            }
-        }
         let is_removing = !raft.log().has_uncommitted_configuration()
             && configuration.records().iter().any(|record| record.goal == Some(Goal::Leave));
         self.removing_since = is_removing.then(|| self.removing_since.unwrap_or(now));

@@ -487,14 +487,9 @@ fn is_expected(view: &ClusterView, dialler: &Dialler, id: NodeId) -> bool {
 /// Returns whether the sender's log lists it at its advertised address, and reaches beyond this
 /// node's latest configuration. A leader has then recorded that address later. A clone cannot
 /// record its own address unless it is the only voter.
-///
-/// A member that has metadata may also be the one that has missed a change: an operator can replace
-/// its address while it is down, and a typo there must not cost the majority.
 fn is_missed_move(view: &ClusterView, hello: &PeerHello) -> bool {
-    let record = view.membership.current_record(hello.member());
-    let has_metadata = record.is_some_and(|record| !record.metadata.is_empty());
     !hello.has_moved
-        && (has_metadata || hello.last_index > view.membership.configured_at())
+        && hello.last_index > view.membership.configured_at()
         && hello
             .committed_voters
             .as_ref()
