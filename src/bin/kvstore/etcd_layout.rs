@@ -33,6 +33,10 @@ pub(crate) fn describe_missing_data(path: &Path) -> String {
             "It has etcd's database, so give {} instead, with --skip-hash-check",
             database.display()
         ),
+        None if path.with_extension("old-1").is_dir() => format!(
+            "The member has set its earlier data aside, so give the latest of {} instead",
+            path.with_extension("old-*").display()
+        ),
         None => "Check that it is the --data-dir of a member, and that its disk is mounted".into(),
     };
     format!("the directory contains no cluster data. {advice}")

@@ -58,7 +58,11 @@ impl Peers {
     fn may_host(&self, hello: &PeerHello) -> ConnectionResult {
         self.may_link(None, hello)?;
         let why = match self.view.membership.current_record(hello.member()) {
-            Some(record) if record.addresses().any(|at| at == hello.advertise) => {
+            // A member may still advertise an address that it has lost.
+            Some(record)
+                if record.addresses().any(|at| at == hello.advertise)
+                    && !self.book.is_missing_at(&hello.advertise, hello.member()) =>
+            {
                 "its address is recorded"
             }
             Some(_) if !self.view.has_leader => "there is no leader",

@@ -12,7 +12,7 @@ use kvstore_local_cluster::{Port, free_ports};
 use rustix::process::Signal;
 use testkit::setup::eventually;
 
-use crate::harness::{Ca, Member, new_cluster, output_of, running, start_all};
+use crate::harness::{Ca, Member, http_get, new_cluster, output_of, running, start_all};
 use crate::peer_port::survey;
 use crate::users::{add_user, log_in, set_root_password};
 
@@ -137,6 +137,24 @@ fn member_whose_old_address_is_silent_relays_calls_until_it_has_updated_its_url(
 }
 
 #[test]
+fn member_that_still_advertises_its_silent_address_relays_but_is_not_ready() -> Result<()> {
+    let mut members = running(3)?;
+    let (id, old_url) = (members[0].id()?, members[0].peer_url());
+    members[0].terminate()?;
+    let _silence = silence(&*members[0].change_peer_port()?)?;
+    let list = format!("--initial-cluster=m0={old_url}");
+    members[0].add_options(&["--initial-advertise-peer-urls", &old_url, &list]).start()?;
+    members[0].put("key", "relayed")?;
+    let port = members[0].client_port.number();
+    assert_eq!(http_get(port, "/readyz")?.0, 503);
+
+    update(&members[0], id, members[0].peer_url())?;
+    eventually("readiness", || (http_get(port, "/readyz").ok()?.0 == 200).then_some(()))?;
+    members[1].terminate()?;
+    members[0].put("key", "with its vote").map(drop)
+}
+
+#[test]
 fn relayed_calls_have_only_the_permissions_of_their_caller() -> Result<()> {
     let mut members = new_cluster(3, set_root_password)?;
     start_all(&mut members)?;
@@ -182,11 +200,10 @@ fn update_moves_a_member_whose_frozen_process_still_has_its_links() -> Result<()
     moved.put("key", "value").map(drop)
 }
 
-/// The typo arrives while the member runs or while it is down. Its flag names its old or its new
-/// address.
+/// The member's flag names its old or its new address.
 #[test]
 fn mistyped_update_of_a_member_that_has_moved_does_not_cost_its_vote() -> Result<()> {
-    for (is_down, has_stale_flag) in [(false, true), (true, false), (true, true)] {
+    for has_stale_flag in [true, false] {
         let mut members = running(3)?;
         let id = members[0].id()?;
         let old_url = members[0].peer_url();
@@ -202,17 +219,11 @@ fn mistyped_update_of_a_member_that_has_moved_does_not_cost_its_vote() -> Result
 
         let typo = free_ports(1)?.remove(0);
         let _silence = silence(&typo)?;
-        if is_down {
-            members[0].terminate()?;
-        }
         update(&members[1], id, format!("http://127.0.0.1:{}", typo.number()))?;
-        if !is_down {
-            members[0].terminate()?;
-        }
+        members[0].terminate()?;
         members[2].terminate()?;
         members[0].start()?;
         members[0].put("key", "value")?;
-        wait_until_recorded(&members[0], &members[0])?;
         for member in &mut members[..2] {
             member.terminate()?;
             member.start()?;

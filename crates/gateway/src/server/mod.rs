@@ -398,7 +398,9 @@ impl Server {
         if page == Page::Health && self.service.is_corrupt(now) {
             return pages::unhealthy("ALARM CORRUPT");
         }
-        page.render(self.is_ready(), || {
+        // A member that relays has no vote, so a rollout must not go on to the next one.
+        let is_relaying = self.node.as_ref().is_some_and(|node| node.is_relaying());
+        page.render(self.is_ready() && !is_relaying, || {
             self.metrics_page.get_or_init(|| self.metrics(now).into()).clone()
         })
     }

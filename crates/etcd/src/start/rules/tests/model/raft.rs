@@ -95,9 +95,8 @@ impl World {
         let group = self.group(at);
         let mut votes = group.clone();
         votes.retain(|voter| !self.serves(*voter) && self.last_entry(*voter) <= log.last_entry);
-        if !(votes.contains(&at) && log.voters().any(|voter| voter == at))
-            || !log.is_majority(&votes)
-        {
+        let is_candidate = votes.contains(&at) && log.voters().any(|voter| voter == at);
+        if !is_candidate || !log.is_majority(&votes) {
             return;
         }
         if self.acknowledged & !log.writes != 0 && !self.may_fork {
