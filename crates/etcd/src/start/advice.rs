@@ -5,6 +5,7 @@
 //! member's next start. A second way begins with "Alternatively". The test of a careless operator
 //! runs these commands, so none may need a quorum that is missing.
 
+use std::cmp::max_by_key;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
@@ -134,10 +135,17 @@ impl Advice {
         )
     }
 
+    pub(super) fn original_runs(&self, address: &str) -> String {
+        format!(
+            "the data directory is a copy of the member that is running at {address}. To move that \
+             member here, stop it there first"
+        )
+    }
+
     pub(super) fn moved_copy(&self, record: &MemberRecord) -> String {
         format!(
             "the data directory is a copy of the member at {}. If that member has moved here, run \
-             `etcdctl member update {:x} --peer-urls={}`",
+             `etcdctl member update {:x} --peer-urls={}` against another member",
             record.address,
             record.id.0,
             quoted(self.urls().join(","))
@@ -151,10 +159,13 @@ impl Advice {
             missing(survey)
         );
         // A leader needs no help, and deleting the file could cost a write.
-        if survey.cluster_of(cluster.newest).may_serve() {
+        let responding = survey.cluster_of(cluster.newest);
+        if responding.may_serve() {
             return message;
         }
-        message += &format!(". {}", force_advice(cluster));
+        // The flag is rejected for any newer log, even one at an address that no member records.
+        let newest = max_by_key(responding.newest, cluster.newest, |report| report.last_entry);
+        message += &format!(". {}", force_advice(newest));
         if !is_outdated {
             let delete = self.delete(Marker::Unverified);
             message += &format!(
@@ -205,7 +216,7 @@ impl Advice {
     /// Returns the steps that make this member a new member of `cluster`.
     pub(super) fn rejoin(&self, cluster: &Cluster) -> String {
         if !cluster.may_serve() {
-            return force_advice(cluster);
+            return force_advice(cluster.newest);
         }
         let name = &self.name;
         let urls = self.urls();
@@ -241,12 +252,13 @@ impl Advice {
 }
 
 /// Returns the advice for a cluster whose members cannot be changed, because it has no quorum.
-fn force_advice(cluster: &Cluster) -> String {
+/// `newest` is the member with its newest log.
+fn force_advice(newest: &Report) -> String {
     format!(
         "That cluster has no quorum, so start its other members. If their data is lost, restart \
          the member at {}, which has the newest log, once with --force-new-cluster. If its last \
          start had that flag, first restart it without",
-        cluster.newest.address
+        newest.address
     )
 }
 

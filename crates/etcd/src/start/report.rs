@@ -160,7 +160,7 @@ impl Report {
     }
 
     /// Returns whether the sender has the id and the key in `record`. Until a key is recorded, the
-    /// cluster's secret and the incarnation stand in for it.
+    /// cluster's secret and the incarnation take its place.
     pub(super) fn is_holder_of(&self, record: &MemberRecord) -> bool {
         record.id == self.id()
             && match record.key {

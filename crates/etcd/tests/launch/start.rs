@@ -792,10 +792,14 @@ fn moved_directory_and_old_copies_rejoin_without_an_operator() -> Result<()> {
 }
 
 #[test]
-fn copy_at_another_address_waits_for_an_update_of_the_member() -> Result<()> {
+fn copy_at_another_address_needs_a_stopped_original_and_an_update() -> Result<()> {
     let mut members = running(3)?;
     members[0].put("key", "kept")?;
     let id = format!("{:x}", members[0].id()?);
+    let mut clone = Member::new("m0")?;
+    copy(&members[0].data_dir(), &clone.data_dir())?;
+    fails_with(&mut clone, "a copy of the member that is running at")?;
+
     members[0].terminate()?;
     back_up(&members[0])?()?;
     members[0].change_peer_port()?;

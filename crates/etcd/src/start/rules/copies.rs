@@ -80,6 +80,15 @@ pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decis
             find_renewal(ours, survey).unwrap_or(Decision::Run)
         };
     }
+    let is_original = |other: &&Report| {
+        other.id() == ours.id()
+            && other.note.is_running
+            && other.cluster() == cluster.newest.cluster()
+            && cluster.newest.has_member(other)
+    };
+    if let Some(original) = survey.reports.iter().find(is_original) {
+        return Decision::Fail(advice.original_runs(&original.address));
+    }
     // A snapshot of the whole disk can bring back a copy whose empty store has been used since.
     let mut marks = cluster.reports.iter().flat_map(|other| &other.high_water_marks);
     if marks.any(|(member, mark)| *member == ours.next_member() && mark.index > LogIndex::ZERO) {

@@ -75,7 +75,9 @@ pub(super) fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a 
                     || plan.is_empty() && has_place(other)
             }
         };
-        is_related || local.peers.contains(&other.address)
+        // A clone at another address still has the original's log, but is not that cluster.
+        is_related && other.record_at(&other.address).is_some()
+            || local.peers.contains(&other.address)
     };
     // An import with `--force-new-cluster` may replace a cluster that has lost its quorum, and a
     // wiped member that has started alone yields to a conversion.

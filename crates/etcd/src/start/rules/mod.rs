@@ -100,7 +100,7 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     if let Some(address) = &local.yielded_to {
         let other = survey.with_logs().find(|other| other.address == *address);
         // That member may have been lost since, while its cluster lives on.
-        let found = find_cluster(local, survey).into_iter().chain(other);
+        let found = other.into_iter().chain(find_cluster(local, survey));
         let cluster = found.map(|other| survey.cluster_of(other)).max_by_key(Cluster::may_serve);
         return if cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT {
             Decision::Fail(advice.yielded(local, address, cluster))
