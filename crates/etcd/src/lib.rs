@@ -14,6 +14,7 @@
 //! | `local_node` | the gateway's connections to the node, and those that it passes to the node |
 //! | `relay` | the gateway's connections to another member, while the node cannot get a link |
 //! | `peer_address` | the address that the node advertises, if its flag is stale |
+//! | `peer_port` | blocking exchanges with another member, for `start` and `relay` |
 //! | `contact` | the name and the address by which native clients and browsers know a member |
 //! | `metrics` | the node's metrics under etcd's names |
 //!
@@ -28,6 +29,7 @@ mod contact;
 mod local_node;
 mod metrics;
 mod peer_address;
+mod peer_port;
 mod peer_tls;
 mod relay;
 pub mod settings;

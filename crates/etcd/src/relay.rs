@@ -8,22 +8,22 @@
 //! connections has a further thread, which copies bytes between it and the host.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
-use bytes::Bytes;
 use kvstore::server::NodeHandle;
 use kvstore::server::peers::Guest;
+use kvstore_core::wire::Reader;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::{MAX_HELLO_BYTES, Reader};
-use kvstore_net::{PipeSocket, Socket, Stream, TcpSocket, readiness, resolve};
-use kvstore_protocol::hello::{DialNumber, PeerHello, Proof, Reject};
+use kvstore_net::{PipeSocket, Socket, Stream, TcpSocket, readiness};
+use kvstore_protocol::hello::{DialNumber, PeerHello, Proof};
 use kvstore_tls::{Credential, Tls};
 use mio::{Events, Poll, Token};
+
+use crate::peer_port::{self, REMOTE, receive};
 
 /// The pause between two checks of the host and of this member's recorded addresses.
 const PERIOD: Duration = Duration::from_millis(250);
@@ -31,7 +31,6 @@ const PERIOD: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection is not read while its counterpart has this many unsent bytes.
 const BACKLOG_BYTES: usize = 256 << 10;
-const REMOTE: Token = Token(0);
 const GATEWAY: Token = Token(1);
 
 /// Connects the gateway to the local node, or else to a host. Clones share their state.
@@ -113,7 +112,7 @@ impl Relay {
         });
         let accepts = |host: &&MemberRecord| {
             let greeting = self.dial(guest, host).and_then(|mut dial| {
-                receive(&mut dial.poll, &mut dial.stream, FrameKind::ServerHello)
+                receive(&mut dial.poll, &mut dial.stream, FrameKind::ServerHello, TIMEOUT)
             });
             greeting
                 .inspect_err(|why| log::debug!("cannot relay to {}: {why}", host.address))
@@ -164,7 +163,7 @@ impl Relay {
         let mut gateway = Stream::connected(pipe.register(poll.registry(), GATEWAY)?);
         // The guest's hello takes the place of the gateway's. The host sends nothing until that has
         // been flushed.
-        receive(&mut poll, &mut gateway, FrameKind::ClientHello)?;
+        receive(&mut poll, &mut gateway, FrameKind::ClientHello, TIMEOUT)?;
         let mut events = Events::with_capacity(4);
         let mut buffer = vec![0; 64 << 10];
         loop {
@@ -206,59 +205,15 @@ struct Dial {
 impl Dial {
     /// Tries each IP address of `address` until one responds to the hello of `guest`.
     fn open(guest: &Guest, address: &str, tls: Option<&Credential>) -> Result<Self> {
-        let mut result = Err(anyhow!("the host has no address"));
-        for target in resolve(address)? {
-            result = result.or_else(|_| Self::open_at(guest, target, address, tls));
-        }
-        result
-    }
-
-    fn open_at(
-        guest: &Guest,
-        target: SocketAddr,
-        address: &str,
-        tls: Option<&Credential>,
-    ) -> Result<Self> {
-        let mut poll = Poll::new()?;
-        let mut stream = Stream::dialled(TcpSocket::connect(poll.registry(), REMOTE, target)?);
-        if let Some(tls) = tls {
-            stream.secure(tls.dial(address)?)?;
-        }
-        let hello = PeerHello { dial: DialNumber(rand::random()), ..guest.hello.clone() };
-        frame::encode(FrameKind::PeerHello, stream.output(), |out| hello.encode(out));
-        let payload = receive(&mut poll, &mut stream, FrameKind::Proof)?;
-        let challenge = Proof::decode(&mut Reader::new(payload))?;
-        let binding = stream.tls().and_then(Tls::channel_binding);
-        let response = guest.key.respond_as_guest(&hello, &challenge, binding)?;
-        Ok(Self { poll, stream, challenge, response })
-    }
-}
-
-/// Sends the output of `stream`, and returns the payload of its next frame. Fails unless a frame of
-/// the `expected` kind arrives within [`TIMEOUT`]. Every event of `poll` must be for `stream`.
-fn receive(
-    poll: &mut Poll,
-    stream: &mut Stream<impl Socket>,
-    expected: FrameKind,
-) -> Result<Bytes> {
-    let mut events = Events::with_capacity(4);
-    let began = Instant::now();
-    loop {
-        if stream.finish_connect()? {
-            stream.read(&mut [0; 4 << 10])?;
-            if let Some(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES)? {
-                ensure!(frame.kind == expected, Reject::decode(&mut Reader::new(frame.payload))?);
-                return Ok(frame.payload);
-            }
-            stream.flush()?;
-        }
-        let remaining = TIMEOUT.checked_sub(began.elapsed()).context("no response")?;
-        if !stream.is_readable() {
-            wait(poll, &mut events, remaining)?;
-            for event in &events {
-                stream.on_event(readiness(event));
-            }
-        }
+        peer_port::dial(address, tls, |mut poll, mut stream| {
+            let hello = PeerHello { dial: DialNumber(rand::random()), ..guest.hello.clone() };
+            frame::encode(FrameKind::PeerHello, stream.output(), |out| hello.encode(out));
+            let payload = receive(&mut poll, &mut stream, FrameKind::Proof, TIMEOUT)?;
+            let challenge = Proof::decode(&mut Reader::new(payload))?;
+            let binding = stream.tls().and_then(Tls::channel_binding);
+            let response = guest.key.respond_as_guest(&hello, &challenge, binding)?;
+            Ok(Self { poll, stream, challenge, response })
+        })
     }
 }
 

@@ -4,9 +4,7 @@
 use kv_gateway::service::cluster::short_id;
 use kvstore_core::layout;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
-use kvstore_core::wire::entry::{
-    ClusterSecret, Configuration, HighWaterMark, Member, MemberRecord, PublicKey,
-};
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, MemberRecord, PublicKey};
 use kvstore_core::wire::layout::{take_whole, to_bytes};
 use kvstore_protocol::survey::SurveyResponse;
 
@@ -110,11 +108,6 @@ impl Report {
         self.cluster().map(short_id)
     }
 
-    /// Returns the cluster's secret, which only the report of the local member can have.
-    pub(super) fn secret(&self) -> Option<ClusterSecret> {
-        self.configuration.as_ref()?.secret
-    }
-
     pub(super) fn records(&self) -> &[MemberRecord] {
         self.configuration.as_ref().map_or(&[], Configuration::records)
     }
@@ -206,14 +199,6 @@ pub(super) struct Cluster<'a> {
 }
 
 impl<'a> Cluster<'a> {
-    /// Selects the `reports` that claim to be from the cluster of `member`, without any proof. If
-    /// there are none, `member` counts as the newest.
-    pub(super) fn of(member: &'a Report, reports: &'a [Report]) -> Self {
-        let reports =
-            Vec::from_iter(reports.iter().filter(|other| other.cluster() == member.cluster()));
-        Self { newest: newest_of(reports.iter().copied()).unwrap_or(member), reports }
-    }
-
     /// Returns whether a majority of the voters have sent, from their addresses, a report that
     /// meets `condition`.
     pub(super) fn has_majority(&self, condition: impl Fn(&Report) -> bool) -> bool {

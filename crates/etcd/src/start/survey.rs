@@ -5,27 +5,25 @@
 //! a further address to ask.
 
 use std::collections::BTreeSet;
-use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Result, anyhow};
 use kvstore::server::NodeHandle;
 use kvstore::server::config::ServerConfig;
 use kvstore::server::peers::{NodeKey, SurveySignature};
-use kvstore_core::wire::frame::{self, FrameError, FrameKind};
+use kvstore_core::wire::MAX_MEMBERS;
+use kvstore_core::wire::entry::ClusterSecret;
+use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_core::wire::{MAX_MEMBERS, MAX_PEER_FRAME_BYTES, Reader};
-use kvstore_net::{Stream, TcpSocket, is_exhausted, readiness, resolve, tls_error};
 use kvstore_protocol::hello::{Reject, RejectReason};
 use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 use kvstore_tls::Credential;
-use mio::{Events, Poll, Token};
 
-use super::report::{Cluster, Report};
+use super::report::{Cluster, Report, newest_of};
 use super::rules::Local;
+use crate::peer_port::{self, is_http, is_inconclusive, receive};
 
 /// The time that one IP address has to respond.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,8 +65,11 @@ impl Survey {
         self.reports.iter().filter(|report| report.configuration.is_some())
     }
 
+    /// Selects the reports that claim to be from the cluster of `member`, without any proof. If
+    /// there are none, `member` counts as the newest.
     pub(super) fn cluster_of<'a>(&'a self, member: &'a Report) -> Cluster<'a> {
-        Cluster::of(member, &self.reports)
+        let reports = self.reports.iter().filter(|other| other.cluster() == member.cluster());
+        Cluster { newest: newest_of(reports.clone()).unwrap_or(member), reports: reports.collect() }
     }
 
     /// Returns the addresses that have responded.
@@ -158,19 +159,11 @@ impl Surveyor {
             let request = SurveyRequest { sender: local.address.clone() };
             let nonce: [u8; 16] = rand::random();
             let request = [&to_bytes(&request), &nonce[..], LINE_END].concat();
-            let secret = local.secret();
+            let secret = local.configuration.as_ref().and_then(|ours| ours.secret);
             let target = address.clone();
-            let work = move || {
-                let report = ask(&target, &request, tls.as_ref()).map(|mut response| {
-                    let signed = SurveySignature::take_from(&mut response, &request);
-                    let key = signed.as_ref().map(|signed| signed.key);
-                    let is_endorsed = signed
-                        .is_some_and(|signed| secret.is_none_or(|ours| signed.is_endorsed(ours)));
-                    Report { is_endorsed, ..Report::new(target.clone(), key, response) }
-                });
-                // Sending fails if the survey has timed out.
-                _ = sender.send((report, target));
-            };
+            // Sending fails if the survey has timed out.
+            let work =
+                move || _ = sender.send((ask(&target, &request, tls.as_ref(), secret), target));
             if let Err(error) = thread::Builder::new().spawn(work) {
                 survey.add_failure(address.clone(), error.into());
             }
@@ -188,95 +181,21 @@ impl Surveyor {
     }
 }
 
-fn is_http(error: &anyhow::Error) -> bool {
-    error.downcast_ref() == Some(&FrameError::Magic(b'H'))
-}
-
-/// Returns whether the attempt failed although the member may be running and reachable: a server
-/// has rejected the survey or failed the TLS handshake, or the cause is in this process.
-///
-/// A closed connection does not count, because a proxy in front of a dead member also closes it.
-fn is_inconclusive(error: &anyhow::Error) -> bool {
-    let Some(error) = error.downcast_ref::<io::Error>() else { return error.is::<Reject>() };
-    // `WouldBlock` means the limit on threads, and `StorageFull` epoll's limit on sockets.
-    matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::StorageFull)
-        || is_exhausted(error)
-        || tls_error(error).is_some()
-}
-
-/// Tries each IP address of `address` until one responds.
-fn ask(address: &str, request: &[u8], tls: Option<&Credential>) -> Result<SurveyResponse> {
-    first_response(resolve(address)?.into_iter().map(|ip| exchange(ip, address, request, tls)))
-}
-
-/// Returns the first response among `attempts`, or else the error that matters most to the rules.
-fn first_response(
-    attempts: impl IntoIterator<Item = Result<SurveyResponse>>,
-) -> Result<SurveyResponse> {
-    let mut failure = anyhow!("the host has no address");
-    for attempt in attempts {
-        match attempt {
-            Err(error) if is_http(&error) => return Err(error),
-            // An unreachable IP address must not hide that the member may be running at another.
-            Err(_) if is_inconclusive(&failure) => {}
-            Err(error) => failure = error,
-            response => return response,
-        }
-    }
-    Err(failure)
-}
-
-fn exchange(
-    target: SocketAddr,
+/// Sends the survey `request` to `address`, and verifies the response. `secret` is that of the local
+/// log, if it has one.
+fn ask(
     address: &str,
     request: &[u8],
     tls: Option<&Credential>,
-) -> Result<SurveyResponse> {
-    let mut poll = Poll::new()?;
-    let mut events = Events::with_capacity(1);
-    let mut began = Instant::now();
-    let mut stream = Stream::dialled(TcpSocket::connect(poll.registry(), Token(0), target)?);
-    if let Some(tls) = tls {
-        stream.secure(tls.dial(address)?)?;
-    }
-    frame::encode(FrameKind::Survey, stream.output(), |out| out.put(request));
-    loop {
-        let remaining = TIMEOUT.checked_sub(began.elapsed()).context("no response")?;
-        if !(stream.is_connected() && stream.is_readable()) {
-            match poll.poll(&mut events, Some(remaining)) {
-                // This process may have been stopped, which must not count against the member.
-                Err(error) if error.kind() == ErrorKind::Interrupted => began = Instant::now(),
-                result => result?,
-            }
-            for event in &events {
-                stream.on_event(readiness(event));
-            }
-        }
-        if stream.is_connected() || stream.finish_connect()? {
-            stream.read(&mut [0; 16 << 10])?;
-            if let Some(frame) = frame::cut(&mut stream.input, MAX_PEER_FRAME_BYTES)? {
-                let is_response = frame.kind == FrameKind::SurveyResponse;
-                ensure!(is_response, Reject::decode(&mut Reader::new(frame.payload))?);
-                return Ok(SurveyResponse::decode(frame.payload)?);
-            }
-            stream.flush()?;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn unreachable_ip_address_does_not_hide_the_result_of_another() {
-        let refused = || io::Error::from(ErrorKind::ConnectionRefused).into();
-        let loading = || Reject::new(RejectReason::Loading, "").into();
-        let among_refused =
-            |error| first_response([refused(), error, refused()].map(Err)).unwrap_err();
-        assert!(is_http(&among_refused(FrameError::Magic(b'H').into())));
-        assert!(is_inconclusive(&among_refused(loading())));
-        assert!(!is_inconclusive(&among_refused(refused())));
-        assert!(first_response([Err(loading()), Ok(SurveyResponse::default())]).is_ok());
-    }
+    secret: Option<ClusterSecret>,
+) -> Result<Report> {
+    let mut response = peer_port::dial(address, tls, |mut poll, mut stream| {
+        frame::encode(FrameKind::Survey, stream.output(), |out| out.put(request));
+        let payload = receive(&mut poll, &mut stream, FrameKind::SurveyResponse, TIMEOUT)?;
+        Ok(SurveyResponse::decode(payload)?)
+    })?;
+    let signed = SurveySignature::take_from(&mut response, request);
+    let report = Report::new(address.to_owned(), signed.as_ref().map(|it| it.key), response);
+    let is_endorsed = signed.is_some_and(|it| secret.is_none_or(|ours| it.is_endorsed(ours)));
+    Ok(Report { is_endorsed, ..report })
 }
