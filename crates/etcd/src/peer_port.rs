@@ -66,7 +66,7 @@ pub(crate) fn receive(
             stream.flush()?;
         }
         let remaining = timeout.checked_sub(began.elapsed()).context("no response")?;
-        if !(stream.is_connected() && stream.is_readable()) {
+        if !stream.is_readable() {
             match poll.poll(&mut events, Some(remaining)) {
                 // This process may have been stopped, which must not count against the other.
                 Err(error) if error.kind() == ErrorKind::Interrupted => began = Instant::now(),

@@ -1,4 +1,4 @@
-//! The messages of a member that cannot start.
+//! The messages that give an operator the commands to repair a member.
 //!
 //! Each message says what is wrong, and then what to do. Commands are in backticks, complete, and
 //! in the order in which to run them. Text in backticks that starts with `--` is flags for the
@@ -118,27 +118,12 @@ impl Advice {
         )
     }
 
-    pub(super) fn wiped_before_conversion(&self, address: &str) -> String {
-        format!(
-            "the member at {address} is converting etcd's data, but this member has none of it. \
-             Check that --data-dir is mounted. If the files are lost, follow the advice in the log \
-             of that member"
-        )
-    }
-
     pub(super) fn unlisted_copy(&self, cluster: &Cluster) -> String {
         format!(
             "the data directory is a copy of a member that its cluster no longer has. {}. \
              Alternatively, put the current directory back, or restore the directories of all \
              members",
             self.rejoin(cluster)
-        )
-    }
-
-    pub(super) fn original_runs(&self, address: &str) -> String {
-        format!(
-            "the data directory is a copy of the member that is running at {address}. To move that \
-             member here, stop it there first"
         )
     }
 
@@ -182,14 +167,6 @@ impl Advice {
              gone, start again with a restored or empty data directory and \
              --initial-cluster-state=new",
             missing(survey)
-        )
-    }
-
-    pub(super) fn etcd_is_running(&self, address: &str) -> String {
-        format!(
-            "etcd or another HTTP server is running at the peer address {address}. A cluster \
-             cannot be converted one member at a time: stop etcd on all members, then start \
-             kvstore on all"
         )
     }
 

@@ -4,7 +4,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `rules` | the decision, as a pure function of the local state and a survey |
-//! | `advice` | the messages of a member that cannot start |
+//! | `advice` | the messages with the commands that repair a member |
 //! | `report`, `survey` | what the members report about themselves, and how to ask them |
 //! | `directory`, `etcd_files` | our files and etcd's in the data directory |
 //! | `plan` | a new cluster that is empty or has etcd's data |
@@ -159,10 +159,9 @@ impl Start<'_> {
             report.key = Some(NodeKey::new(private_key).public());
         }
         let Self { settings, directory, .. } = &*self;
-        let record = report.records().iter().find(|record| record.id == report.note.sender.id);
-        let known = record.and_then(|record| {
-            record.addresses().filter(|address| self.advertises(address)).last()
-        });
+        let record = report.record(report.id());
+        let recorded = record.iter().flat_map(|record| record.addresses());
+        let known = recorded.filter(|address| self.advertises(address)).last();
         let flagged =
             known.map_or_else(|| main_address(&settings.advertise_peer_urls), str::to_owned);
         report.address = peer_address::choose(flagged, record, &settings.listen_peer_urls);

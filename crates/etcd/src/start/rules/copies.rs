@@ -86,8 +86,11 @@ pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decis
             && other.cluster() == cluster.newest.cluster()
             && cluster.newest.has_member(other)
     };
-    if let Some(original) = survey.reports.iter().find(is_original) {
-        return Decision::Fail(advice.original_runs(&original.address));
+    if let Some(Report { address, .. }) = survey.reports.iter().find(is_original) {
+        return Decision::Fail(format!(
+            "the data directory is a copy of the member that is running at {address}. To move that \
+             member here, stop it there first"
+        ));
     }
     // A snapshot of the whole disk can bring back a copy whose empty store has been used since.
     let mut marks = cluster.reports.iter().flat_map(|other| &other.high_water_marks);

@@ -11,7 +11,11 @@ use crate::start::survey::Survey;
 pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     let Local { report, advice, plan, .. } = local;
     if let Some(address) = &survey.http {
-        return Decision::Fail(advice.etcd_is_running(address));
+        return Decision::Fail(format!(
+            "etcd or another HTTP server is running at the peer address {address}. A cluster \
+             cannot be converted one member at a time: stop etcd on all members, then start \
+             kvstore on all"
+        ));
     }
     if let Some(other) = find_cluster(local, survey) {
         let cluster = survey.cluster_of(other);
@@ -34,9 +38,13 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     }
     let Some(plan) = plan else { return Decision::Wait(advice.no_cluster_found(survey)) };
     if plan.is_empty()
-        && let Some(other) = survey.reports.iter().find(|other| converts(other, report))
+        && let Some(Report { address, .. }) = survey.reports.iter().find(|it| converts(it, report))
     {
-        return Decision::Fail(advice.wiped_before_conversion(&other.address));
+        return Decision::Fail(format!(
+            "the member at {address} is converting etcd's data, but this member has none of it. \
+             Check that --data-dir is mounted. If the files are lost, follow the advice in the log \
+             of that member"
+        ));
     }
     match plan.compare(local, survey) {
         decision if !plan.may_have_grown() => decision,
