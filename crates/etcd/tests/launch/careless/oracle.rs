@@ -327,7 +327,11 @@ impl Oracle {
     /// Checks the agreeing `views` with which a repair has ended, and makes their members the
     /// cluster.
     pub(super) fn on_repaired(&mut self, views: &[View]) -> Result<()> {
-        if !views.iter().any(|view| self.is_of_cluster(view.machine)) {
+        if views.iter().any(|view| self.is_of_cluster(view.machine)) {
+            // This round has been checked before. If an election fell into it, its first response
+            // must not be compared with its last.
+            self.header = Some(views[0].header);
+        } else {
             self.era += 1;
             self.members = views[0].members.clone();
         }
