@@ -80,12 +80,7 @@ pub(super) fn gateway(settings: &Settings, relay: Relay) -> Result<Config> {
                 .within_watches(budget.watches),
             tuning: settings.tuning,
         },
-        node: Some(Box::new(local_node::Node {
-            handle: relay.node.clone(),
-            relay,
-            client_url,
-            max_clients,
-        })),
+        node: Some(Box::new(local_node::Node { relay, client_url, max_clients })),
     })
 }
 

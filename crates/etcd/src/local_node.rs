@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use kv_gateway::server::LocalNode;
 use kv_gateway::url::Url;
-use kvstore::server::NodeHandle;
 use kvstore_client::nonblocking::Network;
 use kvstore_net::{PassedConnection, Socket};
 use kvstore_process::Exposition;
@@ -21,7 +20,6 @@ pub(super) const ENDPOINT: &str = "0.0.0.0:1";
 
 /// The node as the gateway sees it.
 pub(super) struct Node {
-    pub(super) handle: NodeHandle,
     pub(super) relay: Relay,
     /// The URL to which native clients are sent for this member, if it has one.
     pub(super) client_url: Option<Url>,
@@ -35,7 +33,7 @@ impl LocalNode for Node {
     }
 
     fn is_running(&self) -> bool {
-        self.handle.is_running()
+        self.relay.node.is_running()
     }
 
     fn is_relaying(&self) -> bool {
@@ -51,17 +49,17 @@ impl LocalNode for Node {
         // `https` URLs.
         let has_tls = connection.stream.tls().is_some();
         let is_confined = self.client_url.as_ref().is_some_and(|url| url.is_https() != has_tls);
-        self.handle.adopt(connection, is_confined);
+        self.relay.node.adopt(connection, is_confined);
     }
 
     fn write_metrics(&self, out: &mut Exposition) {
-        if let Some(node) = self.handle.metrics() {
+        if let Some(node) = self.relay.node.metrics() {
             metrics::write(out, &node);
         }
     }
 
     fn restart_reason(&self) -> Option<&'static str> {
-        self.handle.restart_reason()
+        self.relay.node.restart_reason()
     }
 }
 
