@@ -83,7 +83,7 @@ fn wait_until_witnessed(observer: &Member, member: &Member) -> Result<()> {
         let marks = survey(observer).ok()?.high_water_marks;
         marks.into_iter().find(|(member, mark)| member.id.0 == id && mark.index >= stored)
     })?;
-    // The marks are stored with the next entry.
+    // A member writes what it knows about the others to disk only together with a log entry.
     observer.put("witness", "").map(drop)
 }
 

@@ -18,7 +18,7 @@ fn is_discarded_by(ours: &Report, other: &Report) -> bool {
     let is_member = ours
         .record_at(&other.address)
         .is_some_and(|record| record.key.is_some() && other.is_holder_of(record));
-    // A forced member whose disk was rolled back is in the old cluster again.
+    // Under the same full id, `other` has joined this cluster again, and so discards no member.
     is_member
         && other.cluster() != ours.cluster()
         && ours.cluster().is_some_and(|id| other.note.history.discarded.contains(&id))

@@ -17,7 +17,8 @@ use crate::start::survey::Survey;
 /// ids may differ, because a backup can be from before its cluster was resumed.
 pub(super) fn proven_cluster<'a>(ours: &'a Report, survey: &'a Survey) -> Cluster<'a> {
     let others = survey.reports.iter().filter(|other| other.id() != ours.id());
-    // A copy can be older than all the other members, so the cluster's secret has to do for them.
+    // A copy's log may list none of the current members, so a copy also trusts a process that knows
+    // the cluster's secret.
     let is_trusted = |other: &Report| {
         ours.has_member(other) || ours.is_copy() && other.is_endorsed && other.has_member(other)
     };
@@ -109,7 +110,8 @@ pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decis
         }
     }
     if ours.is_only_voter() && !is_outdated && cluster.newest.last_entry == ours.last_entry {
-        // A member that is loading may have a newer log. One that cannot be asked never will.
+        // Wait for a member that is loading, because it may have a newer log. Do not wait for one
+        // that rejects surveys, because that may never end.
         return if_conclusive(local, survey, Decision::Run, |_| after_dials(local, Decision::Run));
     }
     // A voter that has no log yet cannot lead, and joins whichever cluster lists its store.

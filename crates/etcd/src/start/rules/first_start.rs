@@ -83,7 +83,8 @@ pub(super) fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a 
                     || plan.is_empty() && has_place(other)
             }
         };
-        // A clone at another address still has the original's log, but is not that cluster.
+        // Ignore a process whose own log does not list its address. It may be a clone, which has
+        // the cluster's log without being one of its members.
         is_related && other.record_at(&other.address).is_some()
             || local.peers.contains(&other.address)
     };

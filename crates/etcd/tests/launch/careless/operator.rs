@@ -246,7 +246,8 @@ impl Operator {
         self.displace(Some(machine))
     }
 
-    /// Restarts [`CLONE`] so that it also listens at the peer address of `machine`, if given.
+    /// Restarts [`CLONE`] so that it also listens at the peer address of `machine`. With `None`, it
+    /// listens only at its own address again.
     fn displace(&mut self, machine: Option<usize>) -> Result<()> {
         self.displaced = machine;
         self.end(CLONE, Signal::KILL)?;

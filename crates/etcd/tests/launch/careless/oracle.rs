@@ -223,7 +223,7 @@ impl Oracle {
         self.era += 1;
     }
 
-    /// Records that a member has started, and that the machines `running` run now.
+    /// Records that a member has started, after which the machines in `running` are up.
     pub(super) fn on_start(&mut self, running: &Machines) {
         // Copies may now become the cluster, with a history that departs from that in other copies.
         if self.members.is_subset(running) && !self.with_role(Role::Dormant).is_empty() {
