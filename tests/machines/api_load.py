@@ -1,6 +1,7 @@
 """Writes, reads and watches through API servers without ever retrying, and records what a client would notice."""
 
 import json
+import os
 import secrets
 import ssl
 import threading
@@ -103,6 +104,10 @@ def longest_gap(times):
 @contextmanager
 def clients_of(machines):
     """Yields a running `Client` for each machine. Afterwards, each must be able to write, and have lost no write."""
+    # All machines share the host's disk, and the host flushes that disk when a machine's root is
+    # unmounted. With a gigabyte of unpacked images still unwritten, one machine's power failure
+    # would delay the syncs of the other machines by a second.
+    os.sync()
     clients, stopping = [Client(machine) for machine in machines], threading.Event()
     with ThreadPoolExecutor(len(clients)) as pool:
         writers = [pool.submit(client.write, stopping) for client in clients]
