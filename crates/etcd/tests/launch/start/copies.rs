@@ -1,0 +1,184 @@
+//! Tests of data directories that were copied, moved or rolled back.
+
+use super::*;
+
+#[test]
+fn newest_of_the_restored_volumes_leads() -> Result<()> {
+    for leaves_trace in [true, false] {
+        let mut members = running(3)?;
+        let mut backups = Vec::new();
+        for member in &members {
+            member.put("key", &member.name)?;
+            backups.push(back_up(member)?);
+        }
+        let lost = members[0].put("key", "lost")?;
+        members.iter_mut().try_for_each(Member::kill)?;
+        backups.into_iter().try_for_each(|copy_back| copy_back())?;
+        if !leaves_trace {
+            hide_copy(&members[2])?;
+        }
+        members[2].spawn()?;
+        eventually("a response", || survey(&members[2]).ok())?;
+        start_all(&mut members[..2])?;
+        members[2].wait_for_log("later writes are gone")?;
+        all_have(&members, "key", "m2")?;
+        assert!(members[0].put("key", "new")? > lost + 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn copied_back_directory_cannot_lose_a_write() -> Result<()> {
+    let mut members = running(3)?;
+    members[2].terminate()?;
+    members[0].kill()?;
+    let copy_back = back_up(&members[0])?;
+    members[0].start()?;
+    members[0].put("key", "acknowledged")?;
+    members[..2].iter_mut().try_for_each(Member::kill)?;
+    copy_back()?;
+    // These two are a majority, and neither has the write.
+    members[2].spawn()?;
+    members[0].spawn()?;
+    members[0].wait_for_log("the data directory is a copy")?;
+    members[1].start()?;
+    members[2].wait_for_log(READY)?;
+    all_have(&members[1..], "key", "acknowledged")
+}
+
+#[test]
+fn moved_directory_and_old_copies_rejoin_without_an_operator() -> Result<()> {
+    for leaves_trace in [true, false] {
+        let mut members = running(3)?;
+        let id = members[0].id()?;
+        let first = members[1].put("key", "first")?;
+        members[0].terminate()?;
+        let backup = members[0].directory.path().join("first backup");
+        copy(&members[0].data_dir(), &backup)?;
+        back_up(&members[0])?()?;
+        members[0].start()?;
+        // Each time, the backup is from before the member's current store.
+        for value in ["second", "third"] {
+            wait_until_all_vote(&members)?;
+            members[0].put("key", value)?;
+            members[0].kill()?;
+            fs::remove_dir_all(members[0].data_dir())?;
+            copy(&backup, &members[0].data_dir())?;
+            if !leaves_trace {
+                hide_copy(&members[0])?;
+            }
+            members[0].start()?;
+            all_have(&members, "key", value)?;
+        }
+        wait_until_all_vote(&members)?;
+        members[1].kill()?;
+        assert_eq!((members[0].id()?, members[0].put("key", "last")?), (id, first + 3));
+    }
+    Ok(())
+}
+
+#[test]
+fn copy_at_another_address_needs_a_stopped_original_and_an_update() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].put("key", "kept")?;
+    let id = format!("{:x}", members[0].id()?);
+    let mut clone = Member::new("m0")?;
+    copy(&members[0].data_dir(), &clone.data_dir())?;
+    fails_with(&mut clone, "a copy of the member that is running at")?;
+
+    members[0].terminate()?;
+    back_up(&members[0])?()?;
+    members[0].change_peer_port()?;
+    members[0].spawn()?;
+    members[0].wait_for_log(&format!("etcdctl member update {id}"))?;
+    members[1].etcdctl(&["member", "update", &id, "--peer-urls", &members[0].peer_url()])?;
+    members[0].wait_for_log(READY)?;
+    all_have(&members, "key", "kept")
+}
+
+#[test]
+fn backup_from_before_the_cluster_grew_or_was_resumed_rejoins() -> Result<()> {
+    let mut members = running(1)?;
+    members[0].put("key", "old")?;
+    let backup = members[0].directory.path().join("first backup");
+    copy(&members[0].data_dir(), &backup)?;
+    for name in ["m1", "m2"] {
+        members.push(Member::new(name)?);
+        add_last(&mut members)?;
+    }
+    for resumes in [false, true] {
+        wait_until_all_vote(&members)?;
+        members[1].put("key", "kept")?;
+        if resumes {
+            members.iter_mut().try_for_each(Member::kill)?;
+            members.iter().try_for_each(|member| back_up(member)?())?;
+            start_all(&mut members)?;
+        }
+        members[0].kill()?;
+        fs::remove_dir_all(members[0].data_dir())?;
+        copy(&backup, &members[0].data_dir())?;
+        members[0].start()?;
+        all_have(&members, "key", "kept")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn member_that_arrives_after_an_unnoticed_rollback_undoes_nothing() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].put("key", "old")?;
+    members[..2].iter_mut().try_for_each(Member::kill)?;
+    let backups = members[..2].iter().map(back_up).collect::<Result<Vec<_>>>()?;
+    start_all(&mut members[..2])?;
+    (0..20).try_for_each(|_| members[0].put("key", "rolled back").map(drop))?;
+    all_have(&members, "key", "rolled back")?;
+    wait_until_witnessed(&members[2], &members[0])?;
+    members[2].terminate()?;
+    members[..2].iter_mut().try_for_each(Member::kill)?;
+    backups.into_iter().try_for_each(|copy_back| copy_back())?;
+    members[..2].iter().try_for_each(hide_copy)?;
+    start_all(&mut members[..2])?;
+    members[0].put("key", "since")?;
+
+    members[2].spawn()?;
+    yields(&mut members[2])?;
+    all_have(&members[..2], "key", "since")?;
+    follow_advice(&mut members, 2, 0)?;
+    members[2].start()?;
+    all_have(&members, "key", "since")
+}
+
+#[test]
+fn all_directories_can_move_although_one_log_is_longer() -> Result<()> {
+    // The long timeout keeps the leader in office after its followers have stopped.
+    let mut members = new_cluster(3, |member| {
+        member.add_options(&["--election-timeout=2000"]);
+        Ok(())
+    })?;
+    start_all(&mut members)?;
+    members[0].put("key", "kept")?;
+    let first = leader(&members)?;
+    members.swap(0, first);
+    members[1..].iter().try_for_each(|member| member.signal(Signal::STOP))?;
+    assert!(members[0].etcdctl(&["put", "uncommitted", "1", "--command-timeout=500ms"]).is_err());
+    for member in &mut members {
+        member.kill()?;
+        member.options.clear();
+        back_up(member)?()?;
+    }
+    start_all(&mut members)?;
+    all_have(&members, "key", "kept")
+}
+
+#[test]
+fn copy_over_the_existing_files_is_noticed() -> Result<()> {
+    let mut members = running(2)?;
+    let backup = members[0].directory.path().join("backup");
+    members[0].kill()?;
+    copy(&members[0].data_dir(), &backup)?;
+    members[0].start()?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    copy(&backup.join("."), &members[0].data_dir())?;
+    members[0].spawn()?;
+    members[0].wait_for_log("the data directory is a copy").map(drop)
+}
