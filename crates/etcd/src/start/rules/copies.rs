@@ -61,26 +61,41 @@ fn follows(local: &Local, leader: &Report) -> bool {
 
 /// Applies rule 7 to a member that has a log. `cluster` is the result of [`proven_cluster`].
 pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decision {
-    let Local { report: ours, advice, .. } = local;
-    let is_outdated = cluster.reports.iter().any(|other| {
+    if local.report.is_copy() {
+        decide_for_copy(local, cluster, survey)
+    } else {
+        decide_for_intact_store(local, cluster, survey)
+    }
+}
+
+/// Returns whether a proven member has seen the member of `ours` with more data than it has now.
+fn is_outdated(ours: &Report, cluster: &Cluster) -> bool {
+    cluster.reports.iter().any(|other| {
         other.id() != ours.id()
             && ours.has_member(other)
             && other.has_seen_later(ours, ours.last_entry)
+    })
+}
+
+/// Decides whether a store that is not known to be a copy must be treated as one.
+fn decide_for_intact_store(local: &Local, cluster: &Cluster, survey: &Survey) -> Decision {
+    let ours = &local.report;
+    // The newest leader may be a clone that has resumed elsewhere, so any leader counts.
+    let is_accepted = cluster.reports.iter().any(|other| {
+        other.is_leader && follows(local, other) && !other.has_seen_later(ours, ours.last_entry)
     });
-    let stranded = stranded_voters(cluster);
-    if !ours.is_copy() {
-        // The newest leader may be a clone that has resumed elsewhere, so any leader counts.
-        let is_accepted = cluster.reports.iter().any(|other| {
-            other.is_leader && follows(local, other) && !other.has_seen_later(ours, ours.last_entry)
-        });
-        return if is_outdated && !is_accepted {
-            Decision::Suspend("another member has seen this one with more data than it has now")
-        } else if stranded.iter().any(|voter| voter.id() == ours.id()) {
-            Decision::Suspend("too many voters run on copies to elect a leader")
-        } else {
-            find_renewal(ours, survey).unwrap_or(Decision::Run)
-        };
+    if is_outdated(ours, cluster) && !is_accepted {
+        Decision::Suspend("another member has seen this one with more data than it has now")
+    } else if stranded_voters(cluster).iter().any(|voter| voter.id() == ours.id()) {
+        Decision::Suspend("too many voters run on copies to elect a leader")
+    } else {
+        find_renewal(ours, survey).unwrap_or(Decision::Run)
     }
+}
+
+/// Decides whether a copy joins its cluster, resumes it, or waits.
+fn decide_for_copy(local: &Local, cluster: &Cluster, survey: &Survey) -> Decision {
+    let Local { report: ours, advice, .. } = local;
     let is_original = |other: &&Report| {
         other.id() == ours.id()
             && other.note.is_running
@@ -109,11 +124,13 @@ pub(super) fn decide(local: &Local, cluster: &Cluster, survey: &Survey) -> Decis
             return Decision::Join(record.clone(), Box::new(cluster.newest.clone()));
         }
     }
+    let is_outdated = is_outdated(ours, cluster);
     if ours.is_only_voter() && !is_outdated && cluster.newest.last_entry == ours.last_entry {
         // Wait for a member that is loading, because it may have a newer log. Do not wait for one
         // that rejects surveys, because that may never end.
         return if_conclusive(local, survey, Decision::Run, |_| after_dials(local, Decision::Run));
     }
+    let stranded = stranded_voters(cluster);
     // A voter that has no log yet cannot lead, and joins whichever cluster lists its store.
     if stranded.iter().all(|voter| voter.is_copy() || voter.configuration.is_none())
         && newest_of(stranded.iter().copied()).is_some_and(|newest| newest.id() == ours.id())
