@@ -9,7 +9,7 @@
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 
-use super::{Decision, Local, after_dials, if_conclusive};
+use super::{Decision, Local, after_dials, wait_for_loading};
 use crate::start::report::{Cluster, Report, newest_of};
 use crate::start::survey::Survey;
 
@@ -124,11 +124,14 @@ fn decide_for_copy(local: &Local, cluster: &Cluster, survey: &Survey) -> Decisio
             return Decision::Join(record.clone(), Box::new(cluster.newest.clone()));
         }
     }
+    // A member that is loading may have a newer log, even if the older logs give it no vote. Do not
+    // wait for a member that rejects surveys, because that may never end.
+    if let Some(wait) = wait_for_loading(survey) {
+        return wait;
+    }
     let is_outdated = is_outdated(ours, cluster);
     if ours.is_only_voter() && !is_outdated && cluster.newest.last_entry == ours.last_entry {
-        // Wait for a member that is loading, because it may have a newer log. Do not wait for one
-        // that rejects surveys, because that may never end.
-        return if_conclusive(local, survey, Decision::Run, |_| after_dials(local, Decision::Run));
+        return after_dials(local, Decision::Run);
     }
     let stranded = stranded_voters(cluster);
     // A voter that has no log yet cannot lead, and joins whichever cluster lists its store.

@@ -187,12 +187,13 @@ fn if_conclusive(
             "a member may be running at {address}, and asking it failed: {error}"
         ));
     }
-    match &survey.loading {
-        Some(address) => {
-            Decision::Wait(format!("waiting until the member at {address} has loaded its data"))
-        }
-        None => after_dials(local, decision),
-    }
+    wait_for_loading(survey).unwrap_or_else(|| after_dials(local, decision))
+}
+
+/// Returns the decision to wait, if a member cannot report yet because it is loading its data.
+fn wait_for_loading(survey: &Survey) -> Option<Decision> {
+    let address = survey.loading.as_ref()?;
+    Some(Decision::Wait(format!("waiting until the member at {address} has loaded its data")))
 }
 
 /// Delays `decision` until a running cluster would have dialled this member. Such a dial is the

@@ -330,6 +330,20 @@ fn copies_resume_from_the_highest_term_and_index_once_all_voters_respond() {
 }
 
 #[test]
+fn copies_wait_for_a_loading_member_that_their_logs_do_not_list_as_a_voter() {
+    for voters in [&[voter(1)][..], &[voter(1), voter(2)]] {
+        let mut reports = Vec::from_iter(cluster(1, voters).iter().map(copied));
+        let ours = local(&reports.pop().unwrap());
+        let mut survey = Survey::default();
+        survey.reports = reports;
+        survey.add_failure(address(4), Reject::new(RejectReason::Certificate, "").into());
+        assert_ne!(name(decide(&ours, &survey)), "wait");
+        survey.add_failure(address(3), Reject::new(RejectReason::Loading, "").into());
+        assert_eq!(name(decide(&ours, &survey)), "wait");
+    }
+}
+
+#[test]
 fn intact_voter_stops_its_node_before_the_copies_resume() {
     let [m1, m2, m3] = three([9, 5, 5]);
     assert_eq!(decisions(&[&copied(&m1), &copied(&m2), &m3]), "wait wait suspend");
