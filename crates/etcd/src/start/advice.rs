@@ -143,13 +143,16 @@ impl Advice {
              until all voters respond{}",
             missing(survey)
         );
-        // A leader needs no help, and deleting the file could cost a write.
         let responding = survey.cluster_of(cluster.newest);
-        if responding.may_serve() {
-            return message;
-        }
         // The flag is rejected for any newer log, even one at an address that no member records.
         let newest = max_by_key(responding.newest, cluster.newest, |report| report.last_entry);
+        // A voter that was rolled back does not know that if its log lacks the newest member.
+        let can_vote =
+            |voter: &Report| !voter.is_copy() && !newest.has_seen_later(voter, voter.last_entry);
+        // A leader needs no help, and deleting the file could cost a write.
+        if responding.leader().is_some() || responding.has_majority(can_vote) {
+            return message;
+        }
         message += &format!(". {}", force_advice(newest));
         if !is_outdated {
             let delete = self.delete(Marker::Unverified);
