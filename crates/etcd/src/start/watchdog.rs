@@ -84,13 +84,17 @@ impl Watchdog {
         }
         let survey = self.surveyor.survey(&self.local, Duration::MAX);
         self.local.earlier.clear();
-        // A survey can take seconds, in which the local cluster may have elected a leader. If it
-        // has changed its members, reports from before and after would look like a contradiction.
-        if survey.reports.is_empty()
-            || self.observe().configuration != self.local.report.configuration
-        {
+        if survey.reports.is_empty() {
             return Decision::Run;
         }
+        // A survey can take seconds, in which the local cluster may have elected a leader. If it
+        // has changed its members, reports from before and after would look like a contradiction.
+        let before = self.observe();
+        if before.configuration != self.local.report.configuration {
+            return Decision::Run;
+        }
+        // A member that has restarted since its report would look as if it had been rolled back.
+        self.local.report.high_water_marks = before.high_water_marks;
         let decision = rules::decide(&self.local, &survey);
         if matches!(decision, Decision::Alert(_)) {
             self.local.earlier = survey.addresses();
