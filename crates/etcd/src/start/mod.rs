@@ -214,7 +214,10 @@ impl Start<'_> {
                 }
                 Decision::Join(record, cluster) => {
                     self.join(&record, &cluster)?;
-                    local.report.address = record.address;
+                    // A member that has moved keeps its new address, so that the leader records it.
+                    if record.addresses().all(|address| address != local.report.address) {
+                        local.report.address = record.address;
+                    }
                     break;
                 }
                 Decision::Fail(message) => {

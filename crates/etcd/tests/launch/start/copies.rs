@@ -1,5 +1,7 @@
 //! Tests of data directories that were copied, moved or rolled back.
 
+use kvstore_core::types::NodeId;
+
 use super::*;
 
 #[test]
@@ -94,6 +96,23 @@ fn copy_at_another_address_needs_a_stopped_original_and_an_update() -> Result<()
     members[1].etcdctl(&["member", "update", &id, "--peer-urls", &members[0].peer_url()])?;
     members[0].wait_for_log(READY)?;
     all_have(&members, "key", "kept")
+}
+
+#[test]
+fn copy_that_moves_after_an_update_gives_up_its_old_address() -> Result<()> {
+    let mut members = running(3)?;
+    let id = members[0].id()?;
+    // The running process keeps its old port.
+    members[0].change_peer_port()?;
+    let url = members[0].peer_url();
+    members[1].etcdctl(&["member", "update", &format!("{id:x}"), "--peer-urls", &url])?;
+    members[0].terminate()?;
+    back_up(&members[0])?()?;
+    members[0].start()?;
+    eventually("the cluster records the new address", || {
+        let configuration = survey(&members[1]).ok()?.configuration?;
+        url.ends_with(&configuration.record(NodeId(id))?.address).then_some(())
+    })
 }
 
 #[test]
