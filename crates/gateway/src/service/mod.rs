@@ -378,6 +378,10 @@ impl Service {
     /// Records whether another member serves the calls in place of the local node.
     pub fn set_relaying(&mut self, is_relaying: bool) {
         self.is_relaying = is_relaying;
+        // The client would otherwise retry a request of the publication through the other member.
+        if is_relaying && let Some(publication) = &mut self.publication {
+            publication.reset(&mut self.cluster);
+        }
     }
 
     /// Returns whether no call is open, and no waiter is still leaving its queue.

@@ -69,6 +69,14 @@ impl Publication {
         }
     }
 
+    /// Cancels the request in flight, and forgets what earlier requests have found.
+    pub(in crate::service) fn reset(&mut self, cluster: &mut Cluster) {
+        if let Some(id) = self.started.take() {
+            cluster.cancel(id);
+        }
+        (self.change, self.history_request, self.due) = (None, None, Instant::ZERO);
+    }
+
     /// Returns whether the request `id` belongs to this publication.
     pub(in crate::service) fn has_started(&self, id: RequestId) -> bool {
         self.started == Some(id)
@@ -81,6 +89,7 @@ impl Publication {
         now: Instant,
         result: Result<ResponseBody, Error>,
     ) -> Option<Self> {
+        self.started = None;
         if self.history_request.is_some() {
             return self.on_history_result(now, result);
         }
