@@ -114,8 +114,11 @@ impl Surveyor {
         let Local { report, peers, linked, yielded_to, earlier, .. } = local;
         let mut addresses = BTreeSet::from_iter(report.member_addresses().map(str::to_owned));
         addresses.extend(report.note.history.left_out.iter().chain(yielded_to).cloned());
-        // The log of a larger cluster lists every address that matters, unless it is a copy.
-        if report.voters().len() <= 1
+        // The log of a larger cluster lists every address that matters, unless it is old. That may
+        // be why a running member has no links to a majority.
+        let voters = report.voters().len();
+        if voters <= 1
+            || report.note.is_running && 2 * (linked.len() + 1) <= voters
             || report.is_copy()
             || report.note.is_forcing
             || yielded_to.is_some()

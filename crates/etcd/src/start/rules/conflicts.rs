@@ -18,9 +18,13 @@ fn is_discarded_by(ours: &Report, other: &Report) -> bool {
     let is_member = ours
         .record_at(&other.address)
         .is_some_and(|record| record.key.is_some() && other.is_holder_of(record));
+    is_member && claims_to_discard(other, ours)
+}
+
+/// Returns whether `other` reports that it was forced out of the cluster of `ours`.
+fn claims_to_discard(other: &Report, ours: &Report) -> bool {
     // Under the same full id, `other` has joined this cluster again, and so discards no member.
-    is_member
-        && other.cluster() != ours.cluster()
+    other.cluster() != ours.cluster()
         && ours.cluster().is_some_and(|id| other.note.history.discarded.contains(&id))
 }
 
@@ -52,7 +56,10 @@ pub(super) fn find_rival<'a>(ours: &Report, survey: &'a Survey) -> Option<Cluste
     let is_rival = |other: &&Report| {
         let is_left_out = ours.note.history.left_out.contains(&other.address)
             && other.visible_id() == ours.visible_id();
-        let overlaps = ours.lists_address_of(other) || other.lists_address_of(ours) || is_left_out;
+        let overlaps = ours.lists_address_of(other)
+            || other.lists_address_of(ours)
+            || is_left_out
+            || claims_to_discard(other, ours);
         // An only voter can serve a backup from before its cluster grew, under the same full id.
         let differs = other.cluster() != ours.cluster()
             || other.is_only_voter() && other.is_leader && other.voters() != ours.voters()

@@ -344,6 +344,25 @@ fn copies_wait_for_a_loading_member_that_their_logs_do_not_list_as_a_voter() {
 }
 
 #[test]
+fn copy_advises_a_force_if_the_only_quorum_needs_a_voter_that_was_rolled_back() {
+    let [m1, m2, _] = three([5; 3]);
+    let m4 = having_seen(&cluster(1, &[1, 2, 4].map(voter))[2], 2);
+    let mut survey = Survey::default();
+    survey.reports =
+        vec![m2, Report { last_entry: (Term(1), LogIndex(9)), is_endorsed: true, ..m4 }];
+    let Decision::Wait(message) = decide(&local(&copied(&m1)), &survey) else {
+        panic!("the copy does not wait");
+    };
+    assert!(message.contains("restart the member at m4"), "{message}");
+}
+
+#[test]
+fn member_raises_an_alert_if_one_that_joined_after_its_backup_was_forced() {
+    let [m1, ..] = three([5; 3]);
+    assert_eq!(decision(&local(&m1), &[&forced(4)]), "alert");
+}
+
+#[test]
 fn intact_voter_stops_its_node_before_the_copies_resume() {
     let [m1, m2, m3] = three([9, 5, 5]);
     assert_eq!(decisions(&[&copied(&m1), &copied(&m2), &m3]), "wait wait suspend");
