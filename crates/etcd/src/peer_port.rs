@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
 use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader};
 use kvstore_net::{Socket, Stream, TcpSocket, is_exhausted, readiness, resolve, tls_error};
-use kvstore_protocol::hello::Reject;
+use kvstore_protocol::hello::{Reject, RejectReason};
 use kvstore_tls::Credential;
 use mio::{Events, Poll, Token};
 
@@ -84,6 +84,11 @@ pub(crate) fn is_http(error: &Error) -> bool {
     error.downcast_ref() == Some(&FrameError::Magic(b'H'))
 }
 
+/// Returns whether an exchange failed because the member is still reading its data directory.
+pub(crate) fn is_loading(error: &Error) -> bool {
+    matches!(error.downcast_ref(), Some(Reject { reason: RejectReason::Loading, .. }))
+}
+
 /// Returns whether an exchange failed although the member may be running and reachable: a server
 /// has rejected it or failed the TLS handshake, or the cause is in this process.
 ///
@@ -98,8 +103,6 @@ pub(crate) fn is_inconclusive(error: &Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kvstore_protocol::hello::RejectReason;
-
     use super::*;
 
     #[test]

@@ -244,12 +244,8 @@ fn force_advice(newest: &Report) -> String {
 
 /// Returns a clause that lists the members that have not responded, or an empty text if all have.
 fn missing(survey: &Survey) -> String {
-    String::from_iter(
-        survey
-            .failures
-            .iter()
-            .map(|(address, cause)| format!("; no response from {address} ({cause})")),
-    )
+    let failures = survey.failures.iter();
+    failures.map(|(address, error)| format!("; no response from {address} ({error})")).collect()
 }
 
 /// Returns `word` in a form that a shell passes on unchanged.

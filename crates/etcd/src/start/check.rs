@@ -41,15 +41,10 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
             let keys = state.key_count();
             let leases = state.leases().len();
             let revision = state.revision();
-            checks.push((
-                "snapshot",
-                Ok(format!("{keys} keys and {leases} leases at revision {revision}")),
-            ));
-            checks.extend(etcd_files::check_data(
-                settings,
-                &database,
-                etcd_files::with_headroom(state.live_bytes()),
-            ));
+            let content = format!("{keys} keys and {leases} leases at revision {revision}");
+            checks.push(("snapshot", Ok(content)));
+            let needed_bytes = etcd_files::with_headroom(state.live_bytes());
+            checks.extend(etcd_files::check_data(settings, &database, needed_bytes));
             if etcd_files::has_log(settings)? {
                 checks.push(("members", check_members(settings, &database)))
             } else {
@@ -61,12 +56,10 @@ pub fn check_conversion(settings: &Settings, snapshot: &Path) -> Result<()> {
                 Duration::from_millis(1000 * state.snapshot_bytes() / WRITTEN_BYTES_PER_SECOND);
             let seconds = (began.elapsed() + writing + ELECTION_TIME).as_secs_f64();
             let speed = mebibytes(WRITTEN_BYTES_PER_SECOND);
-            checks.push((
-                "time",
-                Ok(format!(
-                    "about {seconds:.1} s after etcd has stopped, if the disk writes {speed}/s"
-                )),
-            ));
+            let time = format!(
+                "about {seconds:.1} s after etcd has stopped, if the disk writes {speed}/s"
+            );
+            checks.push(("time", Ok(time)));
             warnings.extend(database.warnings());
         }
     }

@@ -119,15 +119,9 @@ fn describe_log(snapshot: Option<&RecoveredSnapshot>, entries: &[Entry]) -> Repo
     let snapshot = snapshot.map(|found| &found.snapshot);
     let logged = entries.iter().rev().find_map(Entry::configuration);
     let base = snapshot.map(|snapshot| (snapshot.term, snapshot.index));
-    Report {
-        configuration: logged.or(snapshot.map(|snapshot| &snapshot.configuration)).cloned(),
-        last_entry: entries
-            .last()
-            .map(|entry| (entry.term, entry.index))
-            .or(base)
-            .unwrap_or_default(),
-        ..Report::default()
-    }
+    let last_entry = entries.last().map(|entry| (entry.term, entry.index)).or(base);
+    let configuration = logged.or(snapshot.map(|snapshot| &snapshot.configuration)).cloned();
+    Report { configuration, last_entry: last_entry.unwrap_or_default(), ..Report::default() }
 }
 
 /// What [`Directory::open`] has found.
@@ -176,44 +170,28 @@ impl Directory {
     /// the current data.
     pub(super) fn open(&self) -> Result<Contents> {
         let store_path = self.store_path();
-        if !store_path.try_exists()? {
-            // Earlier releases left etcd's files in place after a conversion, so they may be
-            // outdated.
-            ensure!(
-                self.fingerprint.is_none() || self.has_new_etcd_files(),
-                "{} is missing. If this member has never served as kv_etcd, run `rm {}` to convert \
-                 etcd's files. Otherwise they lack every later write, so put that directory back \
-                 or replace the member",
-                store_path.display(),
-                quoted(self.path.join(IMPORTED))
-            );
-            let defect = self.path.join(SNAP).is_file().then(|| {
-                format!("{} is missing, and with it this member's data", store_path.display())
-            });
-            return Ok(Contents { defect, ..Contents::default() });
-        }
-        // Segments and snapshots have numbers as names. Opening a store without any would create an
-        // empty log.
-        let is_log_file = |file: fs::DirEntry| {
-            file.file_name()
-                .to_str()
-                .is_some_and(|name| name.starts_with(char::is_numeric) && is_node_file_name(name))
-        };
-        if self.path.join(SNAP).is_file() && !fs::read_dir(&store_path)?.flatten().any(is_log_file)
-        {
-            let defect = Some(format!(
-                "the log is missing from {}, and with it this member's data",
-                store_path.display()
-            ));
-            return Ok(Contents { defect, ..Contents::default() });
+        let exists = store_path.try_exists()?;
+        // Earlier releases left etcd's files in place after a conversion, so they may be outdated.
+        ensure!(
+            exists || self.fingerprint.is_none() || self.has_new_etcd_files(),
+            "{} is missing. If this member has never served as kv_etcd, run `rm {}` to convert \
+             etcd's files. Otherwise they lack every later write, so put that directory back or \
+             replace the member",
+            store_path.display(),
+            quoted(self.path.join(IMPORTED))
+        );
+        // Opening a store without any log file would create an empty log.
+        let has_run = self.path.join(SNAP).is_file();
+        if !exists || has_run && !fs::read_dir(&store_path)?.flatten().any(is_log_file) {
+            let path = store_path.display();
+            let defect = format!("the log is missing from {path}, and with it this member's data");
+            return Ok(Contents { defect: has_run.then_some(defect), ..Contents::default() });
         }
         let id = self.read_id();
         let store = match self.open_store(id) {
             Err(OpenError::Damaged { path, offset, what }) => {
-                return self.describe_damaged(
-                    id,
-                    &format!("{path} is damaged at offset {offset} ({what})"),
-                );
+                let damage = format!("{path} is damaged at offset {offset} ({what})");
+                return self.describe_damaged(id, &damage);
             }
             // `kvstore restore` writes no id file.
             Err(OpenError::OtherNode { found, .. }) => self.open_store(found)?,
@@ -343,22 +321,13 @@ impl Directory {
         (term, state): (Term, StateMachine),
     ) -> Result<Store> {
         let partial = self.path.join(PARTIAL);
-        let snapshot = write_restored(
-            FileDisk::open(&partial)?,
-            self.options,
-            member,
-            configuration,
-            term,
-            state.clone(),
-        )?;
+        let disk = FileDisk::open(&partial)?;
+        let snapshot =
+            write_restored(disk, self.options, member, configuration, term, state.clone())?;
         self.change(|_| Marker::History.write_to(&partial, history))?;
         self.install_partial(empty, member.id)?;
-        let (storage, recovered) = Storage::open_restored(
-            FileDisk::open(&self.store_path())?,
-            member,
-            self.options,
-            snapshot,
-        )?;
+        let disk = FileDisk::open(&self.store_path())?;
+        let (storage, recovered) = Storage::open_restored(disk, member, self.options, snapshot)?;
         Ok(Store { storage, recovered, restored_state: Some(state) })
     }
 
@@ -559,6 +528,12 @@ fn check_layout(data_dir: &Path, member: &Path) -> Result<()> {
         data_dir.display()
     );
     Ok(())
+}
+
+/// Returns whether `file` is a segment or a snapshot. Only those have numbers as names.
+fn is_log_file(file: fs::DirEntry) -> bool {
+    let name = file.file_name().to_string_lossy().into_owned();
+    name.starts_with(char::is_numeric) && is_node_file_name(&name)
 }
 
 /// Returns the first path of the form `PATH.old-N` that does not exist.

@@ -231,11 +231,8 @@ impl Plan {
 
     /// Returns the addresses of the other members.
     pub(super) fn peers(&self) -> Vec<String> {
-        self.members
-            .iter()
-            .filter(|record| record.id != self.local)
-            .map(|record| record.address.clone())
-            .collect()
+        let others = self.members.iter().filter(|record| record.id != self.local);
+        others.map(|record| record.address.clone()).collect()
     }
 
     pub(super) fn proposal(&self, sender: Member) -> Proposal {
@@ -343,8 +340,8 @@ impl Plan {
             let report = survey.reports.iter().find(|other| other.address == address);
             let Some(theirs) = report.and_then(|other| other.note.proposal.clone()) else {
                 let failure = survey.failures.iter().find(|(failed, _)| *failed == address);
-                let cause = failure
-                    .map_or("it has no data, and waits to join a cluster", |(_, cause)| cause);
+                let empty = "it has no data, and waits to join a cluster".to_owned();
+                let cause = failure.map_or(empty, |(_, error)| error.to_string());
                 missing.push(format!("{address} ({cause})"));
                 continue;
             };

@@ -27,15 +27,12 @@ const MIN_TERM_JUMP: u64 = 1000;
 impl Start<'_> {
     /// Forms a successor in which the member of `report` is the only one.
     pub(super) fn force(&mut self, report: &Report) -> Result<()> {
+        let invited = MemberRecord::invited(report.id(), MemberRole::Voter, report.address.clone());
         let record = MemberRecord {
             directory: Some(Incarnation(rand::random())),
             key: report.key,
             cluster_version: VersionRange::SUPPORTED.highest,
-            ..MemberRecord::invited(
-                report.note.sender.id,
-                MemberRole::Voter,
-                report.address.clone(),
-            )
+            ..invited
         };
         let mut history = History { is_alone: false, ..report.note.history.clone() };
         // A clone at another address leaves the real cluster alone.
@@ -84,8 +81,7 @@ impl Start<'_> {
             configuration.context("the members have reported an invalid configuration")?;
         // By the secret, a backup recognises the members that have joined since it was made.
         configuration.secret = old.configuration.secret.or(Some(ClusterSecret(rand::random())));
-        let member =
-            configuration.member(report.note.sender.id).expect("the local member is a voter");
+        let member = configuration.member(report.id()).expect("the local member is a voter");
         let (term, revision) = skip_ahead(old.term.max(voted_term), state.revision());
         let data = (term, state.into_restored(cluster, revision));
         self.store =

@@ -9,7 +9,7 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, anyhow};
+use anyhow::{Error, Result, anyhow};
 use kvstore::server::NodeHandle;
 use kvstore::server::config::ServerConfig;
 use kvstore::server::peers::{NodeKey, SurveySignature};
@@ -17,13 +17,12 @@ use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::entry::ClusterSecret;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_protocol::hello::{Reject, RejectReason};
 use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 use kvstore_tls::Credential;
 
 use super::report::{Cluster, Report, newest_of};
 use super::rules::Local;
-use crate::peer_port::{self, is_http, is_inconclusive, receive};
+use crate::peer_port::{self, receive};
 
 /// The time that one IP address has to respond.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,26 +38,13 @@ pub(super) struct Survey {
     /// The responses of other processes.
     pub(super) reports: Vec<Report>,
     /// Each address that gave no such response, with the reason.
-    pub(super) failures: Vec<(String, String)>,
-    /// An address at which a member is still reading its data directory.
-    pub(super) loading: Option<String>,
-    /// An address with any other [inconclusive](is_inconclusive) failure, and that failure.
-    pub(super) inconclusive: Option<(String, anyhow::Error)>,
-    /// An address at which etcd or another HTTP server has responded.
-    pub(super) http: Option<String>,
+    pub(super) failures: Vec<(String, Error)>,
 }
 
 impl Survey {
-    /// Records that asking `address` has failed with `error`.
-    pub(super) fn add_failure(&mut self, address: String, error: anyhow::Error) {
-        self.failures.push((address.clone(), error.to_string()));
-        if is_http(&error) {
-            self.http = Some(address);
-        } else if let Some(Reject { reason: RejectReason::Loading, .. }) = error.downcast_ref() {
-            self.loading = Some(address);
-        } else if is_inconclusive(&error) {
-            self.inconclusive = Some((address, error));
-        }
+    /// Returns an address whose error meets `condition`, with that error.
+    pub(super) fn find_failure(&self, condition: fn(&Error) -> bool) -> Option<&(String, Error)> {
+        self.failures.iter().find(|(_, error)| condition(error))
     }
 
     pub(super) fn with_logs(&self) -> impl Iterator<Item = &Report> {
@@ -168,7 +154,7 @@ impl Surveyor {
             let work =
                 move || _ = sender.send((ask(&target, &request, tls.as_ref(), secret), target));
             if let Err(error) = thread::Builder::new().spawn(work) {
-                survey.add_failure(address.clone(), error.into());
+                survey.failures.push((address.clone(), error.into()));
             }
         }
         drop(sender);
@@ -177,8 +163,8 @@ impl Surveyor {
         {
             match result {
                 Ok(report) if report.note.process != self.process => survey.reports.push(report),
-                Ok(_) => survey.add_failure(address, anyhow!("it leads to this member itself")),
-                Err(error) => survey.add_failure(address, error),
+                Ok(_) => survey.failures.push((address, anyhow!("it leads to this member itself"))),
+                Err(error) => survey.failures.push((address, error)),
             }
         }
     }

@@ -5,12 +5,13 @@
 use kvstore_core::wire::entry::MemberRecord;
 
 use super::{Decision, Local, after_dials, if_conclusive};
+use crate::peer_port::is_http;
 use crate::start::report::Report;
 use crate::start::survey::Survey;
 
 pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     let Local { report, advice, plan, .. } = local;
-    if let Some(address) = &survey.http {
+    if let Some((address, _)) = survey.find_failure(is_http) {
         return Decision::Fail(format!(
             "etcd or another HTTP server is running at the peer address {address}. A cluster \
              cannot be converted one member at a time: stop etcd on all members, then start \

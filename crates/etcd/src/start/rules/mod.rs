@@ -19,6 +19,7 @@ use super::advice::Advice;
 use super::plan::{Plan, Proposal};
 use super::report::{Cluster, Report};
 use super::survey::Survey;
+use crate::peer_port::{is_inconclusive, is_loading};
 
 /// The time in which a cluster dials a missing member at least three times.
 const DIAL_WAIT: Duration = Duration::from_millis(240);
@@ -181,7 +182,8 @@ fn if_conclusive(
     decision: Decision,
     reject: impl FnOnce(String) -> Decision,
 ) -> Decision {
-    if let Some((address, error)) = &survey.inconclusive {
+    let failure = survey.find_failure(|error| is_inconclusive(error) && !is_loading(error));
+    if let Some((address, error)) = failure {
         // Waiting would be unsafe, because the first survey that timed out would form the cluster.
         return reject(format!(
             "a member may be running at {address}, and asking it failed: {error}"
@@ -192,7 +194,7 @@ fn if_conclusive(
 
 /// Returns the decision to wait, if a member cannot report yet because it is loading its data.
 fn wait_for_loading(survey: &Survey) -> Option<Decision> {
-    let address = survey.loading.as_ref()?;
+    let (address, _) = survey.find_failure(is_loading)?;
     Some(Decision::Wait(format!("waiting until the member at {address} has loaded its data")))
 }
 

@@ -276,7 +276,7 @@ fn imported_files_are_never_served_again() -> Result<()> {
     let store = file(&members[0], "kvstore");
     let aside = members[0].directory.path().join("aside");
     fs::rename(&store, &aside)?;
-    fails_with(&mut members[0], "is missing, and with it")?;
+    fails_with(&mut members[0], "the log is missing")?;
     fs::rename(aside, store)?;
 
     assert!(!file(&members[0], "snap/db").exists());

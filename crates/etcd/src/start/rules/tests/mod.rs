@@ -263,9 +263,9 @@ fn flag_is_rejected_by_a_quorum_a_newer_log_or_another_flag() {
 fn flag_waits_for_a_loading_member_and_is_rejected_if_one_cannot_be_asked() {
     let ours = local(&forcing(&three([5; 3])[0]));
     let mut survey = Survey::default();
-    survey.add_failure(address(2), Reject::new(RejectReason::Loading, "").into());
+    survey.failures.push((address(2), Reject::new(RejectReason::Loading, "").into()));
     assert_eq!(name(decide(&ours, &survey)), "wait");
-    survey.add_failure(address(3), Reject::new(RejectReason::Certificate, "").into());
+    survey.failures.push((address(3), Reject::new(RejectReason::Certificate, "").into()));
     assert_eq!(name(decide(&ours, &survey)), "reject");
 }
 
@@ -334,11 +334,10 @@ fn copies_wait_for_a_loading_member_that_their_logs_do_not_list_as_a_voter() {
     for voters in [&[voter(1)][..], &[voter(1), voter(2)]] {
         let mut reports = Vec::from_iter(cluster(1, voters).iter().map(copied));
         let ours = local(&reports.pop().unwrap());
-        let mut survey = Survey::default();
-        survey.reports = reports;
-        survey.add_failure(address(4), Reject::new(RejectReason::Certificate, "").into());
+        let mut survey = Survey { reports, ..Survey::default() };
+        survey.failures.push((address(4), Reject::new(RejectReason::Certificate, "").into()));
         assert_ne!(name(decide(&ours, &survey)), "wait");
-        survey.add_failure(address(3), Reject::new(RejectReason::Loading, "").into());
+        survey.failures.push((address(3), Reject::new(RejectReason::Loading, "").into()));
         assert_eq!(name(decide(&ours, &survey)), "wait");
     }
 }
@@ -347,10 +346,8 @@ fn copies_wait_for_a_loading_member_that_their_logs_do_not_list_as_a_voter() {
 fn copy_advises_a_force_if_the_only_quorum_needs_a_voter_that_was_rolled_back() {
     let [m1, m2, _] = three([5; 3]);
     let m4 = having_seen(&cluster(1, &[1, 2, 4].map(voter))[2], 2);
-    let mut survey = Survey::default();
-    survey.reports =
-        vec![m2, Report { last_entry: (Term(1), LogIndex(9)), is_endorsed: true, ..m4 }];
-    let Decision::Wait(message) = decide(&local(&copied(&m1)), &survey) else {
+    let m4 = Report { last_entry: (Term(1), LogIndex(9)), is_endorsed: true, ..m4 };
+    let Decision::Wait(message) = decide(&local(&copied(&m1)), &survey(&[&m2, &m4])) else {
         panic!("the copy does not wait");
     };
     assert!(message.contains("restart the member at m4"), "{message}");
