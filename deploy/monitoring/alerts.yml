@@ -240,8 +240,8 @@ groups:
         annotations:
           summary: "The {{ $labels.certificate }} certificate of gateway {{ $labels.instance }} expires within 30 days"
       - alert: KvstoreGatewayWatchesNearLimit
-        expr: kv_gateway_watches > 0.8 * 32768
+        expr: kv_gateway_watches > ignoring (limit) 0.8 * kv_gateway_limit{limit="watches"}
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "Gateway {{ $labels.instance }} is above 80% of its limit of 32,768 watches"
+          summary: "Gateway {{ $labels.instance }} is above 80% of its limit on watches"

@@ -51,6 +51,7 @@ tests:
       - { series: 'kv_gateway_evicted_connections_total{job="kvstore-gateway",namespace="x",instance="a"}', values: '0x20 1x39' }
       - { series: 'kv_gateway_certificate_expiry_timestamp_seconds{job="kvstore-gateway",namespace="x",instance="a",certificate="ca"}', values: '2500000x60' }
       - { series: 'kv_gateway_watches{job="kvstore-gateway",namespace="x",instance="a"}', values: '27000x60' }
+      - { series: 'kv_gateway_limit{job="kvstore-gateway",namespace="x",instance="a",limit="watches"}', values: '32768x60' }
 
       - { series: 'up{job="kvstore",namespace="y",instance="a"}', values: '1x60' }
       - { series: 'kvstore_has_leader{job="kvstore",namespace="y",instance="a"}', values: '1x20 0 1x38' }
@@ -97,6 +98,7 @@ tests:
       - { series: 'kv_gateway_evicted_connections_total{job="kvstore-gateway",namespace="y",instance="a"}', values: '7x60' }
       - { series: 'kv_gateway_certificate_expiry_timestamp_seconds{job="kvstore-gateway",namespace="y",instance="a",certificate="ca"}', values: '2700000x60' }
       - { series: 'kv_gateway_watches{job="kvstore-gateway",namespace="y",instance="a"}', values: '26000x60' }
+      - { series: 'kv_gateway_limit{job="kvstore-gateway",namespace="y",instance="a",limit="watches"}', values: '32768x60' }
     promql_expr_test:
       - expr: group by (alertname, namespace, instance) (last_over_time(ALERTS{alertstate="firing"}[2d]))
         eval_time: 1h

@@ -11,6 +11,7 @@ use jiff::SignedDuration;
 use kvstore_cli::{DialFlags, ENDPOINTS_VARIABLE, ListenFlags, Nodes, find_nodes};
 use kvstore_core::wire::MAX_REQUEST_BYTES;
 use kvstore_net::{self as net, ListenerKind};
+use kvstore_process::resources::memory_limit_bytes;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
 use kvstore_protocol::client::MAX_TXN_ITEMS;
@@ -75,6 +76,11 @@ pub struct Flags {
     /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none
     #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
     slow_call_ms: u32,
+    /// The memory that this gateway may use, from which its limits follow. Set it if other programs
+    /// share the memory [default: the cgroup's limit, or the machine's memory]
+    #[arg(long, value_name = "BYTES")]
+    #[arg(default_value_t = memory_limit_bytes(), hide_default_value = true)]
+    max_memory_bytes: u64,
     /// Change limits that all callers share: connections, calls, request-bytes, result-bytes,
     /// watches, watch-key-bytes, event-bytes, keep-alive-streams, waiters, snapshots or
     /// buffer-bytes
@@ -162,8 +168,6 @@ impl Flags {
         let advertise = self.advertised_urls(listen, serves_tls)?;
         let hosts: Vec<_> =
             advertise.iter().map(|url| host_of(url, serves_tls)).collect::<Result<_>>()?;
-        let limits = Limits::parse(self.limit.iter().flat_map(|list| address::split_list(list)))
-            .context("--limit")?;
         let default = Tuning::default();
         let tuning = Tuning {
             max_txn_ops: self.max_txn_ops.map_or(default.max_txn_ops, usize::from),
@@ -175,6 +179,9 @@ impl Flags {
                 .unwrap_or(default.progress_interval),
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };
+        let limits = Limits::for_memory(self.max_memory_bytes, tuning.max_write_bytes)
+            .with_settings(self.limit.iter().flat_map(|list| address::split_list(list)))
+            .context("--limit")?;
         let unavailable = |error: CredentialError| Unavailable(error.to_string());
         let tls = dial_files.as_ref().map(Credential::read).transpose().map_err(unavailable)?;
         let service = ServiceConfig { endpoints, tls, advertise, member: None, limits, tuning };

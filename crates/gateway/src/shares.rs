@@ -1,17 +1,34 @@
 //! The limits that all callers share, and each caller's fair share of them.
 //!
 //! Every such limit is a `Quota`, which applies the nodes' [rule](kvstore_core::types::account) to
-//! [`Caller`]s. The option `--limit NAME=N` sets it, and the error at the limit says so.
+//! [`Caller`]s. Its value follows from the process's memory, unless `--limit NAME=N` sets it. The
+//! error at the limit names it, and so do the log and the metrics.
 
 use std::cell::RefCell;
 use std::fmt;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::Context;
 use clap::ValueEnum;
+use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Usage};
+use kvstore_process::{Exposition, RateLimitedLog};
 
 use crate::api::{Code, Status};
+
+/// A process with less memory gets the limits for this many bytes, because smaller ones would
+/// reject ordinary lists and bursts.
+const MIN_MEMORY_BYTES: usize = 768 << 20;
+/// The memory that allows one more call. An open call takes about 2 KiB of
+/// [`Limit::BufferBytes`], so a flood of calls is rejected before it costs a connection.
+const MEMORY_BYTES_PER_CALL: usize = 96 << 10;
+/// The number of calls that every gateway allows, however little memory it has.
+const MIN_CALLS: usize = 16_384;
+/// The average size of the keys of one watch that [`Limit::WatchKeyBytes`] allows, as on a node.
+const KEY_BYTES_PER_WATCH: usize = 256;
 
 /// A limit that all callers share. Its name in `--limit` is that of the variant, in lower case with
 /// hyphens.
@@ -47,20 +64,26 @@ pub enum Limit {
 }
 
 impl Limit {
-    fn default_value(self) -> usize {
+    /// Returns the value for a process with `memory_bytes`. A limit on the bytes of requests or
+    /// results holds at least four writes of `max_write_bytes`.
+    fn for_memory(self, memory_bytes: usize, max_write_bytes: usize) -> usize {
+        let memory_bytes = memory_bytes.max(MIN_MEMORY_BYTES);
+        let part = |parts: usize| (memory_bytes / parts).max(4 * max_write_bytes);
+        let calls = (memory_bytes / MEMORY_BYTES_PER_CALL).max(MIN_CALLS);
+        // Two gateways can use one node that has as much memory as each of them.
+        let watches = 2 * calls;
         match self {
-            Self::Connections | Self::Calls | Self::KeepAliveStreams => 16_384,
-            Self::RequestBytes => 128 << 20,
-            // A lone caller's share holds one result of the largest size.
-            Self::ResultBytes => 3 << 29,
-            // Half of a node's default.
-            Self::Watches => 32_768,
-            Self::WatchKeyBytes => 8 << 20,
-            Self::EventBytes => 512 << 20,
+            Self::Connections | Self::Calls | Self::KeepAliveStreams => calls,
+            Self::RequestBytes => part(48),
+            Self::ResultBytes => part(4),
+            Self::Watches => watches,
+            Self::WatchKeyBytes => watches * KEY_BYTES_PER_WATCH,
+            Self::EventBytes => part(12),
             // A waiter uses one call or two watches, so waiters leave half of each to other calls.
-            Self::Waiters => 8_192,
-            Self::Snapshots => 8,
-            Self::BufferBytes => 256 << 20,
+            Self::Waiters => calls / 2,
+            // A download holds about 1 MiB, so all of them take a hundredth of the memory.
+            Self::Snapshots => (memory_bytes >> 20) / 96,
+            Self::BufferBytes => part(24),
         }
     }
 }
@@ -71,17 +94,37 @@ impl fmt::Display for Limit {
     }
 }
 
-/// The limits that differ from their defaults.
-#[derive(Clone, Debug, Default)]
-pub struct Limits(Vec<(Limit, usize)>);
+/// The value of every [`Limit`], and how often callers have reached it. Clones share those counts.
+///
+/// Invariant: both lists have one item for each limit, in the order of their declaration.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    values: Vec<usize>,
+    reached: Arc<[AtomicU64]>,
+}
 
 impl Limits {
-    /// Parses settings of the form `NAME=N`. A later one replaces an earlier one.
+    /// Returns the limits of a process that may use `memory_bytes`, and accepts writes of up to
+    /// `max_write_bytes`.
+    pub fn for_memory(memory_bytes: u64, max_write_bytes: usize) -> Self {
+        let memory_bytes = usize::try_from(memory_bytes).unwrap_or(usize::MAX);
+        let all = || Limit::value_variants().iter();
+        Self {
+            values: all().map(|limit| limit.for_memory(memory_bytes, max_write_bytes)).collect(),
+            reached: all().map(|_| AtomicU64::new(0)).collect(),
+        }
+    }
+
+    /// Returns these limits with `settings` of the form `NAME=N`. A later one replaces an earlier
+    /// one.
     ///
     /// # Errors
     /// Fails if a name is unknown, or `N` is not a positive whole number.
-    pub fn parse<'a>(settings: impl IntoIterator<Item = &'a str>) -> anyhow::Result<Self> {
-        let parse = |setting: &str| {
+    pub fn with_settings<'a>(
+        mut self,
+        settings: impl IntoIterator<Item = &'a str>,
+    ) -> anyhow::Result<Self> {
+        for setting in settings {
             let (name, value) = setting.split_once('=').unwrap_or((setting, ""));
             let limit = Limit::from_str(name, false).ok().with_context(|| {
                 let names: Vec<String> =
@@ -89,55 +132,89 @@ impl Limits {
                 format!("{name:?} is not one of {}", names.join(", "))
             })?;
             let value = value.parse().ok().filter(|value| *value > 0);
-            Ok((
-                limit,
-                value.with_context(|| {
-                    format!("{setting:?} is not {name}=N with a number above 0")
-                })?,
-            ))
-        };
-        settings.into_iter().map(parse).collect::<anyhow::Result<_>>().map(Self)
+            self.values[limit as usize] = value
+                .with_context(|| format!("{setting:?} is not {name}=N with a number above 0"))?;
+        }
+        Ok(self)
     }
 
-    /// Returns the limits of a gateway that shares `memory_bytes` with a node. The limits in bytes
-    /// shrink in proportion below 6 GiB, but not below an eighth. They still hold several writes of
-    /// `max_write_bytes`.
-    pub fn for_memory(memory_bytes: u64, max_write_bytes: usize) -> Self {
-        let eighths = (memory_bytes / (768 << 20)).clamp(1, 8) as usize;
-        let limits =
-            [Limit::RequestBytes, Limit::ResultBytes, Limit::EventBytes, Limit::BufferBytes];
-        Self(
-            limits
-                .map(|limit| {
-                    (limit, (limit.default_value() / 8 * eighths).max(4 * max_write_bytes))
-                })
-                .into(),
-        )
-    }
-
-    /// Lowers the limits on watches and their keys to below those of a node that allows
-    /// `node_watches`. The node sees the gateway as one client, so only the gateway can share its
-    /// watches among the callers.
+    /// Returns these limits for the only gateway of a node that allows `node_watches`. Those on
+    /// watches and their keys are just below the node's. The node sees the gateway as one client,
+    /// so only the gateway can share its watches among the callers.
     #[must_use]
     pub fn within_watches(mut self, node_watches: usize) -> Self {
         // The rest is for the watches that the gateway opens for itself.
-        let watches = (node_watches / 16 * 15).min(self.get(Limit::Watches));
-        let key_bytes = self.get(Limit::WatchKeyBytes) / self.get(Limit::Watches) * watches;
-        self.0.extend([(Limit::Watches, watches), (Limit::WatchKeyBytes, key_bytes)]);
+        let watches = node_watches / 16 * 15;
+        self.values[Limit::Watches as usize] = watches;
+        self.values[Limit::WatchKeyBytes as usize] = watches * KEY_BYTES_PER_WATCH;
         self
+    }
+
+    /// Lowers `limit` to `max`, if it is higher.
+    pub(crate) fn lower(&mut self, limit: Limit, max: usize) {
+        self.values[limit as usize] = self.get(limit).min(max);
     }
 
     /// Returns the value of `limit`.
     pub fn get(&self, limit: Limit) -> usize {
-        self.0
-            .iter()
-            .rfind(|(set, _)| *set == limit)
-            .map_or(limit.default_value(), |(_, value)| *value)
+        self.values[limit as usize]
     }
 
     /// Creates an unused quota for `limit`.
     pub(crate) fn quota(&self, limit: Limit) -> Quota {
-        Quota::new(limit, self.get(limit))
+        Quota { limit, max: self.get(limit), holdings: Rc::default(), limits: self.clone() }
+    }
+
+    /// Records that a caller has reached `limit`, for the log and the metrics. A [`Quota`] does so
+    /// by itself.
+    pub(crate) fn record_reached(&self, limit: Limit) {
+        self.reached[limit as usize].fetch_add(1, Relaxed);
+    }
+
+    /// Returns each limit, and how often callers have reached it.
+    fn counts(&self) -> impl Iterator<Item = (Limit, u64)> {
+        let counts = self.reached.iter().map(|count| count.load(Relaxed));
+        Limit::value_variants().iter().copied().zip(counts)
+    }
+
+    /// Adds the value and the count of each limit to `out`.
+    pub(crate) fn write_metrics(&self, out: &mut Exposition) {
+        out.family("gauge", "kv_gateway_limit", "The value of each limit that callers share.");
+        for &limit in Limit::value_variants() {
+            out.sample_of("limit", limit, self.get(limit));
+        }
+        let help = "Times that a caller has reached its share of each limit.";
+        out.family("counter", "kv_gateway_limit_reached_total", help);
+        for (limit, count) in self.counts() {
+            out.sample_of("limit", limit, count);
+        }
+    }
+}
+
+/// Logs the limits that callers reach.
+pub(crate) struct LimitLog {
+    /// The counts of [`Limits`] at the last check.
+    seen: Vec<u64>,
+    log: RateLimitedLog,
+}
+
+impl LimitLog {
+    pub(crate) fn new() -> Self {
+        Self { seen: vec![0; Limit::value_variants().len()], log: RateLimitedLog::default() }
+    }
+
+    /// Warns of each limit that a caller has reached since the last check.
+    pub(crate) fn check(&mut self, now: Instant, limits: &Limits) {
+        for ((limit, count), seen) in limits.counts().zip(&mut self.seen) {
+            if std::mem::replace(seen, count) != count {
+                let max = limits.get(limit);
+                let line = format!(
+                    "a caller has used its share of the limit {limit}={max}; if its load is \
+                     intended, give this process more memory, or give kv_gateway a higher --limit"
+                );
+                self.log.warn(now, line);
+            }
+        }
     }
 }
 
@@ -188,6 +265,7 @@ pub(crate) struct Quota {
     limit: Limit,
     pub(crate) max: usize,
     holdings: Rc<RefCell<Holdings>>,
+    limits: Limits,
 }
 
 /// An amount of a [`Limit`], which is released on drop.
@@ -199,10 +277,6 @@ pub struct Permit {
 }
 
 impl Quota {
-    pub(crate) fn new(limit: Limit, max: usize) -> Self {
-        Self { limit, max, holdings: Rc::default() }
-    }
-
     /// Returns the amount that all callers hold.
     pub(crate) fn used(&self) -> usize {
         self.holdings.borrow().total()
@@ -219,8 +293,9 @@ impl Quota {
     /// Fails if that exceeds the caller's share. etcd's clients do not retry after this error's
     /// code.
     pub(crate) fn take(&self, caller: Caller, amount: usize) -> Result<Permit, Status> {
-        let Self { limit, max, holdings } = self;
+        let Self { limit, max, holdings, limits } = self;
         if amount as u64 > holdings.borrow().allowance(caller, *max) {
+            limits.record_reached(*limit);
             let message =
                 format!("kvstore: this caller has used its share of the limit {limit}={max}");
             return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
@@ -255,9 +330,23 @@ mod tests {
 
     use super::*;
 
+    fn parse(settings: &[&str]) -> anyhow::Result<Limits> {
+        Limits::for_memory(0, 0).with_settings(settings.iter().copied())
+    }
+
+    #[test]
+    fn every_limit_grows_in_proportion_to_the_memory() {
+        let [small, large] = [6 << 30, 24 << 30].map(|bytes| Limits::for_memory(bytes, 0));
+        for &limit in Limit::value_variants() {
+            assert_eq!(large.get(limit), 4 * small.get(limit), "{limit}");
+        }
+        let member = large.within_watches(1_600_000);
+        assert_eq!(member.get(Limit::Watches), 1_500_000);
+    }
+
     #[test]
     fn greedy_caller_leaves_capacity_for_other_connections_and_other_clients() {
-        let quota = Limits::parse(["watches=1", "watches=4096"]).unwrap().quota(Limit::Watches);
+        let quota = parse(&["watches=1", "watches=4096"]).unwrap().quota(Limit::Watches);
         let fill = |(client, connection)| {
             let caller = Caller { client: Account(client), connection: Account(connection) };
             std::iter::from_fn(|| quota.take(caller, 1).ok()).collect::<Vec<_>>()
@@ -270,7 +359,7 @@ mod tests {
 
     #[test]
     fn permit_that_grows_stays_within_the_share_of_its_connection() {
-        let quota = Quota::new(Limit::ResultBytes, 4096);
+        let quota = parse(&["result-bytes=4096"]).unwrap().quota(Limit::ResultBytes);
         let mut permit =
             quota.take(Caller { client: Account(1), connection: Account(1) }, 0).unwrap();
         let largest = (1..).take_while(|amount| quota.resize(&mut permit, *amount).is_ok()).last();
@@ -281,7 +370,7 @@ mod tests {
 
     #[test]
     fn wrong_setting_is_explained() {
-        let error = |setting| Limits::parse([setting]).unwrap_err().to_string();
+        let error = |setting| parse(&[setting]).unwrap_err().to_string();
         assert!(
             error("leases=1")
                 .starts_with("\"leases\" is not one of connections, calls, request-bytes")

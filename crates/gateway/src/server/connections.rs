@@ -103,16 +103,11 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    pub(super) fn new(
-        now: Instant,
-        shared: Rc<Shared>,
-        max_connections: usize,
-        budget_bytes: usize,
-    ) -> Self {
+    pub(super) fn new(now: Instant, shared: Rc<Shared>, quota: Quota, budget_bytes: usize) -> Self {
         Self {
             shared,
             entries: BTreeMap::new(),
-            quota: Quota::new(Limit::Connections, max_connections),
+            quota,
             budget_bytes,
             scheduled: Vec::new(),
             idle: BTreeSet::new(),

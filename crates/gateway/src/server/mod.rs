@@ -123,7 +123,7 @@ impl Server {
     ///
     /// # Errors
     /// Fails if an address cannot be bound, or if the endpoints are not valid.
-    pub fn start(config: Config) -> anyhow::Result<Self> {
+    pub fn start(mut config: Config) -> anyhow::Result<Self> {
         let descriptors = net::raise_descriptor_limit();
         let reserved =
             RESERVED_DESCRIPTORS + if config.node.is_some() { NODE_DESCRIPTORS } else { 0 };
@@ -140,8 +140,9 @@ impl Server {
         poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
         config.log_exposure();
 
-        let max_connections =
-            config.service.limits.get(Limit::Connections).min(for_callers as usize);
+        config.service.limits.lower(Limit::Connections, for_callers as usize);
+        let quota = config.service.limits.quota(Limit::Connections);
+        let max_connections = quota.max;
         let shared = Rc::new(Shared {
             tls: config.listen_tls,
             hosts: config.hosts,
@@ -165,12 +166,7 @@ impl Server {
             tls_generation: generation(),
             credential: config.service.tls.clone(),
             service: Service::new(config.service, registration, rand::random(), clock.now())?,
-            connections: Connections::new(
-                clock.now(),
-                Rc::clone(&shared),
-                max_connections,
-                budget_bytes,
-            ),
+            connections: Connections::new(clock.now(), Rc::clone(&shared), quota, budget_bytes),
             poll,
             clock,
             signals,

@@ -64,7 +64,7 @@ use self::unary::UnaryCalls;
 use self::watch::Watches;
 use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
-use crate::shares::Limits;
+use crate::shares::{LimitLog, Limits};
 
 /// How often the open calls are checked for a deadline that has passed while they were waiting in
 /// the gateway.
@@ -135,6 +135,7 @@ pub struct Service {
     watches: Watches,
     locks: Locks,
     snapshots: Snapshots,
+    limit_log: LimitLog,
     publication: Option<Publication>,
     /// Whether another member serves the calls. The local member may then be a clone, whose URLs
     /// must not replace those of the original, so the publication waits.
@@ -165,6 +166,7 @@ impl Service {
             watches: Watches::new(now, &config),
             locks: Locks::new(&config.limits),
             snapshots: Snapshots::new(&config.limits),
+            limit_log: LimitLog::new(),
             callers: Callers::default(),
             health: Health::default(),
             publication: config.member.clone().map(Publication::new).transpose()?,
@@ -240,6 +242,7 @@ impl Service {
     /// Sends the new requests to the nodes, and handles their responses. Returns when the next turn
     /// is due, even without an event or input.
     pub fn turn(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
+        self.limit_log.check(now, &self.config.limits);
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         if self.next_expiry <= now {
             self.locks.intercept(turn, |turn| self.unary.expire(turn));
@@ -434,6 +437,7 @@ impl Service {
         );
         out.gauge("kv_gateway_watch_streams", "Open watch streams.", self.watches.stream_count());
         out.gauge("kv_gateway_watches", "Watches on all streams.", self.watches.watch_count());
+        self.config.limits.write_metrics(out);
         self.cluster.write_metrics(now, out);
     }
 }

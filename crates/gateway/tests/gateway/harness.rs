@@ -18,6 +18,8 @@ use testkit::setup::{self, ChildGuard, eventually};
 
 /// The path of the `kv_gateway` binary.
 pub(crate) const GATEWAY: &str = env!("CARGO_BIN_EXE_kv_gateway");
+/// The memory from which the limits of every gateway in these tests follow, on any machine.
+pub(crate) const MEMORY_BYTES: u64 = 6 << 30;
 
 /// A `kv_gateway` process, which is killed on drop.
 pub(crate) struct Gateway {
@@ -73,6 +75,7 @@ impl Gateway {
             command.args(["-c", &format!("ulimit -n {limit}; exec \"$@\""), "sh", GATEWAY]);
         }
         command.args(["--endpoints", &endpoints.join(","), "--listen", &address]).args(options);
+        command.args(["--max-memory-bytes", &MEMORY_BYTES.to_string()]);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut process = ChildGuard(command.spawn().context("cannot start the gateway")?);
 

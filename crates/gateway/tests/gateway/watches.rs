@@ -902,7 +902,8 @@ fn stream_with_many_watches_resumes_in_50_mib_per_10_000_watches() -> Result<()>
 
 #[test]
 fn watched_keys_are_shared_and_released_with_their_stream() -> Result<()> {
-    let store = Store::start(1)?;
+    let mut store = Store::start(1)?;
+    store.gateway = Gateway::start_with(&store.cluster, &["--limit", "watch-key-bytes=8388608"])?;
     let large = WatchCreateRequest { range_end: vec![b'z'; 4096].into(), ..key(&"a".repeat(4096)) };
     let mut first = store.stream()?;
     let mut second = store.stream()?;

@@ -89,7 +89,7 @@ impl Script {
             tls: None,
             advertise: Vec::new(),
             member,
-            limits: Limits::parse(std::iter::empty()).expect("the defaults are valid"),
+            limits: Limits::for_memory(6 << 30, Tuning::default().max_write_bytes),
             tuning: Tuning::default(),
         };
         let service = Service::new(config, registration, 1, now).expect("the endpoint is valid");

@@ -131,7 +131,7 @@ impl Gateway {
             tls,
             advertise: Vec::new(),
             member: None,
-            limits: Limits::default(),
+            limits: Limits::for_memory(6 << 30, Tuning::default().max_write_bytes),
             tuning: Tuning::default(),
         };
         let registration = Registration { registry: Arc::new(Site(site)), first_token: Token(0) };

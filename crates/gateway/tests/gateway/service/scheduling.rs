@@ -27,7 +27,7 @@ use rustix::process::Signal;
 use testkit::setup::{bootstrapped, stop};
 
 use super::{get, get_all, keys, kill, put, put_op, range_op, revision, txn};
-use crate::harness::Gateway;
+use crate::harness::{Gateway, MEMORY_BYTES};
 
 /// Records the service's output.
 #[derive(Default)]
@@ -129,7 +129,8 @@ impl Fixture {
             tls: None,
             advertise: Vec::new(),
             member: None,
-            limits: Limits::parse(limits.iter().copied())?,
+            limits: Limits::for_memory(MEMORY_BYTES, tuning.max_write_bytes)
+                .with_settings(limits.iter().copied())?,
             tuning,
         };
         let service = Service::new(config, registration, rand::random(), clock.now())?;
@@ -251,6 +252,9 @@ fn greedy_caller_leaves_calls_and_keep_alive_streams_for_another_connection() ->
     }
     let results: Vec<_> = fixture.callers.ended.drain(..).map(|(_, result)| result).collect();
     assert_eq!(results, [rejection("calls", 256), rejection("keep-alive-streams", 256)]);
+    let reached = |name| format!("kv_gateway_limit_reached_total{{limit=\"{name}\"}}");
+    assert_eq!(["calls", "watches"].map(|name| fixture.gauge(&reached(name))), [1, 0]);
+    assert_eq!(fixture.gauge("kv_gateway_limit{limit=\"calls\"}"), 256);
 
     fixture.connection = 1;
     let read = fixture.call(get("k"));
@@ -397,7 +401,7 @@ fn caller_that_never_reads_does_not_hold_its_pages_until_its_deadline() -> Resul
 
 #[test]
 fn flood_of_calls_is_limited_and_does_not_delay_a_renewal() -> Result<()> {
-    let mut fixture = Fixture::start()?;
+    let mut fixture = Fixture::with_limits(&["calls=16384"])?;
     let flood: Vec<CallKey> = (0..14_400).map(|_| fixture.call(get("k"))).collect();
     let rejected = fixture.call(get("k"));
     assert_eq!(fixture.callers.ended, [(rejected, rejection("calls", 16_384))]);

@@ -45,7 +45,7 @@ impl Fixture {
         self.gauge("kv_gateway_watches")
     }
 
-    fn gauge(&self, name: &str) -> usize {
+    pub(super) fn gauge(&self, name: &str) -> usize {
         let mut page = kvstore_process::Exposition::new("");
         self.service.write_metrics(self.clock.now(), &mut page);
         let value = |line: &str| line.strip_prefix(name)?.strip_prefix(' ')?.parse().ok();
