@@ -14,7 +14,6 @@ use kvstore_net::{self as net, ListenerKind};
 use kvstore_process::resources::memory_limit_bytes;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
-use kvstore_protocol::client::MAX_TXN_ITEMS;
 use kvstore_tls::{Credential, CredentialError, Role};
 use thiserror::Error;
 
@@ -64,11 +63,10 @@ pub struct Flags {
     #[arg(long, alias = "experimental-watch-progress-notify-interval", value_name = "DURATION")]
     #[arg(value_parser = progress_interval)]
     watch_progress_notify_interval: Option<Duration>,
-    /// The most compares in a transaction, and operations in each of its branches, from 2 to 4096
-    /// [default: 128]
-    #[arg(long, value_name = "N")]
-    #[arg(value_parser = value_parser!(u16).range(2..=MAX_TXN_ITEMS as i64 / 3))]
-    max_txn_ops: Option<u16>,
+    /// The most compares in a transaction, and operations in each of its branches, from 2. The
+    /// nodes accept 12288 in total [default: 128]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(2..))]
+    max_txn_ops: Option<u32>,
     /// The most bytes of keys and values in a write, up to 10485760 [default: 1572864]
     #[arg(long, value_name = "BYTES")]
     #[arg(value_parser = value_parser!(u32).range(1..=MAX_REQUEST_BYTES as i64))]
@@ -170,7 +168,7 @@ impl Flags {
             advertise.iter().map(|url| host_of(url, serves_tls)).collect::<Result<_>>()?;
         let default = Tuning::default();
         let tuning = Tuning {
-            max_txn_ops: self.max_txn_ops.map_or(default.max_txn_ops, usize::from),
+            max_txn_ops: self.max_txn_ops.map_or(default.max_txn_ops, |ops| ops as usize),
             max_write_bytes: self
                 .max_request_bytes
                 .map_or(default.max_write_bytes, |bytes| bytes as usize),

@@ -62,8 +62,14 @@ pub(super) fn quota(values: &mut Values, memory_bytes: u64) -> Result<u64> {
 /// Returns the gateway's limits and intervals, moved into the ranges that `kv_gateway` accepts.
 pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
     let default = Tuning::default();
-    let max_txn_ops =
-        values.limit("max-txn-ops", MAX_TXN_ITEMS as u64 / 3, "which is kvstore's limit")?;
+    let max_txn_ops = values.number::<u64>("max-txn-ops")?.filter(|ops| *ops > 0);
+    // The flag applies to the compares and to each of the two branches.
+    if let Some(ops) = max_txn_ops.filter(|ops| *ops > MAX_TXN_ITEMS as u64 / 3) {
+        values.warn(format!(
+            "--max-txn-ops is {ops}, but a transaction may have at most {MAX_TXN_ITEMS} compares \
+             and operations in total"
+        ));
+    }
     let max_write_bytes =
         values.limit("max-request-bytes", MAX_REQUEST_BYTES as u64, "which is kvstore's limit")?;
     let progress = values.duration("watch-progress-notify-interval", NANOSECOND)?;

@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use anyhow::Result;
-use kv_gateway::api::RangeRequest;
+use kv_gateway::api::{PutRequest, RangeRequest, RequestOp, Status, TxnRequest};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
 use testkit::setup::eventually;
 
@@ -88,6 +88,29 @@ fn limits_are_enforced() -> Result<()> {
     assert!(error("a", 40_000).contains("request is too large"));
     member.put("a", &"v".repeat(39_999))?;
     assert!(error("b", 39_999).contains("database space exceeded"));
+    Ok(())
+}
+
+#[test]
+fn max_txn_ops_allows_any_transaction_that_fits_in_an_entry() -> Result<()> {
+    let mut member = Member::new("m")?;
+    member.add_options(&["--max-txn-ops=10000"]).start()?;
+    let puts = |count: usize| -> Vec<RequestOp> {
+        let put =
+            |number: usize| PutRequest { key: number.to_string().into(), ..Default::default() };
+        let op = |number| RequestOp { request_put: Some(put(number).into()), ..Default::default() };
+        (0..count).map(op).collect()
+    };
+    let mut client = member.client()?;
+    let mut call = |then, otherwise| {
+        let txn = TxnRequest { success: puts(then), failure: puts(otherwise), compare: Vec::new() };
+        client.call(&txn).map(|response| response.responses.len())
+    };
+    assert_eq!(call(5_000, 0), Ok(5_000));
+    assert_eq!(call(10_000, 2_288), Ok(10_000));
+    assert_eq!(call(10_001, 0), Err(Status::TOO_MANY_OPERATIONS));
+    assert_eq!(call(10_000, 2_289), Err(Status::TOO_MANY_OPERATIONS));
+    assert!(member.log().contains("at most 12288 compares and operations in total"));
     Ok(())
 }
 
