@@ -1,45 +1,28 @@
 //! Judges from a request alone how much work it can cause at the nodes.
 //!
 //! Only a node knows how many keys a range holds, and it serves cheap requests first. The gateway
-//! merely has to keep the requests that may be expensive from taking the slots of those that cannot
-//! be.
+//! merely has to keep the requests that may be expensive from taking the places of those that
+//! cannot be.
 
 use crate::api::{RangeRequest, RangeStreamRequest, Request, TxnRequest};
 
 /// A transaction with more compares and operations than this counts as a scan.
 const MAX_SMALL_ITEMS: usize = 16;
-/// A transaction with more scans than this has [`Cost::ManyScans`]. etcd's lock recipe has one in
-/// each branch.
-const MAX_FEW_SCANS: usize = 2;
 
-/// How much work a request can cause. A *scan* is a part of it that may touch far more data than it
-/// sends or returns.
-#[derive(Clone, Copy)]
-pub(super) enum Cost {
-    Small,
-    FewScans,
-    ManyScans,
-}
-
-impl Cost {
-    pub(super) fn of(request: &Request) -> Self {
-        let scans = match request {
-            Request::Range(range) | Request::RangeStream(RangeStreamRequest(range)) => {
-                usize::from(examines_more_than_it_returns(range))
-            }
-            Request::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
-            Request::LeaseRevoke(_) => 1,
-            Request::Txn(txn) => {
-                let (scans, items) = scans_and_items(txn);
-                scans.max(usize::from(items > MAX_SMALL_ITEMS))
-            }
-            _ => 0,
-        };
-        match scans {
-            0 => Self::Small,
-            1..=MAX_FEW_SCANS => Self::FewScans,
-            _ => Self::ManyScans,
+/// Counts the *scans* of `request`: the parts that may touch far more data than they send or
+/// return.
+pub(super) fn scans(request: &Request) -> usize {
+    match request {
+        Request::Range(range) | Request::RangeStream(RangeStreamRequest(range)) => {
+            usize::from(examines_more_than_it_returns(range))
         }
+        Request::DeleteRange(delete) => usize::from(!delete.range_end.is_empty()),
+        Request::LeaseRevoke(_) => 1,
+        Request::Txn(txn) => {
+            let (scans, items) = scans_and_items(txn);
+            scans.max(usize::from(items > MAX_SMALL_ITEMS))
+        }
+        _ => 0,
     }
 }
 

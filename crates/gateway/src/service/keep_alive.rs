@@ -131,12 +131,12 @@ impl KeepAlives {
 
     /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
     pub(super) fn can_start(&self) -> bool {
-        self.lane.next().is_some()
+        self.lane.next(MAX_STARTED).is_some()
     }
 
     /// Starts waiting renewals, as far as the limit allows.
     pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster) {
-        while let Some(ticket @ (_, key)) = self.lane.next() {
+        while let Some(ticket @ (_, key)) = self.lane.next(MAX_STARTED) {
             let stream = self.streams.get_mut(&key).expect("a queued stream is open");
             let (id, _) =
                 stream.waiting.pop_front().expect("a queued stream has a waiting renewal");

@@ -13,8 +13,6 @@ use crate::shares::Holdings;
 const MAX_EXPECTED_BYTES: usize = 8 << 20;
 /// No call starts while a lane's requests at the nodes exceed this many bytes.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
-/// The result size that a new lane expects, in bytes. It allows 32 calls at first.
-const FIRST_RESULT_BYTES: usize = MAX_EXPECTED_BYTES / 32;
 
 /// The calls of one class that are queued or at the nodes.
 ///
@@ -59,7 +57,7 @@ impl<K: Copy + Ord> Lane<K> {
             queued: Rotation::default(),
             started: Holdings::default(),
             request_bytes: 0,
-            result_bytes: FIRST_RESULT_BYTES,
+            result_bytes: 0,
         }
     }
 
@@ -68,20 +66,25 @@ impl<K: Copy + Ord> Lane<K> {
         Self { result_bytes, ..self }
     }
 
-    /// Returns the queued call whose turn it is, if the limits allow it to start.
-    pub(super) fn next(&self) -> Option<K> {
-        if self.queued.members.is_empty() || self.is_full_at(self.started.total()) {
+    /// Returns the number of started calls.
+    pub(super) fn started(&self) -> usize {
+        self.started.total()
+    }
+
+    /// Returns the queued call whose turn it is, if the limits allow it to start. The callers share
+    /// the places that they have, and at most `free` more.
+    pub(super) fn next(&self, free: usize) -> Option<K> {
+        if self.queued.members.is_empty() || self.is_full_at(self.started()) {
             return None;
         }
+        let places = self.max_started.min(self.started().saturating_add(free));
         // Only clients and connections with started calls are skipped, so the search is short.
         self.queued.iter().find_map(|(&client, connections)| {
             let (_, calls) = connections
                 .iter()
                 .map(|(&connection, calls)| (Caller { client, connection }, calls))
-                .take_while(|(caller, _)| {
-                    self.started.client_allowance(*caller, self.max_started) > 0
-                })
-                .find(|(caller, _)| self.is_below_share(*caller))?;
+                .take_while(|(caller, _)| self.started.client_allowance(*caller, places) > 0)
+                .find(|(caller, _)| self.is_below_share(*caller, places))?;
             calls.first().copied()
         })
     }
@@ -90,8 +93,8 @@ impl<K: Copy + Ord> Lane<K> {
     /// for one that is.
     pub(super) fn has_spare_place(&self, caller: Caller) -> bool {
         self.queued.members.is_empty()
-            && !self.is_full_at(self.started.total() + 1)
-            && self.is_below_share(caller)
+            && !self.is_full_at(self.started() + 1)
+            && self.is_below_share(caller, self.max_started)
     }
 
     fn is_full_at(&self, started: usize) -> bool {
@@ -100,9 +103,9 @@ impl<K: Copy + Ord> Lane<K> {
             || started * self.result_bytes >= MAX_EXPECTED_BYTES
     }
 
-    fn is_below_share(&self, caller: Caller) -> bool {
+    fn is_below_share(&self, caller: Caller, places: usize) -> bool {
         self.started.held_by(caller) < self.max_per_connection
-            && self.started.allowance(caller, self.max_started) > 0
+            && self.started.allowance(caller, places) > 0
     }
 
     /// Records that `caller` has had its turn.
@@ -168,7 +171,7 @@ mod tests {
     /// to client 1.
     fn start_all(lane: &mut Lane) -> Vec<u64> {
         let start = || {
-            let call = lane.next()?;
+            let call = lane.next(usize::MAX)?;
             let caller = caller(1 + call.connection / 100, call.connection);
             lane.remove_queued(caller, call);
             lane.pass_turn(caller);

@@ -3,9 +3,11 @@
 //!
 //! # Fairness
 //!
-//! Each [`Class`] of calls has its own [`Lane`], in which callers take turns, and which starts
-//! fewer calls while their results are large. Calls that can be expensive for the nodes have lanes
-//! of their own, by their [`Cost`].
+//! A node sees the gateway as one client. It serves cheap requests first, but it cannot tell the
+//! callers apart, and stops reading from a connection that has 1,024 unanswered requests. So each
+//! [`Class`] of calls has its own [`Lane`], in which callers take turns, and which starts fewer
+//! calls while their results are large. Calls that have [scans](cost::scans) get few places, so
+//! that they cannot keep the others from reaching a node.
 //!
 //! The size of a result is unknown until a node has computed it. So a read first asks only for a
 //! small result. If the node has a larger one, the read is repeated in a lane that has few calls at
@@ -18,11 +20,12 @@
 //!
 //! # Callers that do not read
 //!
-//! A large read does not start until its caller has capacity. If the caller has none when the
-//! result arrives, that is discarded, and read again later. A write cannot be repeated, so one that
-//! can return pairs does not start until its caller has capacity, and only a few of one connection
-//! are at the nodes at a time. Neither kind of call waits for capacity for longer than
-//! [`BLOCKED_TIMEOUT`], unless its caller is reading earlier responses.
+//! A small read does not start while its connection is congested, and a large one does not start
+//! until its caller has capacity. If the caller has none when a large result arrives, that is
+//! discarded, and read again later. A write cannot be repeated, so one that can return pairs does
+//! not start until its caller has capacity, and a connection has only as many of them at the nodes
+//! as the memory allows. No call waits for capacity for longer than [`BLOCKED_TIMEOUT`], unless its
+//! caller is reading earlier responses.
 //!
 //! # Streamed ranges
 //!
@@ -42,21 +45,35 @@ use std::time::Duration;
 
 use kvstore_client::nonblocking::{CallResult, Instant};
 use kvstore_client::{Error, StoreError};
-use kvstore_core::types::account::Caller;
+use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_process::slow_log::{KeyPrefix, SlowLog, describe_caller};
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
-use super::cost::Cost;
 use super::handler::Handler;
 use super::lane::Lane;
-use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, timeout_status};
+use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout_status};
 use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::shares::{Limit, Permit, Quota};
 
 /// The largest small result, in bytes. It is sent even to a caller that has no capacity, because
-/// the transport's limit on calls also limits such results.
+/// the number of reads at the nodes limits such results.
 const SMALL_RESULT_BYTES: u32 = 64 << 10;
+/// The most writes at the nodes, and separately the most small reads. A node stops reading from a
+/// connection that has 1,024 unanswered requests, so this leaves space for renewals and watches.
+const MAX_STARTED: usize = 704;
+/// The most writes with scans at the nodes, and separately the most such reads. A node rejects the
+/// expensive requests of one connection beyond this number.
+const MAX_STARTED_SCANS: usize = 128;
+/// The number of scans in etcd's lock recipe, which has one in each branch.
+const MAX_FEW_SCANS: usize = 2;
+/// The most large reads at the nodes. A small read cannot overtake them, so they must be few: 8 at
+/// first, and more only while their results are smaller than a page.
+const MAX_STARTED_LARGE_READS: usize = 32;
+/// The number of writes with pairs that one connection may have at the nodes, however little memory
+/// the gateway has.
+const MIN_WRITES_WITH_PAIRS: usize = 32;
 /// How long a call without a deadline waits if it arrives during an outage. It is the same as in
 /// etcd.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(7);
@@ -77,60 +94,56 @@ enum Class {
     Write,
     /// A write whose result can be large.
     WriteWithPairs,
-    ReadWithFewScans,
-    ReadWithManyScans,
-    WriteWithFewScans,
-    WriteWithManyScans,
+    ReadWithScans,
+    WriteWithScans,
     Login,
 }
 
 impl Class {
     /// All classes, in the order of their declaration.
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 7] = [
         Self::Read,
         Self::LargeRead,
         Self::Write,
         Self::WriteWithPairs,
-        Self::ReadWithFewScans,
-        Self::ReadWithManyScans,
-        Self::WriteWithFewScans,
-        Self::WriteWithManyScans,
+        Self::ReadWithScans,
+        Self::WriteWithScans,
         Self::Login,
     ];
 
-    fn of(handler: &Handler, cost: Cost) -> Self {
-        match (handler.has_effect(), cost) {
+    fn of(handler: &Handler, scans: usize) -> Self {
+        match (handler.has_effect(), scans) {
             _ if handler.login().is_some() => Self::Login,
-            (false, Cost::Small) => Self::Read,
-            (false, Cost::FewScans) => Self::ReadWithFewScans,
-            (false, Cost::ManyScans) => Self::ReadWithManyScans,
-            (true, Cost::Small) if handler.is_write_with_pairs() => Self::WriteWithPairs,
-            (true, Cost::Small) => Self::Write,
-            (true, Cost::FewScans) => Self::WriteWithFewScans,
-            (true, Cost::ManyScans) => Self::WriteWithManyScans,
+            (false, 0) => Self::Read,
+            (false, _) => Self::ReadWithScans,
+            (true, 0) if handler.is_write_with_pairs() => Self::WriteWithPairs,
+            (true, 0) => Self::Write,
+            (true, _) => Self::WriteWithScans,
         }
     }
 
     /// Returns whether the calls of this class ask only for a small result.
     fn is_small_read(self) -> bool {
-        matches!(self, Self::Read | Self::ReadWithFewScans | Self::ReadWithManyScans)
+        matches!(self, Self::Read | Self::ReadWithScans)
     }
 
-    /// Creates the lane of this class. A node stops reading from a connection that has 1,024
-    /// unanswered requests, so the limits for writes leave space for lease renewals and watches.
-    fn new_lane(self) -> Lane {
+    /// Returns whether this class shares the [`MAX_STARTED`] places for writes.
+    fn is_write(self) -> bool {
+        !self.is_small_read() && self != Self::LargeRead
+    }
+
+    /// Creates the lane of this class. A connection can stop reading at any time, so the results
+    /// that it may still get must fit in `buffer_bytes`, which is [`Limit::BufferBytes`].
+    fn new_lane(self, buffer_bytes: usize) -> Lane {
+        let reads = (buffer_bytes / 2 / SMALL_RESULT_BYTES as usize).max(1);
+        let writes_with_pairs = (buffer_bytes / MAX_RESPONSE_BYTES).max(MIN_WRITES_WITH_PAIRS);
         match self {
-            Self::Read => Lane::new(256, 128),
-            // A small read cannot overtake the large ones that are already at the nodes, so those
-            // must be few: 8 at first, and more only while their results are smaller than a page.
-            Self::LargeRead => Lane::new(32, 32).expecting(1 << 20),
-            Self::Write => Lane::new(512, 256),
-            // A response has at most about 3 MiB, so a connection that stops reading is sent about
-            // 96 MiB more by this lane, and 120 MiB by those for writes with scans.
-            Self::WriteWithPairs => Lane::new(128, 32),
-            Self::ReadWithFewScans | Self::WriteWithFewScans => Lane::new(64, 32),
-            // A node runs these one at a time if they are expensive, so more would only wait there.
-            Self::ReadWithManyScans | Self::WriteWithManyScans => Lane::new(16, 8),
+            Self::Read => Lane::new(MAX_STARTED, reads),
+            Self::LargeRead => Lane::new(MAX_STARTED_LARGE_READS, usize::MAX).expecting(1 << 20),
+            Self::Write => Lane::new(MAX_STARTED, usize::MAX),
+            Self::WriteWithPairs => Lane::new(MAX_STARTED, writes_with_pairs),
+            Self::ReadWithScans => Lane::new(MAX_STARTED_SCANS, reads),
+            Self::WriteWithScans => Lane::new(MAX_STARTED_SCANS, writes_with_pairs),
             // The leader accepts one waiting login from each connection. It checks a login even if
             // its caller has left, so most logins wait here instead.
             Self::Login => Lane::new(8, 1),
@@ -155,6 +168,10 @@ struct Call {
     handler: Handler,
     stage: Stage,
     class: Class,
+    /// The caller whose turns and places the call takes in its lane.
+    lane_caller: Caller,
+    /// Whether the request has more than [`MAX_FEW_SCANS`] scans.
+    has_many_scans: bool,
     /// The class to which the call returns, while it has borrowed a place of [`Class::LargeRead`].
     own_class: Option<Class>,
     /// When the call fails. If the caller gave no deadline, each page of a result moves it, and so
@@ -210,7 +227,7 @@ impl UnaryCalls {
         Self {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
-            lanes: Class::ALL.map(Class::new_lane),
+            lanes: Class::ALL.map(|class| class.new_lane(limits.get(Limit::BufferBytes))),
             started: BTreeMap::new(),
             abandoned: Vec::new(),
             call_quota: limits.quota(Limit::Calls),
@@ -273,7 +290,7 @@ impl UnaryCalls {
         request: Request,
         cluster: &Cluster,
     ) -> Result<(), Status> {
-        let cost = Cost::of(&request);
+        let scans = cost::scans(&request);
         let key_prefix = KeyPrefix::of(first_key(&request).unwrap_or_default());
         let handler = Handler::new(request, head.caller, self.tuning.max_txn_ops)?;
         if let Handler::Write { operation, .. } = &handler
@@ -297,8 +314,18 @@ impl UnaryCalls {
         // would only wait.
         let is_cut_off = cluster.local.is_some() && cluster.is_failing() && !head.requires_leader;
         let is_stale = (is_leaderless || is_cut_off) && handler.is_serializable();
+        let has_many_scans = scans > MAX_FEW_SCANS;
+        // Such calls count as those of another client, so that a lock overtakes a flood of them,
+        // even on the same connection.
+        let lane_caller = if has_many_scans {
+            head.caller.with_client(Account::named(&format!("scans/{}", head.caller.client.0)))
+        } else {
+            head.caller
+        };
         let call = Call {
-            class: Class::of(&handler, cost),
+            class: Class::of(&handler, scans),
+            lane_caller,
+            has_many_scans,
             head,
             handler,
             stage: Stage::Queued,
@@ -324,7 +351,14 @@ impl UnaryCalls {
     }
 
     fn next_to_start(&self) -> Option<CallKey> {
-        self.lanes.iter().find_map(Lane::next)
+        let lanes = || Class::ALL.into_iter().zip(&self.lanes);
+        let writes = lanes().filter(|(class, _)| class.is_write());
+        let free = MAX_STARTED.saturating_sub(writes.map(|(_, lane)| lane.started()).sum());
+        lanes().find_map(|(class, lane)| {
+            // The classes of writes share their places by the same rule as callers do.
+            let share = Account(1).allowance(lane.started() as u64, free as u64) as usize;
+            lane.next(if class.is_write() { share } else { usize::MAX })
+        })
     }
 
     /// Starts the requests of queued calls, as far as the limits allow.
@@ -332,7 +366,7 @@ impl UnaryCalls {
         let Turn { now, ref mut cluster, ref mut out } = *turn;
         while let Some(key) = self.next_to_start() {
             let mut call = self.take(key);
-            self.lanes[call.class as usize].pass_turn(call.head.caller);
+            self.lanes[call.class as usize].pass_turn(call.lane_caller);
             if call.deadline <= now {
                 self.log_if_slow(now, &call, false, cluster);
                 out.finish(
@@ -348,11 +382,15 @@ impl UnaryCalls {
                 continue;
             }
             // A read with many scans could keep the place for too long.
-            if matches!(call.class, Class::Read | Class::ReadWithFewScans)
-                && self.lanes[Class::LargeRead as usize].has_spare_place(call.head.caller)
+            if call.class.is_small_read()
+                && !call.has_many_scans
+                && self.lanes[Class::LargeRead as usize].has_spare_place(call.lane_caller)
                 && out.has_capacity(key)
             {
                 call.own_class = Some(std::mem::replace(&mut call.class, Class::LargeRead));
+            } else if call.class.is_small_read() && !out.has_own_capacity(key) {
+                self.put(key, call, Stage::Blocked(now));
+                continue;
             }
             let deadline = call.attempt_deadline(now, cluster);
             let mut requester = call.head.requester();
@@ -477,7 +515,7 @@ impl UnaryCalls {
         for (key, call) in &mut self.calls {
             if matches!(call.stage, Stage::Paused) {
                 call.stage = Stage::Queued;
-                self.lanes[call.class as usize].add_queued(call.head.caller, *key);
+                self.lanes[call.class as usize].add_queued(call.lane_caller, *key);
             }
             if matches!(call.stage, Stage::Blocked(_))
                 && (turn.out.is_reading(*key)
@@ -572,8 +610,7 @@ impl UnaryCalls {
     /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned)
     /// finds it finished.
     fn abandon(&mut self, id: RequestId, call: &Call) {
-        let Call { class, request_bytes, .. } = *call;
-        let caller = call.head.caller;
+        let Call { class, request_bytes, lane_caller: caller, .. } = *call;
         self.lanes[class as usize].add_started(caller, request_bytes);
         self.abandoned.push(Abandoned { id, caller, class, request_bytes });
     }
@@ -589,11 +626,11 @@ impl UnaryCalls {
         call.stage = stage;
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
-            Stage::Queued => lane.add_queued(call.head.caller, key),
+            Stage::Queued => lane.add_queued(call.lane_caller, key),
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.insert(started.id, key);
-                lane.add_started(call.head.caller, call.request_bytes);
+                lane.add_started(call.lane_caller, call.request_bytes);
             }
         }
         self.calls.insert(key, call);
@@ -603,11 +640,11 @@ impl UnaryCalls {
         let call = self.calls.remove(&key).expect("the call is open and has its request");
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
-            Stage::Queued => lane.remove_queued(call.head.caller, key),
+            Stage::Queued => lane.remove_queued(call.lane_caller, key),
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.remove(&started.id);
-                lane.remove_started(call.head.caller, call.request_bytes);
+                lane.remove_started(call.lane_caller, call.request_bytes);
             }
         }
         call

@@ -369,10 +369,13 @@ fn caller_without_capacity_gets_only_small_results() -> Result<()> {
     let write = fixture.call(PutRequest { prev_kv: true, ..put("b", "small") });
     fixture.block(write, 0)?;
     let small = fixture.call(RangeRequest { keys_only: true, ..get("b") });
-    fixture.callers.capacity.insert(small, 0);
+    fixture.block(small, 0)?;
+    fixture.callers.are_others_full = true;
+    fixture.unblock(small);
     assert_eq!(fixture.range_response(small)?.kvs[0].version, 1, "the write has not started");
     assert!(fixture.callers.responses.is_empty());
 
+    fixture.callers.are_others_full = false;
     fixture.unblock(large);
     assert_eq!(fixture.range_response(large)?.kvs[0].value.len(), 600 << 10);
     fixture.input(write, Input::Cancelled);
@@ -425,7 +428,7 @@ fn cancelled_calls_keep_their_place_until_the_node_has_responded() -> Result<()>
     // No poll event reaches the service in this loop, so it sees no response, and its time stands
     // still.
     let now = fixture.clock.now();
-    for _ in 0..600 {
+    for _ in 0..1_000 {
         let call = fixture.call(put("k", ""));
         fixture.service.turn(now, &mut fixture.callers);
         fixture.input(call, Input::Cancelled);
@@ -433,7 +436,7 @@ fn cancelled_calls_keep_their_place_until_the_node_has_responded() -> Result<()>
     let last = fixture.call(put("k", ""));
     fixture.wait_for(last)??;
     let writes = fixture.native.get("k")?.revision.0 - 1;
-    assert!(writes <= 256 + 1, "one connection had {writes} writes at the node");
+    assert!(writes <= 704, "one connection had {writes} writes at the node");
     Ok(())
 }
 
@@ -474,19 +477,46 @@ fn small_reads_overtake_a_burst_of_large_reads_from_many_connections() -> Result
 
 #[test]
 fn connection_that_stops_reading_has_few_started_writes_that_return_pairs() -> Result<()> {
-    let mut fixture = Fixture::start()?;
+    assert_eq!(started_writes_with_pairs("buffer-bytes=33554432")?, 32);
+    assert_eq!(started_writes_with_pairs("buffer-bytes=268435456")?, 85);
+    Ok(())
+}
+
+/// Returns how many writes with pairs one connection gets after it has stopped reading.
+fn started_writes_with_pairs(limit: &str) -> Result<usize> {
+    let mut fixture = Fixture::with_limits(&[limit])?;
     let request = PutRequest { prev_kv: true, ..put("k", "v") };
-    // Small results first, so that only the connection's limit applies.
-    (0..64).for_each(|_| _ = fixture.call(request.clone()));
-    fixture.run_until(|fixture| fixture.service.is_idle())?;
-    fixture.callers.ended.clear();
     let writes: Vec<CallKey> = (0..100).map(|_| fixture.call(request.clone())).collect();
     fixture.run_until(|_| true)?;
     fixture.callers.capacity.extend(writes.iter().map(|write| (*write, 0)));
     fixture.run_until(|fixture| {
         fixture.callers.ended.len() + fixture.callers.blocked.len() == writes.len()
     })?;
-    assert_eq!(fixture.callers.ended.len(), 32);
+    Ok(fixture.callers.ended.len())
+}
+
+#[test]
+fn one_connection_fills_most_of_a_commit_and_leaves_places_for_other_writes() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    // No poll event reaches the service, so no write ends, as during a slow sync.
+    let now = fixture.clock.now();
+    let pending_after = |fixture: &mut Fixture, request: PutRequest, count| {
+        (0..count).for_each(|_| _ = fixture.call(request.clone()));
+        fixture.service.turn(now, &mut fixture.callers);
+        fixture.gauge("etcd_server_proposals_pending")
+    };
+    let alone = pending_after(&mut fixture, put("k", ""), 1_000);
+    assert!((512..704).contains(&alone), "{alone} writes were started");
+    let with_pairs = PutRequest { prev_kv: true, ..put("k", "") };
+    assert_eq!(pending_after(&mut fixture, with_pairs, 1), alone + 1);
+    fixture.connection = 1;
+    assert_eq!(pending_after(&mut fixture, put("k", ""), 1), alone + 2);
+    for connection in 2..100 {
+        fixture.connection = connection;
+        assert!(pending_after(&mut fixture, put("k", ""), 10) <= 704);
+    }
+    fixture.run_until(|fixture| fixture.service.is_idle())?;
+    assert!(fixture.callers.ended.iter().all(|(_, result)| result.is_ok()));
     Ok(())
 }
 
