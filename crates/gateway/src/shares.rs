@@ -282,11 +282,6 @@ impl Quota {
         self.holdings.borrow().total()
     }
 
-    /// Returns the amount that the connection of `caller` holds.
-    pub(crate) fn held_by(&self, caller: Caller) -> usize {
-        self.holdings.borrow().held_by(caller)
-    }
-
     /// Takes `amount` for `caller`.
     ///
     /// # Errors

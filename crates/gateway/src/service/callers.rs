@@ -17,9 +17,8 @@ use kvstore_protocol::client::users::{Secret, UserQuery, UserReport};
 use super::DEFAULT_TIMEOUT;
 use super::cluster::{Cluster, NodeRequest, RequestId};
 use crate::call::CallHead;
+use crate::shares::{Limit, Limits};
 
-/// The most proofs that are remembered. At the limit, all are forgotten.
-const MAX_KNOWN: usize = 16_384;
 /// The most questions at the nodes.
 const MAX_QUESTIONS: usize = 64;
 /// The age from which the next use of a proof asks the nodes again.
@@ -28,6 +27,8 @@ const REFRESH_AFTER: Duration = Duration::from_secs(10);
 /// What the nodes have said about the callers' tokens and certificates.
 #[derive(Default)]
 pub(super) struct Callers {
+    /// The most proofs that are remembered. At the limit, all are forgotten.
+    max_known: usize,
     /// Whether authentication was on at the last response.
     is_enabled: bool,
     /// For each accepted proof, the time of that verdict and the user's account. There is no
@@ -41,6 +42,11 @@ pub(super) struct Callers {
 }
 
 impl Callers {
+    /// Creates an empty record, which can remember a proof for every call that `limits` allow.
+    pub(super) fn new(limits: &Limits) -> Self {
+        Self { max_known: limits.get(Limit::Calls), ..Self::default() }
+    }
+
     /// Charges a new call to its user, if that is known. Returns whether the caller counts as
     /// authenticated.
     pub(super) fn identify(
@@ -122,7 +128,7 @@ impl Callers {
 
     fn remember(&mut self, now: Instant, proof: Proof, user: Option<Account>) {
         self.set_enabled(user.is_some());
-        if self.known.len() == MAX_KNOWN {
+        if self.known.len() == self.max_known {
             self.known.clear();
         }
         self.known.insert(proof, (now, user));

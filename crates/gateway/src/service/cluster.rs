@@ -17,7 +17,7 @@ use kvstore_protocol::hello::MemberAddress;
 use mio::Token;
 
 use super::succession::{Succession, Successor};
-use super::{LocalMember, ServiceConfig, convert};
+use super::{DEFAULT_TIMEOUT, LocalMember, ServiceConfig, convert};
 use crate::api::ResponseHeader;
 
 /// The pause between the end of one probe and the start of the next.
@@ -32,9 +32,6 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again
 /// after that error, so an ordinary election must not cause it.
 const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
-/// How long a local node may only lag behind its leader before that counts as an outage. It exceeds
-/// three syncs of the slowest supported disk.
-const MAX_LAG: Duration = Duration::from_secs(20);
 
 /// A request in the nodes' own protocol.
 #[derive(Clone)]
@@ -470,8 +467,9 @@ impl Cluster {
     /// linearizable read of the history's size then shows that it has a majority.
     fn on_probed(&mut self, now: Instant, probe: Started, result: &CallResult) {
         let was_identified = self.is_identified();
-        let may_lag =
-            self.local.is_some() && self.last_success.is_some_and(|at| now.since(at) < MAX_LAG);
+        // A lag counts as an outage once it makes ordinary calls time out.
+        let may_lag = self.local.is_some()
+            && self.last_success.is_some_and(|at| now.since(at) < DEFAULT_TIMEOUT);
         match result {
             Ok(reply) => {
                 self.on_success(now, probe, reply);

@@ -18,8 +18,9 @@ use crate::api::{
     RangeStreamResponse, Request, Response, ResponseHeader, Status,
 };
 
-/// The maximum size of the pairs in one response, in bytes.
-const MAX_RESULT_BYTES: usize = 1 << 30;
+/// The maximum size of the pairs in one response, in bytes. gRPC's libraries keep the length of a
+/// message in a signed integer of 32 bits.
+const MAX_RESULT_BYTES: usize = i32::MAX as usize;
 
 /// The state of a unary call whose request has passed all checks. It does no I/O.
 ///

@@ -167,7 +167,7 @@ impl Service {
             locks: Locks::new(&config.limits),
             snapshots: Snapshots::new(&config.limits),
             limit_log: LimitLog::new(),
-            callers: Callers::default(),
+            callers: Callers::new(&config.limits),
             health: Health::default(),
             publication: config.member.clone().map(Publication::new).transpose()?,
             is_relaying: false,
@@ -345,7 +345,7 @@ impl Service {
         );
         self.cluster = cluster.expect("the first drivers accepted these endpoints");
         self.watches = Watches::new(now, &self.config);
-        self.callers = Callers::default();
+        self.callers = Callers::new(&self.config.limits);
     }
 
     fn end_streams(&mut self, now: Instant, status: Status, out: &mut dyn Output) {

@@ -7,15 +7,13 @@
 //! logs what the operator can do.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
 use kvstore_client::nonblocking::{Absence, Instant};
 use kvstore_client::unstable::dispatcher::{Dispatcher, REPLACEMENT_DELAY};
 use kvstore_client::{Error, Revision};
 use kvstore_core::types::ClusterId;
+use kvstore_process::RateLimitedLog;
 
-/// The time between two log lines about an [`Obstacle`].
-const ADVICE_INTERVAL: Duration = Duration::from_secs(10);
 /// The most other clusters that the gateway remembers. At the limit, it forgets the one that it saw
 /// first.
 const MAX_OTHERS: usize = 64;
@@ -71,7 +69,8 @@ pub(super) struct Succession {
     checked_at: Instant,
     /// The cluster that every check has accepted since the given time.
     candidate: Option<(ClusterId, Instant)>,
-    next_advice: Instant,
+    /// Logs each [`Obstacle`].
+    advice: RateLimitedLog,
     /// The other clusters that have ever responded, newest first.
     others: VecDeque<ClusterId>,
     /// The value of `others` when the old cluster last served. These clusters lack its later
@@ -86,7 +85,7 @@ impl Succession {
         self.concurrent.clone_from(&self.others);
         self.checked_at = Instant::ZERO;
         self.candidate = None;
-        self.next_advice = Instant::ZERO;
+        self.advice = RateLimitedLog::default();
     }
 
     fn note_others(&mut self, dispatcher: &Dispatcher) {
@@ -139,11 +138,7 @@ impl Succession {
                 self.candidate = Some((cluster, since));
                 return (now.since(since) >= REPLACEMENT_DELAY).then_some((cluster, address));
             }
-            Err(obstacle) if self.next_advice <= now => {
-                log::warn!("not switching clusters: {obstacle}");
-                self.next_advice = now + ADVICE_INTERVAL;
-            }
-            Err(_) => {}
+            Err(obstacle) => self.advice.warn(now, format!("not switching clusters: {obstacle}")),
         }
         None
     }

@@ -25,9 +25,6 @@ use crate::api::{Code, Method, ObserveRequest, Request, Response, Status};
 use crate::call::{CallHead, CallKey, Input, Output, SharedResponse};
 use crate::shares::{Limit, Limits, Permit, Quota};
 
-/// The most waiters of one connection. An HTTP/2 connection has 2,048 streams, and its caller needs
-/// some of them to unlock and to renew leases.
-const MAX_WAITERS_PER_CONNECTION: usize = 1_792;
 /// The pause before a step that has failed is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
@@ -131,15 +128,6 @@ impl Locks {
             return Err(Status::NO_LEADER);
         }
         let recipe = Recipe::new(request)?;
-        if head.method.is_waiter()
-            && self.waiters.held_by(head.caller) >= MAX_WAITERS_PER_CONNECTION
-        {
-            let message = format!(
-                "kvstore: this connection has {MAX_WAITERS_PER_CONNECTION} waiters; use another \
-                 connection"
-            );
-            return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
-        }
         let permit =
             head.method.is_waiter().then(|| self.waiters.take(head.caller, 1)).transpose()?;
         self.calls.insert(

@@ -7,7 +7,6 @@ use kv_gateway::api::{
     CampaignRequest, Code, LockRequest, ObserveRequest, Response, Status, UnlockRequest,
 };
 use kv_gateway::call::{CallKey, Input};
-use kv_gateway::server::limits::MAX_STREAMS;
 use kvstore_client::{KeyRange, LeaseId, Range};
 use rustix::process::Signal;
 use testkit::setup::{eventually, stop};
@@ -225,12 +224,10 @@ fn waiters_have_a_share_and_are_served_without_watches() -> Result<()> {
 }
 
 #[test]
-fn waiters_leave_streams_for_the_other_calls_of_their_connection() -> Result<()> {
+fn one_connection_may_have_thousands_of_waiters() -> Result<()> {
     let mut fixture = Fixture::start()?;
-    for _ in 0..MAX_STREAMS {
-        fixture.lock(1);
-    }
-    assert_eq!(fixture.callers.ended.len(), 256);
+    (0..5_000).for_each(|_| _ = fixture.lock(1));
+    assert_eq!(fixture.callers.ended, []);
     Ok(())
 }
 
