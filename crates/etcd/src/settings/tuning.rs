@@ -62,7 +62,8 @@ pub(super) fn quota(values: &mut Values, memory_bytes: u64) -> Result<u64> {
 /// Returns the gateway's limits and intervals, moved into the ranges that `kv_gateway` accepts.
 pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
     let default = Tuning::default();
-    let max_txn_ops = values.number::<u64>("max-txn-ops")?.filter(|ops| *ops > 0);
+    let max_txn_ops =
+        values.number::<i64>("max-txn-ops")?.filter(|ops| *ops > 0).map(i64::unsigned_abs);
     // The flag applies to the compares and to each of the two branches.
     if let Some(ops) = max_txn_ops.filter(|ops| *ops > MAX_TXN_ITEMS as u64 / 3) {
         values.warn(format!(

@@ -153,7 +153,7 @@ impl KeepAlives {
             self.enqueue(key);
             self.lane.remove_queued(caller, ticket);
             self.lane.pass_turn(caller);
-            self.lane.add_started(caller, 0);
+            self.lane.add_started(caller, 1, 0);
         }
     }
 
@@ -161,7 +161,7 @@ impl KeepAlives {
     pub(super) fn on_finished(&mut self, id: RequestId, result: CallResult, turn: &mut Turn) {
         let Some(key) = self.running.remove(&id) else { return };
         let stream = self.streams.get_mut(&key).expect("a stream with a running renewal is open");
-        self.lane.remove_started(stream.head.caller, 0);
+        self.lane.remove_started(stream.head.caller, 1, 0);
         let (renewal, lease, started) = stream
             .started
             .iter_mut()
@@ -258,7 +258,7 @@ impl KeepAlives {
             if let Renewal::Running(_, started) = renewal {
                 // `on_finished` has already removed a renewal that failed.
                 if self.running.remove(&started.id).is_some() {
-                    self.lane.remove_started(stream.head.caller, 0);
+                    self.lane.remove_started(stream.head.caller, 1, 0);
                 }
                 cluster.cancel(started.id);
             }

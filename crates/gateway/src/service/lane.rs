@@ -66,7 +66,7 @@ impl<K: Copy + Ord> Lane<K> {
         Self { result_bytes, ..self }
     }
 
-    /// Returns the number of started calls.
+    /// Returns the number of places that the started calls take.
     pub(super) fn started(&self) -> usize {
         self.started.total()
     }
@@ -134,13 +134,13 @@ impl<K: Copy + Ord> Lane<K> {
         }
     }
 
-    pub(super) fn add_started(&mut self, caller: Caller, request_bytes: usize) {
-        self.started.add(caller, 1);
+    pub(super) fn add_started(&mut self, caller: Caller, places: usize, request_bytes: usize) {
+        self.started.add(caller, places);
         self.request_bytes += request_bytes;
     }
 
-    pub(super) fn remove_started(&mut self, caller: Caller, request_bytes: usize) {
-        self.started.remove(caller, 1);
+    pub(super) fn remove_started(&mut self, caller: Caller, places: usize, request_bytes: usize) {
+        self.started.remove(caller, places);
         self.request_bytes -= request_bytes;
     }
 
@@ -175,7 +175,7 @@ mod tests {
             let caller = caller(1 + call.connection / 100, call.connection);
             lane.remove_queued(caller, call);
             lane.pass_turn(caller);
-            lane.add_started(caller, 0);
+            lane.add_started(caller, 1, 0);
             Some(call.connection)
         };
         std::iter::from_fn(start).collect()
@@ -196,7 +196,7 @@ mod tests {
         assert!(!lane.has_spare_place(caller(1, 1)));
         assert_eq!(start_all(&mut lane).len(), 6);
         assert!(lane.has_spare_place(caller(1, 1)));
-        lane.add_started(caller(1, 1), 0);
+        lane.add_started(caller(1, 1), 1, 0);
         assert!(!lane.has_spare_place(caller(1, 1)));
         lane.on_result(100 << 10);
         assert!(lane.has_spare_place(caller(1, 1)));

@@ -68,6 +68,9 @@ const MAX_STARTED: usize = 704;
 const MAX_STARTED_SCANS: usize = 128;
 /// The number of scans in etcd's lock recipe, which has one in each branch.
 const MAX_FEW_SCANS: usize = 2;
+/// The places that a call with more scans takes. A node runs such calls one at a time if they are
+/// expensive, so more of them would only make those of other callers wait there.
+const MANY_SCANS_PLACES: usize = 8;
 /// The most large reads at the nodes. A small read cannot overtake them, so they must be few: 8 at
 /// first, and more only while their results are smaller than a page.
 const MAX_STARTED_LARGE_READS: usize = 32;
@@ -170,8 +173,8 @@ struct Call {
     class: Class,
     /// The caller whose turns and places the call takes in its lane.
     lane_caller: Caller,
-    /// Whether the request has more than [`MAX_FEW_SCANS`] scans.
-    has_many_scans: bool,
+    /// The places that the call takes there: one, or [`MANY_SCANS_PLACES`].
+    places: usize,
     /// The class to which the call returns, while it has borrowed a place of [`Class::LargeRead`].
     own_class: Option<Class>,
     /// When the call fails. If the caller gave no deadline, each page of a result moves it, and so
@@ -200,6 +203,7 @@ struct Abandoned {
     id: RequestId,
     caller: Caller,
     class: Class,
+    places: usize,
     request_bytes: usize,
 }
 
@@ -314,18 +318,18 @@ impl UnaryCalls {
         // would only wait.
         let is_cut_off = cluster.local.is_some() && cluster.is_failing() && !head.requires_leader;
         let is_stale = (is_leaderless || is_cut_off) && handler.is_serializable();
-        let has_many_scans = scans > MAX_FEW_SCANS;
-        // Such calls count as those of another client, so that a lock overtakes a flood of them,
-        // even on the same connection.
-        let lane_caller = if has_many_scans {
-            head.caller.with_client(Account::named(&format!("scans/{}", head.caller.client.0)))
+        let (lane_caller, places) = if scans > MAX_FEW_SCANS {
+            // These calls count as those of another client, so that a lock overtakes a flood of
+            // them, even on the same connection.
+            let client = Account::named(&format!("scans/{}", head.caller.client.0));
+            (head.caller.with_client(client), MANY_SCANS_PLACES)
         } else {
-            head.caller
+            (head.caller, 1)
         };
         let call = Call {
             class: Class::of(&handler, scans),
             lane_caller,
-            has_many_scans,
+            places,
             head,
             handler,
             stage: Stage::Queued,
@@ -383,7 +387,7 @@ impl UnaryCalls {
             }
             // A read with many scans could keep the place for too long.
             if call.class.is_small_read()
-                && !call.has_many_scans
+                && call.places == 1
                 && self.lanes[Class::LargeRead as usize].has_spare_place(call.lane_caller)
                 && out.has_capacity(key)
             {
@@ -610,15 +614,19 @@ impl UnaryCalls {
     /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned)
     /// finds it finished.
     fn abandon(&mut self, id: RequestId, call: &Call) {
-        let Call { class, request_bytes, lane_caller: caller, .. } = *call;
-        self.lanes[class as usize].add_started(caller, request_bytes);
-        self.abandoned.push(Abandoned { id, caller, class, request_bytes });
+        let Call { class, places, request_bytes, lane_caller: caller, .. } = *call;
+        self.lanes[class as usize].add_started(caller, places, request_bytes);
+        self.abandoned.push(Abandoned { id, caller, class, places, request_bytes });
     }
 
     /// Frees the places of the ended calls that no node is working on any more.
     pub(super) fn release_abandoned(&mut self, cluster: &Cluster) {
         for call in self.abandoned.extract_if(.., |call| !cluster.is_abandoned(call.id)) {
-            self.lanes[call.class as usize].remove_started(call.caller, call.request_bytes);
+            self.lanes[call.class as usize].remove_started(
+                call.caller,
+                call.places,
+                call.request_bytes,
+            );
         }
     }
 
@@ -630,7 +638,7 @@ impl UnaryCalls {
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.insert(started.id, key);
-                lane.add_started(call.lane_caller, call.request_bytes);
+                lane.add_started(call.lane_caller, call.places, call.request_bytes);
             }
         }
         self.calls.insert(key, call);
@@ -644,7 +652,7 @@ impl UnaryCalls {
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.remove(&started.id);
-                lane.remove_started(call.lane_caller, call.request_bytes);
+                lane.remove_started(call.lane_caller, call.places, call.request_bytes);
             }
         }
         call
