@@ -210,7 +210,7 @@ impl LimitLog {
                 let max = limits.get(limit);
                 let line = format!(
                     "a caller has used its share of the limit {limit}={max}; if its load is \
-                     intended, give this process more memory, or give kv_gateway a higher --limit"
+                     intended, give this process more memory or raise the limit"
                 );
                 self.log.warn(now, line);
             }

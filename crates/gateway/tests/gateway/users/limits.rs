@@ -131,5 +131,6 @@ fn user_has_its_own_share_of_a_limit() -> Result<()> {
         }
         held.push((greedy, stream));
     }
+    store.gateway.wait_for_log("its share of the limit watches=32")?;
     store.user("modest", &["read a"])?.watch("a").map(drop)
 }
