@@ -289,7 +289,7 @@ impl Replica {
             return Err(busy("this node is loading a snapshot"));
         }
         let complete = self.state.revision();
-        let horizon = self.state.changes().horizon();
+        let horizon = self.state.changes().oldest();
         self.respond(waiter, ResponseBody::WatchProgress { complete, horizon });
         Ok(())
     }

@@ -69,7 +69,6 @@ pub(super) fn gateway(settings: &Settings, relay: Relay) -> Result<Config> {
         listen_tls,
         listen: endpoints(settings)?,
         hosts: settings.hosts.clone(),
-        no_unrequested_progress: false,
         max_streams: settings.max_streams,
         service: ServiceConfig {
             endpoints: vec![local_node::ENDPOINT.to_owned()],

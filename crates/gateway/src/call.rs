@@ -56,9 +56,6 @@ pub struct CallHead {
     /// Whether the caller sent the `hasleader` metadata, and so wants an error if the cluster has
     /// no leader.
     pub requires_leader: bool,
-    /// Whether the call is a watch stream whose client accepts progress notifications that it did
-    /// not ask for.
-    pub accepts_progress: bool,
 }
 
 impl CallHead {

@@ -54,10 +54,6 @@ pub struct Flags {
     /// /readyz and /metrics
     #[arg(long, value_name = "ADDR:PORT")]
     http: Option<String>,
-    /// Send progress notifications only to watches that ask for them. The idle watches of Go and
-    /// Java clients can then end as compacted when they reconnect
-    #[arg(long)]
-    no_unrequested_progress: bool,
     /// How often an idle watch that asks for progress notifications gets one, from 100ms to 24h
     /// [default: 5s]
     #[arg(long, alias = "experimental-watch-progress-notify-interval", value_name = "DURATION")]
@@ -96,8 +92,6 @@ pub struct Config {
     /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any
     /// name.
     pub hosts: Option<Vec<String>>,
-    /// Whether only the watches that ask for progress notifications get them.
-    pub no_unrequested_progress: bool,
     /// The most concurrent calls on one gRPC connection, up to
     /// [`MAX_STREAMS`](crate::server::limits::MAX_STREAMS). As in etcd, all JSON calls together
     /// count as one such connection. With `None`, their number has no such limit.
@@ -196,7 +190,6 @@ impl Flags {
             listen: [listen].into_iter().chain(http).collect(),
             listen_tls: self.listen_tls.open(Role::Gateway, Vec::new()).map_err(unavailable)?,
             hosts,
-            no_unrequested_progress: self.no_unrequested_progress,
             max_streams: None,
             service,
             node: None,

@@ -25,9 +25,7 @@
 //!    a notice with id 0 every 100 ms, even if nothing has changed, so a longer silence means that
 //!    the node or the network has failed. A `WatchProgress` request gets one response, which does
 //!    not wait for credit. While a watch without credit holds these notices back, the connection's
-//!    idle watches get an empty `Events` frame after every fifth. Notices come early, up to every
-//!    20 ms, if the history moves fast or is compacted, so that the revision at which a client
-//!    would resume is still in the history. Each carries the history's `horizon`.
+//!    idle watches get an empty `Events` frame after every fifth.
 //! 5. **End.** An error with the watch's id is its last frame, and may come in the middle of a
 //!    revision. `Compacted` is final. After `NoLeader` (the node is cut off or does not keep up
 //!    with the leader) or `NotLeader` (it was removed), the client resumes on another node. An
@@ -83,9 +81,6 @@ use super::transport::{ClientConnection, Header, Transport, Waiter, busy};
 const KEY_BYTES_PER_WATCH: usize = 256;
 /// The interval between a connection's progress notices.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
-/// The shortest interval between notices, which applies once the history has outgrown the last
-/// horizon.
-const EARLY_NOTICE_INTERVAL: Duration = Duration::from_millis(20);
 /// The work that one call to `deliver` spends on newly woken watches, and again on watches that are
 /// behind. Each amounts to about 2,000 small frames or 2 MiB of events.
 const WORK: usize = 1 << 16;
@@ -143,9 +138,6 @@ pub(super) struct Watches {
     /// was on.
     checked_users: Option<u64>,
     next_tick: Instant,
-    next_early_tick: Instant,
-    /// The history's horizon at the last tick.
-    horizon: Revision,
     max_watches: usize,
     count: Usage,
     key_bytes: Usage,
@@ -280,9 +272,6 @@ impl Watches {
     /// Returns when `tick` is next due, or `None` if there are neither watches nor retained
     /// changes.
     pub(super) fn deadline(&self, history: &History) -> Option<Instant> {
-        if !self.is_empty() && history.has_outgrown(self.horizon) {
-            return Some(self.next_early_tick);
-        }
         (!self.is_empty() || history.retained_bytes() > 0).then_some(self.next_tick)
     }
 
@@ -309,8 +298,6 @@ impl Watches {
             return;
         }
         self.next_tick = now + NOTICE_INTERVAL;
-        self.next_early_tick = now + EARLY_NOTICE_INTERVAL;
-        self.horizon = history.horizon();
         if !self.is_empty() && self.leader_check.has_failed(now, raft) {
             self.end_all(&RequestError::NoLeader);
         }
@@ -454,7 +441,7 @@ impl Watches {
         subscriber.send_progress(
             self.matched,
             self.matched == Position::end_of(history),
-            self.horizon,
+            history.oldest(),
             out,
         );
         if subscriber.is_empty() {

@@ -11,9 +11,8 @@ use super::round_robin::RoundRobin;
 use crate::replica::transport::ClientConnection;
 
 /// A progress notice covers all watches of a connection, so one lagging watch keeps it from
-/// advancing. Once per this many such notices, or sooner if the history's horizon passes them, the
-/// node then sends each idle watch its own progress. Otherwise a failover could make those watches
-/// resume from a compacted revision.
+/// advancing. Once per this many such notices, the node then sends each idle watch its own
+/// progress. Otherwise a failover could make those watches resume from a compacted revision.
 const NOTICES_PER_SWEEP: u32 = 5;
 /// The number of watches that one step of such a sweep visits.
 const SWEEP_STEP: usize = 64;
@@ -54,8 +53,6 @@ pub(super) struct Subscriber {
     late_notices: u32,
     /// The lowest id that the current sweep over the idle watches has not visited.
     sweep_from: Option<u64>,
-    /// The progress of the idle watches when the last sweep began.
-    swept_at: Revision,
 }
 
 impl Subscriber {
@@ -183,7 +180,7 @@ impl Subscriber {
     ///
     /// `is_current` says whether `matched` is the end of the history. A request waits until that
     /// holds and no watch is runnable, so that it usually reports the current revision, but never
-    /// beyond the next notice.
+    /// beyond the next notice. `horizon` is the oldest revision in the history.
     pub(super) fn send_progress(
         &mut self,
         matched: Position,
@@ -201,8 +198,7 @@ impl Subscriber {
             out.stream(self.client, 0, ResponseBody::WatchProgress { complete, horizon });
             self.late_notices =
                 if complete < matched.complete() { self.late_notices + 1 } else { 0 };
-            if self.late_notices == NOTICES_PER_SWEEP || complete.max(self.swept_at) < horizon {
-                self.swept_at = matched.complete();
+            if self.late_notices == NOTICES_PER_SWEEP {
                 self.late_notices = 0;
                 self.sweep_from.get_or_insert(0);
             }

@@ -624,45 +624,22 @@ fn idle_watch_gets_progress_while_a_stalled_one_holds_back_the_notices() {
 }
 
 #[test]
-fn notices_come_early_when_the_history_moves_fast_or_is_compacted() {
-    let mut world = World::bootstrapped(1);
+fn idle_watch_can_resume_from_its_last_notice_although_the_history_moves_faster() {
+    let mut world = World::bootstrapped(3);
     world.change(Operation::SetHistoryLimit { max_bytes: 100_000 });
     world.open_watch(0, WATCH, watch("a", 0));
     world.pass(100);
-    let mut last_notice = None;
-    // Each put takes a fifth of the history, so the regular notices would come only as the history
-    // is replaced.
-    for step in 0..21 {
-        let revision =
-            world.change(if step < 20 { put_of("b", &"x".repeat(21_000)) } else { compact(21) });
-        world.pass(20);
-        last_notice = std::iter::from_fn(|| world.response(0)).last().or(last_notice);
-        let Some((_, Response { body: ResponseBody::WatchProgress { complete, horizon }, .. })) =
-            last_notice
-        else {
-            continue;
-        };
-        if step >= 3 {
-            assert!(revision - complete.0 <= 1, "{complete} at revision {revision}");
-            assert_eq!(horizon.0, if step < 20 { complete.0 - 1 } else { 21 });
-        }
+    let noticed = world.notices().pop().unwrap();
+    for _ in 0..20 {
+        world.change(put_of("b", &"x".repeat(21_000)));
     }
-    assert!(last_notice.is_some());
-    world.pass(1_000);
-    assert!(world.notices().len() <= 10, "an idle history causes no early notices");
-}
-
-#[test]
-fn idle_watch_gets_progress_as_soon_as_a_stalled_one_holds_the_notices_behind_the_horizon() {
-    let mut world = World::bootstrapped(1);
-    world.open_watch(0, WATCH, watch("a", 0));
-    world.open_watch(0, OTHER_WATCH, watch_with("b", 0, 0));
-    for _ in 0..3 {
-        world.change(put_of("b", ""));
-    }
-    world.change(compact(4));
-    world.pass(200);
-    assert_eq!(world.received(WATCH).frames, [(0, 4)]);
+    assert!(world.node(0).state().oldest_revision().0 > noticed + 1);
+    world.kill(0);
+    world.pass(500);
+    world.open_watch(2, OTHER_WATCH, resume("a", noticed + 1));
+    let revision = world.change(put_of("a", ""));
+    let received = world.received(OTHER_WATCH);
+    assert_eq!((received.revisions(), received.error), (vec![revision], None));
 }
 
 #[test]

@@ -146,7 +146,6 @@ impl Server {
         let shared = Rc::new(Shared {
             tls: config.listen_tls,
             hosts: config.hosts,
-            no_unrequested_progress: config.no_unrequested_progress,
             max_streams: config.max_streams,
             request_limit: RequestLimit(config.service.tuning.max_write_bytes),
             is_starting: config.node.is_some().into(),

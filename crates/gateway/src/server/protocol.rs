@@ -29,8 +29,6 @@ pub struct Shared {
     /// The names that the `Host` header may hold besides loopback names, or `None` to accept any
     /// name.
     pub hosts: Option<Vec<String>>,
-    /// Whether only the watches that ask for progress notifications get them.
-    pub no_unrequested_progress: bool,
     /// See [`Config::max_streams`](crate::config::Config::max_streams).
     pub max_streams: Option<u32>,
     /// The limit on the request of a unary call.

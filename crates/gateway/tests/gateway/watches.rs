@@ -517,53 +517,24 @@ fn progress_reports_the_current_revision_although_the_watched_keys_never_change(
     Ok(())
 }
 
+/// Casbin's watcher reads the first event of every response, and panics if there is none.
 #[test]
-fn idle_watch_is_notified_before_its_revision_is_dropped_if_its_client_accepts_that() -> Result<()>
-{
-    let store = Store::start(1)?;
-    store.client.set_history_limit(1 << 20)?;
-    // A value counts towards the history once it is replaced.
-    store.put("first", vec![0; 300 << 10])?;
-    store.put("busy", vec![0; 300 << 10])?;
-    let go = [("user-agent", "grpc-go/1.33.3")];
-    let strict = Gateway::start_with(&store.cluster, &["--no-unrequested-progress"])?;
-    let mut client = strict.client()?;
-    let mut unnotified = [
-        WatchStream { stream: client.open_with(&go)?, client },
-        store.stream_with(&[("user-agent", "grpc-python/1.51.1 grpc-c/29.0.0 (linux; chttp2)")])?,
-    ];
-    for stream in &mut unnotified {
-        stream.create(key("idle"))?;
-    }
-    let mut stream = store.stream_with(&go)?;
-    stream.create(key("busy"))?;
-    let idle = stream.create(key("idle"))?.watch_id;
-
-    // Less than half of the history causes no notification.
-    store.put("first", vec![0; 300 << 10])?;
-    assert_eq!(stream.events()?, []);
-    stream.create(key_from("future", 1000))?;
-    store.put("second", "")?;
-    let put = store.put("busy", vec![0; 300 << 10])?;
-    assert_eq!(revisions(&stream.next()?.events), [put]);
-    let notification = stream.next()?;
-    assert_eq!(
-        (notification.watch_id, revision(&notification), notification.events.len()),
-        (idle, put, 0)
-    );
-    assert_eq!(store.client.history()?.value.oldest, Revision::FIRST);
-
+fn idle_watch_of_a_go_client_gets_no_progress_that_it_did_not_ask_for() -> Result<()> {
+    let mut store = Store::start(1)?;
+    store.gateway =
+        Gateway::start_with(&store.cluster, &["--watch-progress-notify-interval=100ms"])?;
+    let mut idle = store.stream_with(&[("user-agent", "grpc-go/1.33.3")])?;
+    idle.create(key("idle"))?;
+    let mut notified = store.stream()?;
+    notified.create(WatchCreateRequest { progress_notify: true, ..key("idle") })?;
     store.put("other", "")?;
-    let compacted = store.put("other", "")?;
-    store.compact(compacted)?;
-    for watch_id in [idle - 1, idle] {
-        let notification = stream.next()?;
-        assert_eq!((notification.watch_id, revision(&notification)), (watch_id, compacted));
-    }
+    store.compact(store.put("other", "")?)?;
+    // This notification shows that the gateway has had a progress notice since the compaction.
+    let later = store.put("other", "")?;
+    while revision(&notified.next()?) < later {}
+
     let put = store.put("idle", "")?;
-    for stream in unnotified.iter_mut().chain([&mut stream]) {
-        assert_eq!(revisions(&stream.next()?.events), [put]);
-    }
+    assert_eq!(revisions(&idle.next()?.events), [put]);
     Ok(())
 }
 

@@ -144,7 +144,6 @@ impl Script {
         self.calls += 1;
         let call = CallKey { connection: 0, number: self.calls };
         let head = CallHead {
-            accepts_progress: false,
             method,
             encoding: Encoding::Grpc,
             common_name: None,

@@ -132,8 +132,7 @@ pub enum ResponseBody {
         /// Every watch that has started has been sent all its events up to and including this
         /// revision.
         complete: Revision,
-        /// The history before this revision has been dropped, or lies in the older half of its size
-        /// limit. A client that would resume a watch there should record its progress now.
+        /// The oldest revision in the history. Only gateways of release 0.2.0 read it.
         horizon: Revision,
     },
 }

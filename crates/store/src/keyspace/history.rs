@@ -59,8 +59,6 @@ pub struct History {
     appended: Sums,
     // The remaining fields are local: they are in neither snapshots nor the digest.
     retained: Start,
-    /// The time and the size limit in bytes of the last [`History::trim`].
-    trimmed: (ClusterTime, u64),
     /// The revisions that were replaced before this time have been compacted.
     expired_before: ClusterTime,
 }
@@ -109,7 +107,6 @@ impl History {
             limits,
             appended: Sums::default(),
             retained: start,
-            trimmed: (ClusterTime::ZERO, limits.max_bytes),
             expired_before: ClusterTime::ZERO,
         }
     }
@@ -248,21 +245,6 @@ impl History {
         Hash64::new(CHANGE_DOMAIN).numbers(&numbers).finish()
     }
 
-    /// Returns the revision to which the history would be compacted if its limits were half as
-    /// large. A watch that would resume before it is close to being compacted.
-    pub fn horizon(&self) -> Revision {
-        let (now, max_bytes) = self.trimmed;
-        let time = ClusterTime(now.0.saturating_sub(self.limits.max_age_ms / 2));
-        self.oldest_within(max_bytes / 2).max(self.current_before(time)).min(self.newest)
-    }
-
-    /// Returns whether an earlier [`History::horizon`] has been compacted, or is an eighth of the
-    /// size limit behind.
-    pub fn has_outgrown(&self, horizon: Revision) -> bool {
-        horizon < self.oldest()
-            || horizon < self.newest && self.bytes_from(horizon) > self.trimmed.1 / 8 * 5
-    }
-
     /// Returns the size of the changes from `revision` onwards, in bytes.
     pub(crate) fn bytes_from(&self, revision: Revision) -> u64 {
         self.appended.bytes - self.sums_before(revision.max(self.retained.watchable)).bytes
@@ -354,7 +336,6 @@ impl History {
         let HistoryLimits { max_bytes, max_age_ms } = self.limits;
         let max_bytes = max_bytes.min(free_bytes);
         let step_ms = (max_age_ms / SLACK_DIVISOR).max(1);
-        self.trimmed = (now, max_bytes);
         let time = ClusterTime(now.0.saturating_sub(max_age_ms) / step_ms * step_ms);
         // Repeating this for the same time would change nothing, so a node that has loaded a
         // snapshot agrees.

@@ -351,14 +351,13 @@ fn reallocation_moves_every_value_that_only_the_store_has() {
 #[test]
 fn revision_can_be_read_for_ten_minutes_after_the_next_one() {
     let mut driver = Driver::new();
-    let [_, second, third] = [(); 3].map(|()| driver.put("k", ""));
+    let [.., third] = [(); 3].map(|()| driver.put("k", ""));
     let replaced_at = driver.state.cluster_time().0;
     for (age_ms, oldest) in [(0, Revision::FIRST), (DEFAULT_HISTORY_AGE_MS / 64 + 1, third)] {
         let index = driver.state.index().next();
         let timestamp = replaced_at + DEFAULT_HISTORY_AGE_MS + age_ms;
         driver.state.apply(index, ClusterTime(timestamp), Command::ExpireSessions);
         assert_eq!(driver.state.oldest_revision(), oldest);
-        assert!(driver.state.changes().horizon() > second, "idle watches must have been notified");
     }
 }
 
@@ -488,11 +487,6 @@ fn limits_of_the_history_are_set_independently_and_are_in_its_digest() {
     driver.run(Operation::SetHistoryAge { max_age_ms: 100 });
     assert_eq!((driver.state.history().max_bytes, driver.state.history().max_age_ms), (9_000, 100));
     assert_ne!(driver.state.changes().digest(), digest);
-
-    // Each entry takes 1 ms, so half of the age has passed since the revision after the horizon.
-    (0..80).for_each(|_| _ = driver.put("k", ""));
-    driver.run(Operation::SetHistoryLimit { max_bytes: u64::MAX });
-    assert_eq!(driver.state.changes().horizon().0, driver.state.revision().0 - 50);
 }
 
 #[test]

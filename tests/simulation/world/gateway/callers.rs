@@ -331,7 +331,6 @@ impl Run<'_> {
                 key.connection,
             ),
             deadline: timeout.map(|timeout| now + timeout),
-            accepts_progress: method == Method::Watch,
             requires_leader: self.rng.chance(300_000),
         };
         self.input(gateway, key, Input::Opened(head));

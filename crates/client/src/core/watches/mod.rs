@@ -106,8 +106,6 @@ pub struct Watches {
     outbox: VecDeque<(WatchId, LinkId, RequestBody)>,
     /// The watches that have something new for their consumer.
     updated: BTreeSet<WatchId>,
-    /// The horizon in the last progress notice from any node.
-    horizon: Revision,
     /// Whether a stream stays on its connection beyond [`SILENCE_LIMIT`].
     pub(super) stays_on_slow_node: bool,
 }
@@ -215,15 +213,6 @@ impl Watches {
             let cursor = &self.all[id].cursor;
             Some((*id, cursor.partial_revision()?, cursor.buffered_bytes))
         })
-    }
-
-    /// Returns the revision before which the history has been dropped or lies in the older half of
-    /// its size limit, or 0 before the first progress notice. Nodes report it only while a watch is
-    /// open. A consumer that keeps a watch's position outside this process should store it again
-    /// once it is below this revision.
-    #[must_use]
-    pub fn horizon(&self) -> Revision {
-        self.horizon
     }
 
     /// Returns a watch that has been created, has failed, has had its progress request answered, or
@@ -379,8 +368,7 @@ impl Watches {
     /// Handles a frame that belongs to no call. Returns `true` if a stream has ended because its
     /// node cannot serve it, so that the dispatcher should prefer other nodes.
     pub(super) fn on_frame(&mut self, stream: StreamId, body: ResponseBody) -> bool {
-        if let ResponseBody::WatchProgress { complete, horizon } = body {
-            self.horizon = horizon;
+        if let ResponseBody::WatchProgress { complete, .. } = body {
             self.on_progress(stream, complete);
             return false;
         }

@@ -317,8 +317,6 @@ fn status_follows_the_buffer_the_credit_and_a_partial_revision() {
     assert!(!script.watches.has_requests());
     script.take();
     assert!(script.watches.has_requests());
-    script.progress(0, 12);
-    assert_eq!(script.watches.horizon(), Revision::FIRST);
 }
 
 #[test]

@@ -140,10 +140,7 @@ impl GrpcProtocol {
             Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => {
                 Status::STOPPED
             }
-            Ok(mut head) => {
-                head.accepts_progress &= !self.shared.no_unrequested_progress;
-                return self.calls.add(head, body, responder);
-            }
+            Ok(head) => return self.calls.add(head, body, responder),
             Err(error) => error,
         };
         let status = if wire::is_grpc(&request) {

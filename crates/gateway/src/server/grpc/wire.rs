@@ -5,7 +5,7 @@ use std::io::Cursor;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes};
-use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN, USER_AGENT};
+use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use kvstore_core::time::Instant;
@@ -29,11 +29,6 @@ const MAX_ERROR_BYTES: usize = 1 << 10;
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The deepest nesting of transactions that is scanned. `prost` rejects deeper ones as well.
 const MAX_TXN_DEPTH: usize = 50;
-
-/// The gRPC libraries under etcd's Go and Java clients. These clients resume a watch by themselves,
-/// from its last progress notification. Others gain nothing from one, and python-etcd3's
-/// `watch_once` and lock fail on it.
-const RESUMING_AGENTS: [&str; 2] = ["grpc-go/", "grpc-java"];
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 static GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
@@ -85,15 +80,7 @@ pub(super) fn read_head(
         caller,
         deadline: timeout.transpose()?.map(|timeout| now + timeout),
         requires_leader: headers.get(&HAS_LEADER).is_some_and(|value| value == "true"),
-        accepts_progress: method == Method::Watch
-            && headers.get(USER_AGENT).is_some_and(resumes_watches),
     })
-}
-
-fn resumes_watches(user_agent: &HeaderValue) -> bool {
-    user_agent
-        .to_str()
-        .is_ok_and(|agent| RESUMING_AGENTS.iter().any(|library| agent.contains(library)))
 }
 
 /// Parses a `grpc-timeout` header, which is at most eight digits and a unit.

@@ -142,7 +142,6 @@ impl JsonProtocol {
                 caller: self.caller,
                 deadline: None,
                 requires_leader: head.header("grpc-metadata-hasleader") == Some("true"),
-                accepts_progress: false,
             }),
             _ => None,
         };

@@ -262,7 +262,6 @@ mod tests {
             caller: Caller::NONE,
             deadline: None,
             requires_leader: false,
-            accepts_progress: false,
         };
         let mut get = |large: &mut LargeRevisions, end: &'static str| {
             let keys = KeyRange::between("b", end);

@@ -10,13 +10,8 @@
 //! `stream::progress` describes how the response to a progress request, which applies to all
 //! watches of its stream, avoids both.
 //!
-//! # Idle watches
-//!
-//! A watch whose keys do not change keeps the revision at which its client would resume, until the
-//! history drops that revision. The loss of the gateway would then end the watch as compacted. So
-//! the nodes report the history's *horizon*, which is half of its size limit back, and a watch that
-//! would resume before it is sent its progress. That is one response per idle watch for each half
-//! of the history, however quickly or slowly it fills.
+//! A watch gets a response without events only if it has asked for progress. Some programs, such as
+//! Casbin's watcher, read the first event of every response.
 //!
 //! # Slow readers
 //!
@@ -58,11 +53,6 @@ use crate::shares::{Limit, Quota};
 /// watch has reached a revision, and that a large revision is unused.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The pause after a search for watches behind the horizon, for each watch of the gateway. It is
-/// several times the cost of a notification, so that frequent compactions cannot occupy the event
-/// loop.
-const REFRESH_PAUSE_PER_WATCH: Duration = Duration::from_micros(10);
-
 /// All watch streams. A turn visits only the streams for which something has happened.
 ///
 /// Invariant: every call in `requiring_leader` and `shared` is in `streams`.
@@ -75,8 +65,6 @@ pub(super) struct Watches {
     /// How often an idle watch with `progress_notify` is sent its progress.
     notify_interval: Duration,
     next_notify: Instant,
-    /// The earliest time for the next search for watches behind the horizon.
-    next_refresh: Instant,
 }
 
 /// The indexes and totals that all streams update.
@@ -94,9 +82,6 @@ struct Shared {
     without_credit: BTreeSet<WatchId>,
     /// The last stream in this turn whose progress request had to wait for the nodes.
     asking_nodes: Option<CallKey>,
-    /// No watch that accepts progress notifications would resume below this revision. `None` if
-    /// there is no such watch.
-    lowest_resume: Option<Revision>,
     /// Whether a watch of the driver has been opened since the driver's last turn, so that its
     /// request is unsent.
     has_opened: bool,
@@ -142,13 +127,11 @@ impl Watches {
                 unread_bytes: 0,
                 without_credit: BTreeSet::new(),
                 asking_nodes: None,
-                lowest_resume: None,
                 has_opened: false,
             },
             next_check: now,
             notify_interval: tuning.progress_interval,
             next_notify: now + tuning.progress_interval,
-            next_refresh: now,
         }
     }
 
@@ -218,10 +201,6 @@ impl Watches {
                 stream.notify_idle_watches(context);
             }
         }
-        // This needs no timer, because the nodes' notices cause a turn every 100 ms.
-        if self.next_refresh <= now && self.refresh_idle_watches(turn) {
-            self.next_refresh = now + REFRESH_PAUSE_PER_WATCH * self.shared.watches.used() as u32;
-        }
         if self.shared.has_opened || !self.shared.large.ready.is_empty() {
             now
         } else if self.requiring_leader.is_empty()
@@ -255,22 +234,8 @@ impl Watches {
         }
     }
 
-    /// Sends their progress to the watches that would resume before the horizon. Returns whether it
-    /// had to search.
-    fn refresh_idle_watches(&mut self, turn: &mut Turn) -> bool {
-        let horizon = turn.cluster.driver.dispatcher.watches.horizon();
-        if self.shared.lowest_resume.is_none_or(|lowest| horizon <= lowest) {
-            return false;
-        }
-        let context = &mut self.shared.context(turn);
-        self.shared.lowest_resume =
-            self.streams.values_mut().filter_map(|stream| stream.refresh(horizon, context)).min();
-        true
-    }
-
     /// Ends all streams with `status`.
     pub(super) fn end_all(&mut self, status: Status, turn: &mut Turn) {
-        self.refresh_idle_watches(turn);
         while let Some((&call, _)) = self.streams.first_key_value() {
             self.end(call, Err(status.clone()), turn);
         }

@@ -5,7 +5,6 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
     CampaignRequest, LeaseGrantRequest, LockRequest, RangeRequest, ResignRequest, UnlockRequest,
-    WatchCreateRequest, WatchRequest,
 };
 use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
@@ -287,16 +286,14 @@ fn etcdctl_elect_keeps_its_leader_until_it_resigns() -> Result<()> {
 }
 
 #[test]
-fn idle_etcdctl_watch_lock_and_election_survive_their_gateway_after_the_history_has_moved_on()
--> Result<()> {
+fn idle_etcdctl_watch_lock_and_election_survive_their_gateway() -> Result<()> {
     require_program("etcdctl");
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
-    client.set_history_limit(64 << 10)?;
     client.put("job/holder", "")?;
     client.put("primary/leader", "")?;
     let mut etcdctl = Etcdctl::new(&cluster)?;
-    let mut watch = etcdctl.start("watch idle")?;
+    let mut watch = etcdctl.start("watch idle --rev=1")?;
     let mut waiter = etcdctl.start("lock job --ttl=600")?;
     let mut standby = etcdctl.start("elect primary standby")?;
     for signal in [Signal::TERM, Signal::KILL] {
@@ -307,27 +304,7 @@ fn idle_etcdctl_watch_lock_and_election_survive_their_gateway_after_the_history_
                 .any(|resource| resource.name == "watches" && resource.used == 3)
                 .then_some(())
         })?;
-        // A watch that starts in the past is created in two steps. When a later one is ready, those
-        // three are too.
-        let start_revision = client.put("other", "")?.revision.0.cast_signed();
-        let create =
-            WatchCreateRequest { key: "later".into(), start_revision, ..Default::default() };
-        let mut grpc = etcdctl.0.client()?;
-        let mut stream = grpc.open()?;
-        grpc.send(
-            &mut stream,
-            &WatchRequest { create_request: Some(create), ..Default::default() },
-        )?;
-        grpc.receive(&mut stream)?;
-        drop((stream, grpc));
-
-        client.put("large", vec![0; 128 << 10])?;
-        client.delete("large")?;
-        let last = client.put("other", "")?.revision;
-        assert_eq!(client.history()?.value.oldest, last);
-        watch.wait_for(&format!("progress notify: {last}"))?;
-        // The other two were notified in the same turn, which is over when this call returns.
-        etcdctl.output("get idle")?;
+        client.put("other", "")?;
         etcdctl = Etcdctl(etcdctl.0.restart(&cluster, signal)?);
     }
     client.put("idle", "changed")?;

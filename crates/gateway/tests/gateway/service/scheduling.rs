@@ -165,7 +165,6 @@ impl Fixture {
         let deadline = Some(self.clock.now() + self.timeout);
         let requires_leader = self.requires_leader;
         let head = CallHead {
-            accepts_progress: false,
             method: R::METHOD,
             encoding: Encoding::Grpc,
             common_name: None,

@@ -116,7 +116,6 @@ impl Stream {
         self.is_reading = true;
         let watch = self.watch_mut(id);
         watch.is_idle = false;
-        watch.resumes_at = revision.next();
         for response in batch.into_responses(id, watch.selection.may_fragment) {
             context.send(self.call, revision, response);
         }

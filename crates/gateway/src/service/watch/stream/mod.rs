@@ -65,10 +65,6 @@ struct Watch {
     compacted: Revision,
     /// Whether nothing has been sent since the last round of progress notifications.
     is_idle: bool,
-    /// The lowest revision at which a client would resume after the responses so far. After a
-    /// progress notification, that is the notification's own revision for Go clients up to 3.4, and
-    /// the next one for later versions.
-    resumes_at: Revision,
 }
 
 #[derive(Clone, Copy)]
@@ -149,34 +145,12 @@ impl Stream {
             // A client would resume from a revision below the start, and get events that it did not
             // ask for.
             if may_notify && watch.is_idle && position >= watch.selection.start {
-                watch.notify(self.call, id, position, context);
+                let notification = WatchResponse { watch_id: id, ..WatchResponse::default() };
+                context.send(self.call, position, notification);
                 self.is_reading = false;
             }
             watch.is_idle = true;
         }
-    }
-
-    /// Sends their progress to the watches that accept it, would resume before `horizon`, and have
-    /// reached it. Returns the lowest revision at which a watch that accepts progress would then
-    /// resume.
-    pub(super) fn refresh(&mut self, horizon: Revision, context: &mut Context) -> Option<Revision> {
-        let may_notify = self.may_notify(context);
-        let accepting =
-            self.watches.iter_mut().filter(|(_, watch)| watch.accepts_progress(&self.head));
-        let refreshed = accepting.map(|(&id, watch)| {
-            // The notification is then above the watch's start and its last event, so no client
-            // repeats an event.
-            if may_notify
-                && watch.resumes_at < horizon
-                && let position = watch.position(context)
-                && position >= horizon
-            {
-                watch.notify(self.call, id, position, context);
-                self.is_reading = false;
-            }
-            watch.resumes_at
-        });
-        refreshed.min()
     }
 
     /// Returns whether a round of progress notifications may be sent. One busy watch can keep the
@@ -245,16 +219,6 @@ impl Stream {
 }
 
 impl Watch {
-    fn accepts_progress(&self, head: &CallHead) -> bool {
-        self.selection.with_progress || head.accepts_progress
-    }
-
-    /// Sends a progress notification. `position` must be the watch's [position](Self::position).
-    fn notify(&mut self, call: CallKey, watch_id: i64, position: Revision, context: &mut Context) {
-        context.send(call, position, WatchResponse { watch_id, ..WatchResponse::default() });
-        self.resumes_at = self.resumes_at.max(position);
-    }
-
     /// Returns the revision up to which all events of this watch have been sent.
     fn position(&self, context: &Context) -> Revision {
         match self.source {

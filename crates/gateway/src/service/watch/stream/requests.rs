@@ -164,7 +164,6 @@ impl Stream {
         };
         let created = WatchResponse { watch_id: id, created: true, ..Default::default() };
         context.send(self.call, revision, created);
-        let resumes_at = if selection.start == Revision(0) { revision } else { selection.start };
         let watch = Watch {
             selection: create.selection,
             _permits: create.permits,
@@ -172,12 +171,7 @@ impl Stream {
             unread_bytes: 0,
             compacted: status.oldest,
             is_idle: false,
-            resumes_at,
         };
-        if watch.accepts_progress(&self.head) {
-            let lowest = context.shared.lowest_resume.get_or_insert(resumes_at);
-            *lowest = resumes_at.min(*lowest);
-        }
         self.watches.insert(id, watch);
         self.on_changes(id, context);
         true

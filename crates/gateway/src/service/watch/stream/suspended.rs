@@ -108,7 +108,6 @@ impl Stream {
         );
         if !responses.is_empty() {
             watch.is_idle = false;
-            watch.resumes_at = revision.next();
             context.out.send_shared(self.call, responses);
         }
         watch.source = Source::Suspended(revision.next());
