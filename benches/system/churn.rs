@@ -20,6 +20,7 @@ use testkit::grpc_client::GrpcClient;
 
 use crate::etcd::{Etcd, Program};
 use crate::gateway::servers::{NODES, memory_mib};
+use crate::hosts::Hosts;
 use crate::machine::machine;
 
 /// The most that a member's mean memory may grow from the third quarter of the run to the fourth,
@@ -57,7 +58,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     let options = Options::parse_from(["churn".to_owned()].iter().chain(words));
     let periods = if options.quick { 4 } else { options.minutes };
     let period = Duration::from_secs(if options.quick { 1 } else { 60 });
-    let cluster = Etcd::start(Program::KvEtcd)?;
+    let retention = vec!["--auto-compaction-retention=10m".to_owned()];
+    let cluster = Etcd::new(Program::KvEtcd, Hosts::default(), retention)?.started()?;
     println!("{}. The client ports are {:?}.", machine(), cluster.ports());
     println!("minute  clients  failed  MiB of each member: resident (without files, with swap)");
     let start = Instant::now();

@@ -97,7 +97,8 @@ impl Etcd {
         })
     }
 
-    fn started(mut self) -> Result<Self> {
+    /// Starts all nodes, and waits until they serve.
+    pub(crate) fn started(mut self) -> Result<Self> {
         self.spawn_all()?;
         self.settle()?;
         Ok(self)

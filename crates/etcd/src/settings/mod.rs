@@ -98,7 +98,7 @@ pub struct Settings {
     pub max_streams: Option<u32>,
     /// The quota, in bytes. It fits `memory_bytes`.
     pub max_data_bytes: u64,
-    /// How long to keep the history, in milliseconds.
+    /// How long to keep the history in milliseconds, or `u64::MAX` for no limit.
     pub history_age_ms: u64,
     /// Whether writes are synced to disk.
     pub fsync: bool,

@@ -286,17 +286,23 @@ fn the_quota_is_lowered_to_fit_the_memory() -> Result<()> {
 
 #[test]
 fn retention_is_in_hours_unless_it_has_a_unit() -> Result<()> {
-    for (text, minutes) in [
-        ("2", 120),
-        ("1h30m", 90),
-        ("0.5h", 30),
-        ("0", 10),
-        ("9 -auto-compaction-mode revision", 10),
-    ] {
+    for (text, minutes) in [("2", 120), ("1h30m", 90), ("0.5h", 30)] {
         assert_eq!(
             parse(&format!("--auto-compaction-retention {text}"))?.history_age_ms,
             minutes * 60_000
         );
+    }
+    Ok(())
+}
+
+#[test]
+fn history_has_no_age_limit_without_a_retention_in_time() -> Result<()> {
+    for flags in [
+        "--auto-compaction-mode periodic",
+        "--auto-compaction-retention 0",
+        "--auto-compaction-retention 9 --auto-compaction-mode revision",
+    ] {
+        assert_eq!(parse(flags)?.history_age_ms, u64::MAX, "{flags}");
     }
     Ok(())
 }

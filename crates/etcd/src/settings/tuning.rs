@@ -9,7 +9,6 @@ use kvstore::server::config::{Timing, default_max_data_bytes};
 use kvstore_core::time::millis;
 use kvstore_core::wire::MAX_REQUEST_BYTES;
 use kvstore_protocol::client::MAX_TXN_ITEMS;
-use kvstore_store::DEFAULT_HISTORY_AGE_MS;
 use log::LevelFilter;
 
 use super::values::Values;
@@ -85,20 +84,24 @@ pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
     })
 }
 
-/// Returns how long to keep the history, in milliseconds. It is in memory, so there is always a
-/// limit.
+/// Returns how long to keep the history, in milliseconds. Without a retention in time, that is
+/// `u64::MAX`: only a compaction or a lack of space shortens the history.
 pub(super) fn history_age_ms(values: &mut Values) -> Result<u64> {
-    if values.choice("auto-compaction-mode", &[("periodic", false), ("revision", true)])?
-        == Some(true)
-    {
-        let minutes = DEFAULT_HISTORY_AGE_MS / 60_000;
-        values.warn(format!(
-            "kvstore cannot compact by revision, so it keeps {minutes} minutes of history"
-        ));
-        return Ok(DEFAULT_HISTORY_AGE_MS);
+    let is_by_revision =
+        values.choice("auto-compaction-mode", &[("periodic", false), ("revision", true)])?;
+    let retention = values.duration("auto-compaction-retention", Duration::from_hours(1));
+    if is_by_revision != Some(true) {
+        return Ok(retention?.map_or(u64::MAX, millis));
     }
-    let age = values.duration("auto-compaction-retention", Duration::from_hours(1))?;
-    Ok(age.map_or(DEFAULT_HISTORY_AGE_MS, millis))
+    // Any limit on the age could drop revisions that etcd keeps in a quiet cluster.
+    if !matches!(retention, Ok(None)) {
+        values.warn(
+            "kvstore cannot compact by revision, so it keeps the history until the quota is full. \
+             To keep less, use --auto-compaction-mode periodic"
+                .to_owned(),
+        );
+    }
+    Ok(u64::MAX)
 }
 
 pub(super) fn log_level(values: &Values) -> Result<LevelFilter> {

@@ -144,7 +144,7 @@ fn retention_applies_until_its_flag_is_removed() -> Result<()> {
     for changes in [true, false] {
         member.terminate()?;
         member.start()?;
-        assert_eq!(member.log().contains("to 600000 ms"), changes);
+        assert_eq!(member.log().contains("age limit from 100 ms to none"), changes);
     }
     Ok(())
 }

@@ -362,6 +362,16 @@ fn revision_can_be_read_for_ten_minutes_after_the_next_one() {
 }
 
 #[test]
+fn history_without_an_age_limit_keeps_old_revisions() {
+    let mut driver = Driver::new();
+    driver.run(Operation::SetHistoryAge { max_age_ms: u64::MAX });
+    (0..3).for_each(|_| _ = driver.put("k", ""));
+    let later = ClusterTime(1_000_000 * DEFAULT_HISTORY_AGE_MS);
+    driver.state.apply(driver.state.index().next(), later, Command::ExpireSessions);
+    assert_eq!(driver.state.oldest_revision(), Revision::FIRST);
+}
+
+#[test]
 fn compares_and_ranges_of_a_transaction_share_one_limit() {
     let driver = filled();
     let most = (MAX_EXAMINED / u64::from(KEYS)) as usize;

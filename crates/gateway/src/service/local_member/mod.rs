@@ -66,8 +66,8 @@ pub struct LocalMember {
     pub initial: Vec<Attributes>,
     /// Whether the members connect to each other with TLS. Either all of them do, or none.
     pub has_peer_tls: bool,
-    /// How long the cluster should keep its history, in milliseconds. The member that starts last
-    /// decides.
+    /// How long the cluster should keep its history in milliseconds, or `u64::MAX` for no limit.
+    /// The member that starts last decides.
     pub history_age_ms: u64,
 }
 

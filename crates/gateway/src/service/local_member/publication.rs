@@ -120,10 +120,11 @@ impl Publication {
         let max_age_ms = self.local.history_age_ms;
         match result {
             Ok(ResponseBody::History(history, ..)) if history.max_age_ms != max_age_ms => {
-                log::info!(
-                    "changing the history's age limit from {} ms to {max_age_ms} ms",
-                    history.max_age_ms
-                );
+                let [old, new] = [history.max_age_ms, max_age_ms].map(|limit| match limit {
+                    u64::MAX => "none".to_owned(),
+                    _ => format!("{limit} ms"),
+                });
+                log::info!("changing the history's age limit from {old} to {new}");
                 self.history_request =
                     Some(NodeRequest::Write(Operation::SetHistoryAge { max_age_ms }));
                 return Some(Self { due: now, ..self });
