@@ -68,7 +68,7 @@ pub use etcd_snapshot::{
     ETCD_MAGIC_END, EtcdSnapshot, EtcdSnapshotError, EtcdSnapshotWriter, is_etcd_snapshot,
 };
 use keyspace::{Budget, Keyspace};
-pub use keyspace::{Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
+pub use keyspace::{Candidate, Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::{

@@ -4,13 +4,13 @@ use kvstore_core::types::Revision;
 use kvstore_core::types::account::Account;
 use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{Event, ResponseBody};
-use kvstore_store::{Change, History, Span};
+use kvstore_store::{Candidate, Change, History, Span};
 
 /// The maximum size of the events in one frame. A larger event gets a frame to itself.
 const FRAME_BYTES: usize = 128 << 10;
 /// The maximum size of the events in a [small](FrameSize::Small) frame.
 const SMALL_FRAME_BYTES: usize = 16 << 10;
-/// The maximum number of changes that a watch examines before other watches are served.
+/// Once a watch has examined this many keys, other watches are served.
 const MAX_EXAMINED: usize = 2048;
 
 /// The place of a change in the history: its revision, and the number of earlier changes in that
@@ -80,7 +80,7 @@ pub(super) enum FrameSize {
 pub(super) struct Read {
     /// The frame to send, if there is anything to report.
     pub(super) frame: Option<ResponseBody>,
-    /// The number of changes examined.
+    /// The number of keys examined.
     pub(super) examined: usize,
     /// Whether the watch stopped at an event for which it has no credit.
     pub(super) needs_credit: bool,
@@ -96,9 +96,14 @@ impl Cursor {
         let mut bytes = 0;
         let mut examined = 0;
         let mut needs_credit = false;
-        for (position, change) in start.changes(history).take_while(|(position, _)| *position < end)
-        {
-            examined += 1;
+        for candidate in history.candidates(&self.keys, start.revision, start.offset) {
+            let Candidate { change, nth, .. } = candidate;
+            let position = Position { revision: change.revision(), offset: nth };
+            let has_examined_enough = examined >= MAX_EXAMINED;
+            examined += candidate.examined;
+            if position >= end {
+                break;
+            }
             let is_watched = self.keys.contains(change.key());
             needs_credit = is_watched && self.credit <= 0 && position.revision != self.last_sent;
             let sizes =
@@ -106,7 +111,7 @@ impl Cursor {
             let is_too_large = is_watched
                 && size == FrameSize::Small
                 && bytes + sizes().sum::<usize>() > SMALL_FRAME_BYTES;
-            if needs_credit || is_too_large || examined > MAX_EXAMINED {
+            if needs_credit || is_too_large || has_examined_enough {
                 self.next = position;
                 break;
             }

@@ -49,7 +49,7 @@
 //! - *Behind*: it has changes to read. It gets one frame at a time, in rotation with the other
 //!   watches of its connection, while the connections also rotate. It pauses while it has no credit
 //!   or its connection has too much unsent output. A watch that has just been created or woken goes
-//!   first, for one small frame.
+//!   first, for one small frame. The history's index by key lets it skip the changes of other keys.
 
 mod cursor;
 mod index;

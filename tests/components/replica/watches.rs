@@ -569,10 +569,10 @@ fn large_revision_is_finished_without_credit_and_is_complete_only_in_its_last_fr
         world.change(Operation::Txn(Txn::new(Vec::new(), (0..100).map(put).collect(), Vec::new())));
     }
     world.open_watch(0, WATCH, watch_with("k", 0, 1));
-    world.open_watch(0, OTHER_WATCH, watch("k00/", 0));
+    world.open_watch(0, OTHER_WATCH, watch("k0", 0));
     let revision = world.change(delete_prefix("k"));
     world.change(put_of("k", ""));
-    for (id, count) in [(WATCH, 4_000), (OTHER_WATCH, 100)] {
+    for (id, count) in [(WATCH, 4_000), (OTHER_WATCH, 1_000)] {
         let received = world.received(id);
         assert_eq!(received.revisions(), vec![revision; count]);
         let (last, earlier) = received.frames.split_last().unwrap();
@@ -901,4 +901,27 @@ fn progress_request_does_not_wait_for_a_backlog_beyond_the_next_notice() {
     let complete = world.request_progress(0).expect("the request gets a response");
     assert!(complete < 41, "the response waited for the whole backlog");
     assert_eq!(world.notices(), [complete]);
+}
+
+/// Each turn does a limited amount of work, so the number of turns measures the cost. Reading the
+/// whole history for each watch would take 150 turns.
+#[test]
+fn narrow_watches_that_start_far_back_do_not_read_the_changes_of_other_keys() {
+    let mut world = World::bootstrapped(1);
+    let mut revisions = Vec::new();
+    for _ in 0..20 {
+        let puts = (0..1_000).map(|key| Op::Put(Put::new(format!("k{key:03}/"), "")));
+        let txn = Txn::new(Vec::new(), puts.collect(), Vec::new());
+        revisions.push(world.change(Operation::Txn(txn)));
+    }
+    for key in 0..500 {
+        world.ask(0, 10 + key, watch(&format!("k{key:03}/"), 1));
+    }
+    for _ in 0..20 {
+        world.turn(0);
+    }
+    assert_eq!(world.node(0).watch_counters().events, 500 * 20);
+    assert!(world.response(509).is_some());
+    world.notices();
+    assert_eq!(world.received(509).revisions(), revisions);
 }

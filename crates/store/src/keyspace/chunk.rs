@@ -8,7 +8,7 @@ use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, Revision};
 use kvstore_protocol::client::{Event, EventKind, KeyRange, RangeEnd};
 
-use crate::store::{KeyValues, Leaf, Pair, shrink};
+use crate::store::{KeyValues, Leaf, Pair, Span, shrink};
 
 /// A chunk is full at this many changes. Fewer would make more chunks for a read of the past to
 /// search, and more would make inserting into the index slow.
@@ -18,6 +18,10 @@ const MAX_CHANGES: usize = 4096;
 pub(super) const MAX_PACKED_BYTES: usize = 512 << 10;
 /// A chunk is also full at this size as stored. A compaction frees only whole chunks.
 const MAX_BYTES: u64 = 8 << 20;
+
+/// A reader uses the index only if it leaves at most `1 / SPARSE_DIVISOR` of the changes. Putting
+/// more of them in order would take longer than examining all.
+const SPARSE_DIVISOR: usize = 8;
 
 /// A change's revision, and the number of changes before it in that revision.
 pub(super) type Position = (Revision, u32);
@@ -72,6 +76,17 @@ pub struct Change<'a> {
     pairs: &'a KeyValues,
     at: usize,
     kind: Kind,
+}
+
+/// A change that may concern the keys that a reader follows. See
+/// [`History::candidates`](super::History::candidates).
+pub struct Candidate<'a> {
+    /// The change, whose key the reader must still check.
+    pub change: Change<'a>,
+    /// The number of earlier changes in its revision.
+    pub nth: usize,
+    /// The approximate number of keys that were examined to get here from the last candidate.
+    pub examined: usize,
 }
 
 impl<'a> Change<'a> {
@@ -219,6 +234,47 @@ impl<'a> Tail<'a> {
             }
             let (at, kind) = changes[change];
             Change { mark: &marks[mark], pairs, at: at.into(), kind }
+        })
+    }
+
+    /// Returns the first change and all changes to `keys`, oldest first. Returns the other changes
+    /// too if the index would not save time.
+    pub(super) fn candidates(self, keys: &Span) -> impl Iterator<Item = Candidate<'a>> + use<'a> {
+        let Chunk { first, pairs, changes, marks, by_key, .. } = self.chunk;
+        let mut consecutive = self.change..changes.len();
+        let mut selected = Vec::new();
+        let mut searched = 0;
+        let search_cost = 2 * by_key.len() * self.search_steps() as usize;
+        if consecutive.len() > search_cost {
+            let keys = keys.to_range();
+            let found =
+                [Kind::Create, Kind::Update, Kind::Delete].map(|kind| self.search(kind, &keys));
+            let count: usize = found.iter().map(|found| found.len()).sum();
+            searched = search_cost;
+            if count <= consecutive.len() / SPARSE_DIVISOR {
+                let index_of = |at: &u16| changes.partition_point(|(other, _)| other < at);
+                let indexes = found.into_iter().flatten().map(index_of);
+                selected.extend(indexes.filter(|index| *index > self.change));
+                selected.sort_unstable();
+                searched += count;
+                consecutive.end = self.change + 1;
+            }
+        }
+        let mut mark = self.mark;
+        consecutive.chain(selected).map(move |index| {
+            let has_begun = |mark: &Mark| mark.change <= index;
+            if marks.get(mark + 2).is_some_and(has_begun) {
+                mark = marks.partition_point(has_begun) - 1;
+            } else if marks.get(mark + 1).is_some_and(has_begun) {
+                mark += 1;
+            }
+            let in_earlier_chunks = if mark == 0 { first.1 as usize } else { 0 };
+            let (at, kind) = changes[index];
+            Candidate {
+                change: Change { mark: &marks[mark], pairs, at: at.into(), kind },
+                nth: in_earlier_chunks + index - marks[mark].change,
+                examined: 1 + std::mem::take(&mut searched),
+            }
         })
     }
 

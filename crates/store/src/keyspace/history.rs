@@ -15,8 +15,8 @@ use std::sync::Arc;
 use kvstore_core::types::{ClusterTime, Revision};
 use kvstore_protocol::client::HistoryInfo;
 
-use super::chunk::{Change, Chunk, Mark, Position, Sums, Tail};
-use crate::store::{Hash64, Hashed, Pair, SharedValue};
+use super::chunk::{Candidate, Change, Chunk, Mark, Position, Sums, Tail};
+use crate::store::{Hash64, Hashed, Pair, SharedValue, Span};
 
 /// How long a revision can still be read after the next one, unless the cluster sets another time.
 /// Kubernetes compacts every five minutes, to the revision of five minutes ago.
@@ -164,11 +164,28 @@ impl History {
     /// Changes that the history no longer [retains](History::retains) are missing from the result,
     /// so check that first.
     pub fn since(&self, revision: Revision, skip: usize) -> impl Iterator<Item = Change<'_>> {
-        let position =
-            (revision, u32::try_from(skip).unwrap_or(u32::MAX)).max((self.retained.watchable, 0));
-        self.tails(position)
+        self.retained_tails(revision, skip)
             .flat_map(Tail::changes)
             .take_while(|change| change.revision() <= self.newest)
+    }
+
+    /// Like [`History::since`], but skips most changes outside `keys` by searching the index of
+    /// each chunk. The first change of every chunk is included, so that a reader can stop there
+    /// once it has done enough work.
+    pub fn candidates<'a>(
+        &'a self,
+        keys: &Span,
+        revision: Revision,
+        skip: usize,
+    ) -> impl Iterator<Item = Candidate<'a>> {
+        self.retained_tails(revision, skip)
+            .flat_map(move |tail| tail.candidates(keys))
+            .take_while(|candidate| candidate.change.revision() <= self.newest)
+    }
+
+    fn retained_tails(&self, revision: Revision, skip: usize) -> impl Iterator<Item = Tail<'_>> {
+        let position = (revision, u32::try_from(skip).unwrap_or(u32::MAX));
+        self.tails(position.max((self.retained.watchable, 0)))
     }
 
     /// Returns the changes from `position` onwards, chunk by chunk.

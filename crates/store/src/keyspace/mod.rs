@@ -5,7 +5,7 @@ mod chunk;
 mod history;
 mod view;
 
-pub use chunk::Change;
+pub use chunk::{Candidate, Change};
 pub(super) use history::HistoryLimits;
 pub use history::{DEFAULT_HISTORY_AGE_MS, History};
 use kvstore_core::types::{ClusterTime, LeaseId, Revision};

@@ -10,7 +10,7 @@ use kvstore_protocol::client::{
 };
 
 use super::driver::{Driver, everything, get};
-use crate::{Applied, DEFAULT_HISTORY_AGE_MS, MAX_EXAMINED};
+use crate::{Applied, DEFAULT_HISTORY_AGE_MS, MAX_EXAMINED, Span};
 
 const KEYS: u32 = 20_000;
 
@@ -216,6 +216,34 @@ fn small_newest_revision_is_kept_whole_even_above_the_limit() {
     for skip in [0, 1, 12_345, KEYS] {
         let keys = changes.since(revision, skip as usize).map(|change| change.key().to_vec());
         assert!(keys.eq((skip..KEYS).map(|number| number.to_be_bytes().to_vec())));
+    }
+}
+
+#[test]
+fn candidates_include_every_change_to_their_keys_with_its_position() {
+    let mut driver = filled();
+    let key = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
+    (0..300).for_each(|number| _ = driver.put(key(number % 100), ""));
+    driver.run(delete_all());
+    let deleted = driver.state.revision();
+    driver.put(key(7), "");
+    let history = driver.state.changes();
+    let mut all = Vec::<(Revision, usize, &[u8])>::new();
+    for change in history.since(Revision::FIRST, 0) {
+        let earlier = all.last().filter(|(revision, ..)| *revision == change.revision());
+        all.push((change.revision(), earlier.map_or(0, |(_, nth, _)| nth + 1), change.key()));
+    }
+    for (first, end) in [(7, 8), (0, 50), (9_000, 9_300), (0, KEYS), (KEYS, KEYS + 1)] {
+        let keys = Span::of(&KeyRange::between(key(first), key(end)));
+        for start in [(Revision::FIRST, 0), (Revision(deleted.0 - 150), 0), (deleted, 9_100)] {
+            let candidates = Vec::from_iter(history.candidates(&keys, start.0, start.1));
+            let found = candidates.iter().map(|it| (it.change.revision(), it.nth, it.change.key()));
+            let later = all.iter().copied().filter(|(revision, nth, _)| (*revision, *nth) >= start);
+            let is_wanted = |(.., key): &(Revision, usize, &[u8])| keys.contains(key);
+            assert!(found.filter(is_wanted).eq(later.filter(is_wanted)), "{first} from {start:?}");
+            let examined: usize = candidates.iter().map(|candidate| candidate.examined).sum();
+            assert!(end - first > 1 || examined < all.len() / 10, "{examined} keys examined");
+        }
     }
 }
 
