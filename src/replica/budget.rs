@@ -83,7 +83,7 @@ impl Budget {
             withheld_bytes: at_most(4 * part, 256 << 20),
             plain_clients: at_most(3 * part / PLAIN_CONNECTION_BYTES, 1 << 16),
             tls_clients: at_most(3 * part / TLS_CONNECTION_BYTES, 1 << 16),
-            watches: at_most(12 * part / WATCH_BYTES, 1 << 16),
+            watches: at_most(12 * part / WATCH_BYTES, usize::MAX),
             waiting_writes: at_most(requests, 1 << 16),
             reads: QueueLimit {
                 requests: at_most(requests, 1 << 16),

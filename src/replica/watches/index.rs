@@ -46,9 +46,9 @@ impl RangeIndex {
         });
     }
 
-    /// Removes one interval that contains `key` and returns its ids, or `None` if no interval
-    /// contains `key`.
-    pub(super) fn take_containing(&mut self, key: &[u8]) -> Option<BTreeSet<WatchId>> {
+    /// Removes one interval that contains `key` and returns it with its ids, or `None` if there is
+    /// none.
+    pub(super) fn take_containing(&mut self, key: &[u8]) -> Option<(Span, BTreeSet<WatchId>)> {
         let mut node = self.root.as_ref()?;
         while !node.interval.contains(key) {
             // If an interval on the left ends after the key and does not contain it, that interval
@@ -60,7 +60,7 @@ impl RangeIndex {
         let interval = node.interval.clone();
         let mut taken = BTreeSet::new();
         edit(&mut self.root, &interval, |ids| taken = std::mem::take(ids));
-        Some(taken)
+        Some((interval, taken))
     }
 }
 
@@ -195,7 +195,8 @@ mod tests {
             }
             if request % 10 == 0 {
                 let key = key(&mut random);
-                let found = std::iter::from_fn(|| index.take_containing(&key)).flatten();
+                let found =
+                    std::iter::from_fn(|| index.take_containing(&key)).flat_map(|(_, ids)| ids);
                 let expected =
                     all.extract_if(.., |(_, keys)| keys.contains(&key)).map(|(id, _)| id);
                 assert_eq!(BTreeSet::from_iter(found), BTreeSet::from_iter(expected), "{key:?}");

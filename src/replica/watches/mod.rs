@@ -25,7 +25,8 @@
 //!    a notice with id 0 every 100 ms, even if nothing has changed, so a longer silence means that
 //!    the node or the network has failed. A `WatchProgress` request gets one response, which does
 //!    not wait for credit. While a watch without credit holds these notices back, the connection's
-//!    idle watches get an empty `Events` frame after every fifth.
+//!    idle watches get an empty `Events` frame after every fifth, or less often if there are
+//!    tens of thousands.
 //! 5. **End.** An error with the watch's id is its last frame, and may come in the middle of a
 //!    revision. `Compacted` is final. After `NoLeader` (the node is cut off or does not keep up
 //!    with the leader) or `NotLeader` (it was removed), the client resumes on another node. An
@@ -58,7 +59,7 @@ mod output;
 mod round_robin;
 mod subscriber;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use cursor::{Cursor, FrameSize, Position};
 use index::RangeIndex;
@@ -84,7 +85,8 @@ const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
 /// The work that one call to `deliver` spends on newly woken watches, and again on watches that are
 /// behind. Each amounts to about 2,000 small frames or 2 MiB of events.
 const WORK: usize = 1 << 16;
-/// One call to `deliver` begins no further change after this many index lookups.
+/// One call to `deliver` begins no further change after this many index lookups. Waking a watch
+/// counts as one too.
 const MAX_LOOKUPS: usize = 1 << 15;
 /// The number of changes that are looked up before the watches they wake are served. A woken watch
 /// examines the rest of these changes, so a larger number wastes work, while a smaller one makes
@@ -119,6 +121,7 @@ pub struct WatchCounters {
 /// Invariants:
 /// - A watch in `waiting` has been sent all its events before `matched`, and before its cursor's
 ///   position.
+/// - A watch in `woken` has been sent all its events before `woken_from`. No set there is empty.
 /// - A connection that has work is in `ready`, unless its output is full.
 /// - `count` and `key_bytes` cover all watches in `subscribers`.
 #[derive(Default)]
@@ -128,6 +131,12 @@ pub(super) struct Watches {
     /// The position of the next change to look up in `waiting`. It is meaningless without
     /// subscribers.
     matched: Position,
+    /// The watches that have left `waiting` but have not been visited, by their keys, with the
+    /// position of the change that concerns them. One change can concern more watches than a turn
+    /// may visit. No further change is looked up until this is empty.
+    woken: BTreeMap<Span, (Position, BTreeSet<WatchId>)>,
+    /// The value of `matched` before the changes that filled `woken`.
+    woken_from: Position,
     ready: RoundRobin<ClientConnection>,
     /// No watch reads below this revision. It is meaningless without subscribers.
     needed: Revision,
@@ -215,6 +224,12 @@ impl Watches {
         let Some(subscriber) = self.subscribers.get_mut(&client) else { return false };
         let Some(cursor) = subscriber.remove(id) else { return false };
         self.waiting.remove(&cursor.keys, &(client, id));
+        if let Some((_, ids)) = self.woken.get_mut(&cursor.keys)
+            && ids.remove(&(client, id))
+            && ids.is_empty()
+        {
+            self.woken.remove(&cursor.keys);
+        }
         self.count.remove(cursor.account, 1);
         self.key_bytes.remove(cursor.account, cursor.keys.bytes());
         self.ready.insert(client);
@@ -266,7 +281,15 @@ impl Watches {
 
     /// Returns whether `deliver` has work.
     pub(super) fn has_work(&self, history: &History) -> bool {
-        !self.is_empty() && (!self.ready.is_empty() || self.matched < Position::end_of(history))
+        !self.is_empty()
+            && (!self.ready.is_empty() || self.idle_position() < Position::end_of(history))
+    }
+
+    /// Returns the position before which every watch that is not behind has been sent all its
+    /// events.
+    fn idle_position(&self) -> Position {
+        // A repair can lower `matched`.
+        if self.woken.is_empty() { self.matched } else { self.woken_from.min(self.matched) }
     }
 
     /// Returns when `tick` is next due, or `None` if there are neither watches nor retained
@@ -301,9 +324,9 @@ impl Watches {
         if !self.is_empty() && self.leader_check.has_failed(now, raft) {
             self.end_all(&RequestError::NoLeader);
         }
-        let positions =
-            self.subscribers.values().map(|subscriber| subscriber.progress(self.matched));
-        self.needed = positions.fold(self.matched, Position::min).revision;
+        let idle = self.idle_position();
+        let positions = self.subscribers.values().map(|subscriber| subscriber.progress(idle));
+        self.needed = positions.fold(idle, Position::min).revision;
         for (client, subscriber) in &mut self.subscribers {
             subscriber.tick(|revision| !history.retains(revision));
             self.ready.insert(*client);
@@ -357,8 +380,9 @@ impl Watches {
         }
         let mut out = Output::new(transport, header);
         let mut lookups = 0;
-        while self.matched < Position::end_of(history) && lookups < MAX_LOOKUPS {
-            for (client, id) in self.match_changes(history, &mut lookups) {
+        while lookups < MAX_LOOKUPS {
+            if let Some((client, id)) = self.take_woken() {
+                lookups += 1;
                 // Matching continues when the work is used up, so that busy watches do not delay
                 // quiet ones.
                 if out.work < WORK && out.may_stream(client) {
@@ -366,6 +390,10 @@ impl Watches {
                 } else {
                     self.schedule(client, |subscriber| subscriber.set_fresh(id));
                 }
+            } else if self.matched < Position::end_of(history) {
+                self.match_changes(history, &mut lookups);
+            } else {
+                break;
             }
         }
         let limit = out.work + WORK;
@@ -379,33 +407,40 @@ impl Watches {
         transport.flush();
     }
 
-    /// Looks up the next few changes in the index. Removes and returns the watches that they
-    /// concern.
-    fn match_changes(&mut self, history: &History, lookups: &mut usize) -> Vec<WatchId> {
-        let mut woken = Vec::new();
+    /// Looks up the next few changes, and moves the watches that they concern from the index to
+    /// `woken`, which must be empty.
+    fn match_changes(&mut self, history: &History, lookups: &mut usize) {
         if !history.retains(self.matched.revision) {
-            self.skip_lost_changes(history);
-            return woken;
+            return self.skip_lost_changes(history);
         }
+        self.woken_from = self.matched;
         for (count, (position, change)) in self.matched.changes(history).enumerate() {
             self.matched = position;
             if count == MATCH_BATCH || *lookups >= MAX_LOOKUPS {
-                return woken;
+                return;
             }
             *lookups += 1;
             // A change is matched completely. If it were interrupted, the watches that it has woken
             // could be back in the index before the next attempt, which would then get no further.
-            while let Some(watches) = self.waiting.take_containing(change.key()) {
-                *lookups += 1 + watches.len();
-                for (client, id) in watches {
-                    let cursor = subscriber_of(&mut self.subscribers, client).cursor(id);
-                    cursor.next = cursor.next.max(position);
-                    woken.push((client, id));
-                }
+            while let Some((keys, ids)) = self.waiting.take_containing(change.key()) {
+                *lookups += 1;
+                self.woken.insert(keys, (position, ids));
             }
         }
         self.matched = Position::end_of(history);
-        woken
+    }
+
+    /// Removes a watch from `woken`, and moves its cursor to the change that concerns it.
+    fn take_woken(&mut self) -> Option<WatchId> {
+        let mut entry = self.woken.first_entry()?;
+        let (position, ids) = entry.get_mut();
+        let (client, id) = ids.pop_first().expect("no set of woken watches is empty");
+        let cursor = subscriber_of(&mut self.subscribers, client).cursor(id);
+        cursor.next = cursor.next.max(*position);
+        if ids.is_empty() {
+            entry.remove();
+        }
+        Some((client, id))
     }
 
     /// Moves past changes that were dropped before they were matched, as happens when a snapshot is
@@ -437,13 +472,9 @@ impl Watches {
             }
             (Some((id, _)), Some(Ending::Failed(error))) => self.fail(client, id, error, out),
         }
+        let idle = self.idle_position();
         let subscriber = subscriber_of(&mut self.subscribers, client);
-        subscriber.send_progress(
-            self.matched,
-            self.matched == Position::end_of(history),
-            history.oldest(),
-            out,
-        );
+        subscriber.send_progress(idle, idle == Position::end_of(history), history.oldest(), out);
         if subscriber.is_empty() {
             self.subscribers.remove(&client);
             self.ready.remove(client);

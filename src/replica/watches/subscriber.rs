@@ -13,7 +13,10 @@ use crate::replica::transport::ClientConnection;
 /// A progress notice covers all watches of a connection, so one lagging watch keeps it from
 /// advancing. Once per this many such notices, the node then sends each idle watch its own
 /// progress. Otherwise a failover could make those watches resume from a compacted revision.
-const NOTICES_PER_SWEEP: u32 = 5;
+const NOTICES_PER_SWEEP: usize = 5;
+/// A connection with many watches waits for one notice per this many of them instead. Otherwise one
+/// stalled watch would keep the node and the client busy with the empty frames of the others.
+const SWEPT_PER_NOTICE: usize = 4096;
 /// The number of watches that one step of such a sweep visits.
 const SWEEP_STEP: usize = 64;
 /// After this many consecutive turns of fresh watches, another watch gets one.
@@ -31,8 +34,8 @@ pub(super) enum Ending {
 /// The watches of one connection, by the id of the request that created them.
 ///
 /// Invariants:
-/// - A watch is either *waiting* in the node's index, or listed in `behind` with its cursor's
-///   position.
+/// - A watch is either *waiting* in the node's index or among those that it has just woken, or
+///   listed in `behind` with its cursor's position.
 /// - A watch that is behind is in either `fresh` or `runnable`, unless it needs credit.
 #[derive(Default)]
 pub(super) struct Subscriber {
@@ -50,7 +53,7 @@ pub(super) struct Subscriber {
     /// The ids of the progress requests that have no response yet.
     progress_requests: Vec<u64>,
     /// The number of consecutive notices that were held back by a watch that is behind.
-    late_notices: u32,
+    late_notices: usize,
     /// The lowest id that the current sweep over the idle watches has not visited.
     sweep_from: Option<u64>,
 }
@@ -198,7 +201,7 @@ impl Subscriber {
             out.stream(self.client, 0, ResponseBody::WatchProgress { complete, horizon });
             self.late_notices =
                 if complete < matched.complete() { self.late_notices + 1 } else { 0 };
-            if self.late_notices == NOTICES_PER_SWEEP {
+            if self.late_notices >= NOTICES_PER_SWEEP.max(self.len() / SWEPT_PER_NOTICE) {
                 self.late_notices = 0;
                 self.sweep_from.get_or_insert(0);
             }

@@ -114,7 +114,7 @@ pub struct Flags {
     #[command(flatten)]
     pub users: UserFlags,
     /// The maximum number of watches on this node. Their keys may take 256 bytes per watch on
-    /// average [default: 48 per MiB of memory, up to 65536].
+    /// average [default: 48 per MiB of memory].
     #[arg(long, value_name = "N")]
     pub max_watches: Option<u32>,
     /// The memory that this node may use. Set it if other programs share the memory [default: the

@@ -677,12 +677,45 @@ fn change_that_wakes_more_watches_than_one_turn_looks_up_reaches_all_of_them() {
         world.turn(0);
     }
     assert_eq!(world.usage(0, "watches"), COUNT + 1);
+    world.network.responses.clear();
     world.propose(put_of("a", ""));
+    while world.node(0).watch_counters().events == 0 {
+        world.turn(0);
+    }
+    // The node has not visited the last watches yet. One of them is replaced under its id.
+    let [replaced, last] = [8 + COUNT, 9 + COUNT];
+    world.ask(0, 9, RequestBody::CancelWatch { watch: replaced });
+    world.ask(0, replaced, watch("a", 0));
     for _ in 0..100 {
         world.turn(0);
     }
-    assert_eq!(world.node(0).watch_counters().events, COUNT);
+    assert_eq!(world.node(0).watch_counters().events, COUNT - 1);
+    assert_eq!(world.received(last).revisions(), [2]);
     assert_eq!(world.request_progress(0), Some(2));
+}
+
+#[test]
+fn progress_does_not_overtake_the_events_of_a_watch_that_is_woken_in_a_later_turn() {
+    let mut world = World::bootstrapped(3);
+    for id in 10..33_010 {
+        world.ask(0, id, watch("a", 0));
+    }
+    // The node visits the watches of this connection last.
+    world.send_as(OTHER, OTHER_WATCH, watch("a", 0));
+    world.settle();
+    world.network.responses.clear();
+    world.propose(put_of("a", ""));
+    for node in 0..2 {
+        world.turn(node);
+        world.deliver_all();
+    }
+    // The next turn applies the put while a notice is due for each connection.
+    world.now += Duration::from_millis(100);
+    world.turn(0);
+    assert!(world.node(0).watch_counters().events > 0);
+    assert_eq!(world.notices(), [1, 1]);
+    world.settle();
+    assert_eq!(world.received(OTHER_WATCH).revisions(), [2]);
 }
 
 #[test]

@@ -109,6 +109,7 @@ impl Script {
             (progress.watch_id, progress.header.map(|header| header.revision)),
             (-1, Some(11))
         );
+        self.received::<0>();
     }
 }
 
@@ -221,4 +222,13 @@ fn at_most_16_suspended_watches_are_reopened_at_a_time() {
     let reopened = script.received::<16>();
     script.accept(&reopened[0]);
     script.received::<1>();
+}
+
+#[test]
+fn progress_requests_that_a_suspension_postpones_share_one_response() {
+    let mut script = Script::start();
+    let (stream, [watch, _]) = script.watch();
+    script.suspend(&watch);
+    (0..20).for_each(|_| script.request(stream, progress()));
+    script.assert_progress_is_postponed(stream);
 }

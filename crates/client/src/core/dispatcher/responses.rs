@@ -189,7 +189,12 @@ impl Dispatcher {
             RetryDecision::RetryNow => {}
             // Each node has its own slots for exports.
             RetryDecision::RetryLater if pending.asked.begins_export() && has_untried_node => {}
-            RetryDecision::RetryLater => self.pause(pending, now, BUSY_FACTOR),
+            RetryDecision::RetryLater => {
+                if let Some(watch) = self.watch_of(pending.id) {
+                    self.watches.on_busy(watch);
+                }
+                self.pause(pending, now, BUSY_FACTOR);
+            }
             RetryDecision::Renew => self.renew(pending),
             RetryDecision::RenewIfAllRejected => pending.has_expired_session = true,
             RetryDecision::Fail(error) => return Some(error),

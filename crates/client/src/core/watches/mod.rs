@@ -27,14 +27,17 @@ use kvstore_protocol::client::{KeyRange, RequestBody, RequestError, ResponseBody
 pub use self::cursor::{Changes, WatchOptions};
 use self::cursor::{Cursor, EventsError};
 use self::notices::Notices;
+use super::dispatcher::DEFAULT_TIMEOUT;
 use super::error::{Error, Rejection, Result};
 use super::known_nodes::LinkId;
 
 /// How long a connection with streams may be silent before its node counts as frozen or
 /// unreachable. A healthy node sends a progress notice every 100 ms.
 const SILENCE_LIMIT: Duration = Duration::from_millis(300);
-/// The timeout of each call that resumes a watch. Another call follows if it fails.
-const RESUME_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most calls in progress for watches that have no deadline. A node stops reading from a
+/// connection at 1,024 unanswered requests, so more would only block other calls. They would also
+/// time out and be repeated, so that resuming many watches would take more than linear time.
+const MAX_CALLS: usize = 512;
 /// The minimum time between two calls of one watch, so that nodes that end every stream cause no
 /// busy loop.
 const RESUME_INTERVAL: Duration = Duration::from_millis(10);
@@ -98,8 +101,12 @@ struct LinkStreams {
 pub struct Watches {
     all: BTreeMap<WatchId, Watch>,
     links: BTreeMap<LinkId, LinkStreams>,
-    /// The watches that need a call, with the time at which it may start.
+    /// The new watches that must be created by a deadline. Their calls start immediately.
+    urgent: BTreeSet<WatchId>,
+    /// The other watches that need a call, with the time at which it may start.
     due: BTreeSet<(Instant, WatchId)>,
+    /// The watches whose calls count against [`MAX_CALLS`].
+    calling: BTreeSet<WatchId>,
     /// The unanswered progress requests, by the connection and the request's id.
     progress_requests: BTreeMap<(LinkId, u64), WatchId>,
     /// Credit, cancellations and progress requests that the dispatcher must send.
@@ -131,7 +138,11 @@ impl Watches {
             awaits_progress: false,
         };
         self.all.insert(id, watch);
-        self.resume(id);
+        if create_by.is_some() {
+            self.urgent.insert(id);
+        } else {
+            self.resume(id);
+        }
     }
 
     /// Requests every stream of a watch that has just been opened on behalf of `caller`.
@@ -148,6 +159,8 @@ impl Watches {
     pub(super) fn close(&mut self, id: WatchId) {
         self.cancel_stream(id);
         self.updated.remove(&id);
+        self.urgent.remove(&id);
+        self.calling.remove(&id);
         if let Some(watch) = self.all.remove(&id) {
             self.due.remove(&(watch.next_call, id));
         }
@@ -158,7 +171,8 @@ impl Watches {
     /// [`has_requests`](Self::has_requests) is true.
     ///
     /// A watch whose changes are not taken buffers about 1 MiB, plus at most one revision. It
-    /// delays no events, but other watches may report progress 500 ms late.
+    /// delays no events, but other watches may report progress 500 ms late, or later if there are
+    /// tens of thousands.
     ///
     /// # Errors
     /// Returns the error that ended the watch, once all earlier revisions have been taken.
@@ -253,12 +267,33 @@ pub struct WatchStatus {
 impl Watches {
     /// Returns a watch that needs a new stream, with the request and the deadline for the call.
     pub(super) fn next_call(&mut self, now: Instant) -> Option<(WatchId, RequestBody, Instant)> {
-        self.due.first().filter(|(at, _)| *at <= now)?;
-        let (_, id) = self.due.pop_first()?;
+        if now < self.next_call_at() {
+            return None;
+        }
+        let id = self.urgent.pop_first().or_else(|| {
+            let (_, id) = self.due.pop_first()?;
+            self.calling.insert(id);
+            Some(id)
+        })?;
         let watch = self.get_mut(id);
         watch.next_call = now + RESUME_INTERVAL;
         let request = watch.cursor.restart(watch.oldest.is_some() || watch.is_reopened);
-        Some((id, request, watch.create_by.unwrap_or(now + RESUME_TIMEOUT)))
+        Some((id, request, watch.create_by.unwrap_or(now + DEFAULT_TIMEOUT)))
+    }
+
+    /// Returns when the next call may start, unless one ends earlier.
+    fn next_call_at(&self) -> Instant {
+        match self.due.first() {
+            _ if !self.urgent.is_empty() => Instant::ZERO,
+            Some((at, _)) if self.calling.len() < MAX_CALLS => *at,
+            _ => Instant::MAX,
+        }
+    }
+
+    /// Records that a node has rejected an attempt of the watch's call as busy. The call continues,
+    /// but no longer delays other watches, whose callers may still have a share of that node.
+    pub(super) fn on_busy(&mut self, id: WatchId) {
+        self.calling.remove(&id);
     }
 
     /// Returns the next request to send outside a call, with its watch and connection.
@@ -293,7 +328,7 @@ impl Watches {
     /// may next have something to return.
     pub(super) fn next_due(&self) -> Instant {
         let silences = self.links.values().map(|streams| self.leaves_at(streams));
-        silences.chain(self.due.first().map(|(at, _)| *at)).min().unwrap_or(Instant::MAX)
+        silences.fold(self.next_call_at(), Instant::min)
     }
 
     /// Returns when the watches leave a connection on which nothing more arrives.
@@ -321,6 +356,7 @@ impl Watches {
         revision: Revision,
         oldest: Revision,
     ) {
+        self.calling.remove(&id);
         let watch = self.get_mut(id);
         watch.cursor.on_created(revision);
         watch.oldest.get_or_insert(oldest);
@@ -340,6 +376,7 @@ impl Watches {
 
     /// Records that the watch's call failed.
     pub(super) fn on_call_failed(&mut self, id: WatchId, error: Error) {
+        self.calling.remove(&id);
         if error.is_transient() && self.get_mut(id).create_by.is_none() {
             self.resume(id);
         } else {

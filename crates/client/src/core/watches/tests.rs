@@ -355,3 +355,28 @@ fn unread_event_does_not_keep_the_buffer_that_it_arrived_in() {
         .on_frame(A, ResponseBody::Events { events: vec![event], complete: Revision(11) });
     assert!(received.is_unique());
 }
+
+#[test]
+fn watches_without_a_deadline_start_their_calls_as_earlier_ones_end() {
+    let mut watches = Watches::default();
+    let now = Instant::ZERO;
+    let open = |watches: &mut Watches, id, create_by| {
+        watches.open(WatchId(id), KeyRange::prefix(""), WatchOptions::default(), create_by);
+    };
+    let started = |watches: &mut Watches| {
+        Vec::from_iter(std::iter::from_fn(|| watches.next_call(now)).map(|(id, ..)| id.0))
+    };
+    let limit = MAX_CALLS as u64;
+    (0..2 * limit).for_each(|id| open(&mut watches, id, None));
+    assert_eq!(started(&mut watches), Vec::from_iter(0..limit));
+    assert_eq!(watches.next_due(), Instant::MAX);
+
+    open(&mut watches, 2 * limit, Some(Instant::from_millis(1)));
+    assert_eq!(started(&mut watches), [2 * limit]);
+
+    watches.on_created(now, WatchId(0), A, Revision(10), Revision::FIRST);
+    watches.on_call_failed(WatchId(1), Error::TimedOut);
+    watches.on_busy(WatchId(2));
+    watches.close(WatchId(3));
+    assert_eq!(started(&mut watches), Vec::from_iter(limit..limit + 4));
+}

@@ -1,11 +1,10 @@
 //! Sends the changes of a stream's watches, or leaves them in the driver while the transport has no
 //! capacity.
 
-use std::collections::VecDeque;
-
 use kvstore_client::EventKind;
 use kvstore_client::nonblocking::WatchId;
 
+use super::queue::Queue;
 use super::{Context, Progress, Source, Stream, Watch};
 use crate::service::watch::events::Batch;
 
@@ -28,7 +27,7 @@ const SMALL_BYTES: u64 = 16 << 10;
 #[derive(Default)]
 pub(super) struct Backlog {
     /// The watches whose changes wait for the transport, longest waiting first.
-    pub(super) waiting: VecDeque<i64>,
+    pub(super) waiting: Queue,
     pub(super) bytes: u64,
 }
 
@@ -53,11 +52,11 @@ impl Stream {
     /// Sends the changes of the watch that has waited longest. Returns `false` if there is none, or
     /// no capacity.
     pub(super) fn forward_waiting(&mut self, context: &mut Context) -> bool {
-        let Some(&id) = self.backlog.waiting.front() else { return false };
+        let Some(id) = self.backlog.waiting.front() else { return false };
         if !self.can_send(self.watches[&id].unread_bytes, context) {
             return false;
         }
-        self.backlog.waiting.pop_front();
+        self.backlog.waiting.remove(id);
         if let Source::Open(source) = self.watches[&id].source {
             let is_behind = context.shared.without_credit.contains(&source);
             self.forward_changes(id, source, context);

@@ -11,6 +11,7 @@
 
 mod backlog;
 mod progress;
+mod queue;
 mod requests;
 mod suspended;
 

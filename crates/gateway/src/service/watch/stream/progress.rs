@@ -10,7 +10,8 @@
 //! 3. Once every watch has reached the barrier, the response is sent, followed by the deferred
 //!    events.
 //!
-//! If a watch is suspended or fails meanwhile, the request starts again later.
+//! If a watch is suspended or fails meanwhile, the request starts again later. Further requests
+//! that arrive during a suspension share its response. etcd ignores them while a watch is behind.
 
 use kvstore_client::nonblocking::WatchId;
 use kvstore_client::{KeyRange, Revision, WatchOptions};
@@ -63,7 +64,7 @@ impl Stream {
         match revision.filter(|revision| {
             self.watches.values().all(|watch| watch.selection.start <= *revision)
         }) {
-            None => self.requests.progress -= 1,
+            None => self.requests.wants_progress = false,
             Some(_) if !self.suspended.is_empty() => {}
             Some(revision) => {
                 context.shared.awaiting_progress.insert(self.call);
@@ -86,7 +87,7 @@ impl Stream {
                 revision,
                 WatchResponse { watch_id: NO_WATCH, ..Default::default() },
             );
-            self.requests.progress -= 1;
+            self.requests.wants_progress = false;
             return self.remove_barrier(context);
         };
         // The node's response advances all watches on its connection. If it is too low, the
@@ -111,7 +112,9 @@ impl Stream {
     pub(super) fn remove_barrier(&mut self, context: &mut Context) {
         if let Progress::Barrier { deferred, .. } = &self.progress {
             context.shared.awaiting_progress.remove(&self.call);
-            self.backlog.waiting.extend(deferred);
+            for &id in deferred {
+                self.backlog.waiting.push_back(id);
+            }
             self.progress = Progress::Idle;
         }
     }

@@ -22,9 +22,6 @@ use crate::call::Encoding;
 use crate::service::convert;
 use crate::shares::Quota;
 
-/// The most unanswered progress requests on one stream. Further ones are ignored, as etcd ignores
-/// all while a watch is behind.
-const MAX_PROGRESS_REQUESTS: usize = 16;
 /// How many watches of a stream are created at a time. Each can buffer 1 MiB in the driver until
 /// its turn comes.
 const MAX_CREATING: usize = 16;
@@ -38,8 +35,8 @@ pub(super) struct Requests {
     pub(super) is_paused: bool,
     /// The create requests that have started, oldest first.
     pub(super) creating: VecDeque<Create>,
-    /// The number of unanswered progress requests, including the one that has started.
-    pub(super) progress: usize,
+    /// Whether a progress request has left `queued`, and has no response yet.
+    pub(super) wants_progress: bool,
     next_id: i64,
 }
 
@@ -59,7 +56,7 @@ impl Stream {
         if self.progress != Progress::Idle || !context.out.has_own_capacity(self.call) {
             return false;
         }
-        let needs_probe = self.requests.progress > 0 && self.suspended.is_empty();
+        let needs_probe = self.requests.wants_progress && self.suspended.is_empty();
         if !self.requests.creating.is_empty() && (needs_probe || !self.may_create_ahead(context)) {
             return false;
         }
@@ -72,9 +69,7 @@ impl Stream {
             Some(Command::Create(id, selection)) => self.start_create(id, selection, context),
             Some(Command::Reject(reason)) => self.reject(reason, context),
             Some(Command::Cancel(id)) => self.cancel(id, WatchResponse::default(), context),
-            Some(Command::Progress) => {
-                self.requests.progress = MAX_PROGRESS_REQUESTS.min(self.requests.progress + 1);
-            }
+            Some(Command::Progress) => self.requests.wants_progress = true,
         }
         true
     }
@@ -244,11 +239,9 @@ impl Stream {
         self.suspended.reopening.remove(&id);
         self.backlog.bytes -= watch.unread_bytes;
         context.shared.unread_bytes -= watch.unread_bytes;
-        if watch.unread_bytes > 0 || matches!(watch.source, Source::Suspended(_)) {
-            self.backlog.waiting.retain(|other| *other != id);
-            self.suspended.ready.retain(|other| *other != id);
-            self.suspended.awaiting_large.retain(|other| *other != id);
-        }
+        self.backlog.waiting.remove(id);
+        self.suspended.ready.remove(id);
+        self.suspended.awaiting_large.remove(id);
     }
 
     /// Ends a JSON stream after a cancellation that its caller did not ask for. Patroni 3.0.2 and

@@ -1,10 +1,11 @@
 //! Suspends watches and reopens them. The [service](crate::service::watch) lists the reasons for a
 //! suspension.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 
 use kvstore_client::Revision;
 
+use super::queue::Queue;
 use super::{Context, Source, Stream, Watch};
 use crate::call::SharedEvents;
 use crate::service::watch::events::shared_responses;
@@ -21,11 +22,11 @@ const MAX_REOPENING: usize = 16;
 #[derive(Default)]
 pub(super) struct Suspended {
     /// The watches whose next revision is large, longest suspended first.
-    pub(super) awaiting_large: VecDeque<i64>,
+    pub(super) awaiting_large: Queue,
     /// Whether the stream is in a queue of the large revisions.
     pub(super) is_queued: bool,
     /// The watches that wait only for the caller to read, longest suspended first.
-    pub(super) ready: VecDeque<i64>,
+    pub(super) ready: Queue,
     /// The watches that have been opened again, and that no node has created yet.
     pub(super) reopening: BTreeSet<i64>,
 }
@@ -77,7 +78,7 @@ impl Stream {
     /// queue. That watch is reopened once the caller has read the revision.
     pub(in crate::service::watch) fn take_large_revision(&mut self, context: &mut Context) {
         self.suspended.is_queued = false;
-        let Some(&id) = self.suspended.awaiting_large.front() else { return };
+        let Some(id) = self.suspended.awaiting_large.front() else { return };
         if !self.is_drained(context) {
             return;
         }
@@ -111,17 +112,17 @@ impl Stream {
             context.out.send_shared(self.call, responses);
         }
         watch.source = Source::Suspended(revision.next());
-        self.suspended.awaiting_large.pop_front();
+        self.suspended.awaiting_large.remove(id);
         self.suspended.ready.push_back(id);
     }
 
     pub(super) fn reopen_suspended(&mut self, context: &mut Context) {
         while self.suspended.reopening.len() < MAX_REOPENING
             && self.backlog.waiting.is_empty()
-            && let Some(&id) = self.suspended.ready.front()
+            && let Some(id) = self.suspended.ready.front()
             && context.out.has_capacity(self.call)
         {
-            self.suspended.ready.pop_front();
+            self.suspended.ready.remove(id);
             let watch = &self.watches[&id];
             let source =
                 self.open_watch(id, &watch.selection, watch.position(context).next(), context);
