@@ -9,6 +9,9 @@ use testkit::grpc_client::{GrpcClient, Stream};
 use crate::harness::{Member, READY};
 
 const MEMORY_BYTES: u64 = 256 << 20;
+/// More watches than a member with [`MEMORY_BYTES`] allows.
+/// A member without a cgroup may allow millions.
+const MAX_WATCHES: usize = 15_000;
 const KEY: &str = "/registry/configmaps/default/settings";
 const VALUE_BYTES: usize = 16 << 10;
 
@@ -28,7 +31,7 @@ impl Watcher {
         let create = WatchRequest { create_request: Some(create), ..Default::default() };
         let mut watches = 0;
         let mut is_rejected = false;
-        while !is_rejected {
+        while !is_rejected && watches < MAX_WATCHES {
             for _ in 0..BATCH {
                 client.send(&mut stream, &create)?;
             }

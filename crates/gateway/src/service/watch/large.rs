@@ -95,6 +95,11 @@ impl LargeRevisions {
         self.fetch.as_ref().is_some_and(|(fetch, ..)| *fetch == source)
     }
 
+    /// Returns whether the limit allows `caller` another copy.
+    pub(super) fn has_share(&self, caller: Caller) -> bool {
+        self.holdings.allowance(caller, self.max_bytes) > 0
+    }
+
     /// Returns events of `revision` that include all that `filter` selects, or the reason why they
     /// cannot be fetched. If they are not here yet, returns `None`, and starts to fetch them for
     /// the call with `head` if that is possible.
@@ -119,7 +124,7 @@ impl LargeRevisions {
             }
             return Some(fetched.events.clone());
         }
-        if self.fetch.is_none() && self.holdings.allowance(head.caller, self.max_bytes) > 0 {
+        if self.fetch.is_none() && self.has_share(head.caller) {
             let options =
                 WatchOptions::default().with_from(revision).with_previous(scope.with_previous);
             let source = driver.watch(scope.keys.clone(), options, None);

@@ -47,7 +47,7 @@ use super::cluster::Cluster;
 use super::{ServiceConfig, Turn};
 use crate::api::{Request, Status, WatchResponse};
 use crate::call::{CallKey, Input, Output};
-use crate::shares::{Limit, Quota};
+use crate::shares::{Limit, Limits, Quota};
 
 /// How often to check the conditions that nothing reports: that there is no leader, that an idle
 /// watch has reached a revision, and that a large revision is unused.
@@ -73,6 +73,7 @@ struct Shared {
     owners: BTreeMap<WatchId, (CallKey, Option<i64>)>,
     /// The streams whose progress response is waiting for a watch to catch up.
     awaiting_progress: BTreeSet<CallKey>,
+    limits: Limits,
     watches: Quota,
     key_bytes: Quota,
     large: LargeRevisions,
@@ -121,6 +122,7 @@ impl Watches {
             shared: Shared {
                 owners: BTreeMap::new(),
                 awaiting_progress: BTreeSet::new(),
+                limits: limits.clone(),
                 watches: limits.quota(Limit::Watches),
                 key_bytes: limits.quota(Limit::WatchKeyBytes),
                 large: LargeRevisions::new(limits.get(Limit::EventBytes)),

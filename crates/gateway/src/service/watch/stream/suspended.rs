@@ -9,6 +9,7 @@ use super::queue::Queue;
 use super::{Context, Source, Stream, Watch};
 use crate::call::SharedEvents;
 use crate::service::watch::events::shared_responses;
+use crate::shares::Limit;
 
 /// How many suspended watches of a stream are reopened at a time. If thousands were, their node
 /// would send far more than the stream's backlog may hold.
@@ -95,6 +96,9 @@ impl Stream {
             Some(Ok(all)) => all,
             Some(Err(error)) => return self.fail(id, &error, context),
             None => {
+                if !context.shared.large.has_share(self.head.caller) {
+                    context.shared.limits.record_reached(Limit::EventBytes);
+                }
                 self.suspended.is_queued = true;
                 context.shared.has_opened = true;
                 return context.shared.large.blocked.push(self.call);
