@@ -4,7 +4,7 @@ use kvstore_core::time::Instant;
 use kvstore_protocol::client::{KeyRange, RequestBody, RequestError, Response, ResponseBody};
 
 use super::call::CallId;
-use super::{Action, Dispatcher, LinkId, WatchId, WatchOptions};
+use super::{Action, DEFAULT_TIMEOUT, Dispatcher, LinkId, WatchId, WatchOptions};
 use crate::core::watches::StreamId;
 
 /// A watch makes one call at a time, and all of them use the watch's number as their id.
@@ -49,7 +49,7 @@ impl Dispatcher {
             }
         }
         while let Some((watch, body, deadline)) = self.watches.next_call(now) {
-            self.begin_as(watch.into(), now, deadline, body);
+            self.begin_as(watch.into(), now, deadline.unwrap_or(now + DEFAULT_TIMEOUT), body);
             self.forward(watch.into(), self.watches.caller(watch));
         }
     }

@@ -27,7 +27,6 @@ use kvstore_protocol::client::{KeyRange, RequestBody, RequestError, ResponseBody
 pub use self::cursor::{Changes, WatchOptions};
 use self::cursor::{Cursor, EventsError};
 use self::notices::Notices;
-use super::dispatcher::DEFAULT_TIMEOUT;
 use super::error::{Error, Rejection, Result};
 use super::known_nodes::LinkId;
 
@@ -265,8 +264,11 @@ pub struct WatchStatus {
 
 /// The dispatcher's side.
 impl Watches {
-    /// Returns a watch that needs a new stream, with the request and the deadline for the call.
-    pub(super) fn next_call(&mut self, now: Instant) -> Option<(WatchId, RequestBody, Instant)> {
+    /// Returns a watch that needs a new stream, with the request and its deadline, if it has one.
+    pub(super) fn next_call(
+        &mut self,
+        now: Instant,
+    ) -> Option<(WatchId, RequestBody, Option<Instant>)> {
         if now < self.next_call_at() {
             return None;
         }
@@ -278,7 +280,7 @@ impl Watches {
         let watch = self.get_mut(id);
         watch.next_call = now + RESUME_INTERVAL;
         let request = watch.cursor.restart(watch.oldest.is_some() || watch.is_reopened);
-        Some((id, request, watch.create_by.unwrap_or(now + DEFAULT_TIMEOUT)))
+        Some((id, request, watch.create_by))
     }
 
     /// Returns when the next call may start, unless one ends earlier.
