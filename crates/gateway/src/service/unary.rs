@@ -173,7 +173,7 @@ struct Call {
     class: Class,
     /// The caller whose turns and places the call takes in its lane.
     lane_caller: Caller,
-    /// The places that the call takes there: one, or [`MANY_SCANS_PLACES`].
+    /// The places that the call takes in a lane for scans: one, or [`MANY_SCANS_PLACES`].
     places: usize,
     /// The class to which the call returns, while it has borrowed a place of [`Class::LargeRead`].
     own_class: Option<Class>,
@@ -614,7 +614,8 @@ impl UnaryCalls {
     /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned)
     /// finds it finished.
     fn abandon(&mut self, id: RequestId, call: &Call) {
-        let Call { class, places, request_bytes, lane_caller: caller, .. } = *call;
+        let Call { class, request_bytes, lane_caller: caller, .. } = *call;
+        let places = call.places_in_lane();
         self.lanes[class as usize].add_started(caller, places, request_bytes);
         self.abandoned.push(Abandoned { id, caller, class, places, request_bytes });
     }
@@ -638,7 +639,7 @@ impl UnaryCalls {
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.insert(started.id, key);
-                lane.add_started(call.lane_caller, call.places, call.request_bytes);
+                lane.add_started(call.lane_caller, call.places_in_lane(), call.request_bytes);
             }
         }
         self.calls.insert(key, call);
@@ -652,7 +653,7 @@ impl UnaryCalls {
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.remove(&started.id);
-                lane.remove_started(call.lane_caller, call.places, call.request_bytes);
+                lane.remove_started(call.lane_caller, call.places_in_lane(), call.request_bytes);
             }
         }
         call
@@ -660,6 +661,12 @@ impl UnaryCalls {
 }
 
 impl Call {
+    /// Returns the number of places that the call takes in its current lane. The lane for large
+    /// reads has so few that a call with many scans would otherwise fill it alone.
+    fn places_in_lane(&self) -> usize {
+        if self.class == Class::LargeRead { 1 } else { self.places }
+    }
+
     /// Returns the next request to the nodes.
     fn request(&self, cluster: &Cluster) -> NodeRequest {
         let request = self.handler.request(self.is_stale, cluster.local.is_some());

@@ -475,6 +475,31 @@ fn small_reads_overtake_a_burst_of_large_reads_from_many_connections() -> Result
 }
 
 #[test]
+fn large_read_with_many_scans_leaves_places_for_other_large_reads() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    fixture.fill()?;
+    // Each read learns that its result is large, and then waits for capacity.
+    fixture.callers.are_others_full = true;
+    let count = range_op(RangeRequest { count_only: true, ..get_all() });
+    let scans = fixture.call(txn([vec![count; 3], vec![range_op(get("a"))]].concat()));
+    fixture.block(scans, 1)?;
+    fixture.connection = 1;
+    let plain = fixture.call(get("a"));
+    fixture.block(plain, 2)?;
+    fixture.callers.are_others_full = false;
+
+    // No poll event reaches the service, so the first read stays at the node.
+    let now = fixture.clock.now();
+    fixture.unblock(scans);
+    fixture.service.turn(now, &mut fixture.callers);
+    fixture.unblock(plain);
+    fixture.callers.capacity.insert(plain, 0);
+    fixture.service.turn(now, &mut fixture.callers);
+    assert!(fixture.callers.blocked.contains(&plain), "the second read has not had its turn");
+    Ok(())
+}
+
+#[test]
 fn connection_that_stops_reading_has_few_started_writes_that_return_pairs() -> Result<()> {
     assert_eq!(started_writes_with_pairs("buffer-bytes=33554432")?, 32);
     assert_eq!(started_writes_with_pairs("buffer-bytes=268435456")?, 85);
