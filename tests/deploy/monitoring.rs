@@ -44,7 +44,7 @@ fn selectors(mut rest: &str) -> Vec<&str> {
         let next = after.trim_start();
         let is_function = ["(", "by ", "without "].iter().any(|start| next.starts_with(start));
         let is_operator = ["and", "or", "unless", "offset"].contains(&word);
-        let length = if ["by", "without", "on"].contains(&word) {
+        let length = if ["by", "without", "on", "ignoring"].contains(&word) {
             rest.find(')').expect("a list of labels")
         } else if is_function || is_operator || !word.starts_with(char::is_alphabetic) {
             word.len()
@@ -68,6 +68,7 @@ fn selectors_are_distinguished_from_functions_labels_and_durations() {
     let query =
         r#"sum by (le) (rate(a{b="${c}-d"}[$__rate_interval] offset 5m)) > 0.1 unless on (e) f"#;
     assert_eq!(selectors(query), [r#"a{b="${c}-d"}"#, "f"]);
+    assert_eq!(selectors("a > ignoring (b) 0.8 * c"), ["a", "c"]);
 }
 
 #[test]
