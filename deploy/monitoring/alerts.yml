@@ -228,10 +228,10 @@ groups:
         annotations:
           summary: "More than 1% of the calls to gateway {{ $labels.instance }} fail with Unavailable, ResourceExhausted or DeadlineExceeded"
       - alert: KvstoreGatewayEvictsConnections
-        expr: increase(kv_gateway_evicted_connections_total[10m]) > 0
+        expr: increase(kv_gateway_evicted_connections_total[10m]) > 0 or increase(kv_gateway_evicted_calls_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Gateway {{ $labels.instance }} closed connections to stay within a limit: see docs/reference/gateway-limits.md"
+          summary: "Gateway {{ $labels.instance }} closed connections or ended calls to stay within a limit: see docs/reference/gateway-limits.md"
       - alert: KvstoreGatewayCertificateExpires
         expr: kv_gateway_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         # By default, cert-manager renews a certificate when exactly 30 days are left.

@@ -31,7 +31,7 @@ pub struct CallKey {
 pub enum Encoding {
     /// Protobuf messages over HTTP/2.
     Grpc,
-    /// JSON messages over HTTP/1.1.
+    /// JSON messages over HTTP/1.1 or HTTP/2.
     Json,
 }
 

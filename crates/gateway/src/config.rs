@@ -92,9 +92,9 @@ pub struct Config {
     /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any
     /// name.
     pub hosts: Option<Vec<String>>,
-    /// The most concurrent calls on one gRPC connection, up to
-    /// [`MAX_STREAMS`](crate::server::limits::MAX_STREAMS). As in etcd, all JSON calls together
-    /// count as one such connection. With `None`, their number has no such limit.
+    /// The most concurrent calls on one HTTP/2 connection. Clients make further ones wait. As in
+    /// etcd, all JSON calls together count as one such connection. With `None`, only
+    /// [memory](crate::server::limits::max_streams) limits their number.
     pub max_streams: Option<u32>,
     /// How to reach the cluster.
     pub service: ServiceConfig,

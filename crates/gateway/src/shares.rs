@@ -59,7 +59,7 @@ pub enum Limit {
     /// Snapshots that are being downloaded.
     Snapshots,
     /// The bytes that connections hold in buffers. They cannot be rejected in advance, so this
-    /// limit has no `Quota`. The clients that hold the most lose connections instead.
+    /// limit has no `Quota`. The clients that hold the most lose calls instead.
     BufferBytes,
 }
 
@@ -101,6 +101,13 @@ impl fmt::Display for Limit {
 pub struct Limits {
     values: Vec<usize>,
     reached: Arc<[AtomicU64]>,
+}
+
+impl Default for Limits {
+    /// Returns the limits of a process with little memory.
+    fn default() -> Self {
+        Self::for_memory(0, 0)
+    }
 }
 
 impl Limits {
@@ -310,6 +317,12 @@ impl Quota {
         difference.amount = permit.amount.saturating_sub(amount);
         permit.amount = amount;
         Ok(())
+    }
+}
+
+impl Permit {
+    pub(crate) fn amount(&self) -> usize {
+        self.amount
     }
 }
 

@@ -247,6 +247,16 @@ impl Credential {
     /// Panics if this is a client's credential without a certificate.
     #[must_use]
     pub fn accept(&self) -> Tls {
+        self.accept_offering(&[])
+    }
+
+    /// Like [`accept`](Self::accept), but selects the first of `protocols` that the client offers
+    /// through ALPN.
+    ///
+    /// # Panics
+    /// Panics if this is a client's credential without a certificate.
+    #[must_use]
+    pub fn accept_offering(&self, protocols: &[&str]) -> Tls {
         let loaded = self.loaded();
         let certificate = loaded.certificate.as_ref().expect("a server has a certificate");
         // etcd's clients 3.5.0 to 3.5.7 have nothing newer than TLS 1.2.
@@ -258,11 +268,7 @@ impl Credential {
         // A resumed session would skip the certificate check.
         config.send_tls13_tickets = 0;
         config.session_storage = Arc::new(NoServerSessionStorage {});
-        if loaded.verifier.policy.role == Role::Gateway {
-            // curl offers both, and JSON is served only over HTTP/1.1. gRPC clients offer only
-            // `h2`.
-            config.alpn_protocols = vec![b"http/1.1".to_vec(), b"h2".to_vec()];
-        }
+        config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         let state = HandshakeState::Greeting(Acceptor::default(), Arc::new(config));
         Tls::new(state, Side::Server, self.clone(), loaded)
     }

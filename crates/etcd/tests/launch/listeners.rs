@@ -81,6 +81,20 @@ fn https_metrics_url_requires_a_certificate_and_serves_no_calls() -> Result<()> 
 }
 
 #[test]
+fn caller_that_prefers_http2_gets_the_live_view_over_http1() -> Result<()> {
+    let ca = Ca::new()?;
+    let mut member = Member::new("m")?;
+    let certificate = ca.issue("browser", &[])?;
+    ca.secure_clients(&mut member)?;
+    member.start()?;
+    for (path, version) in [("/version", "2"), ("/", "1.1")] {
+        let options = ["--cert", &certificate, "-o", "/dev/null", "-w", "%{http_version}"];
+        assert_eq!(curl(&format!("{}{path}", member.client_url()), &options)?.trim(), version);
+    }
+    Ok(())
+}
+
+#[test]
 fn port_0_is_replaced_by_a_free_port_that_the_log_reports() -> Result<()> {
     let mut member = Member::new("m")?;
     member.add_options(&[

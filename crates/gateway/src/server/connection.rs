@@ -11,10 +11,11 @@ use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 use kvstore_tls::{FIRST_BYTE, Tls};
 
-use super::limits::{FIRST_BYTES_TIMEOUT, READING_BYTES, READING_TIME, REQUEST_TIMEOUT};
+use super::limits::{PROGRESS_BYTES, READING_TIME, STALL_TIMEOUT};
 use super::metrics::Traffic;
 use super::node_connections::{self, NodeConnections};
 use super::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
+use super::tls::PROTOCOLS;
 
 /// The bytes after which a connection stops writing until the next turn.
 const WRITE_BYTES_PER_TURN: usize = 512 << 10;
@@ -22,7 +23,7 @@ const WRITE_BYTES_PER_TURN: usize = 512 << 10;
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum Phase {
-    /// Too few bytes have arrived to tell the protocol.
+    /// Too few bytes have arrived to tell the protocol. Only a shutdown sets a deadline.
     Detecting {
         until: Instant,
     },
@@ -50,6 +51,8 @@ pub(super) struct Connection {
     phase: Phase,
     /// Whether the next byte is the first, and may begin a TLS handshake.
     may_start_tls: bool,
+    /// The bytes that TLS has read without yielding any input. It may keep them all.
+    handshake_bytes: usize,
     /// Whether the input waits for the end of [`Shared::is_starting`].
     is_held: bool,
     /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
@@ -75,7 +78,7 @@ impl Connection {
         stream: Stream<TcpSocket>,
         may_start_tls: bool,
     ) -> Self {
-        let phase = Phase::Detecting { until: now + FIRST_BYTES_TIMEOUT };
+        let phase = Phase::Detecting { until: Instant::MAX };
         Self {
             id,
             caller: Caller::NONE,
@@ -83,6 +86,7 @@ impl Connection {
             stream,
             phase,
             may_start_tls,
+            handshake_bytes: 0,
             is_held: false,
             has_more_output: false,
             reading: (now, 0),
@@ -108,6 +112,11 @@ impl Connection {
         self.stream
             .tls()
             .is_some_and(|tls| tls.is_greeted() || tls.is_costly() && self.stream.is_readable())
+    }
+
+    /// Returns whether the caller has sent a TLS hello, and the handshake is not complete.
+    pub(super) fn is_in_handshake(&self) -> bool {
+        self.stream.tls().is_some_and(Tls::is_costly)
     }
 
     pub(super) fn on_event(&mut self, readiness: Readiness) {
@@ -140,16 +149,18 @@ impl Connection {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         let is_released = !shared.is_starting.get() && std::mem::take(&mut self.is_held);
-        let has_read =
-            self.wants_input() && self.stream.is_readable() && self.stream.read(buffer)? > 0;
-        if !has_read && !is_released {
+        let may_read = self.wants_input() && self.stream.is_readable();
+        let count = if may_read { self.stream.read(buffer)? } else { 0 };
+        let is_early = !self.is_accepted && self.stream.input.is_empty();
+        self.handshake_bytes = if is_early { self.handshake_bytes + count } else { 0 };
+        if count == 0 && !is_released {
             return Ok(());
         }
         if std::mem::take(&mut self.may_start_tls)
             && self.stream.input.starts_with(&[FIRST_BYTE])
             && let Some(tls) = &shared.tls
         {
-            self.stream.secure(tls.accept())?;
+            self.stream.secure(tls.accept_offering(&PROTOCOLS))?;
         }
         // A TLS record may be incomplete, or hold no data.
         if self.stream.input.is_empty() {
@@ -264,8 +275,11 @@ impl Connection {
             self.stream.flush()?;
         }
         self.reading.1 += (unsent_before + written).saturating_sub(self.stream.unsent());
-        if self.reading.1 >= READING_BYTES {
+        if self.reading.1 >= PROGRESS_BYTES {
             self.reading = (now + READING_TIME, 0);
+            if let Phase::Closing { until, .. } = &mut self.phase {
+                *until = now + STALL_TIMEOUT;
+            }
         }
         if let Phase::Closing { quiet_since: quiet_since @ None, .. } = &mut self.phase
             && !self.stream.has_output()
@@ -279,7 +293,7 @@ impl Connection {
 
     /// Ends the protocol, and returns the numbers of the calls that this cancels.
     pub(super) fn abort(&mut self, now: Instant) -> Vec<u64> {
-        let closing = Phase::Closing { until: now + REQUEST_TIMEOUT, quiet_since: None };
+        let closing = Phase::Closing { until: now + STALL_TIMEOUT, quiet_since: None };
         match std::mem::replace(&mut self.phase, closing) {
             Phase::Open(protocol) => protocol.abort(),
             _ => Vec::new(),
@@ -325,6 +339,11 @@ impl Connection {
         now < self.reading.0
     }
 
+    /// Returns whether the socket has refused output.
+    pub(super) fn is_blocked(&self) -> bool {
+        self.stream.unsent() > 0
+    }
+
     /// Returns [`Protocol::large_progress`] without the bytes that the socket has not taken. One
     /// piece of a response can have more bytes than a slow caller reads in a minute.
     pub(super) fn large_progress(&self) -> Option<usize> {
@@ -341,7 +360,7 @@ impl Connection {
     pub(super) fn held_bytes(&self) -> usize {
         let protocol =
             if let Phase::Open(protocol) = &self.phase { protocol.held_bytes() } else { 0 };
-        protocol + self.stream.arriving() + self.stream.unsent()
+        protocol + self.handshake_bytes + self.stream.arriving() + self.stream.unsent()
     }
 }
 

@@ -1,6 +1,6 @@
 //! The table of connections: which ones need a turn, their timers, and the limits that they share.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::io;
 use std::rc::Rc;
 
@@ -12,14 +12,14 @@ use kvstore_process::{Exposition, RateLimitedLog};
 
 use super::connection::Connection;
 use super::limits::{
-    CONNECTION_UNSENT_BYTES, HANDSHAKE_STEPS_PER_TURN, MAX_UNAUTHENTICATED, MAX_WAITING_HANDSHAKES,
-    OVER_BUDGET_GRACE, READING_BYTES, READING_TIME, STALL_TIMEOUT,
+    HANDSHAKE_STEPS_PER_TURN, MAX_WAITING_HANDSHAKES, OVER_BUDGET_GRACE, PROGRESS_BYTES,
+    READING_TIME, STALL_TIMEOUT, max_unauthenticated,
 };
 use super::listener::Security;
 use super::metrics::Traffic;
 use super::node_connections::NodeConnections;
-use super::protocol::{Protocol, Shared};
-use super::tls;
+use super::protocol::{Protocol, Shared, Victims};
+use super::{routes, tls};
 use crate::api::{Method, Response, Status};
 use crate::call::{CallKey, Input, Output, SharedResponse};
 use crate::shares::{Limit, Permit, Quota};
@@ -35,11 +35,8 @@ struct Entry {
     is_queued: bool,
     /// The connection's share of the table's `held_bytes`.
     held_bytes: usize,
-    /// The size of a response that counts against its permit instead of the budget. It alone
-    /// exceeds the connection's limit on unsent bytes, so there is at most one.
-    exempt: Option<(usize, Permit)>,
     /// A value of [`Connection::large_progress`], and the time by which that must have grown by
-    /// [`READING_BYTES`].
+    /// [`PROGRESS_BYTES`].
     large_progress: Option<(usize, Instant)>,
     /// The connection's share of `quota`, from the start of an authorized call until it is idle
     /// again. Without one, it is in `idle`.
@@ -57,10 +54,7 @@ struct Entry {
 impl Entry {
     /// Brings the connection's share of `total` up to date.
     fn recount(&mut self, total: &mut usize) {
-        let share = self
-            .connection
-            .held_bytes()
-            .saturating_sub(self.exempt.as_ref().map_or(0, |(bytes, _)| *bytes));
+        let share = self.connection.held_bytes();
         *total = *total - std::mem::replace(&mut self.held_bytes, share) + share;
     }
 }
@@ -103,12 +97,12 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    pub(super) fn new(now: Instant, shared: Rc<Shared>, quota: Quota, budget_bytes: usize) -> Self {
+    pub(super) fn new(now: Instant, shared: Rc<Shared>, quota: Quota) -> Self {
         Self {
+            budget_bytes: shared.budget_bytes(),
             shared,
             entries: BTreeMap::new(),
             quota,
-            budget_bytes,
             scheduled: Vec::new(),
             idle: BTreeSet::new(),
             handshakes: VecDeque::new(),
@@ -136,13 +130,13 @@ impl Connections {
         stream: Stream<TcpSocket>,
         security: Security,
     ) {
-        if self.unauthenticated.len() >= MAX_UNAUTHENTICATED.min(self.quota.max / 2)
+        if self.unauthenticated.len() >= max_unauthenticated(self.budget_bytes, self.quota.max)
             && let Some(&oldest) = self.unauthenticated.first()
         {
             self.log_rejection(
                 now,
                 oldest,
-                "too many connections have not shown an accepted certificate",
+                "it is the oldest of too many connections that have not completed a TLS handshake",
             );
             self.evict(now, oldest);
         }
@@ -174,7 +168,6 @@ impl Connections {
             is_scheduled: false,
             is_queued: false,
             held_bytes: 0,
-            exempt: None,
             large_progress: None,
             permit: None,
             has_been_busy: false,
@@ -374,26 +367,18 @@ impl Connections {
     /// Brings the table's records of a connection up to date.
     fn update(&mut self, now: Instant, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        if entry.exempt.is_some() && entry.connection.held_bytes() < CONNECTION_UNSENT_BYTES {
-            entry.exempt = None;
-        }
         entry.recount(&mut self.held_bytes);
 
         let progress = entry.connection.large_progress();
         if progress
             .zip(entry.large_progress)
-            .is_none_or(|(bytes, (last, _))| bytes >= last + READING_BYTES)
+            .is_none_or(|(bytes, (last, _))| bytes >= last + PROGRESS_BYTES)
         {
             entry.large_progress = progress.map(|bytes| (bytes, now + STALL_TIMEOUT));
         }
         let stalled_at = entry.large_progress.map_or(Instant::MAX, |(_, at)| at);
         if stalled_at <= now {
-            let reason = format!(
-                "it read less than {} KiB of a large response in {} s",
-                READING_BYTES >> 10,
-                STALL_TIMEOUT.as_secs()
-            );
-            self.log_rejection(now, id, &reason);
+            self.log_rejection(now, id, &routes::unread_response());
             return self.evict(now, id);
         }
 
@@ -435,12 +420,12 @@ impl Connections {
         self.held_bytes / 2 >= self.budget_bytes
     }
 
-    /// Closes the largest connection of the client that holds the most, until a quarter of the
-    /// budget is free. Freeing less would let their callers fill it again immediately.
+    /// Ends calls on the largest connection of the client that holds the most, until a quarter of
+    /// the budget is free. Freeing less would let their callers fill it again immediately.
     ///
-    /// A connection that is reading will free its memory, so it is spared unless the table is far
-    /// over its budget, or all clients have waited for [`READING_TIME`]. Fast readers free their
-    /// memory well before that.
+    /// A call that is reading will free its memory. So a connection that is reading loses only its
+    /// stalled calls, unless the table is far over its budget, or all clients have waited for
+    /// [`READING_TIME`]. Fast readers free their memory well before that.
     fn evict_largest(&mut self, now: Instant) {
         let mut holders: Vec<_> =
             self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
@@ -453,19 +438,28 @@ impl Connections {
             *total += *bytes;
             *bytes = *total;
         }
-        holders.sort_unstable();
-        let before = self.held_bytes;
-        let evicted = self.evicted;
+        let mut holders = BinaryHeap::from(holders);
+        let goal = self.budget_bytes / 4 * 3;
+        let bytes_before = self.held_bytes;
+        let calls_before = self.shared.evicted_calls.get();
+        let connections_before = self.evicted;
         let mut readers = Vec::new();
         let mut reading_bytes = 0;
-        while self.held_bytes - reading_bytes > self.budget_bytes / 4 * 3
-            && let Some((_, id)) = holders.pop()
+        while self.held_bytes - reading_bytes > goal
+            && let Some((rank, id)) = holders.pop()
         {
-            if self.entries[&id].connection.is_reading(now) {
+            let held_before = self.held_bytes;
+            let excess = held_before - reading_bytes - goal;
+            let is_reading = self.entries[&id].connection.is_reading(now);
+            if is_reading {
+                self.with_protocol(id, |protocol| {
+                    protocol.end_calls(now, excess, Victims::Stalled)
+                });
                 reading_bytes += self.entries[&id].held_bytes;
                 readers.push(id);
-            } else {
-                self.evict(now, id);
+            } else if self.free_memory(now, id, excess) {
+                holders
+                    .push((rank.saturating_sub(held_before.saturating_sub(self.held_bytes)), id));
             }
         }
         self.spared = readers.iter().map(|id| self.entries[id].connection.caller.client).collect();
@@ -477,22 +471,38 @@ impl Connections {
             _ => usize::MAX,
         };
         for id in readers {
-            if self.held_bytes >= max_bytes {
-                self.evict(now, id);
-            }
+            while self.held_bytes >= max_bytes
+                && self.free_memory(now, id, self.held_bytes - max_bytes + 1)
+            {}
         }
         self.over_budget_since = (self.held_bytes >= self.budget_bytes).then_some(now);
-        if self.evicted == evicted {
+        let calls = self.shared.evicted_calls.get() - calls_before;
+        let connections = self.evicted - connections_before;
+        if calls + connections == 0 {
             return;
         }
-        let count = self.evicted - evicted;
-        let mebibytes = (before - self.held_bytes) >> 20;
+        self.shared.limits.record_reached(Limit::BufferBytes);
+        let mebibytes = bytes_before.saturating_sub(self.held_bytes) >> 20;
         log::warn!(
-            "closed {count} connections that held {mebibytes} MiB of requests and unread \
-             responses, to stay within the limit {}={}",
+            "ended {calls} calls and closed {connections} connections that held {mebibytes} MiB of \
+             requests and unread responses, to stay within the limit {}={}",
             Limit::BufferBytes,
             self.budget_bytes
         );
+    }
+
+    /// Ends large calls of a connection to free up to `bytes`. Closes the connection instead if it
+    /// has none, or reads nothing at all. Returns whether it is still open.
+    fn free_memory(&mut self, now: Instant, id: u64, bytes: usize) -> bool {
+        let connection = &self.entries[&id].connection;
+        let is_frozen = connection.is_blocked() && !connection.is_reading(now);
+        let end_calls =
+            |protocol: &mut dyn Protocol| protocol.end_calls(now, bytes, Victims::Large);
+        let stays_open = !is_frozen && self.with_protocol(id, end_calls) > Some(0);
+        if !stays_open {
+            self.evict(now, id);
+        }
+        stays_open
     }
 
     fn close_after_error(&mut self, now: Instant, id: u64, result: io::Result<()>) {
@@ -503,6 +513,14 @@ impl Connections {
                     // handshake.
                     let reason =
                         format!("{} (rejected connection on client endpoint)", tls::explain(error));
+                    self.log_rejection(now, id, &reason);
+                }
+                None if self
+                    .entries
+                    .get(&id)
+                    .is_some_and(|entry| entry.connection.is_in_handshake()) =>
+                {
+                    let reason = format!("its connection ended during the TLS handshake: {error}");
                     self.log_rejection(now, id, &reason);
                 }
                 None => log::debug!("closing connection {id}: {error}"),
@@ -595,6 +613,8 @@ impl Connections {
         );
         let help = "Connections closed to stay within a limit.";
         out.counter("kv_gateway_evicted_connections_total", help, self.evicted);
+        let help = "Calls ended to free the memory of their requests and unread responses.";
+        out.counter("kv_gateway_evicted_calls_total", help, self.shared.evicted_calls.get());
         let Traffic { received, sent } = self.traffic;
         out.counter(
             "etcd_network_client_grpc_received_bytes_total",
@@ -641,18 +661,10 @@ impl Output for TurnOutput<'_> {
     }
 
     fn respond(&mut self, call: CallKey, response: Response, permit: Permit) {
-        let added = self.connections.with_protocol(call.connection, |protocol| {
-            let before = protocol.held_bytes();
-            protocol.send(call.number, response);
+        self.connections.with_protocol(call.connection, |protocol| {
+            protocol.send_result(call.number, response, permit);
             protocol.finish(call.number, Ok(()));
-            protocol.held_bytes().saturating_sub(before)
         });
-        if let Some(bytes @ CONNECTION_UNSENT_BYTES..) = added
-            && let Some(entry) = self.connections.entries.get_mut(&call.connection)
-        {
-            entry.exempt.get_or_insert((bytes, permit));
-            entry.recount(&mut self.connections.held_bytes);
-        }
         self.enforce_budget();
     }
 

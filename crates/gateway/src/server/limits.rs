@@ -1,11 +1,11 @@
-//! The fixed limits on what a caller can make grow. [`shares`](crate::shares) has those that all
-//! callers share.
+//! The limits on what one call or connection can make grow. [`shares`](crate::shares) has those
+//! that all callers share.
 //!
-//! A caller that reaches a limit of its call or connection waits. The gateway's total, the *memory
+//! A call that does not read waits, and holds back no other call. The gateway's total, the *memory
 //! budget*, is [`Limit::BufferBytes`](crate::shares::Limit::BufferBytes). Above it, large watch
-//! events and large ranges wait. It is enforced by closing connections of the clients that hold the
-//! most, so that other callers do not wait for them. A connection that is reading stays open, and
-//! only the calls of its client wait, until such connections hold half as much again.
+//! events and large ranges wait. It is enforced by ending calls of the clients that hold the most,
+//! so that other callers do not wait for them. A call that is reading is spared, and only the calls
+//! of its client wait, until such calls hold half as much again.
 
 use std::time::Duration;
 
@@ -35,9 +35,26 @@ impl Default for RequestLimit {
     }
 }
 
-/// The most connections on a TLS listener that have not sent their first bytes, or lack a required
-/// certificate. Beyond it, or beyond half of all connections, the oldest of them is closed.
-pub const MAX_UNAUTHENTICATED: usize = 1_024;
+/// Returns the most connections on a TLS listener that have not sent their first bytes, or lack a
+/// required certificate. Beyond it, the oldest of them is closed. They have no timeout, because an
+/// overloaded client can take minutes for a burst of handshakes.
+pub fn max_unauthenticated(budget_bytes: usize, max_connections: usize) -> usize {
+    // An ordinary handshake holds less than one record.
+    (budget_bytes / kvstore_tls::MAX_RECORD_BYTES).min(max_connections / 2).max(1)
+}
+
+/// Returns the most open calls on one HTTP/2 connection, which take half of the budget. Further
+/// ones fail.
+pub fn max_streams(budget_bytes: usize) -> usize {
+    budget_bytes / 2 / CALL_OVERHEAD_BYTES
+}
+
+/// Returns the total size of the large requests that one connection has in progress, in bytes.
+/// Further ones wait in their caller's memory.
+pub fn upload_bytes(budget_bytes: usize) -> usize {
+    budget_bytes.div_ceil(16)
+}
+
 /// The most steps of TLS handshakes in one turn. A handshake has two, and each takes a fraction of
 /// a millisecond, or a few with a large RSA key.
 pub const HANDSHAKE_STEPS_PER_TURN: usize = 4;
@@ -47,10 +64,6 @@ pub const MAX_WAITING_HANDSHAKES: usize = 64;
 /// The most open connections to the `--http` listener. They do not count against the limit on
 /// connections.
 pub const MAX_PROBE_CONNECTIONS: usize = 32;
-/// The most concurrent calls on one HTTP/2 connection.
-pub const MAX_STREAMS: u32 = 2_048;
-/// The most calls that a caller may cancel on one connection in a second.
-pub const MAX_RESETS_PER_SECOND: u32 = 10_000;
 
 /// The largest header section of a request, in bytes. It is the same for HTTP/2 and HTTP/1.1.
 pub const MAX_HEAD_BYTES: usize = kvstore_http::MAX_HEAD_BYTES;
@@ -68,38 +81,26 @@ pub const MAX_JSON_ELEMENTS: usize = 8 * MAX_TXN_ELEMENTS;
 
 /// The unsent bytes at which a call stops taking requests and events.
 pub const CALL_UNSENT_BYTES: usize = 256 << 10;
-/// The unsent bytes at which a connection stops taking requests, events and large results.
-/// Keep-alive streams are exempt.
+/// The bytes that wait for a connection's socket or window, at which it takes no more events and
+/// results. Keep-alive streams are exempt.
 pub const CONNECTION_UNSENT_BYTES: usize = 8 << 20;
-/// The unsent bytes of a connection at which its streamed ranges wait. A caller may leave those
-/// unread for any time, so they must leave space for its other calls.
-pub const STREAMED_UNSENT_BYTES: usize = CONNECTION_UNSENT_BYTES / 2;
-/// The total size of the large requests that one connection receives at the same time, in bytes.
-pub const CONNECTION_UPLOAD_BYTES: usize = 8 << 20;
-/// The most unary calls of one connection that the service holds at the same time, not counting
-/// [waiters](crate::api::Method::is_waiter).
-pub const MAX_CALLS_IN_FLIGHT: usize = 256;
 
 /// The time for which callers may drain a burst that exceeds the memory budget. At twice the
 /// budget, they get none.
 pub const OVER_BUDGET_GRACE: Duration = Duration::from_secs(1);
-/// A connection is *reading* for [`READING_TIME`] after each time that it has taken this many more
-/// bytes.
-pub const READING_BYTES: usize = 64 << 10;
-/// See [`READING_BYTES`].
+/// A request or a response makes *progress* each time that this many more bytes are transferred.
+pub const PROGRESS_BYTES: usize = 64 << 10;
+/// The time after its last progress for which a call or a connection counts as *reading*, and for
+/// which a large request keeps its turn to arrive.
 pub const READING_TIME: Duration = Duration::from_secs(5);
-/// The time in which a connection must take [`READING_BYTES`] of its large responses, or be closed.
-/// These do not count against the memory budget, but against limits that only their end can free.
+/// The time without progress after which an incomplete request or a large response fails. Such a
+/// response does not count against the memory budget, but against limits that only its end can
+/// free.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The bytes that an open call counts against the budget, which also limits the total number of
 /// calls.
 pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;
 
-/// The time in which a new connection must finish any TLS handshake, and send enough bytes to show
-/// its protocol.
-pub const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time in which a request that has begun must arrive completely.
-pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time in which a connection to the `--http` listener must send its request and read the
 /// response.
 pub const PROBE_TIMEOUT: Duration = Duration::from_secs(10);

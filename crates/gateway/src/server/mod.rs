@@ -153,9 +153,9 @@ impl Server {
                 .node
                 .as_ref()
                 .map(|node| NodeConnections::new(max_connections, node.max_clients())),
+            limits: config.service.limits.clone(),
             ..Shared::default()
         });
-        let budget_bytes = config.service.limits.get(Limit::BufferBytes);
         let registry = match &config.node {
             Some(node) => node.network(poll.registry().try_clone()?),
             None => Arc::new(poll.registry().try_clone()?),
@@ -165,7 +165,7 @@ impl Server {
             tls_generation: generation(),
             credential: config.service.tls.clone(),
             service: Service::new(config.service, registration, rand::random(), clock.now())?,
-            connections: Connections::new(clock.now(), Rc::clone(&shared), quota, budget_bytes),
+            connections: Connections::new(clock.now(), Rc::clone(&shared), quota),
             poll,
             clock,
             signals,
@@ -328,8 +328,11 @@ impl Server {
                 if security == Security::Tls {
                     let tls =
                         self.shared.tls.as_ref().expect("an endpoint with TLS has a certificate");
+                    // The probes' listener speaks only HTTP/1.1, which needs no ALPN.
+                    let protocols: &[&str] =
+                        if kind == ListenerKind::Main { &tls::PROTOCOLS } else { &[] };
                     stream
-                        .secure(tls.accept())
+                        .secure(tls.accept_offering(protocols))
                         .expect("no input has been read that could be invalid");
                 }
                 match kind {

@@ -9,11 +9,12 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, message};
 use serde::Serialize;
 
-use super::limits::CALL_UNSENT_BYTES;
+use super::limits::{CALL_UNSENT_BYTES, CONNECTION_UNSENT_BYTES};
 use crate::api::{
-    DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, TxnResponse,
+    DeleteRangeResponse, Event, KeyValue, PutResponse, RangeResponse, Response, TxnResponse,
 };
 use crate::call::{Encoding, SharedEvents};
+use crate::shares::Permit;
 
 /// A response whose pairs hold up to this many bytes is encoded in one step.
 const MAX_WHOLE_BYTES: usize = 4 << 20;
@@ -56,19 +57,33 @@ pub(super) struct Pieces {
     /// The encoded fields after the last section, until the last piece.
     pub(super) tail: Vec<u8>,
     held_bytes: usize,
+    /// The share of a limit that the pairs count against instead of the memory budget, and the
+    /// bytes of keys and values that it does not cover.
+    permit: Option<(Permit, usize)>,
 }
 
 impl Pieces {
-    /// Takes the content of `response` if its pairs are large.
-    pub(super) fn take(response: &mut Response, encoding: Encoding) -> Option<Self> {
+    /// Takes the content of `response` if its pairs are large. Keeps `permit`, which has counted
+    /// them so far, if they would congest a connection.
+    pub(super) fn take(
+        response: &mut Response,
+        encoding: Encoding,
+        permit: Option<Permit>,
+    ) -> Option<Self> {
+        let mut payload_bytes = 0;
         let mut held_bytes = 0;
         for_each_list(response, &mut |pairs| {
-            held_bytes += pairs.iter().map(bytes_held_by).sum::<usize>()
+            payload_bytes += pairs.iter().map(payload_bytes_of).sum::<usize>();
+            held_bytes += pairs.iter().map(bytes_held_by).sum::<usize>();
         });
         if held_bytes <= MAX_WHOLE_BYTES {
             return None;
         }
-        let mut pieces = Self { held_bytes, ..Self::default() };
+        let permit = permit.filter(|_| held_bytes >= CONNECTION_UNSENT_BYTES).map(|permit| {
+            let uncovered_bytes = payload_bytes.saturating_sub(permit.amount());
+            (permit, uncovered_bytes)
+        });
+        let mut pieces = Self { held_bytes, permit, ..Self::default() };
         match (encoding, response) {
             (Encoding::Json, response) => pieces.add_json(response),
             (Encoding::Grpc, Response::Range(range)) => pieces.add_range(range),
@@ -79,9 +94,22 @@ impl Pieces {
         Some(pieces)
     }
 
-    /// Returns the memory held by the key-value pairs that are not encoded yet, in bytes.
+    /// Returns the memory held by the key-value pairs that are not encoded yet, in bytes. Those
+    /// that a permit covers count as just enough to leave their call without capacity.
     pub(super) fn held_bytes(&self) -> usize {
-        self.held_bytes
+        self.permit.as_ref().map_or(self.held_bytes, |(_, bytes)| CALL_UNSENT_BYTES.max(*bytes))
+    }
+
+    /// Returns the total length of the pieces of a JSON response, of which none has been taken.
+    pub(super) fn json_len(&self) -> usize {
+        let section_len = |Section { head, list, .. }: &Section| {
+            let with_commas: usize = match list {
+                List::Pairs(pairs) => pairs.iter().map(|pair| pair_len(pair.clone()) + 1).sum(),
+                List::Events(events) => events.clone().map(|event| event_len(event) + 1).sum(),
+            };
+            head.len() + with_commas.saturating_sub(1)
+        };
+        self.sections.iter().map(section_len).sum::<usize>() + self.tail.len()
     }
 
     /// Appends `events`, as the protobuf field `field` or as JSON objects with commas between them.
@@ -234,5 +262,32 @@ fn for_each_list_in(txn: &mut TxnResponse, visit: &mut dyn FnMut(&mut Vec<KeyVal
 }
 
 fn bytes_held_by(pair: &KeyValue) -> usize {
-    size_of::<KeyValue>() + pair.key.len() + pair.value.len()
+    size_of::<KeyValue>() + payload_bytes_of(pair)
+}
+
+fn payload_bytes_of(pair: &KeyValue) -> usize {
+    pair.key.len() + pair.value.len()
+}
+
+/// Returns the length of the JSON form of `event`, without encoding its values.
+pub(super) fn event_len(mut event: Event) -> usize {
+    let pairs = [&mut event.kv, &mut event.prev_kv].into_iter().flatten();
+    pairs.map(shorten_value).sum::<usize>() + encoded_json_len(&event)
+}
+
+fn pair_len(mut pair: KeyValue) -> usize {
+    shorten_value(&mut pair) + encoded_json_len(&pair)
+}
+
+/// Shortens the value of `pair`, and returns the number of characters that its JSON form has lost.
+fn shorten_value(pair: &mut KeyValue) -> usize {
+    // Base64 has 4 characters for each 3 bytes. The first group stays, because an empty value has
+    // no field.
+    let omitted = 4 * pair.value.len().div_ceil(3).saturating_sub(1);
+    pair.value.truncate(3);
+    omitted
+}
+
+fn encoded_json_len(message: &impl Serialize) -> usize {
+    serde_json::to_vec(message).expect("a message always serializes").len()
 }

@@ -17,6 +17,7 @@ use super::node_connections::NodeConnections;
 use super::pages::Page;
 use crate::api::{Method, Response, Status};
 use crate::call::{Input, SharedResponse};
+use crate::shares::{Limit, Limits, Permit};
 
 /// The bytes with which every HTTP/2 connection begins.
 pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -47,6 +48,38 @@ pub struct Shared {
     pub node_connections: Option<NodeConnections>,
     /// The numbers and durations of calls.
     pub metrics: CallMetrics,
+    /// The limits that all callers share.
+    pub limits: Limits,
+    /// The number of calls that were reset to free the memory that they held.
+    pub evicted_calls: Cell<u64>,
+}
+
+impl Shared {
+    /// Returns the memory budget.
+    pub(super) fn budget_bytes(&self) -> usize {
+        self.limits.get(Limit::BufferBytes)
+    }
+
+    /// Returns what a JSON call of `method` must hold until it ends, or `None` if it must wait
+    /// because of `max_streams`.
+    pub(super) fn take_json_slot(&self, method: Method) -> Option<Rc<()>> {
+        // Public methods are exempt, so that a caller without credentials cannot occupy the slots.
+        if method.is_public() {
+            return Some(Rc::default());
+        }
+        let is_free =
+            self.max_streams.is_none_or(|max| Rc::strong_count(&self.json_slots) <= max as usize);
+        is_free.then(|| Rc::clone(&self.json_slots))
+    }
+}
+
+/// The calls that [`Protocol::end_calls`] may end.
+#[derive(Clone, Copy, Debug)]
+pub enum Victims {
+    /// Those whose own caller has stopped reading a response or sending a request.
+    Stalled,
+    /// Those that hold at least half as much as the connection's average call.
+    Large,
 }
 
 /// Something that a protocol has received.
@@ -85,6 +118,10 @@ pub trait Protocol {
     /// Queues a response.
     fn send(&mut self, call: u64, response: Response);
 
+    /// Queues the last response of a unary call. A very large one keeps `permit` until it has been
+    /// sent, and counts against that instead of the memory budget.
+    fn send_result(&mut self, call: u64, response: Response, permit: Permit);
+
     /// Queues the responses of a watch for one large revision.
     fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>);
 
@@ -99,7 +136,7 @@ pub trait Protocol {
 
     /// Exempts a call from any limit that it shares with other connections, because its caller has
     /// no credentials.
-    fn exempt(&mut self, _call: u64) {}
+    fn exempt(&mut self, call: u64);
 
     /// Returns the unprocessed input if it begins with a request that the node must serve. The
     /// protocol has then ended.
@@ -135,8 +172,15 @@ pub trait Protocol {
     /// See [`Output::is_full`](crate::call::Output::is_full).
     fn is_full(&self, call: u64) -> bool;
 
-    /// Returns how many bytes of large responses have been taken so far, or `None` if no such
-    /// response is unsent. A response is large if it is encoded as its caller reads.
+    /// Ends calls among `victims` until `bytes` of memory are free, starting with the one that has
+    /// made no progress for longest. Returns their number. HTTP/1.1 ends none, because only closing
+    /// the connection can interrupt its response.
+    fn end_calls(&mut self, _now: Instant, _bytes: usize, _victims: Victims) -> usize {
+        0
+    }
+
+    /// Returns a count of the bytes that have been taken, or `None` unless a large response waits
+    /// for the connection itself. A response is large if it is encoded as its caller reads.
     fn large_progress(&self) -> Option<usize>;
 
     /// Ends the protocol, and returns the calls that the service still regards as open.

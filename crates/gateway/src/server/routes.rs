@@ -2,6 +2,7 @@
 
 use kvstore_protocol::client::users::Secret;
 
+use super::limits::{PROGRESS_BYTES, STALL_TIMEOUT};
 use crate::api::{Code, Method, Status};
 
 const JSON_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
@@ -71,11 +72,20 @@ pub(super) fn too_large(length: u64, limit: usize) -> Status {
     Status::new(Code::RESOURCE_EXHAUSTED, message)
 }
 
-/// Returns the error for a request that began but did not arrive completely in time.
+/// Returns the error for a request that began to arrive, and then stalled.
 pub(super) fn incomplete() -> Status {
-    let seconds = super::limits::REQUEST_TIMEOUT.as_secs();
+    let seconds = STALL_TIMEOUT.as_secs();
     Status::new(
         Code::DEADLINE_EXCEEDED,
-        format!("the request did not arrive completely within {seconds} s"),
+        format!("the request is incomplete, and has made no progress for {seconds} s"),
+    )
+}
+
+/// Explains for the log why a large response has been abandoned.
+pub(super) fn unread_response() -> String {
+    format!(
+        "it read less than {} KiB of a large response in {} s",
+        PROGRESS_BYTES >> 10,
+        STALL_TIMEOUT.as_secs()
     )
 }

@@ -1,7 +1,10 @@
-//! Explains why a caller's TLS has failed.
+//! The protocols that callers may choose with TLS, and the reasons for failed handshakes.
 
 use kvstore_tls::TlsError;
 use rustls::PeerMisbehaved;
+
+/// The protocols for ALPN, best first. A proxy offers both, and only HTTP/2 can carry gRPC.
+pub(super) const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 
 /// Explains for the log why a caller's TLS has failed.
 pub(super) fn explain(error: &TlsError) -> String {

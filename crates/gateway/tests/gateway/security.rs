@@ -12,7 +12,6 @@ use kv_gateway::api::{
     LockRequest, ObserveRequest, PutRequest, RangeRequest, Status, UnlockRequest,
     WatchCreateRequest, WatchRequest,
 };
-use kv_gateway::server::limits::MAX_UNAUTHENTICATED;
 use kvstore_local_cluster::{Cluster, free_ports, list_of_others};
 use rustix::process::Signal;
 use tempfile::TempDir;
@@ -305,21 +304,4 @@ fn gateway_follows_its_files_on_open_connections_to_the_nodes() -> Result<()> {
     eventually("a failed put", || put(&mut alice, "app/alice/a", 0).err())?;
     ensure!(get(&mut alice, "app/alice/a").is_err());
     Ok(())
-}
-
-#[test]
-fn stalled_handshakes_do_not_block_other_callers() -> Result<()> {
-    let secured = Secured::start()?;
-    kvstore_net::raise_descriptor_limit();
-    let mut earlier = secured.client("root")?;
-    get(&mut earlier, "a")?;
-    let mut stalled = Vec::new();
-    for _ in 0..=MAX_UNAUTHENTICATED {
-        let mut socket = TcpStream::connect(("127.0.0.1", secured.gateway.port()))?;
-        // This is the header of a handshake record that never arrives.
-        socket.write_all(&[0x16, 3, 1, 2, 0])?;
-        stalled.push(socket);
-    }
-    get(&mut secured.client("root")?, "a")?;
-    Ok(get(&mut earlier, "a")?)
 }

@@ -24,6 +24,7 @@ const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 // Frame types.
 const HEADERS: u8 = 0x01;
 const PING: u8 = 0x06;
+const WINDOW_UPDATE: u8 = 0x08;
 const CONTINUATION: u8 = 0x09;
 
 // Frame flags.
@@ -83,13 +84,13 @@ impl AuthorityFilter {
     }
 
     /// Takes the next bytes of the connection, and appends those that are ready for `h2` to
-    /// `output`. Omits each PING frame for which `takes_ping` returns `true`. The filter must not
-    /// be used after an error.
+    /// `output`. Omits each PING or WINDOW_UPDATE frame for which `takes_frame` returns `true`. The
+    /// filter must not be used after an error.
     pub(super) fn apply(
         &mut self,
         bytes: BytesMut,
         output: &mut BytesMut,
-        mut takes_ping: impl FnMut(&[u8]) -> bool,
+        mut takes_frame: impl FnMut(&[u8]) -> bool,
     ) -> Result<(), FrameError> {
         self.incomplete.unsplit(bytes);
         let input = std::mem::take(&mut self.incomplete);
@@ -104,14 +105,14 @@ impl AuthorityFilter {
             if head.length > MAX_PAYLOAD_BYTES {
                 return Err((Reason::FRAME_SIZE_ERROR, "a frame is larger than 16 KiB"));
             }
-            if !matches!(head.kind, HEADERS | PING) && self.block.is_none() {
+            if !matches!(head.kind, HEADERS | PING | WINDOW_UPDATE) && self.block.is_none() {
                 self.to_copy = FRAME_HEAD_BYTES + head.length;
                 continue;
             }
             let Some(frame) = rest.split_off(..FRAME_HEAD_BYTES + head.length) else { break };
             if head.kind == HEADERS || self.block.is_some() {
                 self.on_header_frame(head, &frame[FRAME_HEAD_BYTES..], output)?;
-            } else if !takes_ping(frame) {
+            } else if !takes_frame(frame) {
                 output.extend_from_slice(frame);
             }
         }
@@ -225,6 +226,16 @@ impl FrameHead {
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
         // The highest bit of the stream's id is reserved, and must be ignored.
         Some(Self { length, kind, flags, stream: u32::from_be_bytes(*stream) & u32::MAX >> 1 })
+    }
+}
+
+/// Returns the bytes that `frame` adds to the flow-control window of the whole connection.
+pub(super) fn connection_window_increment(frame: &[u8]) -> usize {
+    match (FrameHead::read(frame), frame.last_chunk()) {
+        (Some(FrameHead { kind: WINDOW_UPDATE, stream: 0, .. }), Some(payload)) => {
+            (u32::from_be_bytes(*payload) & u32::MAX >> 1) as usize
+        }
+        _ => 0,
     }
 }
 

@@ -1,19 +1,24 @@
-//! One gRPC call: the two directions of its HTTP/2 stream.
+//! One call on an HTTP/2 stream, in gRPC or in JSON.
 
+use std::mem::{swap, take};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::{Buf, Bytes, BytesMut};
-use h2::server::SendResponse;
-use h2::{RecvStream, SendStream};
-use http::{HeaderMap, StatusCode};
+use h2::RecvStream;
 use kvstore_core::time::Instant;
 
-use super::pipe::{CallSignal, CountedBuffer};
-use super::wire::{self, Outgoing, PREFIX_BYTES};
-use crate::api::{Method, Status};
-use crate::call::CallHead;
+use super::reply::Reply;
+use super::wire::{self, GRPC_CONTENT_TYPE, Outgoing, PREFIX_BYTES};
+use crate::api::{Method, Request, Response, Status};
+use crate::call::{CallHead, Encoding, SharedResponse};
+use crate::server::json::{self, Splitter, response};
+use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::metrics::CallTimer;
+use crate::server::pieces::Pieces;
+use crate::server::routes;
+use crate::shares::Permit;
 
 /// An open call.
 ///
@@ -25,55 +30,54 @@ pub(super) struct Call {
     pub(super) timer: CallTimer,
     /// The head, until the call has been reported to the service.
     pub(super) head: Option<CallHead>,
-    pub(super) signal: Arc<CallSignal>,
+    pub(super) reply: Reply,
     waker: Waker,
     /// The request direction, until it has ended or nothing more is expected from it.
     body: Option<RecvStream>,
     /// The bytes of the requests that have not been delivered.
     pub(super) inbox: BytesMut,
-    responder: SendResponse<CountedBuffer>,
-    /// The response direction, once the response's head has been sent.
-    sender: Option<SendStream<CountedBuffer>>,
+    /// Finds the requests in `inbox`, or `None` for a gRPC call.
+    splitter: Option<Box<Splitter>>,
+    /// The [slot](crate::server::protocol::Shared::take_json_slot) of a JSON call, once it has one.
+    pub(super) slot: Option<Rc<()>>,
     /// Whether the service has been given everything that the caller will send.
     pub(super) is_delivered: bool,
-    /// The time by which the request that is arriving must be complete.
-    pub(super) request_deadline: Option<Instant>,
+    /// While the gateway waits for the rest of a request, the time of its last progress and the
+    /// size of `inbox` at that time.
+    pub(super) arriving: Option<(Instant, usize)>,
+    /// Whether the call's large request has had its turn to arrive.
+    pub(super) may_upload: bool,
     /// The call's share of the connection's upload limit, in bytes.
     pub(super) upload_bytes: usize,
     /// The size of a unary call's request, once the service works on it.
-    pub(super) in_flight_bytes: Option<usize>,
+    in_flight_bytes: usize,
     pub(super) is_paused: bool,
     /// Whether the service waits for `Input::Writable`.
     pub(super) awaits_capacity: bool,
-    /// Whether the call is in the connection's `stalled` queue.
-    pub(super) is_stalled: bool,
+    /// The call's key in the connection's `stalled` queue, if it is there.
+    pub(super) stalled_key: Option<u64>,
 }
 
 impl Call {
-    pub(super) fn new(
-        head: CallHead,
-        timer: CallTimer,
-        signal: Arc<CallSignal>,
-        body: RecvStream,
-        responder: SendResponse<CountedBuffer>,
-    ) -> Self {
+    pub(super) fn new(head: CallHead, timer: CallTimer, body: RecvStream, reply: Reply) -> Self {
         Self {
             method: head.method,
             timer,
+            splitter: (head.encoding == Encoding::Json).then(Box::default),
             head: Some(head),
-            waker: Waker::from(Arc::clone(&signal)),
-            signal,
+            waker: Waker::from(Arc::clone(&reply.signal)),
+            reply,
             body: Some(body),
             inbox: BytesMut::new(),
-            responder,
-            sender: None,
+            slot: None,
             is_delivered: false,
-            request_deadline: None,
+            arriving: None,
+            may_upload: false,
             upload_bytes: 0,
-            in_flight_bytes: None,
+            in_flight_bytes: 0,
             is_paused: false,
             awaits_capacity: false,
-            is_stalled: false,
+            stalled_key: None,
         }
     }
 
@@ -81,13 +85,7 @@ impl Call {
     /// The call is woken when either happens again.
     pub(super) fn poll(&mut self) -> bool {
         let context = &mut Context::from_waker(&self.waker);
-        // Once the head is sent, `SendResponse::poll_reset` returns an error that looks like a
-        // reset.
-        let reset = match &mut self.sender {
-            Some(sender) => sender.poll_reset(context),
-            None => self.responder.poll_reset(context),
-        };
-        if reset.is_ready() {
+        if self.reply.is_reset(context) {
             return false;
         }
         while let Some(body) = &mut self.body {
@@ -99,6 +97,11 @@ impl Call {
             }
         }
         true
+    }
+
+    /// Returns whether the call is in JSON, and has no slot yet.
+    pub(super) fn needs_slot(&self) -> bool {
+        self.splitter.is_some() && self.slot.is_none()
     }
 
     /// Returns whether the caller may still send data.
@@ -113,44 +116,128 @@ impl Call {
         }
     }
 
-    /// Takes the message of `length` bytes from the inbox, and returns it without its prefix.
-    pub(super) fn take_message(&mut self, length: usize) -> Bytes {
-        self.request_deadline = None;
+    /// Returns the bytes of memory that the call's requests hold.
+    pub(super) fn request_bytes(&self) -> usize {
+        self.inbox.len() + self.in_flight_bytes
+    }
+
+    /// Returns the size that the incomplete request of a unary call can reach, or `None` if it is
+    /// small so far.
+    pub(super) fn large_request_bytes(&self, limit: RequestLimit) -> Option<usize> {
+        if self.splitter.is_some() {
+            return (self.inbox.len() > MAX_STREAM_MESSAGE_BYTES).then(|| limit.json_bytes());
+        }
+        let length = wire::message_length(self.method, &self.inbox, limit).ok()??;
+        (length > PREFIX_BYTES + MAX_STREAM_MESSAGE_BYTES).then_some(length)
+    }
+
+    /// Takes the next request from the inbox, or returns `None` if it is incomplete.
+    pub(super) fn take_request(&mut self, limit: RequestLimit) -> Result<Option<Request>, Status> {
+        let inbox_bytes = self.inbox.len();
+        let request =
+            if self.splitter.is_some() { self.take_json(limit) } else { self.take_protobuf(limit) };
+        let Some(request) = request? else { return Ok(None) };
+        self.arriving = None;
         if !self.method.is_streaming() {
             self.body = None;
             self.is_delivered = true;
-            return std::mem::take(&mut self.inbox).freeze().slice(PREFIX_BYTES..length);
+            self.in_flight_bytes = inbox_bytes;
         }
-        // A watch keeps its key for a long time, and a slice would keep the whole inbox allocated.
-        let message = Bytes::copy_from_slice(&self.inbox[PREFIX_BYTES..length]);
-        self.inbox.advance(length);
-        if self.inbox.is_empty() {
+        if self.is_delivered || self.inbox.is_empty() {
             self.inbox = BytesMut::new();
         }
-        message
+        Ok(Some(request))
     }
 
-    /// Queues an encoded response. Sending fails only on a stream that was reset, which `poll`
-    /// reports.
-    pub(super) fn send(&mut self, message: Outgoing) {
-        if self.sender.is_none() {
-            let head = wire::response_head(StatusCode::OK, HeaderMap::new());
-            self.sender = self.responder.send_response(head, false).ok();
-        }
-        if let Some(sender) = &mut self.sender {
-            _ = sender.send_data(CountedBuffer::new(message, &self.signal), false);
-        }
+    fn take_protobuf(&mut self, limit: RequestLimit) -> Result<Option<Request>, Status> {
+        let length = wire::message_length(self.method, &self.inbox, limit)?;
+        let Some(length) = length.filter(|length| *length <= self.inbox.len()) else {
+            return Ok(None);
+        };
+        let message = if self.method.is_streaming() {
+            // A watch keeps its key for a long time, and a slice would keep the whole inbox
+            // allocated.
+            let message = Bytes::copy_from_slice(&self.inbox[PREFIX_BYTES..length]);
+            self.inbox.advance(length);
+            message
+        } else {
+            take(&mut self.inbox).freeze().slice(PREFIX_BYTES..length)
+        };
+        wire::decode(self.method, message).map(Some)
     }
 
-    /// Queues the trailers.
+    fn take_json(&mut self, limit: RequestLimit) -> Result<Option<Request>, Status> {
+        let max_bytes = json::max_body_bytes(self.method, limit);
+        if !self.method.is_streaming() && self.inbox.len() > max_bytes {
+            return Err(routes::too_large(self.inbox.len() as u64, max_bytes));
+        }
+        let splitter = self.splitter.as_mut().expect("the call is in JSON");
+        swap(&mut splitter.content, &mut self.inbox);
+        let request = match (self.method.is_streaming(), &self.body) {
+            (true, _) => splitter.next_request(self.method),
+            (false, None) => splitter.only_request(self.method).map(Some),
+            (false, Some(_)) => Ok(None),
+        };
+        swap(&mut splitter.content, &mut self.inbox);
+        request
+    }
+
+    /// Returns the error for a request direction that has ended in the middle of a request.
+    pub(super) fn truncated(&self) -> Status {
+        if self.splitter.is_some() { json::truncated() } else { wire::truncated() }
+    }
+
+    /// Queues a response. See [`Pieces::take`] for `permit`.
+    pub(super) fn send(&mut self, mut response: Response, permit: Option<Permit>) {
+        let message = if self.splitter.is_none() {
+            wire::encode(response, permit)
+        } else if self.method.is_streaming() {
+            let mut bytes = Vec::new();
+            response::stream_message(&mut response::body_only(), &response, &mut bytes);
+            bytes.into()
+        } else if let Some(pieces) = Pieces::take(&mut response, Encoding::Json, permit) {
+            Outgoing::in_pieces(pieces.json_len(), pieces)
+        } else {
+            Vec::from(response::success(&response).body).into()
+        };
+        self.send_encoded(message);
+    }
+
+    /// Queues the responses of a watch for one large revision.
+    pub(super) fn send_shared(&mut self, responses: Vec<SharedResponse>) {
+        if self.splitter.is_none() {
+            return self.send_encoded(wire::encode_shared(responses));
+        }
+        let mut pieces = Pieces::default();
+        for shared in responses {
+            response::shared_message(&mut response::body_only(), shared, &mut pieces);
+        }
+        self.send_encoded(Outgoing::in_pieces(pieces.json_len(), pieces));
+    }
+
+    fn send_encoded(&mut self, message: Outgoing) {
+        let is_json = self.splitter.is_some();
+        self.reply.begin(200, if is_json { response::CONTENT_TYPE } else { GRPC_CONTENT_TYPE });
+        self.reply.send(message, false);
+    }
+
+    /// Queues the end of the response.
     pub(super) fn finish(&mut self, error: Option<&Status>) {
-        let trailers = wire::trailers(error);
-        match &mut self.sender {
-            Some(sender) => _ = sender.send_trailers(trailers),
-            None => {
-                _ = self
-                    .responder
-                    .send_response(wire::response_head(StatusCode::OK, trailers), true)
+        if self.splitter.is_none() {
+            return self.reply.send_trailers(error);
+        }
+        match error {
+            Some(error)
+                if !response::ends_as_stream(self.method, self.reply.has_begun(), error) =>
+            {
+                self.reply.respond(&response::failure(error));
+            }
+            _ => {
+                let mut rest = Vec::new();
+                response::end_stream(response::body_only(), error, &mut rest);
+                let status = error.map_or(200, |error| error.code.http_status());
+                self.reply.begin(status, response::CONTENT_TYPE);
+                self.reply.send(rest.into(), true);
             }
         }
     }

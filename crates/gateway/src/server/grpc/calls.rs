@@ -1,60 +1,71 @@
-//! The calls of one HTTP/2 connection, and the order in which their requests reach the service.
+//! The calls of one HTTP/2 connection: the order in which their requests reach the service, and the
+//! memory that they hold.
+//!
+//! A proxy puts all its clients on one connection, so no call may wait for another call's caller.
+//! Responses that wait for the flow-control window of their own stream therefore hold back only
+//! that stream. Calls wait for each other only while the connection itself is the bottleneck, when
+//! their responses could not be sent anyway.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use h2::RecvStream;
 use h2::server::SendResponse;
+use h2::{Reason, RecvStream};
 use kvstore_core::time::{Duration, Instant};
 
 use super::call::Call;
 use super::pipe::{CallSignal, ConnectionSignal, CountedBuffer};
-use super::wire;
-use crate::api::{Code, Method, Status};
+use super::reply::Reply;
+use crate::api::{Code, Method, Request, Status};
 use crate::call::{CallHead, Input};
+use crate::server::json::SLOT_RETRY_INTERVAL;
 use crate::server::limits::{
-    CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, CONNECTION_UPLOAD_BYTES, MAX_CALLS_IN_FLIGHT,
-    MAX_RESETS_PER_SECOND, MAX_STREAM_MESSAGE_BYTES, REQUEST_TIMEOUT, STREAMED_UNSENT_BYTES,
+    self, CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, PROGRESS_BYTES, READING_TIME, STALL_TIMEOUT,
 };
 use crate::server::metrics::CANCELLED;
-use crate::server::protocol::Shared;
+use crate::server::pages::Page;
+use crate::server::protocol::{Shared, Victims};
 use crate::server::routes;
+use crate::shares::Limit;
 
-/// The largest message that may arrive without a share of the upload limit, in bytes.
-const SMALL_MESSAGE_BYTES: usize = wire::PREFIX_BYTES + MAX_STREAM_MESSAGE_BYTES;
-const SECOND: Duration = Duration::from_secs(1);
+/// The shortest time between two searches for calls that make no progress.
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The open calls of a connection.
+/// The streams of a connection, by their number.
 ///
-/// Invariants: `inbox_bytes`, `upload_bytes`, `in_flight`, `in_flight_bytes` and `waiter_bytes` are
-/// sums over `open`. `uploads`, `waiting` and `stalled` hold only open calls. A call that could
-/// make progress is in one of those three, in `ready` or in the signal's woken list, so no step
-/// looks at all calls.
+/// Invariants: `request_bytes` and `upload_bytes` are sums over `open`. `uploads` and `stalled`
+/// hold only open calls. A call that could make progress is in one of those two, in `ready` or in
+/// the signal's woken list, so no step looks at all calls. A stream with unsent bytes is in `open`
+/// or in `ended`, unless it has been reset.
 pub(super) struct Calls {
     shared: Rc<Shared>,
     pub(super) signal: Arc<ConnectionSignal>,
     open: BTreeMap<u64, Box<Call>>,
+    /// The streams whose response is complete but has not been sent.
+    ended: BTreeMap<u64, Reply>,
+    /// The requests for pages that have no response yet, oldest first.
+    pages: VecDeque<(Page, Reply)>,
+    /// The most streams that the connection has had at the same time.
+    peak_streams: usize,
     next_number: u64,
     /// The calls to poll.
     ready: VecDeque<u64>,
+    /// The calls that the gateway has reset, and that the service still regards as open.
+    cancelled: Vec<u64>,
     /// The unary calls whose large request may not arrive yet.
     uploads: BTreeSet<u64>,
-    /// The unary calls whose complete request may not go to the service yet.
-    waiting: BTreeSet<u64>,
-    /// The calls that wait for the connection's unsent bytes to fall.
-    stalled: VecDeque<u64>,
-    inbox_bytes: usize,
+    /// The calls that wait for the congestion to end, by increasing keys.
+    stalled: BTreeMap<u64, u64>,
+    request_bytes: usize,
     upload_bytes: usize,
-    in_flight: usize,
-    in_flight_bytes: usize,
-    /// The requests of waiters. They do not count as in flight, or they could keep out the `Unlock`
-    /// that they wait for.
-    waiter_bytes: usize,
-    /// A time at or before which to look for overdue requests.
+    /// The unsent bytes that wait for the windows of their own streams, as far as that is known.
+    unread_bytes: usize,
+    /// The time since which the socket or the connection's window has limited the output, or `None`
+    /// if the connection could take more.
+    pub(super) blocked_since: Option<Instant>,
+    /// A time at or before which to look for calls that make no progress.
     pub(super) deadline: Instant,
-    /// The start of the current second, and the number of calls that were reset in it.
-    resets: (Instant, u32),
     /// The number of calls that ended while the output was full. `h2` still holds their trailers.
     pub(super) unsent_trailers: usize,
 }
@@ -65,52 +76,109 @@ impl Calls {
             shared,
             signal: Arc::default(),
             open: BTreeMap::new(),
+            ended: BTreeMap::new(),
+            pages: VecDeque::new(),
+            peak_streams: 0,
             next_number: 0,
             ready: VecDeque::new(),
+            cancelled: Vec::new(),
             uploads: BTreeSet::new(),
-            waiting: BTreeSet::new(),
-            stalled: VecDeque::new(),
-            inbox_bytes: 0,
+            stalled: BTreeMap::new(),
+            request_bytes: 0,
             upload_bytes: 0,
-            in_flight: 0,
-            in_flight_bytes: 0,
-            waiter_bytes: 0,
+            unread_bytes: 0,
+            blocked_since: None,
             deadline: Instant::MAX,
-            resets: (Instant::ZERO, 0),
             unsent_trailers: 0,
         }
     }
 
-    pub(super) fn add(
-        &mut self,
-        head: CallHead,
-        body: RecvStream,
-        responder: SendResponse<CountedBuffer>,
-    ) {
-        let number = self.next_number;
+    fn streams(&self) -> usize {
+        self.open.len() + self.ended.len() + self.pages.len() + self.unsent_trailers
+    }
+
+    /// Gives a new stream its number. The result must be passed to [`add`](Self::add),
+    /// [`add_page`](Self::add_page) or [`retire`](Self::retire).
+    pub(super) fn new_reply(&mut self, now: Instant, stream: SendResponse<CountedBuffer>) -> Reply {
+        self.peak_streams = self.peak_streams.max(self.streams() + 1);
         self.next_number += 1;
+        Reply::new(now, CallSignal::new(self.next_number - 1, &self.signal), stream)
+    }
+
+    /// Checks that the connection has memory for another call of `method`.
+    pub(super) fn check_limit(&self, method: Method) -> Result<(), Status> {
+        let budget = self.shared.budget_bytes();
+        let max = limits::max_streams(budget);
+        // Calls that stay open must leave space for those that read, write and unlock.
+        let max = if method.is_streaming() || method.is_waiter() { max / 2 } else { max };
+        if self.open.len() + self.ended.len() < max {
+            return Ok(());
+        }
+        self.shared.limits.record_reached(Limit::BufferBytes);
+        let message = format!(
+            "kvstore: this connection has {max} open calls, which is its share of the limit \
+             {}={budget}",
+            Limit::BufferBytes
+        );
+        Err(Status::new(Code::RESOURCE_EXHAUSTED, message))
+    }
+
+    pub(super) fn add(&mut self, head: CallHead, body: RecvStream, reply: Reply) {
+        let number = reply.signal.number;
         let timer = self.shared.metrics.begin(head.method, head.deadline);
-        let call = Call::new(head, timer, CallSignal::new(number, &self.signal), body, responder);
-        self.open.insert(number, Box::new(call));
+        self.open.insert(number, Box::new(Call::new(head, timer, body, reply)));
         self.ready.push_back(number);
+    }
+
+    pub(super) fn add_page(&mut self, page: Page, reply: Reply) {
+        self.pages.push_back((page, reply));
+    }
+
+    /// Keeps a stream whose response is complete until that has been sent.
+    pub(super) fn retire(&mut self, reply: Reply) {
+        if reply.signal.unsent() == 0 {
+            self.unsent_trailers += 1;
+        } else {
+            self.ended.insert(reply.signal.number, reply);
+        }
+    }
+
+    /// Returns the page that [`send_page`](Self::send_page) must send next.
+    pub(super) fn next_page(&self) -> Option<Page> {
+        self.pages.front().filter(|_| !self.is_congested()).map(|(page, _)| *page)
+    }
+
+    pub(super) fn send_page(&mut self, response: &kvstore_http::Response) {
+        let (_, mut reply) = self.pages.pop_front().expect("a page was requested");
+        reply.respond(response);
+        self.retire(reply);
     }
 
     /// Returns the next input for the service, with the number of its call.
     pub(super) fn next_input(&mut self, now: Instant) -> Option<(u64, Input)> {
+        if let Some(number) = self.cancelled.pop() {
+            return Some((number, Input::Cancelled));
+        }
         loop {
             let number = self.next_to_poll()?;
             let Some(call) = self.open.get_mut(&number) else { continue };
-            let before = call.inbox.len();
+            let before = call.request_bytes();
             let is_announced = call.head.is_none();
             let is_alive = call.poll();
-            self.inbox_bytes += call.inbox.len() - before;
+            self.request_bytes += call.request_bytes() - before;
             if !is_alive {
-                self.count_reset(now);
                 self.remove(number, Some(CANCELLED));
                 if is_announced {
                     return Some((number, Input::Cancelled));
                 }
                 continue;
+            }
+            if is_announced && call.needs_slot() {
+                call.slot = self.shared.take_json_slot(call.method);
+                if call.slot.is_none() {
+                    self.deadline = self.deadline.min(now + SLOT_RETRY_INTERVAL);
+                    continue;
+                }
             }
             let input = match call.head.take() {
                 Some(head) => Ok(Some(Input::Opened(head))),
@@ -138,103 +206,108 @@ impl Calls {
         }
         if let Some(number) = self.ready.pop_front() {
             Some(number)
-        } else if !self.waiting.is_empty() && self.may_start_call() {
-            self.waiting.pop_first()
         } else if !self.uploads.is_empty() && self.may_start_upload() {
             self.uploads.pop_first()
+        } else if self.is_congested() {
+            None
         } else {
-            let number = self.stalled.remove(self.next_to_resume()?)?;
-            self.open.get_mut(&number)?.is_stalled = false;
+            let (_, number) = self.stalled.pop_first()?;
+            self.call(number).stalled_key = None;
             Some(number)
         }
     }
 
-    /// Returns whether `next_to_poll` would return an open call.
+    /// Returns whether there is a page to send, an input for the service or an open call to poll.
     pub(super) fn has_work(&self) -> bool {
         let mut woken = self.signal.woken();
         woken.retain(|number| self.open.contains_key(number));
         !woken.is_empty()
             || !self.ready.is_empty()
-            || !self.waiting.is_empty() && self.may_start_call()
+            || !self.cancelled.is_empty()
             || !self.uploads.is_empty() && self.may_start_upload()
-            || self.next_to_resume().is_some()
-    }
-
-    fn may_start_call(&self) -> bool {
-        self.in_flight < MAX_CALLS_IN_FLIGHT
-            && self.signal.unsent() + self.in_flight_bytes < CONNECTION_UNSENT_BYTES
+            || !self.stalled.is_empty() && !self.is_congested()
+            || self.next_page().is_some()
     }
 
     fn may_start_upload(&self) -> bool {
-        self.upload_bytes < CONNECTION_UPLOAD_BYTES
+        self.upload_bytes < limits::upload_bytes(self.shared.budget_bytes())
     }
 
-    /// Returns whether the connection's unsent bytes allow an open call to send more.
-    fn is_below_unsent_limit(&self, number: u64) -> bool {
-        match self.open[&number].method {
-            // A large range on the same connection must not cost the caller its leases.
-            Method::LeaseKeepAlive => true,
-            Method::RangeStream => self.signal.unsent() < STREAMED_UNSENT_BYTES,
-            _ => self.signal.unsent() < CONNECTION_UNSENT_BYTES,
-        }
+    /// Returns whether many responses wait for the connection, rather than for their own streams.
+    fn is_congested(&self) -> bool {
+        self.signal.unsent().saturating_sub(self.unread_bytes) >= CONNECTION_UNSENT_BYTES
     }
 
-    /// Returns the index of the first call in `stalled` that need not wait any longer.
-    fn next_to_resume(&self) -> Option<usize> {
-        if self.signal.unsent() >= CONNECTION_UNSENT_BYTES {
-            return None;
+    /// Records what `h2` has sent. Unless the connection `is_blocked`, each stream has sent all
+    /// that its own window allows.
+    pub(super) fn on_output(&mut self, now: Instant, is_blocked: bool) {
+        self.record_progress(now);
+        let unsent = self.signal.unsent();
+        self.unread_bytes = if is_blocked { self.unread_bytes.min(unsent) } else { unsent };
+        self.blocked_since = is_blocked.then(|| self.blocked_since.unwrap_or(now));
+    }
+
+    fn record_progress(&mut self, now: Instant) {
+        let moved = std::mem::take(&mut *self.signal.moved());
+        for number in moved {
+            let open = self.open.get_mut(&number).map(|call| &mut call.reply);
+            let Some(reply) = open.or_else(|| self.ended.get_mut(&number)) else { continue };
+            reply.progress_at = now;
+            if reply.signal.has_large() {
+                self.deadline = self.deadline.min(now + STALL_TIMEOUT);
+            } else if reply.signal.unsent() == 0 && self.ended.remove(&number).is_some() {
+                self.unsent_trailers += 1;
+            }
         }
-        self.stalled.iter().position(|number| self.is_below_unsent_limit(*number))
     }
 
     fn call(&mut self, number: u64) -> &mut Call {
         self.open.get_mut(&number).expect("the call is open")
     }
 
-    /// Returns a unary call's request once it is complete and the call's turn has come.
-    fn advance_unary(&mut self, now: Instant, number: u64) -> Result<Option<Input>, Status> {
-        let is_next = |queue: &BTreeSet<u64>| queue.first().is_none_or(|first| number < *first);
-        let may_start = self.may_start_call() && is_next(&self.waiting);
-        let may_upload = self.may_start_upload() && is_next(&self.uploads);
+    fn take_request(&mut self, number: u64) -> Result<Option<Request>, Status> {
         let limit = self.shared.request_limit;
         let call = self.call(number);
-        let length = wire::message_length(call.method, &call.inbox, limit)?;
-        if let Some(length) = length
-            && length <= call.inbox.len()
-        {
-            call.request_deadline = None;
-            if !may_start {
-                self.uploads.remove(&number);
-                self.waiting.insert(number);
-                return Ok(None);
-            }
-            let method = call.method;
-            let inbox_bytes = call.inbox.len();
-            let message = call.take_message(length);
-            let upload_bytes = std::mem::take(&mut call.upload_bytes);
-            call.in_flight_bytes = Some(inbox_bytes);
+        let before = call.request_bytes();
+        let request = call.take_request(limit);
+        let after = call.request_bytes();
+        self.request_bytes -= before - after;
+        request
+    }
+
+    fn set_upload_bytes(&mut self, number: u64, bytes: usize) {
+        let before = std::mem::replace(&mut self.call(number).upload_bytes, bytes);
+        self.upload_bytes = self.upload_bytes - before + bytes;
+    }
+
+    /// Returns a unary call's request once it is complete. Large requests take turns to arrive.
+    fn advance_unary(&mut self, now: Instant, number: u64) -> Result<Option<Input>, Status> {
+        if let Some(request) = self.take_request(number)? {
             self.uploads.remove(&number);
-            self.inbox_bytes -= inbox_bytes;
-            self.upload_bytes -= upload_bytes;
-            if method.is_waiter() {
-                self.waiter_bytes += inbox_bytes;
-            } else {
-                self.in_flight += 1;
-                self.in_flight_bytes += inbox_bytes;
-            }
-            return wire::decode(method, message).map(|request| Some(Input::Request(request)));
+            // The request keeps its share until the nodes have responded. A waiter does not, or it
+            // could keep out the request that it waits for.
+            let call = self.call(number);
+            let share = call.upload_bytes.min(call.request_bytes());
+            let share = if call.method.is_waiter() { 0 } else { share };
+            self.set_upload_bytes(number, share);
+            return Ok(Some(Input::Request(request)));
         }
-        if let Some(length) = length
-            && length > SMALL_MESSAGE_BYTES
-            && call.upload_bytes == 0
+        let has_turn =
+            self.may_start_upload() && self.uploads.first().is_none_or(|first| number <= *first);
+        let limit = self.shared.request_limit;
+        let call = self.call(number);
+        if !call.may_upload
+            && call.is_receiving()
+            && let Some(bytes) = call.large_request_bytes(limit)
         {
-            if !may_upload && call.is_receiving() {
-                call.request_deadline = None; // The delay is not the caller's fault.
+            if !has_turn {
+                call.arriving = None; // The delay is not the caller's fault.
                 self.uploads.insert(number);
                 return Ok(None);
             }
-            call.upload_bytes = length;
-            self.upload_bytes += length;
+            call.may_upload = true;
+            self.uploads.remove(&number);
+            self.set_upload_bytes(number, bytes);
         }
         self.await_rest(now, number).map(|()| None)
     }
@@ -252,59 +325,63 @@ impl Calls {
     /// cannot keep its own cancellation waiting.
     fn advance_stream(&mut self, now: Instant, number: u64) -> Result<Option<Input>, Status> {
         if !self.check_capacity(number) {
-            self.call(number).request_deadline = None;
+            self.call(number).arriving = None;
             return Ok(None);
         }
-        let limit = self.shared.request_limit;
         let call = self.call(number);
         if !call.is_paused && !call.is_delivered {
-            match wire::message_length(call.method, &call.inbox, limit)? {
-                Some(length) if length <= call.inbox.len() => {
-                    let request = wire::decode(call.method, call.take_message(length));
-                    self.inbox_bytes -= length;
-                    return request.map(|request| Some(Input::Request(request)));
-                }
-                _ if !call.inbox.is_empty() => self.await_rest(now, number)?,
-                _ if call.is_receiving() => call.open_window(),
-                _ => {
-                    call.is_delivered = true;
-                    return Ok(Some(Input::RequestsEnded));
-                }
+            if let Some(request) = self.take_request(number)? {
+                return Ok(Some(Input::Request(request)));
+            }
+            let call = self.call(number);
+            if !call.inbox.is_empty() {
+                self.await_rest(now, number)?;
+            } else if call.is_receiving() {
+                call.open_window();
+            } else {
+                call.is_delivered = true;
+                return Ok(Some(Input::RequestsEnded));
             }
         }
         Ok(std::mem::take(&mut self.call(number).awaits_capacity).then_some(Input::Writable))
     }
 
-    /// Lets the rest of an incomplete request arrive. Fails if it never will, or if it is overdue.
+    /// Lets the rest of an incomplete request arrive. Fails if it never will, or if it has stalled.
     fn await_rest(&mut self, now: Instant, number: u64) -> Result<(), Status> {
         let call = self.call(number);
         if !call.is_receiving() {
-            return Err(Status::new(
-                Code::INTERNAL,
-                "grpc: the stream ended before the request was complete",
-            ));
+            return Err(call.truncated());
         }
-        let deadline = *call.request_deadline.get_or_insert(now + REQUEST_TIMEOUT);
-        if now >= deadline {
+        let bytes = call.inbox.len();
+        call.arriving.take_if(|(_, before)| bytes >= *before + PROGRESS_BYTES);
+        let (since, _) = *call.arriving.get_or_insert((now, bytes));
+        if now >= since + STALL_TIMEOUT {
             return Err(routes::incomplete());
         }
         call.open_window();
-        self.deadline = self.deadline.min(deadline);
+        // A caller that has frozen in the middle of a large request must not keep out the others.
+        if now >= since + READING_TIME {
+            self.set_upload_bytes(number, 0);
+        }
+        self.deadline = self.deadline.min(request_deadline(&self.open[&number]));
         Ok(())
     }
 
     /// Returns whether an open call may send more. If not, it is polled again once it may.
     fn check_capacity(&mut self, number: u64) -> bool {
-        let is_below_limit = self.is_below_unsent_limit(number);
+        let is_congested = self.is_congested();
+        let key = self.stalled.last_key_value().map_or(0, |(last, _)| last + 1);
         let call = self.call(number);
-        if !call.signal.has_capacity() {
+        if !call.reply.signal.has_capacity() {
             return false;
         }
-        if is_below_limit {
+        // A large range on the same connection must not cost the caller its leases.
+        if !is_congested || call.method == Method::LeaseKeepAlive {
             return true;
         }
-        if !std::mem::replace(&mut call.is_stalled, true) {
-            self.stalled.push_back(number);
+        if call.stalled_key.is_none() {
+            call.stalled_key = Some(key);
+            self.stalled.insert(key, number);
         }
         false
     }
@@ -319,7 +396,7 @@ impl Calls {
     }
 
     pub(super) fn is_full(&self, number: u64) -> bool {
-        self.open.get(&number).is_some_and(|call| !call.signal.has_capacity())
+        self.open.get(&number).is_some_and(|call| !call.reply.signal.has_capacity())
     }
 
     pub(super) fn pause_requests(&mut self, number: u64, is_paused: bool) {
@@ -328,81 +405,122 @@ impl Calls {
             return;
         };
         call.is_paused = is_paused;
-        call.request_deadline = None;
+        call.arriving = None;
         if !is_paused {
             self.ready.push_back(number);
         }
     }
 
-    pub(super) fn send(&mut self, number: u64, message: wire::Outgoing) {
-        if let Some(call) = self.open.get_mut(&number) {
-            call.send(message);
-        }
+    /// Returns a call, unless it has ended.
+    pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut Call> {
+        self.open.get_mut(&number).map(Box::as_mut)
     }
 
     pub(super) fn finish(&mut self, number: u64, error: Option<&Status>) {
-        if let Some(call) = self.open.get_mut(&number) {
+        if let Some(mut call) = self.remove(number, error.map(|status| status.code)) {
             call.finish(error);
-            self.unsent_trailers += 1;
-            self.remove(number, error.map(|status| status.code));
+            self.retire(call.reply);
         }
     }
 
-    fn remove(&mut self, number: u64, error: Option<Code>) {
-        let Some(call) = self.open.remove(&number) else { return };
+    fn remove(&mut self, number: u64, error: Option<Code>) -> Option<Box<Call>> {
+        let call = self.open.remove(&number)?;
         self.shared.metrics.end(call.timer, error);
-        self.inbox_bytes -= call.inbox.len();
+        self.request_bytes -= call.request_bytes();
         self.upload_bytes -= call.upload_bytes;
-        match call.in_flight_bytes {
-            Some(bytes) if call.method.is_waiter() => self.waiter_bytes -= bytes,
-            Some(bytes) => {
-                self.in_flight -= 1;
-                self.in_flight_bytes -= bytes;
-            }
-            None => {}
-        }
         self.uploads.remove(&number);
-        self.waiting.remove(&number);
-        if call.is_stalled {
-            self.stalled.retain(|stalled| *stalled != number);
+        if let Some(key) = call.stalled_key {
+            self.stalled.remove(&key);
         }
-        let sums = self.inbox_bytes
-            + self.upload_bytes
-            + self.in_flight
-            + self.in_flight_bytes
-            + self.waiter_bytes;
         debug_assert!(
-            !self.open.is_empty() || sums == 0,
+            !self.open.is_empty() || self.request_bytes + self.upload_bytes == 0,
             "bytes are counted for calls that have ended"
         );
+        Some(call)
     }
 
-    fn count_reset(&mut self, now: Instant) {
-        if now.since(self.resets.0) >= SECOND {
-            self.resets = (now, 0);
+    /// Ends a call without sending the rest of its responses. Trailers would wait behind those, so
+    /// the stream is reset instead. After this reason, etcd's Go client resumes a watch, and does
+    /// not assume that a write has failed.
+    fn reset(&mut self, number: u64) {
+        if let Some(mut call) = self.remove(number, Some(Code::RESOURCE_EXHAUSTED)) {
+            self.cancelled.extend(call.head.is_none().then_some(number));
+            call.reply.reset(Reason::INTERNAL_ERROR);
+        } else if let Some(mut reply) = self.ended.remove(&number) {
+            reply.reset(Reason::INTERNAL_ERROR);
         }
-        self.resets.1 += 1;
+        self.shared.evicted_calls.update(|count| count + 1);
     }
 
-    /// Returns whether the caller resets calls faster than any real client does.
-    pub(super) fn is_flooded(&self) -> bool {
-        self.resets.1 > MAX_RESETS_PER_SECOND
+    /// Returns whether a stream has made no progress for `time`, although the connection could have
+    /// carried its responses.
+    fn is_unread(&self, now: Instant, reply: &Reply, time: Duration) -> bool {
+        reply.signal.unsent() > 0 && reply.progress_at + time <= self.blocked_since.unwrap_or(now)
     }
 
-    /// Schedules the calls with overdue requests, which then fail. It scans the calls at most once
-    /// a second.
-    pub(super) fn on_deadline(&mut self, now: Instant) {
-        if now < self.deadline {
-            return;
-        }
-        self.deadline = Instant::MAX;
-        for (number, call) in &self.open {
-            match call.request_deadline {
-                Some(deadline) if deadline <= now => self.ready.push_back(*number),
-                Some(deadline) => self.deadline = self.deadline.min(deadline.max(now + SECOND)),
-                None => {}
+    /// See [`Protocol::end_calls`](crate::server::protocol::Protocol::end_calls).
+    pub(super) fn end_calls(&mut self, now: Instant, bytes: usize, victims: Victims) -> usize {
+        self.record_progress(now);
+        let open =
+            self.open.values().map(|call| (&call.reply, call.request_bytes(), call.arriving));
+        let streams = open.chain(self.ended.values().map(|reply| (reply, 0, None)));
+        let total_bytes = self.request_bytes + self.signal.unsent();
+        let average_bytes = total_bytes / self.streams().max(1);
+        let mut chosen = Vec::new();
+        for (reply, request_bytes, arriving) in streams {
+            let arrived_at = arriving.map(|(since, _)| since);
+            let is_victim = match victims {
+                Victims::Stalled => {
+                    self.is_unread(now, reply, READING_TIME)
+                        || request_bytes > 0
+                            && arrived_at.is_some_and(|at| at + READING_TIME <= now)
+                }
+                Victims::Large => request_bytes + reply.signal.unsent() >= average_bytes / 2,
+            };
+            if is_victim {
+                chosen.push((arrived_at.max(Some(reply.progress_at)), reply.signal.number));
             }
         }
+        chosen.sort_unstable();
+        let goal = self.held_bytes().saturating_sub(bytes);
+        let mut count = 0;
+        while self.held_bytes() > goal
+            && let Some((_, number)) = chosen.get(count)
+        {
+            self.reset(*number);
+            count += 1;
+        }
+        count
+    }
+
+    /// Schedules the calls whose requests have stalled or wait for a slot. Ends those that do not
+    /// read a large response, and returns whether there were any.
+    pub(super) fn on_deadline(&mut self, now: Instant) -> bool {
+        if now < self.deadline {
+            return false;
+        }
+        self.record_progress(now);
+        let mut next = Instant::MAX;
+        for (number, call) in &self.open {
+            match request_deadline(call) {
+                deadline if deadline <= now || call.needs_slot() => self.ready.push_back(*number),
+                deadline => next = next.min(deadline),
+            }
+        }
+        let replies = self.open.values().map(|call| &call.reply).chain(self.ended.values());
+        let mut unread = Vec::new();
+        for reply in replies.filter(|reply| reply.signal.has_large()) {
+            if self.is_unread(now, reply, STALL_TIMEOUT) {
+                unread.push(reply.signal.number);
+            } else {
+                next = next.min(reply.progress_at + STALL_TIMEOUT);
+            }
+        }
+        self.deadline = next.max(now + SCAN_INTERVAL);
+        for number in &unread {
+            self.reset(*number);
+        }
+        !unread.is_empty()
     }
 
     pub(super) fn method(&self, number: u64) -> Option<Method> {
@@ -411,21 +529,19 @@ impl Calls {
 
     /// Returns whether no call is open, and `h2` holds no response.
     pub(super) fn is_idle(&self) -> bool {
-        self.open.is_empty() && self.signal.unsent() == 0
+        self.open.is_empty() && self.pages.is_empty() && self.signal.unsent() == 0
     }
 
     pub(super) fn held_bytes(&self) -> usize {
-        let overhead = (self.open.len() + self.unsent_trailers) * CALL_OVERHEAD_BYTES;
-        overhead
-            + self.inbox_bytes
-            + self.in_flight_bytes
-            + self.waiter_bytes
-            + self.signal.unsent()
+        // The table in which `h2` keeps the streams never shrinks. It takes about a quarter of the
+        // memory of a call.
+        let overhead = self.streams().max(self.peak_streams / 4) * CALL_OVERHEAD_BYTES;
+        overhead + self.request_bytes + self.signal.unsent()
     }
 
-    /// Counts all calls as cancelled, and returns those that were reported to the service.
+    /// Counts all calls as cancelled, and returns those that the service regards as open.
     pub(super) fn abort(self) -> Vec<u64> {
-        let mut reported = Vec::new();
+        let mut reported = self.cancelled;
         for (number, call) in &self.open {
             self.shared.metrics.end(call.timer, Some(CANCELLED));
             if call.head.is_none() {
@@ -434,4 +550,11 @@ impl Calls {
         }
         reported
     }
+}
+
+/// Returns the time at which a request that makes no further progress loses its share of the upload
+/// limit, or else fails.
+fn request_deadline(call: &Call) -> Instant {
+    let time = if call.upload_bytes > 0 { READING_TIME } else { STALL_TIMEOUT };
+    call.arriving.map_or(Instant::MAX, |(since, _)| since + time)
 }

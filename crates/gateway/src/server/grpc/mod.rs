@@ -1,4 +1,4 @@
-//! gRPC over HTTP/2.
+//! HTTP/2, which carries gRPC, and also JSON and the pages for callers such as curl and proxies.
 //!
 //! The `h2` crate implements HTTP/2. It is written for an async runtime, but its futures are plain
 //! state machines, so this module polls them directly, on two buffers in memory.
@@ -8,6 +8,7 @@ mod bandwidth;
 mod call;
 mod calls;
 mod pipe;
+mod reply;
 mod violations;
 mod wire;
 
@@ -19,25 +20,30 @@ use std::task::{Context, Poll, Waker};
 use bytes::BytesMut;
 use h2::server::{Builder, Connection, Handshake, SendResponse};
 use h2::{Reason, RecvStream};
-use http::StatusCode;
+use http::request::Parts;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Caller, Certified};
 
-use self::authority::AuthorityFilter;
+use self::authority::{AuthorityFilter, connection_window_increment};
 use self::bandwidth::{BANDWIDTH_PING, DelayedPing};
 use self::calls::Calls;
 use self::pipe::{Buffers, CountedBuffer, Pipe};
-use super::limits::{MAX_HEAD_BYTES, MAX_RESETS_PER_SECOND, MAX_STREAMS};
-use super::protocol::{Event, Protocol, Shared};
-use super::routes;
+use self::reply::Reply;
+use super::json::{self, Target};
+use super::limits::MAX_HEAD_BYTES;
+use super::protocol::{Event, Protocol, Shared, Victims};
+use super::{node_connections, routes};
 use crate::api::{Method, Response, Status};
 use crate::call::SharedResponse;
+use crate::shares::Permit;
 
 /// The bytes that a caller may send on one stream before the gateway asks for more.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-/// The same for a connection. If it were smaller, the streams that wait could use it up, and block
-/// the streams that they wait for. `h2` also derives its allowance for small frames from it.
-const CONNECTION_WINDOW_BYTES: u32 = MAX_STREAMS * STREAM_WINDOW_BYTES;
+/// The same for a connection. It is the largest that HTTP/2 allows, because the streams that wait
+/// could use up a smaller one, and block the streams that they wait for.
+const CONNECTION_WINDOW_BYTES: u32 = u32::MAX >> 1;
+/// The bytes of responses that HTTP/2 allows on a connection before the caller asks for more.
+const INITIAL_WINDOW_BYTES: usize = 65_535;
 /// The time that an idle caller gets to acknowledge a GOAWAY frame. Calls that it sent earlier are
 /// still served.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -57,6 +63,9 @@ pub(super) struct GrpcProtocol {
     /// `None` after an error, when all further input is discarded.
     filter: Option<AuthorityFilter>,
     ping: DelayedPing,
+    /// The total bytes of responses that the caller has allowed on the connection. `h2` does not
+    /// report whether a stream waits for this window or for its own.
+    allowed_bytes: usize,
     calls: Calls,
     state: State,
     /// During a shutdown, the next time at which to close the connection if it is idle.
@@ -67,15 +76,18 @@ pub(super) struct GrpcProtocol {
 impl GrpcProtocol {
     pub(super) fn new(shared: Rc<Shared>, caller: Caller, certified: Certified) -> Self {
         let buffers = Rc::default();
-        let handshake = Builder::new()
-            .max_concurrent_streams(
-                shared.max_streams.map_or(MAX_STREAMS, |max| max.min(MAX_STREAMS)),
-            )
+        let mut builder = Builder::new();
+        // A client makes its calls wait at this limit, so memory is protected by errors instead.
+        if let Some(max) = shared.max_streams {
+            builder.max_concurrent_streams(max);
+        }
+        let handshake = builder
             .max_header_list_size(MAX_HEAD_BYTES as u32)
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             // The default of 20 closes the connection of a client that cancels many calls at once.
-            .max_pending_accept_reset_streams(MAX_STREAMS as usize)
+            // All calls are accepted after each read, which limits their number.
+            .max_pending_accept_reset_streams(usize::MAX)
             .handshake(Pipe(Rc::clone(&buffers)));
         let calls = Calls::new(Rc::clone(&shared));
         let state = State::Handshake(Box::new(handshake));
@@ -86,6 +98,7 @@ impl GrpcProtocol {
             buffers,
             filter: Some(AuthorityFilter::new()),
             ping: DelayedPing::default(),
+            allowed_bytes: INITIAL_WINDOW_BYTES,
             calls,
             state,
             close_at: Instant::MAX,
@@ -133,25 +146,62 @@ impl GrpcProtocol {
         &mut self,
         now: Instant,
         request: http::Request<RecvStream>,
-        mut responder: SendResponse<CountedBuffer>,
+        responder: SendResponse<CountedBuffer>,
     ) {
         let (request, body) = request.into_parts();
-        let error = match wire::read_head(now, &request, self.caller, self.certified.clone()) {
+        let reply = self.calls.new_reply(now, responder);
+        if wire::is_grpc(&request) {
+            self.accept_grpc(now, &request, body, reply);
+        } else {
+            self.accept_plain(&request, body, reply);
+        }
+    }
+
+    fn accept_grpc(&mut self, now: Instant, request: &Parts, body: RecvStream, mut reply: Reply) {
+        let head = wire::read_head(now, request, self.caller, self.certified.clone());
+        let error = match head.and_then(|head| self.calls.check_limit(head.method).map(|()| head)) {
             Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => {
                 Status::STOPPED
             }
-            Ok(head) => return self.calls.add(head, body, responder),
+            Ok(head) => return self.calls.add(head, body, reply),
             Err(error) => error,
         };
-        let status = if wire::is_grpc(&request) {
-            StatusCode::OK
-        } else {
-            StatusCode::UNSUPPORTED_MEDIA_TYPE
-        };
-        _ = responder
-            .send_response(wire::response_head(status, wire::trailers(Some(&error))), true);
-        self.calls.unsent_trailers += 1;
-        self.shared.metrics.reject(routes::grpc_method(request.uri.path()).ok(), error.code);
+        reply.send_trailers(Some(&error));
+        self.calls.retire(reply);
+        self.on_rejected(routes::grpc_method(request.uri.path()).ok(), error);
+    }
+
+    /// Accepts a JSON call or a request for a page. Its authority needs no check, because browsers
+    /// use HTTP/2 only with TLS, and then verify the name themselves.
+    fn accept_plain(&mut self, request: &Parts, body: RecvStream, mut reply: Reply) {
+        let head = wire::plain_head(request);
+        // The node serves the live view on a connection of its own. A browser repeats the request.
+        if self.shared.node_connections.is_some() && node_connections::is_for_view(&head) {
+            reply.reset(Reason::HTTP_1_1_REQUIRED);
+            return self.calls.retire(reply);
+        }
+        reply.omits_body = head.method == "HEAD";
+        let target = json::route(&self.shared, &head).and_then(|target| match target {
+            Target::Call(method) => self.calls.check_limit(method).map(|()| target),
+            _ => Ok(target),
+        });
+        match target {
+            Ok(Target::Call(method)) => {
+                let head = json::call_head(method, &head, self.caller, &self.certified);
+                return self.calls.add(head, body, reply);
+            }
+            Ok(Target::Page(page)) => return self.calls.add_page(page, reply),
+            Ok(Target::Rejected(response)) => reply.respond(&response),
+            Err(error) => {
+                reply.respond(&json::response::failure(&error));
+                self.on_rejected(routes::json_method(&head.path).and_then(Result::ok), error);
+            }
+        }
+        self.calls.retire(reply);
+    }
+
+    fn on_rejected(&mut self, method: Option<Method>, error: Status) {
+        self.shared.metrics.reject(method, error.code);
         self.rejection = Some(error.message.into_owned());
     }
 
@@ -171,8 +221,11 @@ impl Protocol for GrpcProtocol {
 
     fn receive(&mut self, now: Instant, bytes: BytesMut) {
         let Some(filter) = &mut self.filter else { return };
-        let result = filter
-            .apply(bytes, &mut self.buffers.borrow_mut().input, |ping| self.ping.hold(now, ping));
+        let result = filter.apply(bytes, &mut self.buffers.borrow_mut().input, |frame| {
+            self.allowed_bytes =
+                self.allowed_bytes.saturating_add(connection_window_increment(frame));
+            self.ping.hold(now, frame)
+        });
         self.drive(now);
         if let Err((reason, description)) = result {
             self.filter = None;
@@ -187,13 +240,8 @@ impl Protocol for GrpcProtocol {
     }
 
     fn next_event(&mut self, now: Instant) -> Option<Event> {
-        let input = self.calls.next_input(now);
-        if input.is_none() && self.calls.is_flooded() {
-            self.rejection =
-                Some(format!("it cancelled more than {MAX_RESETS_PER_SECOND} calls in a second"));
-            self.close(Reason::ENHANCE_YOUR_CALM);
-        }
-        input.map(|(number, input)| Event::Call(number, input))
+        let input = self.calls.next_input(now).map(|(number, input)| Event::Call(number, input));
+        input.or_else(|| self.calls.next_page().map(Event::Page))
     }
 
     fn has_work(&self) -> bool {
@@ -209,6 +257,8 @@ impl Protocol for GrpcProtocol {
         self.drive(now);
         let mut buffers = self.buffers.borrow_mut();
         self.ping.count_output(buffers.output.len());
+        let is_window_used = self.calls.signal.sent_bytes() >= self.allowed_bytes;
+        self.calls.on_output(now, is_window_used || buffers.is_output_full());
         if !buffers.is_output_full() {
             self.calls.unsent_trailers = 0;
         }
@@ -220,11 +270,21 @@ impl Protocol for GrpcProtocol {
     }
 
     fn send(&mut self, call: u64, response: Response) {
-        self.calls.send(call, wire::encode(response));
+        if let Some(call) = self.calls.get_mut(call) {
+            call.send(response, None);
+        }
+    }
+
+    fn send_result(&mut self, call: u64, response: Response, permit: Permit) {
+        if let Some(call) = self.calls.get_mut(call) {
+            call.send(response, Some(permit));
+        }
     }
 
     fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>) {
-        self.calls.send(call, wire::encode_shared(responses));
+        if let Some(call) = self.calls.get_mut(call) {
+            call.send_shared(responses);
+        }
     }
 
     fn finish(&mut self, call: u64, result: Result<(), Status>) {
@@ -239,8 +299,14 @@ impl Protocol for GrpcProtocol {
         self.calls.pause_requests(call, is_paused);
     }
 
-    fn send_page(&mut self, _: kvstore_http::Response) {
-        unreachable!("pages are requested only over HTTP/1.1");
+    fn exempt(&mut self, call: u64) {
+        if let Some(call) = self.calls.get_mut(call) {
+            call.slot = Some(Rc::default());
+        }
+    }
+
+    fn send_page(&mut self, reply: kvstore_http::Response) {
+        self.calls.send_page(&reply);
     }
 
     fn deadline(&self) -> Instant {
@@ -248,7 +314,9 @@ impl Protocol for GrpcProtocol {
     }
 
     fn on_deadline(&mut self, now: Instant) {
-        self.calls.on_deadline(now);
+        if self.calls.on_deadline(now) {
+            self.rejection = Some(routes::unread_response());
+        }
         self.ping.on_deadline(now);
         if now >= self.close_at {
             self.close_at = now + GOAWAY_TIMEOUT;
@@ -287,8 +355,13 @@ impl Protocol for GrpcProtocol {
         self.calls.is_full(call)
     }
 
+    fn end_calls(&mut self, now: Instant, bytes: usize, victims: Victims) -> usize {
+        self.calls.end_calls(now, bytes, victims)
+    }
+
     fn large_progress(&self) -> Option<usize> {
-        self.calls.signal.large_progress()
+        let Calls { signal, blocked_since, .. } = &self.calls;
+        (blocked_since.is_some() && signal.has_large()).then(|| signal.sent_bytes())
     }
 
     fn abort(self: Box<Self>) -> Vec<u64> {

@@ -14,7 +14,7 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::wire::Outgoing;
-use crate::server::limits::CALL_UNSENT_BYTES;
+use crate::server::limits::{CALL_UNSENT_BYTES, PROGRESS_BYTES};
 
 /// The output at which writes block, in bytes. `h2` then stops reading frames that need a reply,
 /// such as pings.
@@ -85,17 +85,27 @@ impl AsyncWrite for Pipe {
 #[derive(Default)]
 pub(super) struct ConnectionSignal {
     woken: Mutex<Vec<u64>>,
+    moved: Mutex<Vec<u64>>,
     unsent: AtomicUsize,
     /// The number of large responses that `h2` holds.
     large: AtomicUsize,
-    large_sent_bytes: AtomicUsize,
+    sent_bytes: AtomicUsize,
 }
 
 impl ConnectionSignal {
-    /// Returns the bytes of large responses that `h2` has sent, or `None` if it holds no such
-    /// response.
-    pub(super) fn large_progress(&self) -> Option<usize> {
-        (self.large.load(Relaxed) > 0).then(|| self.large_sent_bytes.load(Relaxed))
+    /// Returns the bytes of responses that `h2` has sent.
+    pub(super) fn sent_bytes(&self) -> usize {
+        self.sent_bytes.load(Relaxed)
+    }
+
+    /// Returns whether `h2` holds a large response.
+    pub(super) fn has_large(&self) -> bool {
+        self.large.load(Relaxed) > 0
+    }
+
+    /// Returns the numbers of the calls whose responses have begun to wait, or have made progress.
+    pub(super) fn moved(&self) -> MutexGuard<'_, Vec<u64>> {
+        self.moved.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the numbers of the calls that must be polled.
@@ -112,20 +122,37 @@ impl ConnectionSignal {
 
 /// What `h2` reports about one call. It is also the call's waker.
 pub(super) struct CallSignal {
-    number: u64,
+    pub(super) number: u64,
     connection: Arc<ConnectionSignal>,
     unsent: AtomicUsize,
+    /// The number of the call's large responses that `h2` holds.
+    large: AtomicUsize,
 }
 
 impl CallSignal {
     pub(super) fn new(number: u64, connection: &Arc<ConnectionSignal>) -> Arc<Self> {
-        Arc::new(Self { number, connection: Arc::clone(connection), unsent: AtomicUsize::new(0) })
+        let connection = Arc::clone(connection);
+        Arc::new(Self { number, connection, unsent: 0.into(), large: 0.into() })
+    }
+
+    /// Returns the bytes of the call's responses that `h2` holds.
+    pub(super) fn unsent(&self) -> usize {
+        self.unsent.load(Relaxed)
+    }
+
+    /// Returns whether one of those responses is large.
+    pub(super) fn has_large(&self) -> bool {
+        self.large.load(Relaxed) > 0
+    }
+
+    fn report_move(&self) {
+        self.connection.moved().push(self.number);
     }
 
     /// Returns whether the call is below its limit for unsent bytes. It is woken when this becomes
     /// true.
     pub(super) fn has_capacity(&self) -> bool {
-        self.unsent.load(Relaxed) < CALL_UNSENT_BYTES
+        self.unsent() < CALL_UNSENT_BYTES
     }
 }
 
@@ -150,9 +177,12 @@ pub(super) struct CountedBuffer {
 impl CountedBuffer {
     pub(super) fn new(bytes: Outgoing, call: &Arc<CallSignal>) -> Self {
         let cost = bytes.held_bytes() + FRAME_OVERHEAD_BYTES;
-        call.unsent.fetch_add(cost, Relaxed);
+        if call.unsent.fetch_add(cost, Relaxed) == 0 || bytes.is_large() {
+            call.report_move();
+        }
         call.connection.unsent.fetch_add(cost, Relaxed);
         if bytes.is_large() {
+            call.large.fetch_add(1, Relaxed);
             call.connection.large.fetch_add(1, Relaxed);
         }
         Self { bytes, cost, call: Arc::clone(call) }
@@ -165,8 +195,10 @@ impl Drop for CountedBuffer {
         self.call.unsent.fetch_sub(self.cost, Relaxed);
         self.call.connection.unsent.fetch_sub(self.cost, Relaxed);
         if self.bytes.is_large() {
+            self.call.large.fetch_sub(1, Relaxed);
             self.call.connection.large.fetch_sub(1, Relaxed);
         }
+        self.call.report_move();
         if !had_capacity && self.call.has_capacity() {
             self.call.wake_by_ref();
         }
@@ -183,9 +215,11 @@ impl Buf for CountedBuffer {
     }
 
     fn advance(&mut self, count: usize) {
+        let steps_left = self.remaining() / PROGRESS_BYTES;
         self.bytes.advance(count);
-        if self.bytes.is_large() {
-            self.call.connection.large_sent_bytes.fetch_add(count, Relaxed);
+        self.call.connection.sent_bytes.fetch_add(count, Relaxed);
+        if self.remaining() / PROGRESS_BYTES < steps_left {
+            self.call.report_move();
         }
     }
 }

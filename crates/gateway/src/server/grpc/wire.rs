@@ -7,9 +7,10 @@ use std::time::Duration;
 use bytes::{Buf, BufMut, Bytes};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Certified};
+use kvstore_http::{Body, Head, Responder};
 use prost::Message;
 use prost::encoding::message;
 
@@ -18,7 +19,9 @@ use crate::call::{CallHead, Encoding, SharedResponse};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS, RequestLimit};
 use crate::server::pieces::Pieces;
 use crate::server::routes;
+use crate::shares::Permit;
 
+pub(super) const GRPC_CONTENT_TYPE: &str = "application/grpc";
 /// The length of a message's prefix: one byte that says whether it is compressed, and four for its
 /// length.
 pub(super) const PREFIX_BYTES: usize = 5;
@@ -40,10 +43,10 @@ static HAS_LEADER: HeaderName = HeaderName::from_static("hasleader");
 /// Returns whether a request is a gRPC call at all.
 pub(super) fn is_grpc(request: &Parts) -> bool {
     let content_type = request.headers.get(CONTENT_TYPE).map_or(&[][..], HeaderValue::as_bytes);
-    request.method == http::Method::POST && content_type.starts_with(b"application/grpc")
+    request.method == http::Method::POST && content_type.starts_with(GRPC_CONTENT_TYPE.as_bytes())
 }
 
-/// Returns what a call's headers say, or the error with which the call ends.
+/// Returns what a gRPC call's headers say, or the error with which the call ends.
 pub(super) fn read_head(
     now: Instant,
     request: &Parts,
@@ -53,12 +56,6 @@ pub(super) fn read_head(
     let headers = &request.headers;
     if headers.contains_key(ORIGIN) {
         return Err(routes::from_browser());
-    }
-    if !is_grpc(request) {
-        return Err(Status::new(
-            Code::INVALID_ARGUMENT,
-            "HTTP/2 serves only gRPC: use HTTP/1.1 for JSON",
-        ));
     }
     let method = routes::grpc_method(request.uri.path())?;
     if let Some(encoding) = headers.get(&GRPC_ENCODING).filter(|encoding| *encoding != "identity") {
@@ -101,14 +98,25 @@ fn read_timeout(value: &[u8]) -> Option<Duration> {
     Some((unit * str::from_utf8(digits).ok()?.parse::<u32>().ok()?).min(MAX_TIMEOUT))
 }
 
-/// Returns the head of a response. A call that ends without a message has its trailers in
-/// `headers`.
-pub(super) fn response_head(status: StatusCode, mut headers: HeaderMap) -> http::Response<()> {
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-    let mut response = http::Response::new(());
-    *response.status_mut() = status;
-    *response.headers_mut() = headers;
-    response
+/// Returns the head of a request that is not gRPC, in the form that HTTP/1.1 has.
+pub(super) fn plain_head(request: &Parts) -> Head {
+    let header = |(name, value): (&HeaderName, &HeaderValue)| {
+        (name.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned())
+    };
+    Head {
+        method: request.method.as_str().to_owned(),
+        path: request.uri.path().to_owned(),
+        query: request.uri.query().unwrap_or_default().to_owned(),
+        headers: request.headers.iter().map(header).collect(),
+        body: Body::Complete,
+        responder: Responder::LAST,
+        expects_continue: false,
+    }
+}
+
+/// Returns the error for a stream that ends in the middle of a request.
+pub(super) fn truncated() -> Status {
+    Status::new(Code::INTERNAL, "grpc: the stream ended before the request was complete")
 }
 
 /// Returns the trailers of a call that ends with `error`, or successfully.
@@ -137,7 +145,19 @@ pub(super) struct Outgoing {
     remaining: usize,
 }
 
+impl From<Vec<u8>> for Outgoing {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self { remaining: bytes.len(), piece: Cursor::new(bytes), rest: None }
+    }
+}
+
 impl Outgoing {
+    /// Returns a response whose `pieces` have `length` bytes in total.
+    pub(super) fn in_pieces(length: usize, mut pieces: Pieces) -> Self {
+        let piece = Cursor::new(pieces.next().unwrap_or_default());
+        Self { piece, rest: Some(Box::new(pieces)), remaining: length }
+    }
+
     /// Returns whether the response is encoded as it is sent.
     pub(super) fn is_large(&self) -> bool {
         self.rest.is_some()
@@ -172,10 +192,10 @@ impl Buf for Outgoing {
     }
 }
 
-/// Returns a response with its prefix.
-pub(super) fn encode(mut response: Response) -> Outgoing {
+/// Returns a response with its prefix. See [`Pieces::take`] for `permit`.
+pub(super) fn encode(mut response: Response, permit: Option<Permit>) -> Outgoing {
     let length = response.protobuf_len();
-    let rest = Pieces::take(&mut response, Encoding::Grpc).map(Box::new);
+    let rest = Pieces::take(&mut response, Encoding::Grpc, permit).map(Box::new);
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + if rest.is_some() { 0 } else { length });
     put_prefix(length, &mut bytes);
     if rest.is_none() {
@@ -189,7 +209,7 @@ pub(super) fn encode_shared(responses: Vec<SharedResponse>) -> Outgoing {
     // The number of the last field of `WatchResponse`.
     const EVENTS: u32 = 11;
 
-    let mut pieces = Box::<Pieces>::default();
+    let mut pieces = Pieces::default();
     let mut remaining = 0;
     for SharedResponse { head, events } in responses {
         let length = head.encoded_len()
@@ -199,11 +219,7 @@ pub(super) fn encode_shared(responses: Vec<SharedResponse>) -> Outgoing {
         pieces.add_events(events, Some(EVENTS));
         remaining += PREFIX_BYTES + length;
     }
-    Outgoing {
-        piece: Cursor::new(pieces.next().unwrap_or_default()),
-        rest: Some(pieces),
-        remaining,
-    }
+    Outgoing::in_pieces(remaining, pieces)
 }
 
 fn put_prefix(length: usize, bytes: &mut Vec<u8>) {

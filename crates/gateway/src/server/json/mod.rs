@@ -1,6 +1,7 @@
-//! JSON over HTTP/1.1, and the pages. A connection handles one request at a time.
+//! JSON over HTTP/1.1, and the pages. A connection handles one request at a time. HTTP/2
+//! shares the routes and the bodies.
 
-mod response;
+pub(super) mod response;
 mod splitter;
 
 use std::rc::Rc;
@@ -12,9 +13,10 @@ use kvstore_core::types::account::{Caller, Certified};
 use kvstore_http::{Body, Head, Responder, Response as HttpResponse};
 use kvstore_protocol::client::users::Secret;
 
-use self::splitter::Splitter;
+pub(super) use self::splitter::Splitter;
 use super::limits::{
-    CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, REQUEST_TIMEOUT, RequestLimit,
+    CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, PROGRESS_BYTES, RequestLimit,
+    STALL_TIMEOUT,
 };
 use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
@@ -23,12 +25,13 @@ use super::protocol::{Event, Protocol, Shared};
 use super::{node_connections, routes};
 use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallHead, Encoding, Input, SharedResponse};
+use crate::shares::Permit;
 
 /// How often a call that waits because of [`Shared::max_streams`] looks for a free slot.
-const SLOT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+pub(super) const SLOT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a request asks for.
-enum Target {
+pub(super) enum Target {
     Call(Method),
     Page(Page),
     /// Nothing that exists or is allowed. The reply follows the body, so that the connection stays
@@ -76,8 +79,8 @@ pub(super) struct JsonProtocol {
     large_sent_bytes: usize,
     exchange: Option<Exchange>,
     next_number: u64,
-    /// The time by which the request that is arriving must be complete, or at which it looks for a
-    /// slot again.
+    /// The time by which the request that is arriving must make progress, or at which it looks for
+    /// a slot again.
     deadline: Instant,
     /// Whether anything has changed since `next_event` last returned `None`.
     has_work: bool,
@@ -125,7 +128,7 @@ impl JsonProtocol {
             self.is_closed = true;
             return Ok(None);
         }
-        let target = self.route(&head).unwrap_or_else(|error| {
+        let target = route(&self.shared, &head).unwrap_or_else(|error| {
             self.shared
                 .metrics
                 .reject(routes::json_method(&head.path).and_then(Result::ok), error.code);
@@ -133,16 +136,7 @@ impl JsonProtocol {
             Target::Rejected(response::failure(&error))
         });
         let call = match target {
-            Target::Call(method) => Some(CallHead {
-                method,
-                encoding: Encoding::Json,
-                common_name: self.certified.user.clone(),
-                address: None,
-                token: token(&head),
-                caller: self.caller,
-                deadline: None,
-                requires_leader: head.header("grpc-metadata-hasleader") == Some("true"),
-            }),
+            Target::Call(method) => Some(call_head(method, &head, self.caller, &self.certified)),
             _ => None,
         };
         let limit = self.shared.request_limit.json_bytes() as u64;
@@ -174,48 +168,12 @@ impl JsonProtocol {
     fn may_pass_to_node(&self, head: &Head) -> bool {
         node_connections::is_for_view(head)
             && self.output.is_empty()
-            && self.check_host(head).is_ok()
+            && check_host(&self.shared, head).is_ok()
             && self
                 .shared
                 .node_connections
                 .as_ref()
                 .is_some_and(|node| node.check(self.caller.client).is_ok())
-    }
-
-    fn check_host(&self, head: &Head) -> Result<(), Status> {
-        if self.shared.hosts.as_ref().is_some_and(|names| head.check_host(names).is_err()) {
-            let host = routes::shorten(head.header("host").unwrap_or_default());
-            let message = format!(
-                "kvstore: the host {host:?} is not allowed; use an advertised URL, or allow that \
-                 host on the server"
-            );
-            return Err(Status::new(Code::PERMISSION_DENIED, message));
-        }
-        Ok(())
-    }
-
-    fn route(&self, head: &Head) -> Result<Target, Status> {
-        let is_for_view =
-            self.shared.node_connections.is_some() && node_connections::is_for_view(head);
-        if head.header("origin").is_some() && !is_for_view {
-            return Err(routes::from_browser());
-        }
-        self.check_host(head)?;
-        let page = Page::at(head);
-        let rejected = |status| Ok(Target::Rejected(HttpResponse::plain(status)));
-        let method = routes::json_method(&head.path);
-        match (head.method.as_str(), page, method) {
-            ("GET" | "HEAD", Some(page), _) => Ok(Target::Page(page)),
-            ("POST", _, Some(Ok(method)))
-                if method.is_streaming() && self.shared.is_stopping.get() =>
-            {
-                Err(Status::STOPPED)
-            }
-            ("POST", _, Some(method)) => method.map(Target::Call),
-            _ if is_for_view => rejected(503),
-            (_, None, None) => rejected(404),
-            _ => rejected(405),
-        }
     }
 
     /// Returns the next event of the current exchange. The exchange may also end without one.
@@ -225,17 +183,14 @@ impl JsonProtocol {
             self.deadline = Instant::MAX;
             return Ok(None);
         }
-        // Public methods are exempt, so that a caller without credentials cannot occupy the slots.
-        if let Some(max) = self.shared.max_streams
-            && exchange.slot.is_none()
+        if exchange.slot.is_none()
             && let Target::Call(method) = exchange.target
-            && !method.is_public()
         {
-            if Rc::strong_count(&self.shared.json_slots) > max as usize {
+            exchange.slot = self.shared.take_json_slot(method);
+            if exchange.slot.is_none() {
                 self.deadline = now + SLOT_RETRY_INTERVAL;
                 return Ok(None);
             }
-            exchange.slot = Some(Rc::clone(&self.shared.json_slots));
             self.deadline = Instant::MAX;
         }
         if let Target::Call(method) = exchange.target
@@ -250,7 +205,11 @@ impl JsonProtocol {
             }
             return Ok(input.map(|input| Event::Call(number, input)));
         }
+        let steps = exchange.splitter.content.len() / PROGRESS_BYTES;
         if !exchange.read_whole_body(&mut self.input, self.shared.request_limit)? {
+            if exchange.splitter.content.len() / PROGRESS_BYTES > steps {
+                self.deadline = Instant::MAX;
+            }
             return self.await_rest(now).map(|()| None);
         }
         exchange.is_delivered = true;
@@ -269,7 +228,7 @@ impl JsonProtocol {
 
     /// Starts the timeout for an incomplete request. Fails if the request is overdue.
     fn await_rest(&mut self, now: Instant) -> Result<(), Status> {
-        self.deadline = self.deadline.min(now + REQUEST_TIMEOUT);
+        self.deadline = self.deadline.min(now + STALL_TIMEOUT);
         if now < self.deadline { Ok(()) } else { Err(routes::incomplete()) }
     }
 
@@ -284,13 +243,15 @@ impl JsonProtocol {
         if let Some(timer) = timer {
             self.shared.metrics.end(timer, error.map(|error| error.code));
         }
-        // etcd reports a malformed first request of a stream in the form of a unary error.
-        let is_stream = responder.is_streaming
-            || error.is_none_or(|error| error.code != Code::INVALID_ARGUMENT);
+        let is_stream = |method: Method| {
+            error.map_or(method.is_streaming(), |error| {
+                response::ends_as_stream(method, responder.is_streaming, error)
+            })
+        };
         self.is_closed = responder.closes;
         let out = &mut self.output;
         match (target, error, reply) {
-            (Target::Call(method), ..) if method.is_streaming() && is_stream => {
+            (Target::Call(method), ..) if is_stream(method) => {
                 response::end_stream(responder, error, out)
             }
             (Target::Rejected(reply), ..) | (_, None, Some(reply)) => {
@@ -305,6 +266,19 @@ impl JsonProtocol {
         }
         self.deadline = Instant::MAX;
         self.has_work = !self.input.is_empty();
+    }
+
+    /// Queues a response. See [`Pieces::take`] for `permit`.
+    fn queue(&mut self, call: u64, mut response: Response, permit: Option<Permit>) {
+        let Some(exchange) = &mut self.exchange else { return };
+        let Some(method) = exchange.method_of(call) else { return };
+        if method.is_streaming() {
+            response::stream_message(&mut exchange.responder, &response, &mut self.output);
+        } else if let Some(pieces) = Pieces::take(&mut response, Encoding::Json, permit) {
+            exchange.pieces = Some(Box::new(pieces));
+        } else {
+            exchange.reply = Some(response::success(&response));
+        }
     }
 
     /// Returns the exchange of an open call.
@@ -348,9 +322,8 @@ impl Exchange {
         let announced =
             if let Body::Length(left) | Body::Chunk(left) = self.body { left } else { 0 };
         let length = announced.saturating_add(self.splitter.content.len() as u64);
-        // A caller without credentials must not be able to fill the memory budget.
         let limit = match self.target {
-            Target::Call(method) if !method.is_auth() => limit.json_bytes(),
+            Target::Call(method) => max_body_bytes(method, limit),
             _ => MAX_HEAD_BYTES,
         };
         if length > limit as u64 {
@@ -359,18 +332,9 @@ impl Exchange {
         Ok(self.body == Body::Complete)
     }
 
-    /// Decodes a complete body. As in etcd, an empty one means `{}`, and text after the object is
-    /// ignored.
     fn unary_input(&mut self, method: Method) -> Result<Input, Status> {
-        let mut splitter = std::mem::take(&mut self.splitter);
-        self.in_flight_bytes = splitter.content.len();
-        match splitter.next_request(method)? {
-            Some(request) => Ok(Input::Request(request)),
-            None if splitter.content.is_empty() => {
-                splitter::decode(method, b"{}").map(Input::Request)
-            }
-            None => Err(truncated()),
-        }
+        self.in_flight_bytes = self.splitter.content.len();
+        std::mem::take(&mut self.splitter).only_request(method).map(Input::Request)
     }
 
     fn next_stream_input(
@@ -396,6 +360,65 @@ impl Exchange {
     }
 }
 
+fn check_host(shared: &Shared, head: &Head) -> Result<(), Status> {
+    if shared.hosts.as_ref().is_some_and(|names| head.check_host(names).is_err()) {
+        let host = routes::shorten(head.header("host").unwrap_or_default());
+        let message = format!(
+            "kvstore: the host {host:?} is not allowed; use an advertised URL, or allow that \
+                 host on the server"
+        );
+        return Err(Status::new(Code::PERMISSION_DENIED, message));
+    }
+    Ok(())
+}
+
+/// Returns what a request that is not gRPC asks for, or the error with which it is rejected.
+pub(super) fn route(shared: &Shared, head: &Head) -> Result<Target, Status> {
+    let is_for_view = shared.node_connections.is_some() && node_connections::is_for_view(head);
+    if head.header("origin").is_some() && !is_for_view {
+        return Err(routes::from_browser());
+    }
+    check_host(shared, head)?;
+    let page = Page::at(head);
+    let rejected = |status| Ok(Target::Rejected(HttpResponse::plain(status)));
+    let method = routes::json_method(&head.path);
+    match (head.method.as_str(), page, method) {
+        ("GET" | "HEAD", Some(page), _) => Ok(Target::Page(page)),
+        ("POST", _, Some(Ok(method))) if method.is_streaming() && shared.is_stopping.get() => {
+            Err(Status::STOPPED)
+        }
+        ("POST", _, Some(method)) => method.map(Target::Call),
+        _ if is_for_view => rejected(503),
+        (_, None, None) => rejected(404),
+        _ => rejected(405),
+    }
+}
+
+/// Returns what the headers of a JSON call say.
+pub(super) fn call_head(
+    method: Method,
+    head: &Head,
+    caller: Caller,
+    certified: &Certified,
+) -> CallHead {
+    CallHead {
+        method,
+        encoding: Encoding::Json,
+        common_name: certified.user.clone(),
+        address: None,
+        token: token(head),
+        caller,
+        deadline: None,
+        requires_leader: head.header("grpc-metadata-hasleader") == Some("true"),
+    }
+}
+
+/// Returns the largest body of a unary call, in bytes. A caller without credentials must not be
+/// able to fill the memory budget.
+pub(super) fn max_body_bytes(method: Method, limit: RequestLimit) -> usize {
+    if method.is_auth() { MAX_HEAD_BYTES } else { limit.json_bytes() }
+}
+
 /// Returns the token in the first header that can carry one.
 fn token(head: &Head) -> Option<Secret> {
     let (_, value) = head
@@ -405,7 +428,8 @@ fn token(head: &Head) -> Option<Secret> {
     Some(routes::token(value.as_bytes()))
 }
 
-fn truncated() -> Status {
+/// Returns the error for a body that ends in the middle of an object.
+pub(super) fn truncated() -> Status {
     Status::new(Code::INVALID_ARGUMENT, "unexpected EOF")
 }
 
@@ -489,16 +513,12 @@ impl Protocol for JsonProtocol {
         self.exchange.as_ref()?.method_of(call)
     }
 
-    fn send(&mut self, call: u64, mut response: Response) {
-        let Some(exchange) = &mut self.exchange else { return };
-        let Some(method) = exchange.method_of(call) else { return };
-        if method.is_streaming() {
-            response::stream_message(&mut exchange.responder, &response, &mut self.output);
-        } else if let Some(pieces) = Pieces::take(&mut response, Encoding::Json) {
-            exchange.pieces = Some(Box::new(pieces));
-        } else {
-            exchange.reply = Some(response::success(&response));
-        }
+    fn send(&mut self, call: u64, response: Response) {
+        self.queue(call, response, None);
+    }
+
+    fn send_result(&mut self, call: u64, response: Response, permit: Permit) {
+        self.queue(call, response, Some(permit));
     }
 
     fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>) {

@@ -3,9 +3,11 @@
 use kvstore_http::{Responder, Response as HttpResponse};
 use serde::Serialize;
 
-use crate::api::{Event, Response, Status, WatchResponse};
+use crate::api::{Code, Event, Method, Response, Status, WatchResponse};
 use crate::call::SharedResponse;
-use crate::server::pieces::Pieces;
+use crate::server::pieces::{Pieces, event_len};
+
+pub(in crate::server) const CONTENT_TYPE: &str = "application/json";
 
 /// One message of a stream.
 #[derive(Serialize)]
@@ -13,19 +15,34 @@ struct Message<'a> {
     result: &'a Response,
 }
 
+/// Returns a responder that writes neither a head nor chunks. HTTP/2 has its own frames for those.
+pub(in crate::server) fn body_only() -> Responder {
+    Responder { is_streaming: true, ..Responder::LAST }
+}
+
+/// Returns whether `error` is the last message of a stream, rather than a [`failure`]. etcd reports
+/// a malformed first request of a stream in the form of a unary error.
+pub(in crate::server) fn ends_as_stream(method: Method, has_begun: bool, error: &Status) -> bool {
+    method.is_streaming() && (has_begun || error.code != Code::INVALID_ARGUMENT)
+}
+
 /// Writes the head of a JSON body of unknown length, unless it has been written.
-pub(super) fn begin_stream(responder: &mut Responder, status: u16, out: &mut Vec<u8>) {
-    responder.begin_stream(status, "application/json", &[], out);
+pub(in crate::server) fn begin_stream(responder: &mut Responder, status: u16, out: &mut Vec<u8>) {
+    responder.begin_stream(status, CONTENT_TYPE, &[], out);
 }
 
 /// Writes one message of a stream.
-pub(super) fn stream_message(responder: &mut Responder, response: &Response, out: &mut Vec<u8>) {
+pub(in crate::server) fn stream_message(
+    responder: &mut Responder,
+    response: &Response,
+    out: &mut Vec<u8>,
+) {
     begin_stream(responder, 200, out);
     chunk(*responder, to_json(&Message { result: response }), out);
 }
 
 /// Like [`stream_message`], but leaves the events to be encoded by `pieces`.
-pub(super) fn shared_message(
+pub(in crate::server) fn shared_message(
     responder: &mut Responder,
     response: SharedResponse,
     pieces: &mut Pieces,
@@ -37,7 +54,7 @@ pub(super) fn shared_message(
         result: &WatchResponse { events: vec![Event::default()], ..head }.into(),
     });
     start.truncate(start.len() - "{}]}}".len());
-    let with_commas: usize = events.clone().map(|event| json_len(event) + 1).sum();
+    let with_commas: usize = events.clone().map(|event| event_len(event) + 1).sum();
     begin_stream(responder, 200, &mut pieces.tail);
     responder.begin_part(start.len() + with_commas - 1 + END.len(), &mut pieces.tail);
     pieces.tail.append(&mut start);
@@ -47,7 +64,11 @@ pub(super) fn shared_message(
 }
 
 /// Ends a stream, with a last message for the error if there is one.
-pub(super) fn end_stream(mut responder: Responder, error: Option<&Status>, out: &mut Vec<u8>) {
+pub(in crate::server) fn end_stream(
+    mut responder: Responder,
+    error: Option<&Status>,
+    out: &mut Vec<u8>,
+) {
     let status = error.map_or(200, |error| error.code.http_status());
     begin_stream(&mut responder, status, out);
     if let Some(Status { code, message }) = error {
@@ -68,30 +89,18 @@ fn chunk(responder: Responder, mut message: Vec<u8>, out: &mut Vec<u8>) {
 }
 
 /// Returns the reply to a unary call that succeeded.
-pub(super) fn success(response: &Response) -> HttpResponse {
+pub(in crate::server) fn success(response: &Response) -> HttpResponse {
     HttpResponse::json(200, to_json(response))
 }
 
 /// Returns the reply to a call that failed. Patroni 3.0 reads `error`, and newer clients read
 /// `message`.
-pub(super) fn failure(Status { code, message }: &Status) -> HttpResponse {
+pub(in crate::server) fn failure(Status { code, message }: &Status) -> HttpResponse {
     let message = quote(message);
     HttpResponse::json(
         code.http_status(),
         format!(r#"{{"error":{message},"code":{},"message":{message}}}"#, code.0),
     )
-}
-
-/// Returns the length of the JSON form of `event`, without encoding its values.
-fn json_len(mut event: Event) -> usize {
-    let mut omitted = 0;
-    for pair in [&mut event.kv, &mut event.prev_kv].into_iter().flatten() {
-        // Base64 has 4 characters for each 3 bytes. The first group stays, because an empty value
-        // has no field.
-        omitted += 4 * pair.value.len().div_ceil(3).saturating_sub(1);
-        pair.value.truncate(3);
-    }
-    to_json(&event).len() + omitted
 }
 
 fn to_json(message: &impl Serialize) -> Vec<u8> {

@@ -9,9 +9,9 @@ use crate::server::routes;
 /// Finds the end of each object in a body that arrives in pieces. It looks at each byte once, and
 /// checks an object's size before anything is allocated for its contents.
 #[derive(Default)]
-pub(super) struct Splitter {
+pub(in crate::server) struct Splitter {
     /// The content of the body that has not been decoded.
-    pub(super) content: BytesMut,
+    pub(in crate::server) content: BytesMut,
     /// The length of the prefix of `content` that the remaining fields describe.
     scanned: usize,
     depth: usize,
@@ -23,7 +23,10 @@ pub(super) struct Splitter {
 impl Splitter {
     /// Takes and decodes the next request, or returns `None` if it is incomplete. `content` is then
     /// empty unless a request has begun.
-    pub(super) fn next_request(&mut self, method: Method) -> Result<Option<Request>, Status> {
+    pub(in crate::server) fn next_request(
+        &mut self,
+        method: Method,
+    ) -> Result<Option<Request>, Status> {
         if self.scanned == 0 {
             self.content.advance(self.content.len() - self.content.trim_ascii_start().len());
             if let Some(first) = self.content.first().filter(|first| **first != b'{') {
@@ -58,6 +61,16 @@ impl Splitter {
         decode(method, &object).map(Some)
     }
 
+    /// Decodes the complete body of a unary call. As in etcd, an empty one means `{}`, and text
+    /// after the object is ignored.
+    pub(in crate::server) fn only_request(&mut self, method: Method) -> Result<Request, Status> {
+        match self.next_request(method)? {
+            Some(request) => Ok(request),
+            None if self.content.is_empty() => decode(method, b"{}"),
+            None => Err(super::truncated()),
+        }
+    }
+
     /// Scans to the end of the object or of the content, and returns whether the object is
     /// complete.
     fn scan(&mut self) -> bool {
@@ -86,7 +99,7 @@ impl Splitter {
 }
 
 /// Decodes one JSON object.
-pub(super) fn decode(method: Method, object: &[u8]) -> Result<Request, Status> {
+fn decode(method: Method, object: &[u8]) -> Result<Request, Status> {
     // The error can quote a string from the request, which may be megabytes long.
     method.decode_json(object).map_err(|error| {
         Status::new(Code::INVALID_ARGUMENT, routes::shorten(&error.to_string()).to_owned())

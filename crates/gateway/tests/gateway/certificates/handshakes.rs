@@ -1,5 +1,7 @@
-//! Runs handshakes in memory, with a client that may misbehave.
+//! Runs handshakes with a client that may misbehave or be slow, mostly in memory.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::sync::Arc;
 
 use anyhow::Result;
@@ -14,8 +16,10 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{
     ClientConfig, ClientConnection, HandshakeKind, RootCertStore, SupportedProtocolVersion,
 };
+use testkit::setup;
 
-use super::Files;
+use super::{Files, get, words};
+use crate::harness::Gateway;
 
 const VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS12, &TLS13];
 
@@ -136,4 +140,53 @@ fn common_name_is_a_user_only_with_client_cert_auth_but_always_has_its_own_share
     );
     assert_eq!(call("", "alice")?, (None, None));
     Ok(())
+}
+
+/// Returns a connection that has sent the header of a handshake record, but not the record.
+fn stall(gateway: &Gateway) -> Result<TcpStream> {
+    let mut socket = TcpStream::connect(("127.0.0.1", gateway.port()))?;
+    socket.write_all(&[0x16, 3, 1, 2, 0])?;
+    Ok(socket)
+}
+
+#[test]
+fn first_of_1500_slow_handshakes_completes_and_an_abandoned_one_is_logged() -> Result<()> {
+    kvstore_net::raise_descriptor_limit();
+    let files = Files::new();
+    let cluster = setup::bootstrapped(1)?;
+    let options = files.options("--cert-file @sec1.crt --key-file @sec1.key");
+    let mut gateway = Gateway::start_with(&cluster, &words(&options))?;
+    let begin = || -> Result<_> {
+        let config = files.config(&TLS13, "alice", "alice")?;
+        let mut client = ClientConnection::new(config, "127.0.0.1".try_into()?)?;
+        let mut socket = TcpStream::connect(("127.0.0.1", gateway.port()))?;
+        client.write_tls(&mut socket)?;
+        client.read_tls(&mut socket)?;
+        client.process_new_packets()?;
+        Ok(rustls::StreamOwned::new(client, socket))
+    };
+    let mut first = begin()?;
+    let _others = (1..1_500).map(|_| stall(&gateway)).collect::<Result<Vec<_>>>()?;
+    drop(begin()?);
+    gateway.wait_for_log("its connection ended during the TLS handshake")?;
+
+    first.write_all(b"GET /livez HTTP/1.0\r\n\r\n")?;
+    let mut status = [0; 12];
+    first.read_exact(&mut status)?;
+    assert_eq!(&status, b"HTTP/1.1 200");
+    Ok(())
+}
+
+#[test]
+fn stalled_handshakes_do_not_block_other_callers() -> Result<()> {
+    let files = Files::new();
+    let cluster = setup::bootstrapped(1)?;
+    let options = files.options("--cert-file @sec1.crt --key-file @sec1.key --limit connections=8");
+    let mut gateway = Gateway::start_with(&cluster, &words(&options))?;
+    let mut earlier = files.client(&gateway, None)?;
+    get(&mut earlier)?;
+    let _stalled = (0..20).map(|_| stall(&gateway)).collect::<Result<Vec<_>>>()?;
+    gateway.wait_for_log("the oldest of too many connections")?;
+    get(&mut files.client(&gateway, None)?)?;
+    Ok(get(&mut earlier)?)
 }

@@ -292,3 +292,45 @@ fn unusable_file_stops_the_start_with_one_line() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn caller_that_offers_both_protocols_gets_http2_with_the_same_json_and_pages() -> Result<()> {
+    require_program("curl");
+    let files = Files::new();
+    let cluster = setup::bootstrapped(1)?;
+    let options = files.options("--cert-file @sec1.crt --key-file @sec1.key");
+    let gateway = Gateway::start_with(&cluster, &words(&options))?;
+    let curl = |version: &str, request: &str, body: &str| -> Result<String> {
+        let mut command = Command::new("curl");
+        command
+            .args(["-sk", "-m60", "--noproxy", "*", "-w", " %{http_code} %{http_version}"])
+            .arg(version);
+        command.args(format!("https://127.0.0.1:{}{request}", gateway.port()).split(' '));
+        fs::write(files.path("body"), body)?;
+        let output = command.current_dir(files.0.path()).output()?;
+        Ok(String::from_utf8(output.stdout)?)
+    };
+    // Together, these pairs are encoded in pieces.
+    for key in ["YQ==", "Yg==", "Yw==", "ZA==", "ZQ=="] {
+        let put = format!(r#"{{"key":"{key}","value":"{}"}}"#, "A".repeat(1_200_000));
+        assert!(curl("--http2", "/v3/kv/put -d@body", &put)?.ends_with(" 200 2"));
+    }
+    for (request, body, status) in [
+        ("/version", "", 200),
+        ("/health", "", 200),
+        ("/metrics -o /dev/null", "", 200),
+        ("/livez -I -o /dev/null", "", 200),
+        ("/nothing", "", 404),
+        ("/v3/kv/range -d@body", r#"{"key":"YQ==","range_end":"eg=="}"#, 200),
+        ("/v3/kv/put -d@body", "", 400),
+        ("/v3/kv/put -d@body", "{", 400),
+        ("/v3/kv/put -d@body -HOrigin:null", "{}", 403),
+        ("/v3/lease/keepalive -d@body", r#"{"ID":1} {"ID":1}"#, 200),
+        ("/v3/watch -d@body", "[", 400),
+    ] {
+        let expected = curl("--http1.1", request, body)?;
+        let expected = expected.strip_suffix(&format!("{status} 1.1")).expect(request);
+        assert!(curl("--http2", request, body)? == format!("{expected}{status} 2"), "{request}");
+    }
+    Ok(())
+}

@@ -169,7 +169,6 @@ fn the_reason_for_rejecting_a_stream_or_a_connection_is_reported() {
     for (bytes, reason, is_closed) in [
         (headers(END_HEADERS, &[post, root]), "missing scheme", false),
         (headers(END_HEADERS, &[post, http, 0x04, 2, b'/', b' ']), "malformed path", false),
-        (headers(END_HEADERS, &[post, http, root]), "serves only gRPC", false),
         (headers(END_HEADERS, &[0x80 | 62]), "InvalidTableIndex", true),
         (headers(END_HEADERS, &[0xff, 63]), "invalid HPACK", true),
         (headers(END_HEADERS, &[0x41, 2, b'a']), "invalid HPACK", true),

@@ -1,12 +1,16 @@
 //! HTTP/2 callers that flood, stall or never read, and the real clients that resemble them.
 
-use kv_gateway::api::{Event, PutRequest, Status, WatchResponse};
+use std::rc::Rc;
+
+use kv_gateway::api::{Event, PutRequest, WatchResponse};
 use kv_gateway::api::{
     KeyValue, LeaseResponse, Method, PutResponse, RangeRequest, RangeResponse, RangeStreamRequest,
     Response,
 };
 use kv_gateway::call::Input;
 use kv_gateway::server::limits::*;
+use kv_gateway::server::protocol::{Shared, Victims};
+use kv_gateway::shares::{Limit, Limits};
 use kvstore_core::time::{Duration, Instant};
 use prost::Message;
 
@@ -14,7 +18,6 @@ use super::frames::*;
 use super::wire::Wire;
 
 const MIB: usize = 1 << 20;
-const ENHANCE_YOUR_CALM: u8 = 11;
 /// The payload of the pings with which grpc-go estimates bandwidth.
 const GO_PING_PAYLOAD: [u8; 8] = [2, 4, 16, 16, 9, 14, 7, 7];
 
@@ -28,6 +31,18 @@ fn range_response(value_bytes: usize) -> Response {
 
 fn gets(ids: impl Iterator<Item = u32>) -> Vec<u8> {
     ids.flat_map(|stream| call(stream, &RangeRequest::default())).collect()
+}
+
+/// Returns a connection whose own window is never used up, as that of a proxy.
+fn proxy() -> Wire {
+    let mut wire = Wire::http2();
+    wire.write(&window_update(0, 1 << 30));
+    wire
+}
+
+/// Returns the streams that have a frame of this kind in the next output.
+fn streams_with(kind: u8, wire: &mut Wire) -> Vec<u32> {
+    parse(&wire.read()).iter().filter(|frame| frame.0 == kind).map(|frame| frame.1).collect()
 }
 
 /// Responds to requests until no more are delivered, and returns their number.
@@ -78,11 +93,11 @@ fn a_bandwidth_ping_is_acknowledged_after_100_ms_or_a_large_response_and_others_
     assert_eq!(respond(wire, 3, 20_000), 1);
 
     // The ping becomes due while another frame is incomplete, and must not be inserted into that.
-    let update = window_update(0, 1);
-    wire.write(&[&ping, &update[..10]].concat());
+    let unknown = frame(0xfe, 0, 0, &[0; 4]);
+    wire.write(&[&ping, &unknown[..10]].concat());
     wire.wait(Duration::from_millis(100));
     assert_eq!((acknowledgements(wire), wire.protocol.deadline()), (0, Instant::MAX));
-    wire.write(&update[10..]);
+    wire.write(&unknown[10..]);
     assert_eq!(acknowledgements(wire), 1);
     assert!(!wire.protocol.is_closed());
 }
@@ -117,45 +132,42 @@ fn provoking_resets_closes_the_connection() {
     assert!(wire.protocol.is_closed());
 }
 
-/// Opens and resets more calls than are allowed in a second, 500 at a time. Returns the server's
-/// output.
-fn cancel_many(wire: &mut Wire, pause: Duration) -> Vec<u8> {
-    let mut output = Vec::new();
-    for batch in streams(MAX_RESETS_PER_SECOND + 1_000).collect::<Vec<_>>().chunks(500) {
-        wire.write(
-            &batch
-                .iter()
-                .flat_map(|id| [open(*id, Method::Watch), reset(*id)])
-                .flatten()
-                .collect::<Vec<_>>(),
-        );
-        output.extend(wire.read());
-        wire.wait(pause);
+#[test]
+fn a_proxy_may_open_and_cancel_thousands_of_calls_in_an_instant() {
+    let mut wire = Wire::http2();
+    for first in [0, 4_000, 8_000] {
+        let ids = || streams(first + 4_000).skip(first as usize);
+        wire.write(&ids().flat_map(|id| open(id, Method::Watch)).collect::<Vec<_>>());
+        wire.write(&ids().flat_map(reset).collect::<Vec<_>>());
     }
-    output
+    assert_eq!(parse(&wire.read()), []);
+    assert_eq!(wire.count(|input| matches!(input, Input::Cancelled)), 12_000);
+    assert!(wire.protocol.is_idle() && !wire.protocol.is_closed());
 }
 
 #[test]
-fn rapid_resets_close_the_connection_but_bursts_of_cancellations_do_not() {
-    let mut wire = Wire::http2();
-    let output = cancel_many(&mut wire, Duration::ZERO);
-    assert!(wire.protocol.is_closed());
-    assert!(matches!(parse(&output).last(), Some((GOAWAY, 0, [.., ENHANCE_YOUR_CALM]))));
-
-    let mut wire = Wire::http2();
-    cancel_many(&mut wire, Duration::from_millis(100));
-    assert!(!wire.protocol.is_closed());
-    assert_eq!(wire.protocol.held_bytes(), 0);
+fn clients_wait_for_a_stream_only_if_the_operator_has_set_a_limit() {
+    const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
+    for max_streams in [None, Some(100_000)] {
+        let shared = Rc::new(Shared { max_streams, ..Shared::default() });
+        let output = Wire::with_shared(&preface(), &shared).read();
+        let mut settings = parse(&output)[0].2.chunks(6);
+        let value = settings.find_map(|setting| setting.strip_prefix(&MAX_CONCURRENT_STREAMS));
+        assert_eq!(value.map(|value| u32::from_be_bytes(value.try_into().unwrap())), max_streams);
+    }
 }
 
 #[test]
-fn streams_above_the_limit_are_rejected() {
-    let mut wire = Wire::http2();
-    wire.write(
-        &streams(MAX_STREAMS + 10).flat_map(|id| open(id, Method::Watch)).collect::<Vec<_>>(),
-    );
-    assert_eq!(parse(&wire.read()).iter().filter(|frame| frame.0 == RST_STREAM).count(), 10);
-    assert_eq!(wire.inputs.len(), MAX_STREAMS as usize);
+fn streams_beyond_the_memory_of_a_connection_fail_and_leave_space_for_unary_calls() {
+    let limits = Limits::default().with_settings(["buffer-bytes=1000000"]).unwrap();
+    let max = max_streams(limits.get(Limit::BufferBytes)) as u32 / 2;
+    let mut wire = Wire::with_shared(&preface(), &Rc::new(Shared { limits, ..Shared::default() }));
+    wire.write(&streams(max + 1).flat_map(|id| open(id, Method::Watch)).collect::<Vec<_>>());
+    assert_eq!(streams_with(HEADERS, &mut wire), [2 * max + 1]);
+    assert!(wire.protocol.take_rejection().unwrap().contains("limit buffer-bytes=1000000"));
+    assert_eq!(wire.inputs.len(), max as usize);
+    wire.write(&call(2 * max + 3, &RangeRequest::default()));
+    assert_eq!(wire.take_requests().len(), 1);
 }
 
 #[test]
@@ -172,10 +184,10 @@ fn a_burst_of_small_messages_waits_while_the_call_is_paused() {
 }
 
 #[test]
-fn unread_responses_hold_back_other_calls_but_not_keep_alives() {
+fn a_congested_connection_holds_back_other_results_but_not_keep_alives() {
     let mut wire = Wire::http2();
     wire.write(&gets(streams(2_000)));
-    assert_eq!(wire.take_requests().len(), MAX_CALLS_IN_FLIGHT);
+    assert_eq!(wire.take_requests().len(), 2_000);
     let response = range_response(3 * MIB / 2);
     for call in 0..10 {
         assert_eq!(wire.protocol.has_capacity(call), call < 6);
@@ -197,10 +209,6 @@ fn unread_responses_hold_back_other_calls_but_not_keep_alives() {
     wire.write(&streams(6).flat_map(reset).collect::<Vec<_>>());
     wire.read();
     assert_eq!(wire.count(|input| matches!(input, Input::Writable)), 4);
-    (6..MAX_CALLS_IN_FLIGHT as u64)
-        .for_each(|call| wire.protocol.finish(call, Err(Status::TIMED_OUT)));
-    wire.read();
-    assert_eq!(respond_to_all(&mut wire, &range_response(0)), 2_000 - MAX_CALLS_IN_FLIGHT);
 }
 
 #[test]
@@ -234,25 +242,99 @@ fn watches_that_wait_for_their_connection_are_all_resumed() {
 }
 
 #[test]
-fn unread_range_streams_leave_capacity_for_the_other_calls_of_their_connection() {
-    let mut wire = Wire::http2();
-    wire.write(
-        &streams(10).flat_map(|id| call(id, &RangeStreamRequest::default())).collect::<Vec<_>>(),
-    );
-    for (number, _) in wire.take_requests() {
-        if wire.protocol.has_capacity(number) {
+fn unread_streams_of_any_method_hold_back_no_other_call() {
+    for method in [Method::Watch, Method::Range, Method::RangeStream, Method::Snapshot] {
+        let mut wire = proxy();
+        for (number, id) in (0..).zip(streams(40)) {
+            wire.write(&open(id, method));
+            assert!(wire.protocol.has_capacity(number), "{method:?} {number}");
             wire.protocol.send(number, range_response(MIB));
+            assert!(wire.protocol.is_full(number));
+            if method == Method::Range {
+                wire.protocol.finish(number, Ok(()));
+            }
+            wire.read();
         }
-        assert_eq!(wire.protocol.is_full(number), number < 4);
+        wire.write(&call(81, &RangeStreamRequest::default()));
+        assert!(wire.take_requests().len() == 1 && wire.protocol.has_capacity(40));
+        wire.protocol.send(40, range_response(0));
+        assert_eq!(streams_with(DATA, &mut wire), [81]);
     }
-    wire.read();
-    wire.write(&call(21, &RangeRequest::default()));
-    assert_eq!(wire.take_requests().len(), 1);
-    assert!(wire.protocol.has_capacity(10) && !wire.protocol.has_work());
+}
 
-    wire.write(&reset(1));
+#[test]
+fn memory_is_freed_by_resetting_the_streams_that_are_not_read() {
+    let mut wire = proxy();
+    // The first two are read, or have nothing to read. The last has ended, but was not read.
+    wire.write(&[1, 3, 5].map(|id| open(id, Method::Watch)).concat());
+    wire.write(&call(7, &RangeRequest::default()));
+    for number in [0, 2, 3] {
+        wire.protocol.send(number, range_response(MIB));
+    }
+    wire.protocol.finish(3, Ok(()));
     wire.read();
-    assert_eq!(wire.count(|input| matches!(input, Input::Writable)), 6);
+    wire.inputs.clear();
+    assert_eq!(wire.protocol.end_calls(wire.now, usize::MAX, Victims::Stalled), 0);
+
+    wire.wait(READING_TIME);
+    wire.write(&window_update(1, PROGRESS_BYTES as u32));
+    wire.read();
+    assert_eq!(wire.protocol.end_calls(wire.now, 1, Victims::Large), 1);
+    assert_eq!(wire.protocol.end_calls(wire.now, usize::MAX, Victims::Stalled), 1);
+    assert_eq!(streams_with(RST_STREAM, &mut wire), [5, 7]);
+    assert!(matches!(wire.inputs[..], [(2, Input::Cancelled)]));
+    assert!(wire.protocol.held_bytes() < 2 * MIB);
+    assert_eq!(wire.protocol.abort(), [0, 1]);
+}
+
+#[test]
+fn streams_that_wait_for_the_window_of_their_connection_are_not_stalled() {
+    let mut wire = Wire::http2();
+    wire.write(&gets(streams(3)));
+    respond_to_all(&mut wire, &range_response(MIB));
+    wire.wait(READING_TIME);
+    assert_eq!(wire.protocol.end_calls(wire.now, usize::MAX, Victims::Stalled), 0);
+}
+
+#[test]
+fn a_large_response_that_is_not_read_ends_only_its_own_call() {
+    let mut wire = proxy();
+    wire.write(&gets(streams(2)));
+    respond_to_all(&mut wire, &range_response(5 * MIB));
+    let mut reset = Vec::new();
+    for _ in 0..4 {
+        wire.wait(STALL_TIMEOUT / 2);
+        wire.write(&window_update(3, PROGRESS_BYTES as u32));
+        reset.push(streams_with(RST_STREAM, &mut wire));
+        assert_eq!(wire.protocol.large_progress(), None, "the connection is not at fault");
+    }
+    assert_eq!(reset, [vec![], vec![1], vec![], vec![]]);
+    assert!(wire.protocol.take_rejection().unwrap().contains("large response"));
+}
+
+#[test]
+fn a_slow_request_arrives_however_long_it_takes() {
+    let put = PutRequest { value: vec![0; MIB / 2].into(), ..PutRequest::default() };
+    let mut wire = Wire::http2();
+    wire.write(&open(1, Method::Put));
+    for piece in prefixed(&put.encode_to_vec()).chunks(16 << 10) {
+        wire.wait(STALL_TIMEOUT / 5);
+        wire.write(&frame(DATA, 0, 1, piece));
+        wire.read();
+    }
+    assert_eq!(wire.take_requests().len(), 1);
+}
+
+#[test]
+fn frozen_uploads_give_up_their_turn() {
+    let mut wire = Wire::http2();
+    let start = [prefix(MIB), vec![0; 16_000]].concat();
+    for id in streams(3) {
+        wire.write(&[open(id, Method::Put), frame(DATA, 0, id, &start).repeat(3)].concat());
+    }
+    assert_eq!(streams_with(WINDOW_UPDATE, &mut wire), [1, 3]);
+    wire.wait(READING_TIME);
+    assert_eq!(streams_with(WINDOW_UPDATE, &mut wire), [5]);
 }
 
 #[test]
@@ -274,7 +356,7 @@ fn many_large_puts_take_turns_and_all_arrive() {
             }
         }
         assert!(sent > 0, "the uploads are deadlocked");
-        assert!(wire.protocol.held_bytes() < CONNECTION_UPLOAD_BYTES + 4 * MIB);
+        assert!(wire.protocol.held_bytes() < 8 * MIB);
         for (call, _) in wire.take_requests() {
             wire.protocol.send(call, PutResponse::default().into());
             wire.protocol.finish(call, Ok(()));
@@ -302,7 +384,7 @@ fn incomplete_requests_time_out_but_idle_streams_do_not() {
         .concat(),
     );
     wire.write(&[frame(DATA, 0, 3, &prefix(MIB)), frame(DATA, 0, 5, &prefix(10))].concat());
-    wire.wait(REQUEST_TIMEOUT - Duration::from_secs(1));
+    wire.wait(STALL_TIMEOUT - Duration::from_secs(1));
     wire.write(&frame(DATA, 0, 3, b"a byte does not renew the timeout"));
     assert_eq!(wire.count(|input| matches!(input, Input::Cancelled)), 0);
     wire.wait(Duration::from_secs(1));

@@ -33,10 +33,17 @@ pub(super) fn streams(count: u32) -> impl Iterator<Item = u32> {
 
 /// Returns the headers of a call, as HPACK literals.
 pub(super) fn header_block(method: Method) -> Vec<u8> {
-    let path = method.grpc_path();
-    let grpc = "application/grpc";
+    post_block(method.grpc_path(), "application/grpc")
+}
+
+/// Opens a stream for a JSON call to `path`.
+pub(super) fn open_json(stream: u32, path: &str) -> Vec<u8> {
+    frame(HEADERS, END_HEADERS, stream, &post_block(path, "application/json"))
+}
+
+fn post_block(path: &str, content_type: &str) -> Vec<u8> {
     let headers =
-        [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", grpc)];
+        [(":method", "POST"), (":scheme", "http"), (":path", path), ("content-type", content_type)];
     let literal = |(name, value): (&str, &str)| {
         [&[0, name.len() as u8], name.as_bytes(), &[value.len() as u8], value.as_bytes()].concat()
     };

@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use kv_gateway::api::{Method, PutResponse, Request};
 use kv_gateway::call::Input;
-use kv_gateway::server::limits::REQUEST_TIMEOUT;
+use kv_gateway::server::limits::STALL_TIMEOUT;
 use kv_gateway::server::protocol::{self, Event, HTTP2_PREFACE, Protocol};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
@@ -52,7 +52,7 @@ fn run(bytes: &[u8], piece_bytes: usize) -> Vec<Request> {
         service.protocol.receive(Instant::ZERO, piece.into());
         service.settle(Instant::ZERO);
     }
-    let later = Instant::ZERO + REQUEST_TIMEOUT;
+    let later = Instant::ZERO + STALL_TIMEOUT;
     service.protocol.on_deadline(later);
     service.settle(later);
     assert!(

@@ -150,7 +150,6 @@ fn bad_headers_are_rejected() {
             ("grpc-encoding", "gzip"),
             "12 grpc: Decompressor is not installed for grpc-encoding \"gzip\"",
         ),
-        (("content-type", "application/json"), "3 HTTP/2 serves only gRPC"),
         (
             ("origin", "http://example.com"),
             "7 kvstore: requests that have an Origin header are rejected",

@@ -7,9 +7,10 @@ use kv_gateway::api::{
     KeyValue, PutResponse, RangeResponse, Request, ResponseHeader, Status, WatchResponse,
 };
 use kv_gateway::call::Input;
-use kv_gateway::server::limits::{CALL_UNSENT_BYTES, REQUEST_TIMEOUT};
+use kv_gateway::server::limits::{CALL_UNSENT_BYTES, PROGRESS_BYTES, STALL_TIMEOUT};
 use kv_gateway::server::protocol::Shared;
 
+use super::frames::{DATA, END_STREAM, frame, open_json, preface};
 use super::wire::Wire;
 
 const CHUNKED_WATCH: &[u8] =
@@ -57,7 +58,9 @@ fn a_call_beyond_max_streams_waits_until_another_ends() {
     let shared = Rc::new(Shared { max_streams: Some(2), ..Shared::default() });
     // A caller without credentials takes no slot.
     let _login = Wire::with_shared(&post("/v3/auth/authenticate", "{}"), &shared);
-    let mut wires = [(); 4].map(|()| Wire::with_shared(&post("/v3/kv/put", "{}"), &shared));
+    let http1 = post("/v3/kv/put", "{}");
+    let http2 = [preface(), open_json(1, "/v3/kv/put"), frame(DATA, END_STREAM, 1, b"{}")].concat();
+    let mut wires = [&http2, &http1, &http2, &http1].map(|bytes| Wire::with_shared(bytes, &shared));
     let new_requests = |wire: &mut Wire| {
         wire.wait(Duration::from_secs(1));
         wire.take_requests().len()
@@ -221,13 +224,24 @@ fn incomplete_requests_time_out_but_idle_streams_do_not() {
     let body = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 9\r\n\r\n{";
     for request in [&b"POST /v3/kv"[..], body, &[CHUNKED_WATCH, b"9\r\n{"].concat()] {
         let mut wire = Wire::new(request);
-        wire.wait(REQUEST_TIMEOUT / 2);
+        wire.wait(STALL_TIMEOUT / 2);
         wire.write(b"x");
         assert_eq!(text(&mut wire), "");
-        wire.wait(REQUEST_TIMEOUT / 2);
+        wire.wait(STALL_TIMEOUT / 2);
         assert!(text(&mut wire).starts_with("HTTP/1.1 408 ") && wire.protocol.is_closed());
     }
     let mut wire = Wire::new(&[CHUNKED_WATCH, b"3\r\n{}\n\r\n"].concat());
-    wire.wait(2 * REQUEST_TIMEOUT);
+    wire.wait(2 * STALL_TIMEOUT);
     assert_eq!(text(&mut wire), "");
+}
+
+#[test]
+fn a_slow_request_arrives_however_long_it_takes() {
+    let request = post("/v3/kv/put", &format!("{{{}}}", " ".repeat(4 * PROGRESS_BYTES)));
+    let mut wire = Wire::new(&request[..100]);
+    for piece in request[100..].chunks(PROGRESS_BYTES) {
+        wire.wait(STALL_TIMEOUT / 2);
+        wire.write(piece);
+    }
+    assert_eq!(wire.take_requests().len(), 1);
 }

@@ -2,11 +2,12 @@
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{Code, LeaseGrantRequest, LockRequest, RangeRequest, UnlockRequest};
-use kv_gateway::server::limits::MAX_CALLS_IN_FLIGHT;
 use testkit::setup::{self, eventually};
 
 use super::json::Http;
 use crate::harness::Gateway;
+
+const WAITERS: usize = 256;
 
 #[test]
 fn waiters_let_their_connection_unlock_and_leave_when_it_closes() -> Result<()> {
@@ -32,13 +33,13 @@ fn waiters_let_their_connection_unlock_and_leave_when_it_closes() -> Result<()> 
     json.send("POST /v3/lock/lock", "localhost", r#"{"name":"am9i"}"#)?;
     wait_for_queue(2)?;
     let mut waiters = Vec::new();
-    for id in 1..=MAX_CALLS_IN_FLIGHT as i64 {
+    for id in 1..=WAITERS as i64 {
         client.call(&LeaseGrantRequest { id, ttl: 600 })?;
         let mut waiter = client.open()?;
         client.send(&mut waiter, &LockRequest { lease: id, ..lock.clone() })?;
         waiters.push(waiter);
     }
-    wait_for_queue(2 + MAX_CALLS_IN_FLIGHT)?;
+    wait_for_queue(2 + WAITERS)?;
     let mut overdue = client.open_with(&[("grpc-timeout", "100m")])?;
     client.send(&mut overdue, &lock)?;
     assert_eq!(client.receive(&mut overdue).unwrap_err().code, Code::DEADLINE_EXCEEDED);
@@ -48,7 +49,7 @@ fn waiters_let_their_connection_unlock_and_leave_when_it_closes() -> Result<()> 
     waiters.pop();
     client.call(&UnlockRequest { key: held.key })?;
     assert_eq!(client.receive(&mut waiters[0])?.context("no response")?.key, "job/1");
-    wait_for_queue(MAX_CALLS_IN_FLIGHT - 1)?;
+    wait_for_queue(WAITERS - 1)?;
     drop((waiters, overdue, client));
     wait_for_queue(1).map(drop)
 }

@@ -9,7 +9,7 @@ use kv_gateway::api::{
     Code, LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Status,
 };
 use kv_gateway::server::limits::{
-    CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, READING_BYTES, READING_TIME,
+    CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, PROGRESS_BYTES, READING_TIME,
 };
 use kvstore_client::unstable::Admin;
 use kvstore_protocol::client::Operation;
@@ -19,13 +19,14 @@ use testkit::setup;
 use super::frames;
 use super::json::Http;
 use crate::harness::Gateway;
+use crate::session::Session;
 
 fn put(key: &'static str, value_bytes: usize) -> PutRequest {
     PutRequest { key: key.into(), value: vec![0; value_bytes].into(), ..PutRequest::default() }
 }
 
 #[test]
-fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Result<()> {
+fn calls_that_hold_the_memory_budget_are_ended_and_others_are_not() -> Result<()> {
     // The holders must fill it before their calls time out, even on a busy machine.
     const BUDGET: u64 = 32 << 20;
     let (cluster, _) = setup::running(1)?;
@@ -57,7 +58,7 @@ fn connections_that_hold_the_memory_budget_are_closed_and_others_are_not() -> Re
         client.send(&mut renewals, &LeaseKeepAliveRequest { id })?;
         assert_eq!(client.receive(&mut renewals)?.map(|renewal| renewal.id), Some(id));
     }
-    http.await_metric("kv_gateway_evicted_connections_total", |count| count > 0)?;
+    http.await_metric("kv_gateway_evicted_calls_total", |count| count > 0)?;
     http.await_metric("kv_gateway_held_bytes", |bytes| bytes < BUDGET)?;
     client.call(&put("a", 1))?;
 
@@ -82,7 +83,7 @@ fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> 
     http.await_metric("kv_gateway_held_bytes", |bytes| bytes >= CONNECTION_UNSENT_BYTES as u64)?;
     client.call(&put("a", 1))?;
     http.await_metric("kv_gateway_held_bytes", |bytes| bytes < 2 * CONNECTION_UNSENT_BYTES as u64)?;
-    http.await_metric("kv_gateway_evicted_connections_total", |count| count == 0)
+    http.await_metric("kv_gateway_evicted_calls_total", |count| count == 0)
 }
 
 #[test]
@@ -120,16 +121,16 @@ fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_bu
     let began = Instant::now();
     while began.elapsed() < 2 * OVER_BUDGET_GRACE {
         slow.write_all(
-            &[0, 1].map(|stream| frames::window_update(stream, READING_BYTES as u32)).concat(),
+            &[0, 1].map(|stream| frames::window_update(stream, PROGRESS_BYTES as u32)).concat(),
         )?;
-        slow.read_exact(&mut vec![0; READING_BYTES])?;
+        slow.read_exact(&mut vec![0; PROGRESS_BYTES])?;
         std::thread::sleep(OVER_BUDGET_GRACE / 20);
     }
-    http.await_metric("kv_gateway_evicted_connections_total", |count| count == 0)
+    http.await_metric("kv_gateway_evicted_calls_total", |count| count == 0)
 }
 
 #[test]
-fn slow_reader_that_makes_all_clients_wait_is_closed() -> Result<()> {
+fn slow_reader_that_makes_all_clients_wait_loses_its_call() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
     // The result is between 1.5 and 2 times as large.
     let gateway = Gateway::start_with(&cluster, &["--limit", "buffer-bytes=4400000"])?;
@@ -140,16 +141,41 @@ fn slow_reader_that_makes_all_clients_wait_is_closed() -> Result<()> {
     let began = Instant::now();
     let mut slow = TcpStream::connect(("127.0.0.1", gateway.port()))?;
     slow.write_all(&[frames::preface(), frames::call(1, &all)].concat())?;
-    let mut read = || {
+    let mut received = Vec::new();
+    let mut is_reset = || -> Result<bool> {
         std::thread::sleep(READING_TIME / 20);
         slow.write_all(
-            &[0, 1].map(|stream| frames::window_update(stream, READING_BYTES as u32)).concat(),
+            &[0, 1].map(|stream| frames::window_update(stream, PROGRESS_BYTES as u32)).concat(),
         )?;
-        slow.read_exact(&mut vec![0; READING_BYTES])
+        let mut buffer = vec![0; 4 * PROGRESS_BYTES];
+        let count = slow.read(&mut buffer)?;
+        received.extend_from_slice(&buffer[..count]);
+        Ok(frames::parse(&received).iter().any(|(kind, ..)| *kind == frames::RST_STREAM))
     };
-    assert!((0..100).any(|_| read().is_err()), "the caller has read most of its result");
+    let mut rounds = 0;
+    while !is_reset()? {
+        rounds += 1;
+        assert!(rounds < 100, "the caller has read most of its result");
+    }
     assert!(began.elapsed() >= READING_TIME, "the caller had no time to read");
-    http.await_metric("kv_gateway_evicted_connections_total", |count| count == 1)
+    http.await_metric("kv_gateway_evicted_calls_total", |count| count == 1)
+}
+
+#[test]
+fn unread_watches_beyond_the_budget_end_and_their_connection_keeps_working() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let mut gateway = Gateway::start_with(&cluster, &["--limit", "buffer-bytes=1000000"])?;
+    let mut http = Http::connect(&gateway)?;
+    let mut proxy = Session::anonymous(gateway.client()?);
+    let _unread = (0..12).map(|_| proxy.watch("a")).collect::<Result<Vec<_>>>()?;
+    let mut read = proxy.watch("a")?;
+    for _ in 0..150 {
+        proxy.call(&put("a", 10_000))?;
+        assert_eq!(proxy.next_events(&mut read)?, 1);
+    }
+    http.await_metric("kv_gateway_evicted_calls_total", |count| count > 0)?;
+    gateway.wait_for_log("to stay within the limit buffer-bytes=1000000")?;
+    Ok(proxy.run("get a")?)
 }
 
 #[test]

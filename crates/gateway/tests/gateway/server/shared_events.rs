@@ -7,7 +7,7 @@ use kv_gateway::call::{EventFilter, SharedEvents, SharedResponse};
 use kv_gateway::server::limits::CALL_UNSENT_BYTES;
 use kvstore_client::KeyRange;
 
-use super::frames::{DATA, open, parse, window_update};
+use super::frames::{DATA, open, open_json, parse, window_update};
 use super::wire::Wire;
 
 /// Returns two fragments of about 1 MiB, with values of every length modulo 3.
@@ -44,7 +44,6 @@ fn output(mut wire: Wire, is_shared: bool, window_updates: &[u8]) -> Vec<u8> {
         assert!(
             !wire.protocol.has_capacity(0) && wire.protocol.held_bytes() < 2 * CALL_UNSENT_BYTES
         );
-        assert_eq!(wire.protocol.large_progress(), Some(0));
     } else {
         fragments().into_iter().for_each(|fragment| wire.protocol.send(0, fragment.into()));
     }
@@ -67,9 +66,9 @@ fn shared_events_have_the_same_bytes_as_ordinary_ones() {
         let json = |is_shared| output(Wire::new(request.as_bytes()), is_shared, &[]);
         assert!(json(true) == json(false), "HTTP/{version}");
     }
-    let grpc = |is_shared| {
+    let http2 = |request: &[u8], is_shared| {
         let mut wire = Wire::http2();
-        wire.write(&open(1, Method::Watch));
+        wire.write(request);
         let output = output(
             wire,
             is_shared,
@@ -78,5 +77,7 @@ fn shared_events_have_the_same_bytes_as_ordinary_ones() {
         let frames = parse(&output).into_iter().filter(|(kind, ..)| *kind == DATA);
         frames.map(|(.., data)| data).collect::<Vec<_>>().concat()
     };
-    assert!(grpc(true) == grpc(false));
+    for request in [open(1, Method::Watch), open_json(1, "/v3/watch")] {
+        assert!(http2(&request, true) == http2(&request, false));
+    }
 }
