@@ -9,6 +9,7 @@ mod churn;
 mod conversion;
 mod etcd;
 mod gateway;
+mod generator;
 mod hosts;
 mod machine;
 mod partitions;

@@ -1,8 +1,8 @@
-//! The loads, sent by etcd's Go client. `load.go` is the program, and describes its input and
-//! output.
+//! The loads, sent by etcd's Go client. `generator/main.go` is the program, and describes its
+//! input and output.
 
 use std::io::{BufRead, BufReader};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,8 +10,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, ensure};
 use hdrhistogram::Histogram;
 
-/// The directory in which Debian installs Go libraries. Building from it needs no network.
-const GOPATH: &str = "/usr/share/gocode";
+use crate::generator;
+
 /// The number of keys from which puts and gets choose.
 pub(super) const KEYS: usize = 10_000;
 pub(super) const VALUE_BYTES: usize = 64;
@@ -61,12 +61,6 @@ pub(super) struct Measured {
     pub(super) duration: Duration,
 }
 
-/// Returns whether Go and the sources of etcd's client are installed.
-pub(super) fn is_installed() -> bool {
-    Path::new(GOPATH).join("src/go.etcd.io/etcd/clientv3").is_dir()
-        && Command::new("go").arg("version").output().is_ok()
-}
-
 /// The compiled load program. Each load takes the loopback `ports` of all endpoints, with etcd's
 /// leader first.
 pub(super) struct GoClient {
@@ -78,13 +72,7 @@ pub(super) struct GoClient {
 
 impl GoClient {
     pub(super) fn build(shares_connections: bool) -> Result<Self> {
-        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("benches/system/gateway/load.go");
-        let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("etcd-load");
-        let mut command = Command::new("go");
-        command.envs([("GO111MODULE", "off"), ("GOPATH", GOPATH)]);
-        let status = command.args(["build", "-o"]).arg(&program).arg(&source).status()?;
-        ensure!(status.success(), "cannot build {}", source.display());
-        Ok(Self { program, shares_connections })
+        Ok(Self { program: generator::build()?, shares_connections })
     }
 
     /// Runs the program with the options in `words` during `meanwhile`, and returns the calls that

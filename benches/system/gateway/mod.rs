@@ -192,10 +192,6 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     if options.parts.is_empty() {
         options.parts = Part::value_variants().iter().copied().filter(applies).collect();
     }
-    ensure!(
-        go::is_installed(),
-        "etcd's Go client is missing; install golang-go and golang-etcd-server-dev"
-    );
     let plan = Plan::new(options)?;
     table::print_parts(&plan.options.parts, plan.is_quick(), |part| plan.measure(*part))
 }

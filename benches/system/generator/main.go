@@ -1,4 +1,4 @@
-// Sends a load to the endpoints in its arguments through etcd's Go client. go.rs builds and runs it.
+// Sends a load to the endpoints in its arguments through etcd's Go client. mod.rs builds it.
 //
 // It prints "ready" when the load begins, and ends the load when its standard input is closed. Then it prints
 // one line per call: [start in Unix nanoseconds, latency in nanoseconds, whether it failed].
