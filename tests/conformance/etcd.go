@@ -35,6 +35,9 @@ const (
 	timeout = 30 * time.Second
 )
 
+// Whether each member is a kv_etcd. Otherwise it is a node with a gateway.
+var usesKvEtcd = os.Getenv("USES_KV_ETCD") == "1"
+
 type ClusterConfig struct {
 	Size                                               int
 	ClientTLS                                          *transport.TLSInfo
@@ -42,10 +45,12 @@ type ClusterConfig struct {
 	ClientMaxCallSendMsgSize, ClientMaxCallRecvMsgSize int
 	WatchProgressNotifyInterval                        time.Duration
 
+	// These apply only to kv_etcd.
+	QuotaBackendBytes int64
+	MaxRequestBytes   uint
+
 	// These are ignored.
 	PeerTLS              *transport.TLSInfo
-	QuotaBackendBytes    int64
-	MaxRequestBytes      uint
 	GRPCKeepAliveMinTime time.Duration
 }
 
@@ -59,12 +64,12 @@ type ClusterV3 struct {
 }
 
 type member struct {
-	*servers.Member
+	servers.Member
 	// The tests derive their timeouts from it.
 	config.ServerConfig
 	cluster *ClusterV3
 	id      types.ID
-	// A proxy in front of the running gateway, with which a test breaks connections. These are zero without UseBridge.
+	// A proxy in front of the running member, with which a test breaks connections. These are zero without UseBridge.
 	bridge        *bridge
 	bridgeAddress string
 }
@@ -90,29 +95,23 @@ func NewClient(_ testutil.TB, options clientv3.Config) (*clientv3.Client, error)
 
 func NewClusterV3(t testutil.TB, options *ClusterConfig) *ClusterV3 {
 	cluster := &ClusterV3{config: *options}
-	interval := options.WatchProgressNotifyInterval
-	// Some tests lower this global variable of etcd's server instead.
-	if global := v3rpc.GetProgressReportInterval(); global < time.Minute {
-		interval = global
-	}
-	var tlsOptions []string
-	if files := options.ClientTLS; files != nil {
-		tlsOptions = []string{"--cert-file", files.CertFile, "--key-file", files.KeyFile}
-		tlsOptions = append(tlsOptions, "--trusted-ca-file", files.TrustedCAFile, "--client-cert-auth")
-	}
-	for index, processes := range servers.New(options.Size, t.TempDir(), interval, tlsOptions...) {
-		added := &member{Member: processes, cluster: cluster, id: types.ID(index + 1)}
-		// A gateway reports the lack of a leader after 3 s, which a test expects after five election timeouts.
-		added.ElectionTicks, added.TickMs = 60, 10
-		if options.UseBridge {
-			added.bridgeAddress = servers.NewAddress()
+	if usesKvEtcd {
+		for range options.Size {
+			cluster.addKvEtcd(t, servers.NewAddress())
 		}
-		check(t, added.Restart(t))
-		cluster.Members = append(cluster.Members, added)
+		for _, member := range cluster.Members {
+			member.join("new")
+		}
+	} else {
+		for index, processes := range servers.NewPairs(options.Size, t.TempDir(), cluster.options()...) {
+			cluster.add(processes).id = types.ID(index + 1)
+		}
 	}
 	for _, member := range cluster.Members {
-		client := cluster.mustConnect(t, member.GRPCURL())
-		WaitClientV3(t, client)
+		check(t, member.Restart(t))
+	}
+	for _, member := range cluster.Members {
+		client := member.waitUntilServing(t)
 		if options.SkipCreatingClient {
 			client.Close()
 		} else {
@@ -122,12 +121,55 @@ func NewClusterV3(t testutil.TB, options *ClusterConfig) *ClusterV3 {
 	return cluster
 }
 
-func (cluster *ClusterV3) url(address string) string {
-	if cluster.config.ClientTLS != nil {
-		return "https://" + address
+// options returns the flags for the test's configuration that both kv_gateway and kv_etcd take.
+func (cluster *ClusterV3) options() []string {
+	interval := cluster.config.WatchProgressNotifyInterval
+	// Some tests lower this global variable of etcd's server instead.
+	if global := v3rpc.GetProgressReportInterval(); global < time.Minute {
+		interval = global
 	}
-	return "http://" + address
+	options := servers.ProgressOptions(interval)
+	if files := cluster.config.ClientTLS; files != nil {
+		options = append(options, "--cert-file", files.CertFile, "--key-file", files.KeyFile)
+		options = append(options, "--trusted-ca-file", files.TrustedCAFile, "--client-cert-auth")
+	}
+	return options
 }
+
+// add appends a member that is not running yet to the list, and returns it.
+func (cluster *ClusterV3) add(processes servers.Member) *member {
+	added := &member{Member: processes, cluster: cluster}
+	// A gateway reports the lack of a leader after 3 s, which a test expects after five election timeouts.
+	added.ElectionTicks, added.TickMs = 60, 10
+	if cluster.config.UseBridge {
+		added.bridgeAddress = servers.NewAddress()
+	}
+	cluster.Members = append(cluster.Members, added)
+	return added
+}
+
+// addKvEtcd is like add for a new kv_etcd, which advertises peerAddress to the other members.
+func (cluster *ClusterV3) addKvEtcd(t testutil.TB, peerAddress string) *member {
+	options := cluster.options()
+	if bytes := cluster.config.QuotaBackendBytes; bytes != 0 {
+		options = append(options, "--quota-backend-bytes", fmt.Sprint(bytes))
+	}
+	if bytes := cluster.config.MaxRequestBytes; bytes != 0 {
+		options = append(options, "--max-request-bytes", fmt.Sprint(bytes))
+	}
+	added := cluster.add(servers.NewKvEtcd(t.TempDir(), peerAddress, cluster.scheme(), options...))
+	added.PeerURLs = types.MustNewURLs([]string{added.kvEtcd().PeerURL()})
+	return added
+}
+
+func (cluster *ClusterV3) scheme() string {
+	if cluster.config.ClientTLS != nil {
+		return "https"
+	}
+	return "http"
+}
+
+func (cluster *ClusterV3) url(address string) string { return cluster.scheme() + "://" + address }
 
 func (cluster *ClusterV3) connect(urls ...string) (_ *clientv3.Client, err error) {
 	options := clientv3.Config{Endpoints: urls, DialOptions: []grpc.DialOption{grpc.WithBlock()}}
@@ -169,13 +211,13 @@ func (cluster *ClusterV3) ClusterClient() (_ *clientv3.Client, err error) {
 	return cluster.shared, err
 }
 
-// WaitLeader waits until all running gateways name the same running leader, and returns its index.
+// WaitLeader waits until all running members name the same running leader, and returns its index.
 func (cluster *ClusterV3) WaitLeader(t testutil.TB) int {
 	for start := time.Now(); time.Since(start) < timeout; time.Sleep(10 * time.Millisecond) {
 		var leaders []int
 		for _, member := range cluster.Members {
 			if member.IsRunning() {
-				leaders = append(leaders, int(member.status(t).GetLeader())-1)
+				leaders = append(leaders, cluster.indexOf(member.status(t).GetLeader()))
 			}
 		}
 		if leader := leaders[0]; len(slices.Compact(leaders)) == 1 && leader >= 0 && cluster.Members[leader].IsRunning() {
@@ -186,6 +228,11 @@ func (cluster *ClusterV3) WaitLeader(t testutil.TB) int {
 	return -1
 }
 
+// indexOf returns the index of the member with this id, or -1 if there is none.
+func (cluster *ClusterV3) indexOf(id uint64) int {
+	return slices.IndexFunc(cluster.Members, func(member *member) bool { return member.id == types.ID(id) })
+}
+
 func (cluster *ClusterV3) Terminate(t testutil.TB) {
 	CloseClients(t, append(cluster.clients, cluster.shared))
 	for _, member := range cluster.Members {
@@ -193,7 +240,17 @@ func (cluster *ClusterV3) Terminate(t testutil.TB) {
 	}
 }
 
-// status returns the gateway's status, or nil if the call fails.
+// waitUntilServing waits until a read succeeds on the member, and returns the client. It also learns the id of a kv_etcd.
+func (member *member) waitUntilServing(t testutil.TB) *clientv3.Client {
+	client := member.cluster.mustConnect(t, member.GRPCURL())
+	WaitClientV3(t, client)
+	if member.id == 0 {
+		member.id = types.ID(member.status(t).GetHeader().GetMemberId())
+	}
+	return client
+}
+
+// status returns the member's status, or nil if the call fails.
 func (member *member) status(t testutil.TB) *etcdserverpb.StatusResponse {
 	client := member.cluster.mustConnect(t, member.URL())
 	defer client.Close()
@@ -203,9 +260,9 @@ func (member *member) status(t testutil.TB) *etcdserverpb.StatusResponse {
 }
 
 func (member *member) ID() types.ID            { return member.id }
-func (member *member) URL() string             { return member.cluster.url(member.Address) }
+func (member *member) URL() string             { return member.cluster.url(member.Address()) }
 func (member *member) Bridge() *bridge         { return member.bridge }
-func (member *member) Dial() (net.Conn, error) { return net.Dial("tcp", member.Address) }
+func (member *member) Dial() (net.Conn, error) { return net.Dial("tcp", member.Address()) }
 func (member *member) WaitOK(t testutil.TB)    { member.cluster.WaitLeader(t) }
 
 // Launch and Kill return only when they are complete, so there is nothing to wait for.
@@ -221,7 +278,7 @@ func closedChannel() <-chan struct{} {
 
 // GRPCURL returns the URL for the tests' clients, which is the bridge's if there is one.
 func (member *member) GRPCURL() string {
-	return member.cluster.url(cmp.Or(member.bridgeAddress, member.Address))
+	return member.cluster.url(cmp.Or(member.bridgeAddress, member.Address()))
 }
 
 func (member *member) Restart(testutil.TB) error {
@@ -245,7 +302,7 @@ func (member *member) Stop(testutil.TB) {
 
 func (member *member) Terminate(t testutil.TB) { member.Stop(t) }
 
-// Metric returns the value of the gateway's first series with this name and these labels.
+// Metric returns the value of the member's first series with this name and these labels.
 func (member *member) Metric(name string, labels ...string) (string, error) {
 	if name == "etcd_debugging_mvcc_watcher_total" {
 		name = "kv_gateway_watches "
@@ -266,7 +323,7 @@ func (member *member) Metric(name string, labels ...string) (string, error) {
 			return line[strings.LastIndex(line, " ")+1:], nil
 		}
 	}
-	return "", fmt.Errorf("the gateway has no metric %s", name)
+	return "", fmt.Errorf("the member has no metric %s", name)
 }
 
 // WaitClientV3 waits until a read succeeds.
@@ -308,14 +365,50 @@ func CloseClients(_ testutil.TB, clients []*clientv3.Client) {
 	}
 }
 
-// The tests that call the following functions are expected failures.
+// The following functions need kv_etcd. With gateways, the tests that call them are expected failures.
 
-const noLearners = "the helper cannot add a learner, because the gateway does not change members"
+func (member *member) kvEtcd() *servers.KvEtcd {
+	if !usesKvEtcd {
+		panic("the helper can add members and cut links only in a cluster of kv_etcd")
+	}
+	return member.Member.(*servers.KvEtcd)
+}
 
-func (*ClusterV3) AddAndLaunchLearnerMember(testutil.TB)                          { panic(noLearners) }
-func (*ClusterV3) GetLearnerMembers() ([]*etcdserverpb.Member, error)             { panic(noLearners) }
-func (*ClusterV3) MustNewMember(testutil.TB, *clientv3.MemberAddResponse) *member { panic(noLearners) }
+// join makes the member start with the current list of members, and with this --initial-cluster-state.
+func (member *member) join(state string) {
+	var members []*servers.KvEtcd
+	for _, listed := range member.cluster.Members {
+		members = append(members, listed.kvEtcd())
+	}
+	member.kvEtcd().Join(members, state)
+}
 
-func (*member) InjectPartition(testutil.TB, ...*member) {
-	panic("the helper cannot cut the links between nodes")
+// MustNewMember returns the member that a test has added with etcd's API, which is not running yet.
+func (cluster *ClusterV3) MustNewMember(t testutil.TB, response *clientv3.MemberAddResponse) *member {
+	added := cluster.addKvEtcd(t, strings.TrimPrefix(response.Member.PeerURLs[0], "http://"))
+	added.id = types.ID(response.Member.ID)
+	added.join("existing")
+	return added
+}
+
+func (cluster *ClusterV3) AddAndLaunchLearnerMember(t testutil.TB) {
+	response, err := cluster.Client(0).MemberAddAsLearner(context.Background(), []string{"http://" + servers.NewAddress()})
+	check(t, err)
+	learner := cluster.MustNewMember(t, response)
+	check(t, learner.Restart(t))
+	learner.waitUntilServing(t).Close()
+}
+
+func (cluster *ClusterV3) GetLearnerMembers() ([]*etcdserverpb.Member, error) {
+	list, err := cluster.Client(0).MemberList(context.Background())
+	if err != nil {
+		return nil, err
+	}
+	return slices.DeleteFunc(list.Members, func(listed *etcdserverpb.Member) bool { return !listed.IsLearner }), nil
+}
+
+func (member *member) InjectPartition(_ testutil.TB, others ...*member) {
+	for _, other := range others {
+		member.kvEtcd().CutOff(other.kvEtcd())
+	}
 }

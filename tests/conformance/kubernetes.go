@@ -20,12 +20,13 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 	if config == nil {
 		config = NewTestConfig(t)
 	}
-	member := servers.New(1, t.TempDir(), config.ExperimentalWatchProgressNotifyInterval)[0]
+	options := servers.ProgressOptions(config.ExperimentalWatchProgressNotifyInterval)
+	member := servers.NewPairs(1, t.TempDir(), options...)[0]
 	t.Cleanup(member.Kill)
 	if err := member.Launch(); err != nil {
 		t.Fatal(err)
 	}
-	client, err := kubernetes.New(clientv3.Config{Endpoints: []string{"http://" + member.Address}})
+	client, err := kubernetes.New(clientv3.Config{Endpoints: []string{"http://" + member.Address()}})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,4 +1,5 @@
-// Package servers runs kvstore for the Go suites. A node and a gateway together take the place of one etcd member.
+// Package servers runs kvstore for the Go suites. Either kv_etcd, or a node together with a gateway, takes the place of
+// one etcd member.
 //
 // Each test runs in a process of its own, and `run` kills whatever that process leaves behind.
 package servers
@@ -19,25 +20,40 @@ var Host = fmt.Sprintf("127.%d.%d.%d", 64+os.Getpid()>>16, os.Getpid()>>8&255, o
 
 var lastPort = 15000
 
-// Member is a node and a gateway.
-type Member struct {
-	// Address is the gateway's, as HOST:PORT.
-	Address   string
+// Member is the processes that take the place of one etcd member.
+type Member interface {
+	// Address returns the HOST:PORT that serves etcd's API.
+	Address() string
+	// Launch starts the processes, and waits until they listen.
+	Launch() error
+	// Kill kills the processes if they are running, and keeps their data.
+	Kill()
+	// IsRunning returns whether the member has been launched and not killed since.
+	IsRunning() bool
+}
+
+// pair is a node and a gateway.
+type pair struct {
+	address   string
 	commands  [2][]string
 	processes []*exec.Cmd
 }
 
-// New returns the members of a cluster, which are not running yet. The member at index 0 has the id 1.
-// A progressInterval of 0 selects the gateway's default.
-func New(size int, directory string, progressInterval time.Duration, gatewayOptions ...string) []*Member {
-	if progressInterval != 0 {
-		gatewayOptions = append(gatewayOptions, "--watch-progress-notify-interval", progressInterval.String())
+// ProgressOptions returns the flags that set the interval of progress notifications. An interval of 0 keeps the default.
+func ProgressOptions(interval time.Duration) []string {
+	if interval == 0 {
+		return nil
 	}
+	return []string{"--watch-progress-notify-interval", interval.String()}
+}
+
+// NewPairs returns a cluster of nodes with gateways, which are not running yet. The member at index 0 has the id 1.
+func NewPairs(size int, directory string, gatewayOptions ...string) []Member {
 	ports := make([]string, size)
 	for index := range ports {
 		ports[index] = newPort()
 	}
-	members := make([]*Member, size)
+	members := make([]Member, size)
 	for index, port := range ports {
 		id, address := fmt.Sprint(index+1), NewAddress()
 		node := []string{"kvstore", "--id", id, "--host", Host, "--port", port, "--unsafe-no-fsync"}
@@ -46,7 +62,7 @@ func New(size int, directory string, progressInterval time.Duration, gatewayOpti
 			node = append(node, "--peers", Host+":"+strings.Join(peers, ","+Host+":"))
 		}
 		gateway := []string{"kv_gateway", "--host", Host, "--port", strings.Join(ports, ","), "--listen", address}
-		members[index] = &Member{Address: address, commands: [2][]string{node, append(gateway, gatewayOptions...)}}
+		members[index] = &pair{address: address, commands: [2][]string{node, append(gateway, gatewayOptions...)}}
 	}
 	return members
 }
@@ -59,11 +75,20 @@ func newPort() string {
 	return fmt.Sprint(lastPort)
 }
 
-// Launch starts both processes, and waits for the line that each prints when it listens.
-func (member *Member) Launch() error {
+// command returns a command that runs one of kvstore's programs, and adds its log to the test's output.
+func command(program string, arguments ...string) *exec.Cmd {
+	process := exec.Command(filepath.Join(os.Getenv("BINARIES"), program), arguments...)
+	process.Stderr = os.Stderr
+	return process
+}
+
+func (member *pair) Address() string { return member.address }
+func (member *pair) IsRunning() bool { return member.processes != nil }
+
+// Launch waits for the line that each process prints when it listens.
+func (member *pair) Launch() error {
 	for _, words := range member.commands {
-		process := exec.Command(filepath.Join(os.Getenv("BINARIES"), words[0]), words[1:]...)
-		process.Stderr = os.Stderr
+		process := command(words[0], words[1:]...)
 		output, err := process.StdoutPipe()
 		if err != nil {
 			return err
@@ -79,8 +104,7 @@ func (member *Member) Launch() error {
 	return nil
 }
 
-// Kill kills both processes if they are running, and keeps the node's data.
-func (member *Member) Kill() {
+func (member *pair) Kill() {
 	for _, process := range member.processes {
 		process.Process.Kill()
 	}
@@ -89,6 +113,3 @@ func (member *Member) Kill() {
 	}
 	member.processes = nil
 }
-
-// IsRunning returns whether the member has been launched and not killed since.
-func (member *Member) IsRunning() bool { return member.processes != nil }
