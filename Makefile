@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
 
-.PHONY: all book deb dist test test-all planted mutants demo soak careless fuzz partitions compare capacity conversion slow churn conformance machines ci clean
+.PHONY: all book deb dist test test-all planted mutants demo soak careless fuzz partitions compare capacity conversion slow churn loads conformance machines ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see
 # docs/internals/testing.md).
@@ -107,11 +107,18 @@ churn:
 	cargo build --release --bin kv_etcd --bench system
 	cargo bench --bench system -- churn $(OPTIONS)
 
+# Runs the loads of large users on kv_etcd and on etcd, which it downloads. Needs the Debian packages
+# golang-go and golang-etcd-server-dev. `make loads OPTIONS=--help` lists the loads and the options.
+# See docs/performance.md.
+loads:
+	cargo build --release --bin kv_etcd --bench system
+	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- loads $(OPTIONS)
+
 # Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client
-# against kv_gateway, and etcd's end-to-end tests against kv_etcd. Without NAME, it then moves
-# 100,000 keys from etcd and back. `make conformance BINARIES=target/debug` uses binaries that are
-# already built. See docs/internals/testing.md. `make conformance ETCD_3_6=FOLDER` first converts
-# the data of etcd 3.6 in that folder.
+# against kv_gateway. Runs that of the Go client and etcd's end-to-end tests against kv_etcd. Without
+# NAME, it then moves 100,000 keys from etcd and back. `make conformance BINARIES=target/debug` uses
+# binaries that are already built. See docs/internals/testing.md. `make conformance ETCD_3_6=FOLDER`
+# first converts the data of etcd 3.6 in that folder.
 conformance: $(if $(BINARIES),,all)
 	$(if $(ETCD_3_6),tests/conformance/etcd-3.6 $(ETCD_3_6),@echo "ETCD_3_6 is not set, so no data of etcd 3.6 is converted")
 	tests/conformance/run $(NAME)

@@ -5,6 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
 use kv_gateway::api::{PutRequest, StatusRequest, StatusResponse};
 use kvstore_local_cluster::{Port, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,10 +19,11 @@ use crate::hosts::Hosts;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A program that takes etcd's flags.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[value(rename_all = "snake_case")]
 pub(crate) enum Program {
-    Etcd,
     KvEtcd,
+    Etcd,
 }
 
 impl Program {
@@ -50,6 +52,8 @@ pub(crate) fn version() -> Option<String> {
 /// The processes of a cluster, which are killed on drop.
 pub(crate) struct Etcd {
     pub(crate) program: Program,
+    /// The file that each node runs.
+    pub(crate) path: PathBuf,
     processes: Vec<Child>,
     /// The client ports, followed by the peer ports.
     ports: Vec<Port>,
@@ -87,6 +91,7 @@ impl Etcd {
         }
         Ok(Self {
             program,
+            path: program.path(),
             processes: Vec::new(),
             ports,
             leader: 0,
@@ -203,7 +208,7 @@ impl Etcd {
             .join(",");
         let client = url(node);
         let peer = url(nodes + node);
-        let mut command = Command::new(self.program.path());
+        let mut command = Command::new(&self.path);
         command.args(["--name", &format!("n{node}"), "--log-level", "error"]);
         command.arg("--data-dir").arg(self.data_dir(node));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
@@ -218,7 +223,7 @@ impl Etcd {
             .args(&self.options);
         let process =
             self.hosts.command(node, command).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        process.with_context(|| format!("cannot start {}", self.program.path().display()))
+        process.with_context(|| format!("cannot start {}", self.path.display()))
     }
 
     /// Opens a connection to `node`, or returns `None` if that fails.

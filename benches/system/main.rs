@@ -11,6 +11,7 @@ mod etcd;
 mod gateway;
 mod generator;
 mod hosts;
+mod loads;
 mod machine;
 mod partitions;
 mod rounds;
@@ -22,13 +23,14 @@ use anyhow::{Result, bail};
 /// Runs one benchmark with the arguments that follow its name.
 type Bench = fn(&[String]) -> Result<()>;
 
-const BENCHES: [(&str, Bench); 6] = [
+const BENCHES: [(&str, Bench); 7] = [
     ("partitions", partitions::run),
     ("gateway", gateway::run),
     ("capacity", capacity::run),
     ("conversion", conversion::run),
     ("slow", slow::run),
     ("churn", churn::run),
+    ("loads", loads::run),
 ];
 
 fn main() -> Result<()> {

@@ -95,7 +95,7 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Writes every key that `load.go` reads.
+/// Writes every key that the Go client reads.
 pub(super) fn fill(port: u16) -> Result<()> {
     let mut client = GrpcClient::connect(&format!("http://127.0.0.1:{port}"), None)?;
     let put = |number: usize| {

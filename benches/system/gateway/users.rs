@@ -16,7 +16,7 @@ use super::{Plan, throughput};
 use crate::rounds::{alternate, quantile};
 use crate::table::Row;
 
-/// The password of all users. `load.go` has the same one, and the same names.
+/// The password of all users. The Go client has the same one, and the same names.
 const PASSWORD: &str = "secret";
 
 /// Runs each load in pairs of rounds, and reports the medians. Each caller is another user, with a
@@ -66,7 +66,7 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     Ok(rows)
 }
 
-/// Adds a user, and a role of the same name that covers the keys of `load.go`.
+/// Adds a user, and a role of the same name that covers the keys of the Go client.
 fn add_user(client: &mut GrpcClient, name: &str, has_password: bool) -> Result<()> {
     let options = Some(UserAddOptions { no_password: !has_password });
     client.call(&AuthUserAddRequest {

@@ -1,5 +1,7 @@
 // Sends a load to the endpoints in its arguments through etcd's Go client. mod.rs builds it.
 //
+// With the flag -load, it runs one of the loads in loads.go. The rest of this comment describes the other flags.
+//
 // It prints "ready" when the load begins, and ends the load when its standard input is closed. Then it prints
 // one line per call: [start in Unix nanoseconds, latency in nanoseconds, whether it failed].
 //
@@ -21,6 +23,7 @@ import (
 
 	"go.etcd.io/etcd/clientv3"
 	"go.uber.org/zap"
+	"google.golang.org/grpc"
 )
 
 // The limit for every wait that is not measured.
@@ -45,6 +48,10 @@ type call struct {
 
 func main() {
 	flag.Parse()
+	if *load != "" {
+		runLoad()
+		return
+	}
 	value := strings.Repeat("v", *valueBytes)
 	if *op == "watch" {
 		holdWatches(connect(flag.Args(), 0), value)
@@ -53,16 +60,24 @@ func main() {
 	}
 }
 
-func connect(endpoints []string, number int) *clientv3.Client {
+// newClient returns a client that connects in the background.
+func newClient(endpoints []string, number int, options ...grpc.DialOption) *clientv3.Client {
 	// By default, the client logs every failed attempt.
 	logging := zap.NewProductionConfig()
 	logging.Level.SetLevel(zap.ErrorLevel)
-	config := clientv3.Config{Endpoints: endpoints, LogConfig: &logging}
+	// A sampler takes much memory, and there can be thousands of clients.
+	logging.Sampling = nil
+	config := clientv3.Config{Endpoints: endpoints, LogConfig: &logging, DialOptions: options}
 	if *logsIn {
 		config.Username, config.Password = fmt.Sprintf("user%d", number), "secret"
 	}
 	client, err := clientv3.New(config)
 	check(err)
+	return client
+}
+
+func connect(endpoints []string, number int) *clientv3.Client {
+	client := newClient(endpoints, number)
 	// Give the client time to connect to every endpoint, so that handshakes are not measured. One call is enough
 	// for a single endpoint.
 	warmUp, cancel := context.WithTimeout(context.Background(), timeout)
