@@ -5,7 +5,7 @@
 //! | request | the check that can allow it |
 //! |---|---|
 //! | a write | when its entry is applied, on every node |
-//! | a read or a new watch | when it is served, which is after its read index unless it is stale |
+//! | a read or a new watch | when it is served, which is after its read index if it needs one |
 //! | an open watch | after each change of the users, before any further event |
 //! | any other request for the leader | on arrival, once inherited user changes are applied |
 //! | an export without a leader | after the node has replayed its whole log |

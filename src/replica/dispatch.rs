@@ -12,7 +12,7 @@ use kvstore_core::types::{ClientId, ClusterTime, LeaseId, LogIndex, NodeId, Revi
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_protocol::client::properties::{Flag, Properties, Route, Timing};
+use kvstore_protocol::client::properties::{Flag, Route, Timing};
 use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
     Command, ExportStep, ITEM_BYTES, MemberChange, Operation, Range, RangeResult, RequestBody,
@@ -66,10 +66,7 @@ impl Replica {
             return self.relay.send_request(now, leader, pending);
         }
         let body = &pending.request.body;
-        let Properties { route, timing, .. } = body.properties();
-        // Keys that this node served before its restart must not appear to be deleted.
-        let timing =
-            if timing == Timing::Stale && !self.has_caught_up() { Timing::Read } else { timing };
+        let (route, timing) = (body.properties().route, self.timing_of(&pending));
         // A node without data rejects the request immediately, so that the client tries another
         // node.
         let is_local =
@@ -100,6 +97,18 @@ impl Replica {
             Timing::Clock => self.leases.arrived.push(pending),
         }
         Ok(())
+    }
+
+    /// Returns what a request waits for on this node. A read that would miss something in the local
+    /// state becomes linearizable: keys that this node served before its restart must not appear to
+    /// be deleted, and a local read must reflect its client's earlier responses.
+    fn timing_of(&self, pending: &PendingRequest) -> Timing {
+        let timing = pending.request.body.properties().timing;
+        if timing != Timing::Stale && pending.local_after.is_none() {
+            return timing;
+        }
+        let is_behind = pending.local_after.is_some_and(|after| self.raft.log().applied() < after);
+        if is_behind || !self.has_caught_up() { Timing::Read } else { Timing::Stale }
     }
 
     /// Executes a request that has waited as its [`Timing`] requires, and adds the work of a read
@@ -136,6 +145,10 @@ impl Replica {
                 let watch =
                     NewWatch { keys, author: pending.author, from, previous, credit, resumed };
                 self.watches.start(waiter, watch, self.state.changes())?;
+                // A local watch does not show that this node still receives commits.
+                if pending.local_after.is_none() {
+                    self.watches.leader_check.on_read_served();
+                }
                 ResponseBody::WatchCreated { oldest: self.state.oldest_revision() }
             }
             R::WatchCredit { watch, bytes } => {
@@ -185,7 +198,7 @@ impl Replica {
             R::Users(query) => {
                 ResponseBody::Users(self.state.users().report(&pending.author, &query)?)
             }
-            R::AsUser { .. } | R::Limited { .. } => {
+            R::AsUser { .. } | R::Local { .. } | R::Limited { .. } => {
                 unreachable!("a pending request has been unwrapped")
             }
         };
@@ -594,9 +607,7 @@ impl Replica {
         } else if let Err(error) = self.authorize(&pending) {
             // The users have changed since this stale read arrived, and its login may still be
             // unapplied. Routing it again gets it a read index.
-            let is_stale =
-                pending.request.body.properties().timing == Timing::Stale && self.has_caught_up();
-            if is_stale && !pending.awaits_authorization {
+            if self.timing_of(&pending) == Timing::Stale && !pending.awaits_authorization {
                 self.serve(now, pending);
                 return estimate;
             }

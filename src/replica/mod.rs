@@ -296,8 +296,10 @@ impl Replica {
             }
             PeerMessage::JoinRequest(_) | PeerMessage::Users(_) | PeerMessage::Introduction(_) => {}
             PeerMessage::RelayRequest(request) => self.on_relay_request(now, from, *request),
-            PeerMessage::RelayResponse(response) => {
-                self.relay.on_response(from, *response, &mut self.responses)
+            PeerMessage::RelayResponse(relayed) => {
+                // This lets the client read its write here without a further round trip.
+                self.raft.on_leader_applied(from, relayed.response.term, relayed.response.index);
+                self.relay.on_response(from, *relayed, &mut self.responses)
             }
             PeerMessage::PeerStatus(status) => {
                 if status.is_lagging {

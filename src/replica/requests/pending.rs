@@ -1,8 +1,8 @@
 //! A request that has no response yet, and the counters that limit how many such requests can wait.
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::Revision;
 use kvstore_core::types::account::{Account, Usage};
+use kvstore_core::types::{LogIndex, Revision};
 use kvstore_protocol::client::properties::Subject;
 use kvstore_protocol::client::users::{Author, Proof, Requester};
 use kvstore_protocol::client::{Operation, RangeEnd, Request, RequestBody};
@@ -37,6 +37,8 @@ pub(crate) struct PendingRequest {
     pub(crate) is_viewer: bool,
     /// The size above which the result of a read is replaced with an error, in bytes.
     pub(crate) max_result_bytes: usize,
+    /// The index that a [`RequestBody::Local`] read must reflect, or `None` for other requests.
+    pub(crate) local_after: Option<LogIndex>,
     /// Invariant: the body does not wrap another request.
     pub(crate) request: Request,
     /// All timeouts count from the arrival in this trace, so waiting a second time does not extend
@@ -60,6 +62,10 @@ impl PendingRequest {
             Some(Proof::Token(token)) => Author::Token(digest_of(token.expose())),
             Some(Proof::Certificate(name)) => Author::Name(name.clone()),
         };
+        let (local_after, body) = match body {
+            RequestBody::Local { after, body } => (Some(after), *body),
+            body => (None, body),
+        };
         let (max_result_bytes, body) = match body {
             RequestBody::Limited { max_bytes, body } => (max_bytes as usize, *body),
             body => (usize::MAX, body),
@@ -75,6 +81,7 @@ impl PendingRequest {
             awaits_authorization: false,
             is_viewer: false,
             max_result_bytes,
+            local_after,
             request,
             trace,
             work_bytes: 0,
@@ -111,7 +118,7 @@ impl PendingRequest {
         now.since(self.trace.arrived_at) > self.time_left()
     }
 
-    /// Returns the connection's account, and the request as the sender sent it.
+    /// Returns the connection's account, and a request for the leader as its sender sent it.
     pub(crate) fn into_original(self) -> (Account, Request) {
         let Self { connection_account, requester, max_result_bytes, mut request, .. } = self;
         if let Ok(max_bytes) = u32::try_from(max_result_bytes) {

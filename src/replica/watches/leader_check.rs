@@ -36,7 +36,7 @@ pub(crate) struct LeaderCheck {
 
 impl LeaderCheck {
     /// Restarts the timeout, because a linearizable read has just succeeded on this node.
-    pub(super) fn on_read_served(&mut self) {
+    pub(crate) fn on_read_served(&mut self) {
         self.trying_since = None;
     }
 

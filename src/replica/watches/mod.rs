@@ -163,7 +163,7 @@ impl Watches {
         self.max_watches.saturating_mul(KEY_BYTES_PER_WATCH)
     }
 
-    /// Starts a watch whose linearizable read has completed. The caller must send `WatchCreated`
+    /// Starts a watch whose request has waited as a read. The caller must send `WatchCreated`
     /// before the next call to `deliver`.
     pub(super) fn start(
         &mut self,
@@ -203,7 +203,6 @@ impl Watches {
             self.needed = self.matched.revision;
         }
         self.needed = self.needed.min(from);
-        self.leader_check.on_read_served();
         let cursor = Cursor {
             keys,
             account,

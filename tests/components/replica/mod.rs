@@ -36,6 +36,7 @@ mod leases;
 mod leaving;
 mod limited_disk;
 mod loading_snapshots;
+mod local_reads;
 mod pacing;
 mod peer_status;
 // These tests flip bits through `/proc`.

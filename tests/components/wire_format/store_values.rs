@@ -1,7 +1,7 @@
 //! Proptest strategies for ranges, transactions, leases, watches and the record of a live move.
 
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::types::{LeaseId, LogIndex, Revision};
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::layout::{self, take_whole};
 use kvstore_protocol::client::*;
@@ -198,6 +198,10 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
                 max_bytes,
                 body: Box::new(RequestBody::Range { range, stale: false }),
             }
+        }),
+        (any::<u64>(), range()).prop_map(|(after, range)| RequestBody::Local {
+            after: LogIndex(after),
+            body: Box::new(RequestBody::Range { range, stale: true }),
         }),
         select(vec![RequestBody::History, RequestBody::ListLeases, RequestBody::WatchProgress]),
         lease().prop_map(|id| RequestBody::RenewLease { id }),

@@ -197,35 +197,35 @@ fn commands_match_their_listings() {
 }
 
 /// The requests that wrap another one, from the outermost to the innermost.
-const WRAPPERS: [fn(Box<RequestBody>) -> RequestBody; 2] = [
+const WRAPPERS: [fn(Box<RequestBody>) -> RequestBody; 3] = [
     |body| RequestBody::AsUser { proof: Proof::Missing, needs_root: false, body },
+    |body| RequestBody::Local { after: LogIndex(1), body },
     |body| RequestBody::Limited { max_bytes: 1, body },
 ];
 
-/// Encodes a request of one byte inside the [`WRAPPERS`] with these indexes.
-fn wrapped(order: &[usize]) -> Bytes {
-    request(
-        order.iter().rfold(RequestBody::ListLeases, |body, index| WRAPPERS[*index](Box::new(body))),
-    )
-    .encoded()
+/// Encodes `body` inside the [`WRAPPERS`] with these indexes.
+fn wrapped(order: &[usize], body: RequestBody) -> Bytes {
+    request(order.iter().rfold(body, |body, index| WRAPPERS[*index](Box::new(body)))).encoded()
 }
 
 #[test]
 fn wrappers_nest_only_once_each_and_in_one_order() {
-    for number in 0..8 {
+    for number in 0..27 {
         for length in 1..=3 {
-            let order = &[number % 2, number / 2 % 2, number / 4][..length];
+            let order = &[number % 3, number / 3 % 3, number / 9][..length];
+            let get = RequestBody::Get { key: "key".into(), stale: true };
             let is_valid = order.is_sorted_by(|outer, inner| outer < inner);
-            assert_eq!(Request::read(wrapped(order)).is_ok(), is_valid, "{order:?}");
+            assert_eq!(Request::read(wrapped(order, get)).is_ok(), is_valid, "{order:?}");
         }
     }
 }
 
 #[test]
 fn frame_full_of_wrappers_does_not_overflow_the_stack() {
-    let head_bytes = wrapped(&[]).len() - 1;
-    for number in 0..4 {
-        let bytes = wrapped(&[number % 2, number / 2]);
+    // The innermost request has one byte.
+    let head_bytes = wrapped(&[], RequestBody::ListLeases).len() - 1;
+    for number in 0..9 {
+        let bytes = wrapped(&[number % 3, number / 3], RequestBody::ListLeases);
         let (head, pair) = bytes[..bytes.len() - 1].split_at(head_bytes);
         let nested = [head, &pair.repeat(MAX_CLIENT_FRAME_BYTES as usize / pair.len())].concat();
         assert!(Request::read(nested.into()).is_err());

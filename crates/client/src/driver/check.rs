@@ -74,6 +74,8 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         RequestBody::Write(_) => {
             Err(Rejection::Invalid.error("a write must be started with Driver::write"))
         }
+        RequestBody::Local { .. } => Err(Rejection::Invalid
+            .error("a local read must get its index from Dispatcher::read_locally_after")),
         RequestBody::AsUser { .. } => Err(Rejection::Invalid
             .error("a forwarded request must get its user from Dispatcher::forward")),
         RequestBody::Watch { .. }

@@ -339,6 +339,19 @@ impl Raft {
         }
     }
 
+    /// Reports that `from` had applied the log up to `index` when it was in `term`. A follower of
+    /// `from` commits up to there, if its entry at `index` is from that term.
+    ///
+    /// The leader of `term` created that entry, and its log contains every entry that is committed
+    /// by then (section 5.4). So it is the entry that `from` has applied. A heartbeat would report
+    /// the commit only a sync and a round trip later, once the follower has acknowledged the entry.
+    pub fn on_leader_applied(&mut self, from: Member, term: Term, index: LogIndex) {
+        let is_followed = !self.is_leader() && self.leader() == Some(from);
+        if is_followed && self.core.log.term_at(index) == Some(term) {
+            self.core.log.commit_to(index);
+        }
+    }
+
     /// Performs a role transition and any that follow from it. This is the only place where the
     /// role changes. It implements Figure 4, with a pre-candidate state between follower and
     /// candidate (thesis 9.6).

@@ -6,7 +6,7 @@ use std::net::{Shutdown, TcpStream};
 use anyhow::{Context, Result};
 use kv_gateway::api::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
-    PutRequest, RangeRequest, Status,
+    PutRequest, RangeRequest, Status, WatchCreateRequest, WatchRequest,
 };
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, FrameKind};
@@ -81,8 +81,9 @@ fn puts_on_a_follower_are_applied_once_if_the_leader_dies_or_freezes() -> Result
 #[test]
 fn follower_reads_its_writes_and_serves_them_without_a_leader() -> Result<()> {
     let mut members = leader_first()?;
+    let mut revision = 0;
     for version in 1..=20 {
-        members[1].put(KEY, "")?;
+        revision = members[1].put(KEY, "")?;
         assert_eq!(local_version(&members[1])?, version);
     }
     let id = members[1].id()?;
@@ -90,6 +91,32 @@ fn follower_reads_its_writes_and_serves_them_without_a_leader() -> Result<()> {
     members[2].kill()?;
     members[0].kill()?;
     assert_eq!((local_version(&members[1])?, members[1].id()?), (20, id));
+
+    // The starts are the current revision, one in the future, and one in the past.
+    let mut client = members[1].client()?;
+    let mut stream = client.open::<WatchRequest>()?;
+    for start_revision in [0, revision + 2, revision] {
+        let create = WatchCreateRequest { key: KEY.into(), start_revision, ..Default::default() };
+        let create = WatchRequest { create_request: Some(create), ..Default::default() };
+        client.send(&mut stream, &create)?;
+        let response = client.receive(&mut stream)?.context("the stream has ended")?;
+        assert!(response.created && !response.canceled, "{response:?}");
+        assert_eq!(response.header.map(|header| header.revision), Some(revision));
+    }
+
+    // Each watch gets every event from its start on, once the member has a leader again.
+    members[0].start()?;
+    for _ in 0..2 {
+        members[0].put(KEY, "")?;
+    }
+    let mut offsets = [Vec::new(), Vec::new(), Vec::new()];
+    while offsets.iter().any(|offsets| offsets.last() != Some(&2)) {
+        let response = client.receive(&mut stream)?.context("the stream has ended")?;
+        let pairs = response.events.iter().filter_map(|event| event.kv.as_ref());
+        offsets[usize::try_from(response.watch_id)?]
+            .extend(pairs.map(|pair| pair.mod_revision - revision));
+    }
+    assert_eq!(offsets, [vec![1, 2], vec![2], vec![0, 1, 2]]);
     Ok(())
 }
 

@@ -102,7 +102,8 @@ const WARNINGS: usize = 1;
 /// One cluster, as seen through two drivers. After a restore, the service creates a new `Cluster`.
 ///
 /// Invariants: `id` is set once, and `term` and `revision` never fall. Patroni abandons an endpoint
-/// that reports a lower term under the same cluster id.
+/// that reports a lower term under the same cluster id. With a local member, serializable reads and
+/// new watches reflect every response that has counted towards `revision`.
 pub(super) struct Cluster {
     /// The driver for writes, renewals, watches and probes.
     pub(super) driver: Driver,
@@ -372,7 +373,18 @@ impl Cluster {
     /// Records what the response to a request says about the cluster.
     pub(super) fn on_success(&mut self, now: Instant, request: Started, reply: &Completion) {
         self.term = self.term.max(reply.term);
-        self.revision = self.revision.max(reply.revision);
+        // A member requests the list only as a probe. If that moved the headers ahead of a node
+        // that lags, the node would need a leader for serializable reads.
+        let is_member_probe = self.local.is_some()
+            && !self.is_catching_up
+            && matches!(reply.value, ResponseBody::Members(_));
+        if !is_member_probe {
+            self.revision = self.revision.max(reply.revision);
+            if self.local.is_some() {
+                self.driver.dispatcher.read_locally_after(reply.index);
+                self.reader.dispatcher.read_locally_after(reply.index);
+            }
+        }
         match &reply.value {
             ResponseBody::Written { .. } | ResponseBody::Members(_) => self.member = reply.node,
             ResponseBody::History(_, quota, _) => self.quota.clone_from(quota),

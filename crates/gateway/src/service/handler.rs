@@ -161,11 +161,12 @@ impl Handler {
     }
 
     /// Returns the next request to the nodes. If `stale` is set, which requires
-    /// [`is_serializable`](Self::is_serializable), it is one that a node can serve without a
+    /// [`has_stale_fallback`](Self::has_stale_fallback), it is one that a node can serve without a
     /// leader. `is_member` says whether the gateway has a local member.
     pub(super) fn request(&self, stale: bool, is_member: bool) -> NodeRequest {
         NodeRequest::Other(match self {
             Self::Write { operation, .. } => return NodeRequest::Write(operation.clone()),
+            Self::Read { pager, is_serializable: true, .. } if is_member => pager.request(true),
             Self::Read { pager, .. }
             | Self::Applied { pager, .. }
             | Self::LeaseTimeToLive { pager, .. } => pager.request(stale),
@@ -191,12 +192,13 @@ impl Handler {
         })
     }
 
-    /// Returns whether the caller accepts a response from a node that may be out of date.
-    pub(super) fn is_serializable(&self) -> bool {
+    /// Returns whether the call is linearizable only while that succeeds, because its caller
+    /// accepts a response that is out of date. A member's serializable reads need no fallback: its
+    /// node decides whether they need the leader.
+    pub(super) fn has_stale_fallback(&self, is_member: bool) -> bool {
         match self {
-            Self::Read { is_serializable, .. } | Self::MemberList { is_serializable } => {
-                *is_serializable
-            }
+            Self::Read { is_serializable, .. } => *is_serializable && !is_member,
+            Self::MemberList { is_serializable } => *is_serializable,
             Self::Status | Self::ListAlarms | Self::Hash(_) => true,
             _ => false,
         }

@@ -36,9 +36,9 @@
 //!
 //! # Serializable reads
 //!
-//! They are served linearizably while the cluster has a leader. Otherwise a caller would miss its
-//! own writes, which it does not at a single etcd member, because reads and writes go to different
-//! nodes.
+//! A standalone gateway serves them linearizably while the cluster has a leader. Otherwise a caller
+//! would miss its own writes, because reads and writes go to different nodes. A member's node
+//! serves them from its local state, if that reflects every response of this gateway.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -182,6 +182,9 @@ struct Call {
     deadline: Instant,
     /// Whether the next request is served from one node's local state.
     is_stale: bool,
+    /// Whether the call alternates between linearizable and stale requests until one succeeds. A
+    /// stale request is not always better, because only the configured endpoints serve it.
+    may_fall_back: bool,
     key_prefix: KeyPrefix,
     arrived_at: Instant,
     /// When the current request to the nodes was started, or [`Instant::MAX`] if there is none.
@@ -316,8 +319,10 @@ impl UnaryCalls {
         let deadline = head.deadline.unwrap_or(now + timeout);
         // A member has no other node to try, so one failed probe shows that a linearizable attempt
         // would only wait.
-        let is_cut_off = cluster.local.is_some() && cluster.is_failing() && !head.requires_leader;
-        let is_stale = (is_leaderless || is_cut_off) && handler.is_serializable();
+        let is_cut_off = cluster.local.is_some() && cluster.is_failing();
+        let may_fall_back =
+            handler.has_stale_fallback(cluster.local.is_some()) && !head.requires_leader;
+        let is_stale = (is_leaderless || is_cut_off) && may_fall_back;
         let (lane_caller, places) = if scans > MAX_FEW_SCANS {
             // These calls count as those of another client, so that a lock overtakes a flood of
             // them, even on the same connection.
@@ -336,6 +341,7 @@ impl UnaryCalls {
             own_class: None,
             deadline,
             is_stale,
+            may_fall_back,
             key_prefix,
             arrived_at: now,
             started_at: Instant::MAX,
@@ -675,7 +681,7 @@ impl Call {
 
     /// Returns the deadline for a request that starts at `now`.
     fn attempt_deadline(&self, now: Instant, cluster: &Cluster) -> Instant {
-        if !self.may_fall_back() {
+        if !self.may_fall_back {
             self.deadline
         } else if cluster.local.is_some() && !self.is_stale {
             // A member serves a stale read immediately, so even a short deadline must leave time
@@ -692,7 +698,7 @@ impl Call {
         if matches!(error, Error::Store(StoreError::ResultTooLarge)) && self.class.is_small_read() {
             self.class = Class::LargeRead;
             true
-        } else if error.is_transient() && self.may_fall_back() && now < self.deadline {
+        } else if error.is_transient() && self.may_fall_back && now < self.deadline {
             self.is_stale = !self.is_stale;
             true
         } else {
@@ -717,13 +723,6 @@ impl Call {
             }
             _ => (self.deadline <= now).then(|| timeout_status(is_leaderless)),
         }
-    }
-
-    /// Returns whether the call alternates between linearizable and stale requests until one
-    /// succeeds. A stale request is not always better, because only the configured endpoints serve
-    /// it.
-    fn may_fall_back(&self) -> bool {
-        self.handler.is_serializable() && !self.head.requires_leader
     }
 }
 

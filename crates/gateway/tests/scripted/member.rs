@@ -1,6 +1,6 @@
 //! Tests a service whose only node runs in its process, and lags or is cut off.
 
-use kv_gateway::api::RangeRequest;
+use kv_gateway::api::{RangeRequest, RequestOp, TxnRequest};
 use kv_gateway::service::Attributes;
 use kvstore_core::types::{LogIndex, Term};
 use kvstore_protocol::client::properties::Timing;
@@ -46,17 +46,56 @@ fn member_that_becomes(serve: fn(&RequestBody) -> Option<ResponseBody>) -> Scrip
     script
 }
 
+fn serializable_read() -> RangeRequest {
+    RangeRequest { key: "key".into(), serializable: true, ..RangeRequest::default() }
+}
+
 #[test]
 fn serializable_read_meets_a_short_deadline_at_the_start_of_an_outage() {
     let mut script = member_that_becomes(cut_off);
     let call =
         script.open_with(Method::Range, Some(script.now + Duration::from_millis(100)), false);
-    script.request(
-        call,
-        RangeRequest { key: "key".into(), serializable: true, ..RangeRequest::default() },
-    );
-    script.wait_until(|script| script.callers.ended.contains_key(&call));
+    script.request(call, serializable_read());
     assert_eq!(script.callers.ended[&call], Ok(()));
+}
+
+#[test]
+fn serializable_reads_and_new_watches_are_local_and_reflect_earlier_responses() {
+    let mut script = member_that_becomes(healthy);
+    let renewals = script.open(Method::LeaseKeepAlive);
+    script.request(renewals, LeaseKeepAliveRequest { id: 1 });
+    let [renewal] = script.received();
+    script.node.lock().revision = Revision(20);
+    script.respond(&renewal, ResponseBody::LeaseRenewed { ttl_ms: 10_000 });
+
+    let range = script.open(Method::Range);
+    script.request(range, serializable_read());
+    let txn = script.open(Method::Txn);
+    let read = RequestOp { request_range: Some(serializable_read().into()), ..Default::default() };
+    script.request(txn, TxnRequest { success: vec![read], ..Default::default() });
+    let reads: [_; 2] = script.received();
+    let (_, watches) = script.watch::<1>();
+    for request in reads.iter().chain(&watches) {
+        assert_eq!(request.local_after, Some(LogIndex(20)), "{request:?}");
+    }
+}
+
+#[test]
+fn probes_of_the_leader_do_not_keep_a_lagging_member_from_reading_locally() {
+    let mut script = member_that_becomes(lagging);
+    script.node.lock().revision = Revision(20);
+    let end = script.now + Duration::from_secs(2);
+    script.wait_until(|script| script.now >= end);
+    let range = script.open(Method::Range);
+    script.request(range, serializable_read());
+    let [read] = script.received();
+    assert_eq!(read.local_after, Some(LogIndex(10)));
+}
+
+#[test]
+fn standalone_gateway_creates_watches_linearizably() {
+    let (_, [watch]) = Script::start().watch();
+    assert_eq!(watch.local_after, None);
 }
 
 #[test]

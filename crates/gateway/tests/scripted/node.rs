@@ -28,6 +28,8 @@ pub(crate) struct Received {
     connection: usize,
     id: u64,
     pub(crate) body: RequestBody,
+    /// The index that the request must reflect, if it may be served locally.
+    pub(crate) local_after: Option<LogIndex>,
 }
 
 #[derive(Debug)]
@@ -41,7 +43,7 @@ struct Connection {
 #[derive(Debug, Default)]
 pub(crate) struct Node {
     connections: Vec<Connection>,
-    /// The requests for watches and renewals that the test has not taken yet.
+    /// The requests for watches, renewals and local reads that the test has not taken yet.
     pub(crate) requests: Vec<Received>,
     pub(crate) revision: Revision,
     /// The node's warnings, or `None` to reject the request for them.
@@ -63,7 +65,7 @@ impl Node {
         let response = Response {
             id: to.id,
             revision: self.revision,
-            index: LogIndex(1),
+            index: LogIndex(self.revision.0),
             term: Term(1),
             body,
         };
@@ -101,7 +103,11 @@ impl Node {
 
     fn on_request(&mut self, connection: usize, Request { id, body, .. }: Request) {
         let (_, body) = Requester::split(body);
-        let request = Received { connection, id, body };
+        let (local_after, body) = match body {
+            RequestBody::Local { after, body } => (Some(after), *body),
+            body => (None, body),
+        };
+        let request = Received { connection, id, body, local_after };
         match request.body {
             RequestBody::Status => self.respond(&request, ResponseBody::Status(status().into())),
             // Like the other requests for the leader, `LeaderWarnings` gets no response.
@@ -119,6 +125,7 @@ impl Node {
             _ if let Some(body) = self.serve.and_then(|serve| serve(&request.body)) => {
                 self.respond(&request, body)
             }
+            _ if local_after.is_some() => self.requests.push(request),
             _ => {}
         }
     }

@@ -162,7 +162,9 @@ impl RequestBody {
             R::LogIn { .. } => (Leader, Read, &[Login], Status),
             R::HashPassword { .. } => (Leader, Read, &[], Admin),
             R::Users(query) => (Any, Read, &[], Users(query)),
-            R::AsUser { body, .. } | R::Limited { body, .. } => return body.properties(),
+            R::AsUser { body, .. } | R::Local { body, .. } | R::Limited { body, .. } => {
+                return body.properties();
+            }
         };
         Properties { route, timing, flags, subject }
     }
@@ -200,7 +202,9 @@ impl RequestBody {
             Self::Export(ExportStep::End { .. }) => matches!(response, ExportEnded),
             Self::Export(_) => matches!(response, ExportChunk { .. }),
             Self::RecordBackup => matches!(response, BackupRecorded),
-            Self::AsUser { body, .. } | Self::Limited { body, .. } => body.is_answered_by(response),
+            Self::AsUser { body, .. } | Self::Local { body, .. } | Self::Limited { body, .. } => {
+                body.is_answered_by(response)
+            }
         }
     }
 }

@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use kvstore_core::types::account::Caller;
-use kvstore_core::types::{LeaseId, NodeId, Revision, Term};
+use kvstore_core::types::{LeaseId, LogIndex, NodeId, Revision, Term};
 use kvstore_core::wire::codec::{DecodeError, DecodeResult, Reader, Writer};
 use kvstore_core::wire::layout::{Field, UpTo, layout, put, take, take_whole};
 
 use super::command::{Operation, Write};
-use super::properties::{Flag, Route, Subject};
+use super::properties::{Flag, Route, Subject, Timing};
 use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
 use super::txn::{Op, Txn};
 use super::users::{Proof, Secret, UserQuery};
@@ -216,6 +216,15 @@ pub enum RequestBody {
         /// The read, for which [`can_be_limited`](Self::can_be_limited) must hold.
         body: Box<RequestBody>,
     },
+    /// A read that must reflect the log up to an index, and need not be any newer. A node that has
+    /// applied that index, and has caught up since its start, serves it without asking the leader.
+    /// Any other node serves it linearizably.
+    Local {
+        /// The highest index that an earlier response has reported to the client.
+        after: LogIndex,
+        /// The read, for which [`can_be_local`](Self::can_be_local) must hold.
+        body: Box<RequestBody>,
+    },
 }
 
 /// An error from decoding a request.
@@ -248,7 +257,22 @@ impl RequestBody {
     /// contain.
     #[must_use]
     pub fn can_be_limited(&self) -> bool {
-        self.has(Flag::Limitable) && !matches!(self, Self::AsUser { .. } | Self::Limited { .. })
+        self.has(Flag::Limitable)
+            && !matches!(self, Self::AsUser { .. } | Self::Local { .. } | Self::Limited { .. })
+    }
+
+    /// Returns whether this is a stale read of keys or the first request of a watch, which a
+    /// [`Local`](Self::Local) may contain.
+    ///
+    /// A resumed watch is always linearizable. A node that is cut off ends its watches, and would
+    /// otherwise create and end them again and again.
+    #[must_use]
+    pub fn can_be_local(&self) -> bool {
+        match self {
+            Self::AsUser { .. } | Self::Local { .. } => false,
+            Self::Watch { resumed, .. } => !resumed,
+            _ => self.has(Flag::Limitable) && self.properties().timing == Timing::Stale,
+        }
     }
 
     /// Returns whether only the leader can serve this request.
@@ -273,7 +297,9 @@ impl RequestBody {
                     detach(key);
                 }
             }
-            RequestBody::AsUser { body, .. } | RequestBody::Limited { body, .. } => body.detach(),
+            RequestBody::AsUser { body, .. }
+            | RequestBody::Local { body, .. }
+            | RequestBody::Limited { body, .. } => body.detach(),
             RequestBody::Status
             | RequestBody::LogIn { .. }
             | RequestBody::HashPassword { .. }
@@ -344,6 +370,7 @@ layout! {
         35 => LogIn { name, password, token, caller },
         36 => HashPassword { name, password, salt },
         37 => Users(query),
+        39 => Local { after, body: LocalRead },
     }
 }
 
@@ -351,6 +378,8 @@ layout! {
 const AS_USER_TAG: u8 = 34;
 /// The type of [`RequestBody::Limited`] in the layout above.
 const LIMITED_TAG: u8 = 25;
+/// The type of [`RequestBody::Local`] in the layout above.
+const LOCAL_TAG: u8 = 39;
 
 /// The codec for the request inside an `AsUser`. It rejects nesting before it recurses, so that no
 /// input can overflow the stack.
@@ -371,6 +400,25 @@ impl Field<Box<RequestBody>> for UserRequest {
     }
 }
 
+/// The codec for the request inside a local one. It also rejects nesting before it recurses.
+struct LocalRead;
+
+impl Field<Box<RequestBody>> for LocalRead {
+    fn put(body: &Box<RequestBody>, out: &mut Writer) {
+        put(body, out);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Box<RequestBody>> {
+        let body: Option<Box<RequestBody>> = match bytes.peek() {
+            Some(AS_USER_TAG | LOCAL_TAG) => None,
+            _ => Some(take(bytes, name)?),
+        };
+        body.filter(|body| body.can_be_local()).ok_or(DecodeError::Invalid(
+            "local request: it must contain a stale read of keys or a new watch",
+        ))
+    }
+}
+
 /// The codec for the request inside a limited one. It also rejects nesting before it recurses.
 struct LimitedRead;
 
@@ -381,7 +429,7 @@ impl Field<Box<RequestBody>> for LimitedRead {
 
     fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Box<RequestBody>> {
         let body: Option<Box<RequestBody>> = match bytes.peek() {
-            Some(AS_USER_TAG | LIMITED_TAG) => None,
+            Some(AS_USER_TAG | LOCAL_TAG | LIMITED_TAG) => None,
             _ => Some(take(bytes, name)?),
         };
         body.filter(|body| body.can_be_limited()).ok_or(DecodeError::Invalid(

@@ -107,7 +107,7 @@ mod watching;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{NodeId, Revision};
+use kvstore_core::types::{LogIndex, NodeId, Revision};
 use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{
     Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
@@ -288,6 +288,8 @@ pub struct Dispatcher {
     cluster_clock: ClusterClock,
     /// The highest revision that any node has reported.
     revision: Revision,
+    /// The index that stale reads and new watches must reflect, if nodes may serve them locally.
+    local_after: Option<LogIndex>,
     /// When to connect to one more node in advance of a failover.
     next_spare_at: Instant,
     /// The minimum delay between that connection and the next.
@@ -322,6 +324,7 @@ impl Dispatcher {
             link_actions: VecDeque::new(),
             cluster_clock: ClusterClock::default(),
             revision: Revision(0),
+            local_after: None,
             next_spare_at: Instant::MAX,
             spare_pause: SPARE_PAUSE_MIN,
             usual: Duration::ZERO,

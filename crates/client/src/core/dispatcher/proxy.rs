@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use kvstore_core::time::Instant;
-use kvstore_core::types::ClusterId;
+use kvstore_core::types::{ClusterId, LogIndex};
 use kvstore_protocol::hello::MemberAddress;
 
 use super::{Absence, Dispatcher};
@@ -42,6 +42,12 @@ impl Dispatcher {
     /// again on that node would delay every other request.
     pub fn keep_watches_on_slow_node(&mut self) {
         self.watches.stays_on_slow_node = true;
+    }
+
+    /// Makes all further stale reads and new watches reflect the log up to `index`, or a higher one
+    /// that was given earlier. A node that has applied it serves both without asking the leader.
+    pub fn read_locally_after(&mut self, index: LogIndex) {
+        self.local_after = self.local_after.max(Some(index));
     }
 
     /// Returns the cluster that the dispatcher uses, once it has reached one.

@@ -343,7 +343,12 @@ impl Dispatcher {
 
     fn next_body(&mut self, pending: &mut Pending, now: Instant) -> RequestBody {
         let operation = match &pending.asked {
-            Call::Other(body) => return body.clone(),
+            Call::Other(body) => {
+                return match self.local_after.filter(|_| body.can_be_local()) {
+                    Some(after) => RequestBody::Local { after, body: Box::new(body.clone()) },
+                    None => body.clone(),
+                };
+            }
             Call::MemberRefresh => return RequestBody::Status,
             Call::Write(operation) => operation.clone(),
         };

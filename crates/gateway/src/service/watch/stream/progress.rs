@@ -3,8 +3,8 @@
 //! The response names one revision for all watches. It must follow their events up to that
 //! revision, and precede all later ones.
 //!
-//! 1. A *probe*, which is a watch on no keys, reads the store's revision. Creating a watch is a
-//!    linearizable read.
+//! 1. A *probe*, which is a watch on no keys, reads the store's revision. That read is
+//!    linearizable, unless the node is a local member.
 //! 2. That revision becomes a *barrier*: later changes are deferred in the driver. Without the
 //!    barrier, a busy watch could stay ahead of an idle one indefinitely.
 //! 3. Once every watch has reached the barrier, the response is sent, followed by the deferred
