@@ -17,13 +17,10 @@ use super::leases::AsyncLease;
 use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
-use crate::core::dispatcher::{Contender, LockRequest, Standing};
+use crate::core::dispatcher::{Contender, LockRequest, PAUSE_MAX, Standing};
 use crate::core::{Changes, Error, Rejection, Result};
 use crate::shared::State;
 
-/// The pause before an observer repeats a read that failed. It only matters for errors that are
-/// returned immediately, since a call retries by itself until its timeout.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The time limit of a wait that only its [`Deadline`] ends.
 const NEVER: time::Instant = time::Instant::MAX;
 
@@ -398,8 +395,9 @@ impl Election {
                     *self = Self { reported: self.reported.take(), ..restarted };
                     return Ok(());
                 }
+                // The error may have been returned immediately.
                 Err(error) if error.is_transient() => {
-                    self.client.sleep_until(self.client.now() + RETRY_PAUSE).await
+                    self.client.sleep_until(self.client.now() + PAUSE_MAX).await
                 }
                 Err(error) => return Err(error),
             }

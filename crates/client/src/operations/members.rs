@@ -4,7 +4,6 @@
 //! the change only if the list is still the same.
 
 use std::slice;
-use std::time::Duration;
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::{Incarnation, NodeId};
@@ -12,12 +11,9 @@ use kvstore_core::wire::entry::{Goal, MemberRole};
 use kvstore_protocol::client::{MemberChange, MemberList, RequestBody, ResponseBody};
 
 use super::AsyncClient;
+use crate::core::dispatcher::PAUSE_MAX;
 use crate::core::{Error, Rejection, Reply, Result, UnknownReason};
 use crate::driver::check::check_change;
-
-/// The pause before retrying a membership change that raced with another change or had an unknown
-/// outcome.
-const PAUSE: Duration = Duration::from_millis(5);
 
 impl AsyncClient {
     /// Returns the leader's view of the cluster's members.
@@ -48,7 +44,7 @@ impl AsyncClient {
                     }
                     // Usually the previous membership change is not committed yet. The leader sends
                     // no notification when it commits, so sleep briefly and retry.
-                    self.sleep_until(self.now() + PAUSE).await;
+                    self.sleep_until(self.now() + PAUSE_MAX).await;
                 }
                 Error::Rejected { reason: Rejection::Members, .. } if is_open => {
                     let reason = UnknownReason::LaterRejection(Box::new(error));

@@ -8,8 +8,8 @@ use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{ExportStep, Operation, RequestBody, ResponseBody};
 
 use super::{
-    EXPORT_HEDGE_DELAY, GIVE_UP, LAST_ATTEMPT_MARGIN, LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX,
-    PARKED_HEDGE_DELAY, READ_HEDGE_DELAY, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
+    EXPORT_HEDGE_DELAY, GIVE_UP, LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX, PARKED_HEDGE_DELAY,
+    READ_HEDGE_DELAY, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
 };
 use crate::core::attempts::{Attempt, Attempts, NamedBy};
 use crate::core::ephemeral_sessions::Slot;
@@ -278,9 +278,10 @@ impl Pending {
 
     /// Returns whether to stop retrying a write whose attempts were all rejected, because its
     /// deadline is near. A retry that got no response in time would turn a certain failure into an
-    /// unknown outcome.
-    pub(super) fn should_stop_retrying(&self, now: Instant) -> bool {
-        let last_attempt_margin = LAST_ATTEMPT_MARGIN.min(self.deadline.since(self.began) / 10);
+    /// unknown outcome. `usual` is the leader's recent write latency.
+    pub(super) fn should_stop_retrying(&self, now: Instant, usual: Duration) -> bool {
+        let last_attempt_margin =
+            self.hedge_delay(true, usual).min(self.deadline.since(self.began) / 10);
         let is_rejected = self.attempts.sent > 0 && !self.attempts.perhaps_applied();
         matches!(self.asked, Call::Write(_))
             && is_rejected

@@ -171,9 +171,6 @@ pub const PAUSE_MIN: Duration = Duration::from_millis(2);
 pub const PAUSE_MAX: Duration = Duration::from_millis(20);
 /// Each time this many more calls are pausing, a new pause may be up to [`PAUSE_MAX`] longer.
 pub const PROBING_CALLS: usize = 64;
-/// A write whose attempts were all rejected is not retried this close to its deadline. The response
-/// might come too late, which would turn a definite failure into an unknown outcome.
-const LAST_ATTEMPT_MARGIN: Duration = Duration::from_millis(100);
 /// The initial delay before a dispatcher opens a spare (not yet needed) connection to one more
 /// node. Jitter makes the delay up to twice as long. If the leader dies, that node can then be used
 /// without a dial and a handshake.

@@ -56,7 +56,7 @@ impl Dispatcher {
         if let Some(step) = self.check_endpoints(pending, now) {
             return step;
         }
-        if pending.should_stop_retrying(now) {
+        if pending.should_stop_retrying(now, self.usual) {
             return Step::Wait(Wake { at: pending.deadline, on_link_change: false });
         }
         match pending.pause_until {

@@ -7,20 +7,16 @@
 //! 1. A follower has held a request that reported the leader, and has then redirected the client to
 //!    the same leader. So the leader is alive.
 //! 2. The client has no connection to the leader, or the leader has not responded to a status
-//!    request within [`CHECK_TIMEOUT`]. A busy leader responds to that without waiting for a disk
-//!    or another node, unless its log is full. It then rejects relayed writes.
+//!    request within [`LEADER_HEDGE_DELAY`]. A busy leader responds to that without waiting for a
+//!    disk or another node, unless its log is full. It then rejects relayed writes.
 //!
 //! Any response or server hello from the leader ends the detour, and so does a new leader.
 
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::Instant;
 use kvstore_protocol::client::UnresponsiveLeader;
 
 use super::{KnownNode, KnownNodes, LinkId};
-
-/// How long the leader has to respond to the status request before requests are relayed.
-const CHECK_TIMEOUT: Duration = Duration::from_millis(100);
-/// The time between two attempts to reach the leader directly during a detour.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+use crate::core::dispatcher::{GIVE_UP, LEADER_HEDGE_DELAY};
 
 /// The state of a client whose leader is alive but has not responded to it.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +42,7 @@ impl KnownNodes {
             node.last_error.as_ref().is_some_and(|error| error.is_unauthenticated)
         };
         self.detour.is_some_and(|detour| {
-            self.leader_link().is_none() || detour.since + CHECK_TIMEOUT <= now
+            self.leader_link().is_none() || detour.since + LEADER_HEDGE_DELAY <= now
         }) && !self.leaders().any(is_rejected)
     }
 
@@ -68,7 +64,8 @@ impl KnownNodes {
         let Some(detour) = self.detour.as_mut().filter(|detour| detour.check_at <= now) else {
             return Vec::new();
         };
-        detour.check_at = now + CHECK_INTERVAL;
+        // By then, this try has succeeded or its connection has timed out.
+        detour.check_at = now + GIVE_UP;
         (0..self.nodes.len()).filter(|index| self.is_leader(*index)).collect()
     }
 }
