@@ -22,7 +22,7 @@ mod watches;
 
 pub(super) use self::error::Result;
 pub use self::error::{ConnectFailure, Error, Rejection, UnknownReason, WriteId};
-pub(super) use self::known_nodes::{DIAL_LIMIT, LinkId};
+pub(super) use self::known_nodes::LinkId;
 pub(super) use self::last_error::{LastError, none_reachable};
 pub use self::pager::Pager;
 pub(super) use self::pager::RangePager;

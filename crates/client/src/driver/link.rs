@@ -21,11 +21,12 @@ use mio::net::UnixStream;
 use super::Registration;
 use super::connection::{NodeConnection, ServerFrame};
 use super::lookups::Lookups;
-use crate::core::DIAL_LIMIT;
+use crate::core::dispatcher::GIVE_UP;
 
 /// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
-/// The time limit for one address of a host name, when more addresses remain to be tried.
+/// How long one address of a host name may take to connect, and then to respond, before the next is
+/// tried. It may only be distant, so it is tried again after the others, with [`GIVE_UP`].
 const ADDRESS_LIMIT: Duration = Duration::from_millis(250);
 
 /// The host name lookups in progress. All clients in the process share them, because a lookup can
@@ -44,7 +45,7 @@ pub(super) enum LinkEvent {
     /// A complete message arrived from the node.
     Frame(ServerFrame),
     /// Part of a message with this request id arrived. `None` means that output was written after
-    /// the connection had been full.
+    /// the connection had been full, or that the dial has completed a step.
     Progress(Option<u64>),
     /// The request with this id was not completely written, and never will be.
     NotSent(u64),
@@ -89,8 +90,13 @@ struct Open {
     /// The name's remaining addresses, each with its time limit. They are kept until the node sends
     /// something, because the kernel accepts connections even for a stopped process.
     untried: VecDeque<(SocketAddr, Duration)>,
+    /// The current address, and its time limit for each step.
+    address: SocketAddr,
+    limit: Duration,
     /// When to try the next address, if there is one.
     give_up_at: Instant,
+    /// Whether a whole frame has arrived, which ends the dial.
+    is_greeted: bool,
 }
 
 impl Dialler {
@@ -111,14 +117,14 @@ impl Dialler {
         let link = Link { name: name.clone(), token, has_event: false, stage };
         thread::Builder::new().name("kv-client-name".to_owned()).spawn(move || {
             // Sending fails only if the dial has been abandoned.
-            let _ = found.send(LOOKUPS.resolve(&name, DIAL_LIMIT, resolve));
+            let _ = found.send(LOOKUPS.resolve(&name, GIVE_UP, resolve));
             drop(other_end);
         })?;
         Ok(link)
     }
 
-    /// Starts trying `addresses` in order. They share [`DIAL_LIMIT`], so an unresponsive one cannot
-    /// use up the time for the rest.
+    /// Starts trying `addresses` in order. An unresponsive one delays the rest by
+    /// [`ADDRESS_LIMIT`].
     fn connect(
         &mut self,
         name: String,
@@ -127,7 +133,7 @@ impl Dialler {
     ) -> io::Result<Link> {
         self.connect_to_next(
             name,
-            addresses.iter().copied().zip(shares(addresses.len())).collect(),
+            addresses.iter().map(|address| (*address, ADDRESS_LIMIT)).collect(),
             now,
         )
     }
@@ -144,7 +150,14 @@ impl Dialler {
             match self.registration.registry.connect(token, address) {
                 Ok(socket) => {
                     let connection = NodeConnection::new(Stream::dialled(socket));
-                    let open = Open { connection, untried, give_up_at: now + limit };
+                    let open = Open {
+                        connection,
+                        untried,
+                        address,
+                        limit,
+                        give_up_at: now + limit,
+                        is_greeted: false,
+                    };
                     return Ok(Link {
                         name,
                         token,
@@ -236,16 +249,18 @@ impl Link {
                 };
                 if let Ok(found) = addresses.try_recv() {
                     *self = dialler.connect(self.name.clone(), &found.map_err(unresolved)?, now)?;
+                    report(LinkEvent::Progress(None));
                 }
             }
             Stage::Open(open) => {
-                let result = open.exchange(&self.name, dialler.tls.as_ref(), &mut report);
+                let result = open.exchange(&self.name, dialler.tls.as_ref(), now, &mut report);
                 if !open.untried.is_empty() && (result.is_err() || open.give_up_at <= now) {
-                    *self = dialler.connect_to_next(
-                        self.name.clone(),
-                        std::mem::take(&mut open.untried),
-                        now,
-                    )?;
+                    let mut untried = std::mem::take(&mut open.untried);
+                    if result.is_ok() && open.limit < GIVE_UP {
+                        untried.push_back((open.address, GIVE_UP));
+                    }
+                    *self = dialler.connect_to_next(self.name.clone(), untried, now)?;
+                    report(LinkEvent::Progress(None));
                 } else if result.is_err() {
                     for request in open.connection.take_unsent() {
                         report(LinkEvent::NotSent(request));
@@ -270,6 +285,7 @@ impl Open {
         &mut self,
         name: &str,
         tls: Option<&Credential>,
+        now: Instant,
         report: &mut impl FnMut(LinkEvent),
     ) -> io::Result<()> {
         let stream = &mut self.connection.stream;
@@ -277,6 +293,8 @@ impl Open {
             if !stream.finish_connect()? {
                 return Ok(());
             }
+            self.give_up_at = now + self.limit;
+            report(LinkEvent::Progress(None));
             // Start TLS only now: computing its hello is expensive, and would be wasted on a
             // refused dial.
             if let Some(credential) = tls {
@@ -304,24 +322,19 @@ impl Open {
             self.untried.clear();
         }
         while let Some(frame) = self.connection.next_said()? {
+            self.is_greeted = true;
             report(LinkEvent::Frame(frame));
         }
-        if read? > 0 && self.connection.stream.arriving() > 0 {
+        if read? == 0 {
+            return Ok(());
+        }
+        if !self.is_greeted {
+            report(LinkEvent::Progress(None));
+        } else if self.connection.stream.arriving() > 0 {
             report(LinkEvent::Progress(Some(self.connection.arriving_id())));
         }
         Ok(())
     }
-}
-
-/// Splits the dial timeout among `count` addresses. The last address gets all the remaining time.
-fn shares(count: usize) -> impl Iterator<Item = Duration> {
-    let mut left = DIAL_LIMIT;
-    (0..count).map(move |tried| {
-        let untried = u32::try_from(count - tried).unwrap_or(u32::MAX);
-        let share = if untried == 1 { left } else { (left / untried).min(ADDRESS_LIMIT) };
-        left -= share;
-        share
-    })
 }
 
 #[cfg(test)]
@@ -412,10 +425,15 @@ mod tests {
     }
 
     #[test]
-    fn address_timeouts_add_up_to_the_dial_timeout() {
-        for count in 1..50 {
-            assert_eq!(shares(count).sum::<Duration>(), DIAL_LIMIT, "{count} addresses");
-            assert!(shares(count).all(|share| !share.is_zero()), "one of {count} is never tried");
-        }
+    fn address_that_is_slow_at_first_is_tried_again_after_the_others() {
+        let hole = black_hole();
+        let listener = bind(TcpListener::bind);
+        let slow = listener.local_addr().unwrap();
+        thread::spawn(move || {
+            let [_ignored, (mut second, _)] = [(); 2].map(|()| listener.accept().unwrap());
+            second.write_all(b"K").unwrap();
+            let _ = listener.accept(); // Keep both connections open.
+        });
+        assert_eq!(first_response(&[slow, hole.2]), b"K");
     }
 }

@@ -3,15 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::Instant;
 use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_protocol::client::{NodeStatus, RequestBody, ResponseBody, Warning};
 
-use super::{AsyncClient, Options};
+use super::{AsyncClient, Options, RunningCall};
+use crate::core::dispatcher::{CallResult, GIVE_UP};
 use crate::core::{Error, LastError, Result, none_reachable};
-
-/// How long [`AsyncClient::cluster_status`] waits for one node.
-const STATUS_LIMIT: Duration = Duration::from_secs(1);
 
 /// One node's entry in the result of [`cluster_status`](crate::unstable::Admin::cluster_status).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,7 +74,7 @@ impl AsyncClient {
         deadline: Instant,
         warnings: &mut BTreeMap<String, Vec<Warning>>,
     ) -> StatusResults {
-        let timeout = (self.timeout / 2).min(STATUS_LIMIT).min(deadline.since(self.now()));
+        let timeout = (self.timeout / 2).min(deadline.since(self.now()));
         let tls = self.shared().lock().driver.tls().cloned();
         let connect = |address| {
             Self::connect(Options::new([address]).with_timeout(timeout).with_tls(tls.clone()))
@@ -97,13 +95,16 @@ impl AsyncClient {
             let response = match call {
                 Ok((call, warnings_call)) => {
                     if let Ok(ResponseBody::Warnings(list)) =
-                        warnings_call.result().await.map(|reply| reply.value)
+                        warnings_call.result_while_progressing().await.map(|reply| reply.value)
                     {
                         warnings.insert(address.clone(), list);
                     }
                     let shared = call.client.shared();
                     let status = part!(ResponseBody::Status(status) => *status);
-                    let reply = call.result().await.and_then(|reply| reply.try_map(status));
+                    let reply = call
+                        .result_while_progressing()
+                        .await
+                        .and_then(|reply| reply.try_map(status));
                     reply.map_err(|_| shared.lock().driver.dispatcher.first_error())
                 }
                 Err(Error::OutOfResources { os_error: Some(number), .. }) => {
@@ -114,6 +115,24 @@ impl AsyncClient {
             responses.insert(address, response.map(|reply| reply.value));
         }
         responses
+    }
+}
+
+impl RunningCall<'_> {
+    /// Waits for the result of a call to a client's only endpoint. After [`GIVE_UP`], it waits only
+    /// while that node makes progress, so that a frozen node does not take the whole timeout.
+    async fn result_while_progressing(mut self) -> CallResult {
+        let mut until = self.began + GIVE_UP;
+        loop {
+            if let Some(result) = self.wait(until).await {
+                return result;
+            }
+            let progress = self.client.shared().lock().driver.dispatcher.first_progress();
+            match progress {
+                Some(at) if until < at + GIVE_UP => until = at + GIVE_UP,
+                _ => return Err(Error::TimedOut),
+            }
+        }
     }
 }
 

@@ -160,8 +160,8 @@ pub const EXPORT_HEDGE_DELAY: Duration = Duration::from_secs(10);
 /// How long a request waits for the check that endpoints missing from the member list are not in a
 /// different cluster. The wait is also limited to a quarter of the request's timeout.
 pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a connection with an overdue response may go without sending or receiving any bytes
-/// before the dispatcher closes it.
+/// How long a dial, or a connection with an overdue response, may go without any progress before
+/// the dispatcher closes it.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
 /// The minimum pause after every node has been tried without success, before the nodes are tried
 /// again.
@@ -540,9 +540,9 @@ impl Dispatcher {
         });
     }
 
-    /// Reports that part of a message arrived on `link`, or that output was written after the
-    /// connection had been full. This postpones the connection's timeout. `arriving` is the request
-    /// id in that message, or `None` for output.
+    /// Reports that part of a message arrived on `link`, that output was written after the
+    /// connection had been full, or that its dial has completed a step. This postpones the
+    /// connection's timeout. `arriving` is the request id in that message, or else `None`.
     pub fn on_progress(&mut self, now: Instant, link: LinkId, arriving: Option<u64>) {
         if let Some(index) = self.known.by_link(link) {
             let is_of_call =
@@ -680,6 +680,11 @@ impl Dispatcher {
     /// Returns the endpoints that the caller gave.
     pub(crate) fn endpoints(&self) -> BTreeSet<String> {
         self.known.nodes.iter().filter(|node| node.given).map(|node| node.address.clone()).collect()
+    }
+
+    /// Returns when the first endpoint last made progress, or `None` if a dial has failed.
+    pub(crate) fn first_progress(&self) -> Option<Instant> {
+        (!self.known.has_failed_dial()).then_some(self.known.nodes[0].progress_at)
     }
 
     /// Returns the error from the last failed dial or request to the first endpoint.

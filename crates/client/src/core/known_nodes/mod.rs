@@ -21,6 +21,7 @@ use kvstore_protocol::hello::{MemberAddress, ServerHello};
 use self::detour::Detour;
 pub use self::replacement::REPLACEMENT_DELAY;
 pub(super) use self::round::Round;
+use super::dispatcher::GIVE_UP;
 use super::error::Error;
 use super::last_error::{LastError, none_reachable};
 
@@ -29,8 +30,6 @@ use super::last_error::{LastError, none_reachable};
 const DEMOTION: Duration = Duration::from_secs(5);
 /// How long a dial may take before other nodes are dialled in parallel.
 pub(super) const DIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
-/// The timeout for a dial, including its handshake.
-pub(crate) const DIAL_LIMIT: Duration = Duration::from_secs(1);
 
 /// The error text for when the leader's advertised address connects to a node with a different id.
 pub(super) const WRONG_NODE: &str = "another node responds at that address";
@@ -100,8 +99,8 @@ pub(super) struct KnownNode {
     /// The id of the request that the node responded to most recently, and the time of that
     /// response.
     pub(super) last_response: (u64, Instant),
-    /// When a response or part of a message last arrived from the node, or blocked output was last
-    /// written.
+    /// When a response or part of a message last arrived from the node, blocked output was last
+    /// written, or a dial last completed a step.
     pub(super) progress_at: Instant,
     /// When the node may next be asked for a sign of life because a response is overdue.
     next_check: Instant,
@@ -415,7 +414,7 @@ impl KnownNodes {
     /// been drained.
     pub(super) fn next_to_close(&self, now: Instant) -> Option<(LinkId, &'static str)> {
         self.nodes.iter().find_map(|node| match (node.link, node.closing) {
-            (LinkState::Dialling { link, since }, _) if since + DIAL_LIMIT <= now => {
+            (LinkState::Dialling { link, .. }, _) if node.dial_timeout() <= now => {
                 Some((link, "no response"))
             }
             (LinkState::Up { link }, Some(Closing::Draining(why))) if node.awaited == 0 => {
@@ -459,6 +458,10 @@ impl KnownNodes {
         members.any(|node| node.slow_dial(now).is_some_and(|since| began <= since))
     }
 
+    pub(super) fn has_failed_dial(&self) -> bool {
+        self.failed_dials > 0
+    }
+
     pub(super) fn is_dialling(&self) -> bool {
         self.dial_starts().next().is_some()
     }
@@ -470,15 +473,13 @@ impl KnownNodes {
 
     /// Returns the earliest time at which a pending dial times out.
     pub(super) fn next_dial_timeout(&self) -> Instant {
-        self.dial_starts().min().map_or(Instant::MAX, |since| since + DIAL_LIMIT)
+        self.nodes.iter().map(KnownNode::dial_timeout).min().unwrap_or(Instant::MAX)
     }
 
     /// Returns the earliest time at which a pending dial reaches `DIAL_HEDGE_DELAY` or times out.
     pub(super) fn next_dial_due(&self, now: Instant) -> Instant {
-        let due = |since| {
-            since + if now < since + DIAL_HEDGE_DELAY { DIAL_HEDGE_DELAY } else { DIAL_LIMIT }
-        };
-        self.dial_starts().map(due).min().unwrap_or(Instant::MAX)
+        let hedges = self.dial_starts().map(|since| since + DIAL_HEDGE_DELAY);
+        hedges.filter(|at| now < *at).fold(self.next_dial_timeout(), Instant::min)
     }
 
     /// Returns the connection to the leader, if one is open.
@@ -717,6 +718,13 @@ impl KnownNode {
     /// pending.
     pub(super) fn has_recent_dial(&self, now: Instant) -> bool {
         matches!(self.link, LinkState::Dialling { .. }) && self.slow_dial(now).is_none()
+    }
+
+    /// Returns when the pending dial times out unless it makes progress, or [`Instant::MAX`] if
+    /// there is none. A dial takes up to four round trips, so only each step has a time limit.
+    fn dial_timeout(&self) -> Instant {
+        let since = self.link.dialling_since();
+        since.map_or(Instant::MAX, |since| since.max(self.progress_at) + GIVE_UP)
     }
 
     /// Returns when the pending dial began, if it has taken at least `DIAL_HEDGE_DELAY`.

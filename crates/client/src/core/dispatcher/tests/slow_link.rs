@@ -334,3 +334,18 @@ fn connection_is_not_replaced_while_that_would_block_other_calls() {
     script.dispatcher.replace_connection(script.links[A], "renewed");
     assert!(script.pull().starts_with("close a"));
 }
+
+#[test]
+fn dial_lasts_while_it_makes_progress() {
+    let mut script = Script::new(&[A]);
+    script.put();
+    script.pull();
+    // These steps are the lookup, the TCP handshake and the TLS handshake.
+    for _ in 0..3 {
+        script.advance(900);
+        script.dispatcher.on_progress(script.now, script.links[A], None);
+        assert!(script.pull().starts_with("wait "));
+    }
+    script.advance(1_000);
+    assert!(script.pull().starts_with("close a"));
+}
