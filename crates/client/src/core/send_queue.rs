@@ -5,6 +5,10 @@
 //! of what the node is known to have received. The other requests wait here, where they are not
 //! encoded yet, can be withdrawn, and delay no smaller ones. A response *confirms* its request and
 //! everything that was written before it.
+//!
+//! The response to a write waits for the disks, so on slow ones a connection would carry only one
+//! window per commit. The dispatcher then asks for a *receipt*: a request that the node responds to
+//! immediately, and that confirms the window.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -22,7 +26,7 @@ const MIN_WINDOW_BYTES: u64 = 128 << 10;
 /// The largest window, in bytes.
 const MAX_WINDOW_BYTES: u64 = 4 << 20;
 /// The window holds what the connection transfers in this time, plus two round trips.
-const QUEUE_DELAY: Duration = Duration::from_millis(100);
+pub(super) const QUEUE_DELAY: Duration = Duration::from_millis(100);
 /// The longest round trip that is measured. A longer one means that the node held the request.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(250);
 /// The rate that a new connection is assumed to have, in bytes per second.
@@ -92,6 +96,8 @@ pub(super) struct SendQueue {
     written_at_slowdown: u64,
     /// The moving average of the time until a response while it is not.
     round_trip: Duration,
+    /// The id of the request for a receipt, until its response arrives.
+    receipt: Option<u64>,
     /// The unanswered attempts of calls that have failed or were cancelled, as (call, request id).
     abandoned: BTreeSet<(CallId, u64)>,
     /// The earliest time at which one of them would have timed out, since there last were none.
@@ -108,6 +114,7 @@ impl SendQueue {
             rate: FIRST_RATE,
             written_at_slowdown: 0,
             round_trip: Duration::ZERO,
+            receipt: None,
             abandoned: BTreeSet::new(),
             abandoned_timeout: Instant::MAX,
         }
@@ -138,6 +145,22 @@ impl SendQueue {
         Some(self.write(now, class, request, bytes))
     }
 
+    /// Returns whether requests are waiting, and a request for a receipt could be written now.
+    pub(super) fn may_ask_for_receipt(&self) -> bool {
+        let control = SizeClass::Control as usize;
+        self.has_waiting()
+            && self.receipt.is_none()
+            && self.classes[control].waiting.is_empty()
+            && self.has_capacity(control)
+    }
+
+    /// Records that `request` is written to get a receipt, and returns it.
+    /// [`may_ask_for_receipt`](Self::may_ask_for_receipt) must hold.
+    pub(super) fn ask_for_receipt(&mut self, now: Instant, request: Request) -> Request {
+        self.receipt = Some(request.id);
+        self.write(now, SizeClass::Control as usize, request, OVERHEAD_BYTES)
+    }
+
     /// Discards a request if it is still waiting, and returns whether it was.
     pub(super) fn withdraw(&mut self, request: u64) -> bool {
         self.classes.iter_mut().any(|class| class.waiting.remove(&request).is_some())
@@ -150,6 +173,7 @@ impl SendQueue {
 
     /// Records the response to an attempt of `call`.
     pub(super) fn on_response(&mut self, now: Instant, call: CallId, request: u64) {
+        self.receipt.take_if(|receipt| *receipt == request);
         if self.abandoned.remove(&(call, request)) && self.abandoned.is_empty() {
             self.abandoned_timeout = Instant::MAX;
         }

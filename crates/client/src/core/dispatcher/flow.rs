@@ -1,11 +1,12 @@
 //! Connects the dispatcher's attempts to the send queues of their connections.
 
 use kvstore_core::time::Instant;
+use kvstore_protocol::client::RequestBody;
 
 use super::call::{CallId, Pending};
 use super::{Action, Dispatcher, GIVE_UP, LinkId};
 use crate::core::error::Error;
-use crate::core::send_queue::SendQueue;
+use crate::core::send_queue::{QUEUE_DELAY, SendQueue};
 
 impl Dispatcher {
     /// Returns whether a node may still be receiving or serving an attempt of `call`, which has
@@ -32,6 +33,28 @@ impl Dispatcher {
         self.queues
             .iter_mut()
             .find_map(|(&link, queue)| Some(Action::Send { link, request: queue.pop(now)? }))
+    }
+
+    /// Returns the action that asks for a receipt, if attempts wait behind a full window and the
+    /// connection's oldest call has taken longer than the window should.
+    ///
+    /// Only the node that takes the writes is asked. The others hold hedged attempts, of which more
+    /// would only waste bandwidth.
+    pub(super) fn ask_for_receipt(&mut self, now: Instant) -> Option<Action> {
+        let takes_writes = |link| {
+            self.known.relies_on_relay
+                || self.known.leaders().any(|node| node.link.id() == Some(link))
+        };
+        let is_slow = |link| {
+            (self.in_flight.range((link, 0)..=(link, u64::MAX)))
+                .find_map(|(_, sent)| self.calls.get(sent.call))
+                .is_some_and(|oldest| oldest.began + QUEUE_DELAY <= now)
+        };
+        let (&link, _) = self.queues.iter().find(|(link, queue)| {
+            queue.may_ask_for_receipt() && takes_writes(**link) && is_slow(**link)
+        })?;
+        let request = self.tracked_request(link, RequestBody::Status);
+        Some(Action::Send { link, request: self.queue(link).ask_for_receipt(now, request) })
     }
 
     /// Discards the call's attempts that are still waiting, so that they do not make its outcome

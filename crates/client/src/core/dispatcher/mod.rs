@@ -58,7 +58,9 @@
 //! connection ahead of the node's responses. Further attempts wait in the dispatcher, where small
 //! ones overtake large ones, and are discarded if their call ends. The hedge delay and [`GIVE_UP`]
 //! are extended by the time that the connection needs for the bytes ahead. A request of more than
-//! 32 KiB never fans out: it goes to one more node each time that an attempt is overdue.
+//! 32 KiB never fans out: it goes to one more node each time that an attempt is overdue. If
+//! commits are slow, status requests find out how much the leader has received, so that the disks
+//! do not limit the writes in flight.
 //!
 //! A frozen node looks like a slow connection, so the hedge delay grows by at most half of the
 //! call's remaining time (or [`GIVE_UP`], if that is longer), and not at all for a small read.
@@ -614,7 +616,7 @@ impl Dispatcher {
             let Some(pending) = self.calls.take_due(now) else {
                 // Waiting attempts come last, so that those of calls that are ending now are not
                 // sent.
-                if let Some(action) = self.next_queued(now) {
+                if let Some(action) = self.next_queued(now).or_else(|| self.ask_for_receipt(now)) {
                     return action;
                 }
                 if self.close_stalled_link(now) {

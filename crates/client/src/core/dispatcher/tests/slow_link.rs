@@ -14,6 +14,10 @@ struct SlowLink {
     script: Script,
     bytes_per_ms: usize,
     is_frozen: bool,
+    /// How long `a` holds a write before it responds.
+    commit_time: Duration,
+    /// The writes that it holds, each with the time of its response.
+    committing: VecDeque<(Instant, Request)>,
     /// The leader in the view of `b` and `c`. With one, they serve reads, and relay or redirect
     /// other requests.
     leader_of_others: Option<usize>,
@@ -33,6 +37,8 @@ impl SlowLink {
             script: Script::new(&[A, B, C]),
             bytes_per_ms: megabits * 125,
             is_frozen: false,
+            commit_time: Duration::ZERO,
+            committing: VecDeque::new(),
             leader_of_others: None,
             buffer: VecDeque::new(),
             most_buffered: 0,
@@ -110,6 +116,11 @@ impl SlowLink {
 
     /// Delivers the bytes of one millisecond.
     fn transfer(&mut self) {
+        let now = self.script.now;
+        while let Some((_, write)) = self.committing.pop_front_if(|(at, _)| *at <= now) {
+            self.script.sent[A] = Some(write);
+            self.script.written(A, 11, false);
+        }
         let mut budget = self.bytes_per_ms;
         while let Some((node, request, left)) =
             self.buffer.pop_front_if(|(.., left)| *left <= budget)
@@ -138,6 +149,10 @@ impl SlowLink {
                     cluster_version: 1,
                     upgrade: String::new(),
                 }),
+                RequestBody::Write(_) if !self.commit_time.is_zero() => {
+                    self.committing.push_back((now + self.commit_time, request));
+                    continue;
+                }
                 RequestBody::Write(_) => {
                     ResponseBody::Written { outcome: Outcome::Done, cached: false }
                 }
@@ -185,6 +200,18 @@ fn large_writes_cross_a_slow_link_once() {
         link.run(21_000);
         assert!(calls.iter().all(|call| link.results[call].is_ok()));
         assert_eq!((link.writes.len(), link.closes), (calls.len(), 0), "{megabits} Mbit/s");
+    }
+}
+
+#[test]
+fn slow_commits_do_not_limit_the_writes_in_flight() {
+    for (count, bytes) in [(500, 4_096), (16, MIB)] {
+        let mut link = SlowLink::new(1_000);
+        link.commit_time = Duration::from_secs(5);
+        (0..count).for_each(|_| _ = link.put(bytes, 20_000));
+        link.run(6_000);
+        let at_leader = link.writes.iter().filter(|(node, _)| *node == A).count();
+        assert_eq!((link.successes(), at_leader, link.closes), (count, count, 0));
     }
 }
 
