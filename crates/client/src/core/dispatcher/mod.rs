@@ -127,8 +127,8 @@ use self::login::Login;
 use super::cluster_clock::ClusterClock;
 use super::ephemeral_sessions::{EphemeralSessions, SessionKey};
 use super::error::{Error, WriteId};
+pub use super::known_nodes::{GIVE_UP, LEADER_HEDGE_DELAY, LinkId, REPLACEMENT_DELAY};
 use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER};
-pub use super::known_nodes::{LinkId, REPLACEMENT_DELAY};
 pub use super::last_error::{Absence, LastError};
 pub use super::leases::{LeaseStatus, Leases};
 use super::reply::Reply;
@@ -136,12 +136,6 @@ use super::send_queue::SendQueue;
 use super::watches::WatchOptions;
 pub use super::watches::{WatchId, WatchStatus, Watches};
 
-/// The minimum time to wait for the leader before also sending the request to other nodes.
-///
-/// The actual delay is twice the leader's recent write latency, if that is longer. The extra
-/// attempts are cheap only if the leader is down. They would slow a busy leader further, which
-/// would cause even more extra attempts.
-pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// The maximum time to wait for the leader before also trying other nodes, however slow it has been
 /// recently.
 pub const LEADER_HEDGE_DELAY_MAX: Duration = Duration::from_secs(1);
@@ -162,9 +156,6 @@ pub const EXPORT_HEDGE_DELAY: Duration = Duration::from_secs(10);
 /// How long a request waits for the check that endpoints missing from the member list are not in a
 /// different cluster. The wait is also limited to a quarter of the request's timeout.
 pub const ENDPOINT_CHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a dial, or a connection with an overdue response, may go without any progress before
-/// the dispatcher closes it.
-pub const GIVE_UP: Duration = Duration::from_secs(1);
 /// The minimum pause after every node has been tried without success, before the nodes are tried
 /// again.
 pub const PAUSE_MIN: Duration = Duration::from_millis(2);

@@ -15,8 +15,7 @@
 use kvstore_core::time::Instant;
 use kvstore_protocol::client::UnresponsiveLeader;
 
-use super::{KnownNode, KnownNodes, LinkId};
-use crate::core::dispatcher::{GIVE_UP, LEADER_HEDGE_DELAY};
+use super::{GIVE_UP, KnownNode, KnownNodes, LEADER_HEDGE_DELAY, LinkId};
 
 /// The state of a client whose leader is alive but has not responded to it.
 #[derive(Clone, Copy, Debug)]

@@ -21,7 +21,6 @@ use kvstore_protocol::hello::{MemberAddress, ServerHello};
 use self::detour::Detour;
 pub use self::replacement::REPLACEMENT_DELAY;
 pub(super) use self::round::Round;
-use super::dispatcher::GIVE_UP;
 use super::error::Error;
 use super::last_error::{LastError, none_reachable};
 
@@ -30,6 +29,15 @@ use super::last_error::{LastError, none_reachable};
 const DEMOTION: Duration = Duration::from_secs(5);
 /// How long a dial may take before other nodes are dialled in parallel.
 pub(super) const DIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
+/// The minimum time to wait for the leader before also sending the request to other nodes.
+///
+/// The actual delay is twice the leader's recent write latency, if that is longer. The extra
+/// attempts are cheap only if the leader is down. They would slow a busy leader further, which
+/// would cause even more extra attempts.
+pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
+/// How long a dial, or a connection with an overdue response, may go without any progress before
+/// the dispatcher closes it.
+pub const GIVE_UP: Duration = Duration::from_secs(1);
 
 /// The error text for when the leader's advertised address connects to a node with a different id.
 pub(super) const WRONG_NODE: &str = "another node responds at that address";
