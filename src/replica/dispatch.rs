@@ -24,7 +24,7 @@ use kvstore_store::{Recorded, StateMachine};
 
 use super::membership::{Membership, is_joining, seen_members};
 use super::requests::{Pacer, PendingRequest, digest_of};
-use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, busy};
+use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, at_limit, busy};
 use super::watches::NewWatch;
 use super::{Replica, leases};
 
@@ -259,7 +259,7 @@ impl Replica {
         {
             // The server is not reading from its own clients now, and relayed writes must not
             // overtake them.
-            self.reject(pending.waiter(), busy(LOG_FULL));
+            self.reject(pending.waiter(), at_limit("uncommitted_bytes", LOG_FULL));
         } else {
             self.serve(now, pending);
         }
@@ -389,7 +389,7 @@ impl Replica {
             Err(ProposeError::Transferring) => {
                 self.requests.parking.park(now, pending, &mut self.timers)
             }
-            Err(ProposeError::Full) => Err(busy(LOG_FULL)),
+            Err(ProposeError::Full) => Err(at_limit("uncommitted_bytes", LOG_FULL)),
         }
     }
 

@@ -32,7 +32,15 @@ impl Node {
             }
             page => {
                 let node = view(&self.replica, &self.bus, &self.turns);
-                self.pages.show(now, page, &node, || self.bus.connections.may_watch(id))
+                let mut may_watch = true;
+                let response = self.pages.show(now, page, &node, || {
+                    may_watch = self.bus.connections.may_watch(id);
+                    may_watch
+                });
+                if !may_watch {
+                    self.bus.connections.on_limit_reached("viewers");
+                }
+                response
             }
         };
         self.bus.respond_http(id, &response);
@@ -99,6 +107,7 @@ fn view<'a>(replica: &'a Replica, bus: &'a MessageBus, turns: &'a Turns) -> Node
         now: bus.connections.now(),
         requests: &bus.clients.counts,
         handshakes: &bus.connections.handshake_counts,
+        reached_limits: &bus.connections.reached_limits,
         traffic: &bus.links.peer_traffic,
         steps: &bus.steps,
         turns,

@@ -33,7 +33,7 @@ use outbox::Outbox;
 
 use super::QueueLimit;
 use super::requests::PendingRequest;
-use super::transport::{ClientConnection, Responses, Transport, Waiter, busy};
+use super::transport::{ClientConnection, Responses, Transport, Waiter, at_limit};
 
 /// How long a follower awaits the leader's response. The client has sent other attempts long before
 /// that.
@@ -94,10 +94,12 @@ impl Relay {
         request.body.detach();
         let message =
             PeerMessage::RelayRequest(Box::new(RelayRequest { boot: self.boot, account, request }));
-        if !(self.usage.allows(waiter.account, 1, self.max_sent)
-            && self.outbox.push(leader, waiter.account, message))
-        {
-            return Err(busy("too many requests are being relayed to the leader"));
+        let cause = "too many requests are being relayed to the leader";
+        if !self.usage.allows(waiter.account, 1, self.max_sent) {
+            return Err(at_limit("relayed_requests", cause));
+        }
+        if !self.outbox.push(leader, waiter.account, message) {
+            return Err(at_limit("relayed_bytes", cause));
         }
         self.usage.add(waiter.account, 1);
         self.sent.insert(id, Sent { waiter, leader, expires_at: now + RESPONSE_TIMEOUT });
@@ -177,7 +179,7 @@ impl Relay {
         !self.received.is_empty()
     }
 
-    fn send_response(&mut self, response: Response) {
+    fn send_response(&mut self, response: Response, transport: &mut dyn Transport) {
         let Some(Received { follower, boot, request, account }) =
             self.received.remove(&response.id)
         else {
@@ -191,6 +193,7 @@ impl Relay {
         // recorded result.
         let lost = message(ResponseBody::Error(RequestError::LeadershipLost));
         if !self.outbox.push(follower, account, message(response.body)) {
+            transport.on_limit_reached("relayed_bytes");
             self.outbox.push(follower, account, lost);
         }
     }
@@ -207,7 +210,7 @@ impl Relay {
     pub(super) fn send(&mut self, responses: &mut Responses, transport: &mut dyn Transport) {
         if self.owes_responses() {
             for response in responses.take_of(ClientConnection::RELAY) {
-                self.send_response(response);
+                self.send_response(response, transport);
             }
         }
         self.outbox.send(transport);

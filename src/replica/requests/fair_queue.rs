@@ -3,8 +3,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
+use kvstore_protocol::client::RequestResult;
+
 use super::pending::PendingRequest;
-use crate::replica::transport::ClientConnection;
+use crate::replica::transport::{ClientConnection, at_limit};
 
 /// The estimated work at which each class after the first begins, in bytes.
 const CLASS_BOUNDARIES: [u64; 3] = [128 << 10, EXPENSIVE_BYTES, 16 << 20];
@@ -46,11 +48,18 @@ impl FairQueue {
         self.classes.iter().all(|class| class.queues.is_empty())
     }
 
-    /// Returns whether the connection of `request` may queue another request of that cost.
-    pub(super) fn allows(&self, request: &PendingRequest) -> bool {
-        request.work_bytes < EXPENSIVE_BYTES
-            || self.classes[class_of(request)].queues.get(&request.client).map_or(0, VecDeque::len)
-                < MAX_EXPENSIVE_PER_CONNECTION
+    /// Rejects `request` if its connection may not queue another request of that cost.
+    pub(super) fn check_limit(&self, request: &PendingRequest) -> RequestResult {
+        let queued = self.classes[class_of(request)].queues.get(&request.client);
+        if request.work_bytes >= EXPENSIVE_BYTES
+            && queued.is_some_and(|queued| queued.len() >= MAX_EXPENSIVE_PER_CONNECTION)
+        {
+            return Err(at_limit(
+                "expensive_requests",
+                "too many requests that examine or change many keys are waiting",
+            ));
+        }
+        Ok(())
     }
 
     pub(super) fn push(&mut self, request: PendingRequest) {

@@ -33,7 +33,7 @@ pub(super) use writes::command_of;
 
 use super::Budget;
 use super::time::Timers;
-use super::transport::{ClientConnection, Waiter, busy};
+use super::transport::{ClientConnection, Waiter, at_limit};
 
 /// How long requests stay unread while the uncommitted log is full and nothing commits. This is
 /// well below client timeouts and well above the sync time of a healthy disk.
@@ -165,7 +165,8 @@ impl Requests {
     /// Rejects a write that exceeds its account's share of the uncommitted log.
     pub(super) fn check_log_share(&mut self, waiter: Waiter, raft: &Raft) -> RequestResult {
         if self.writes.throttle(waiter, free_uncommitted_bytes(raft)) {
-            return Err(busy(
+            return Err(at_limit(
+                "uncommitted_bytes",
                 "too many writes from this identity are waiting for a majority of nodes to store \
                  them",
             ));

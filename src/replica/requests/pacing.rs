@@ -21,7 +21,7 @@ use kvstore_protocol::client::{RequestError, RequestResult};
 use super::fair_queue::{EXPENSIVE_BYTES, FairQueue};
 use super::pending::{Backlog, PendingRequest};
 use crate::replica::QueueLimit;
-use crate::replica::transport::{ClientConnection, busy};
+use crate::replica::transport::{ClientConnection, at_limit};
 
 /// A write with at most this much estimated work is never paced. It costs as much as 16 puts.
 const MAX_CHEAP_BYTES: u64 = 32 << 10;
@@ -42,6 +42,8 @@ const LAG_REPORT_HEARTBEATS: u32 = 20;
 /// The rate of paced work while a member is lagging: about 4% of a core. It is not zero, so that
 /// one broken member cannot stop these writes.
 const SLOW_BYTES_PER_SECOND: u64 = 64 << 20;
+
+const TOO_MANY: &str = "too many writes that examine or change many keys are waiting";
 
 /// A paced entry that the leader has not applied yet.
 struct PacedEntry {
@@ -106,9 +108,13 @@ impl Pacer {
             requests: self.limit.requests / divisor,
             bytes: self.limit.bytes / divisor,
         };
-        if !self.queue.allows(&write) || !self.backlog.allows(write.waiter(), limit) {
-            return Err(Self::rejection());
-        }
+        self.queue.check_limit(&write)?;
+        self.backlog.check_limit(
+            write.waiter(),
+            limit,
+            ["paced_writes", "paced_write_bytes"],
+            TOO_MANY,
+        )?;
         write.request.body.detach();
         self.backlog.add(write.waiter());
         self.next_timeout = self.next_timeout.into_iter().chain([write.pacing_timeout()]).min();
@@ -118,7 +124,7 @@ impl Pacer {
 
     /// Returns the error for a write that did not get its turn.
     pub(crate) fn rejection() -> RequestError {
-        busy("too many writes that examine or change many keys are waiting")
+        at_limit("unapplied_work_bytes", TOO_MANY)
     }
 
     /// Removes and returns the next queued write, if it may be proposed now.

@@ -10,7 +10,7 @@ use slab::Slab;
 use super::pending::{Backlog, PendingRequest};
 use crate::replica::QueueLimit;
 use crate::replica::time::Timers;
-use crate::replica::transport::{ClientConnection, busy};
+use crate::replica::transport::ClientConnection;
 
 /// The requests that wait until a leader is known.
 ///
@@ -45,9 +45,12 @@ impl Parking {
         mut pending: PendingRequest,
         timers: &mut Timers,
     ) -> RequestResult {
-        if !self.backlog.allows(pending.waiter(), self.limit) {
-            return Err(busy("too many requests are waiting for a leader"));
-        }
+        self.backlog.check_limit(
+            pending.waiter(),
+            self.limit,
+            ["parked_requests", "parked_bytes"],
+            "too many requests are waiting for a leader",
+        )?;
         if now >= pending.parking_timeout() {
             return Err(RequestError::NoLeader);
         }

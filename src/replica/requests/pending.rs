@@ -5,12 +5,12 @@ use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::types::{LogIndex, Revision};
 use kvstore_protocol::client::properties::Subject;
 use kvstore_protocol::client::users::{Author, Proof, Requester};
-use kvstore_protocol::client::{Operation, RangeEnd, Request, RequestBody};
+use kvstore_protocol::client::{Operation, RangeEnd, Request, RequestBody, RequestResult};
 use ring::digest::{SHA256, digest};
 
 use super::fair_queue::EXPENSIVE_BYTES;
 use crate::replica::QueueLimit;
-use crate::replica::transport::{ClientConnection, Trace, Waiter};
+use crate::replica::transport::{ClientConnection, Trace, Waiter, at_limit};
 
 /// The maximum time that a request waits for a leader. After that, the client is better off trying
 /// another node.
@@ -177,11 +177,24 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Returns whether `waiter` can be added without exceeding its account's share of `limit`.
-    pub(super) fn allows(&self, waiter: Waiter, limit: QueueLimit) -> bool {
-        self.requests.allows(waiter.account, 1, limit.requests)
-            && (waiter.bytes < QueueLimit::SMALL_BYTES
-                || self.bytes.allows(waiter.account, waiter.bytes, limit.bytes))
+    /// Rejects `waiter` if it would exceed its account's share of `limit`. `names` are those of
+    /// the limits on requests and on bytes, and `cause` is for the error message.
+    pub(super) fn check_limit(
+        &self,
+        waiter: Waiter,
+        limit: QueueLimit,
+        [requests_name, bytes_name]: [&'static str; 2],
+        cause: &str,
+    ) -> RequestResult {
+        if !self.requests.allows(waiter.account, 1, limit.requests) {
+            Err(at_limit(requests_name, cause))
+        } else if waiter.bytes >= QueueLimit::SMALL_BYTES
+            && !self.bytes.allows(waiter.account, waiter.bytes, limit.bytes)
+        {
+            Err(at_limit(bytes_name, cause))
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn add(&mut self, waiter: Waiter) {

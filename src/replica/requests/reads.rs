@@ -10,7 +10,7 @@ use kvstore_protocol::client::RequestResult;
 use super::fair_queue::FairQueue;
 use super::pending::{Backlog, PendingRequest};
 use crate::replica::QueueLimit;
-use crate::replica::transport::{ClientConnection, Progress, busy};
+use crate::replica::transport::{ClientConnection, Progress};
 
 /// Reads, keyed by their read index. No queue is empty.
 type ByReadIndex = BTreeMap<LogIndex, VecDeque<PendingRequest>>;
@@ -194,12 +194,13 @@ impl Reads {
     /// them.
     fn count_in(&mut self, read: &mut PendingRequest) -> RequestResult {
         // Scans that still wait for their read index do not count towards this limit.
-        if !self.scans.allows(read) {
-            return Err(busy("too many reads that examine many keys are waiting"));
-        }
-        if !self.backlog.allows(read.waiter(), self.limit) {
-            return Err(busy("too many reads are in progress"));
-        }
+        self.scans.check_limit(read)?;
+        self.backlog.check_limit(
+            read.waiter(),
+            self.limit,
+            ["waiting_reads", "waiting_read_bytes"],
+            "too many reads are in progress",
+        )?;
         read.request.body.detach();
         self.backlog.add(read.waiter());
         Ok(())

@@ -10,7 +10,7 @@ use kvstore_protocol::client::{Command, RequestError, RequestResult, ResponseBod
 use smallvec::{SmallVec, smallvec};
 
 use super::pending::Backlog;
-use crate::replica::transport::{Responder, Waiter, busy};
+use crate::replica::transport::{Responder, Waiter, at_limit};
 
 /// The largest result that is copied for every attempt of a write that waits for the same entry.
 const MAX_COPIED_BYTES: usize = 1 << 10;
@@ -77,7 +77,7 @@ impl Writes {
         if self.backlog.requests.allows(account, 1, self.max_waiters) {
             Ok(())
         } else {
-            Err(busy("too many writes are in progress"))
+            Err(at_limit("waiting_writes", "too many writes are in progress"))
         }
     }
 

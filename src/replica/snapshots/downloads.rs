@@ -26,7 +26,7 @@ use kvstore_store::StateMachine;
 
 use super::Verification;
 use super::encoder::Encoder;
-use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
+use crate::replica::transport::{ClientConnection, Responder, Waiter, at_limit, busy};
 
 /// The maximum number of concurrent downloads.
 const MAX_DOWNLOADS: usize = 4;
@@ -169,10 +169,10 @@ impl Downloads {
     fn check_capacity(&self, now: Instant, account: Account) -> RequestResult {
         if !account.may_join(self.slots(), MAX_DOWNLOADS) {
             let count = self.slots().count();
-            return Err(RequestError::Busy(format!(
-                "this node is already serving {count} exports: try another node, or try again \
-                 later"
-            )));
+            return Err(at_limit(
+                "exports",
+                &format!("this node is already serving {count} exports, so try another node"),
+            ));
         }
         if self.open().any(|other| other.is_short_of_memory && other.pause(now) < IDLE) {
             return Err(busy(

@@ -7,7 +7,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_protocol::peer::PeerMessage;
-pub(super) use responses::{FinishedCall, Header, Responder, Responses, Waiter, busy};
+pub(super) use responses::{FinishedCall, Header, Responder, Responses, Waiter, at_limit, busy};
 pub(super) use trace::{Progress, Trace};
 
 /// An opaque id for a client connection, assigned by the server.
@@ -54,6 +54,9 @@ pub trait Transport {
     fn resources(&self) -> Vec<ResourceUsage> {
         Vec::new()
     }
+    /// Reports that a request was rejected at the limit with this name, for the log and the
+    /// metrics.
+    fn on_limit_reached(&mut self, _name: &str) {}
     /// Returns the transport's encryption and authentication settings, for `status`.
     fn security(&self) -> SecurityStatus {
         SecurityStatus::default()

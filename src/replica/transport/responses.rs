@@ -2,7 +2,7 @@
 
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, Revision, Term};
-use kvstore_protocol::client::{RequestError, Response, ResponseBody};
+use kvstore_protocol::client::{Outcome, RequestError, Response, ResponseBody, StoreError};
 
 use super::{ClientConnection, Trace, Transport};
 
@@ -48,6 +48,8 @@ pub(crate) struct Responses {
     queue: Vec<(ClientConnection, Response)>,
     /// The calls that the log of slow calls has not examined yet. It does so in every turn.
     pub(crate) finished: Vec<FinishedCall>,
+    /// The name of a limit for each time that it has been reached since the last `send`.
+    pub(crate) reached_limits: Vec<String>,
 }
 
 impl Responses {
@@ -73,6 +75,9 @@ impl Responses {
     /// Sends all queued responses. Fills in the parts of status and no-cluster responses that only
     /// the transport knows.
     pub(crate) fn send(&mut self, transport: &mut dyn Transport) {
+        for name in self.reached_limits.drain(..) {
+            transport.on_limit_reached(&name);
+        }
         // Compute the transport's limits at most once per call, because the cost grows with the
         // number of connections.
         let mut resources = None;
@@ -109,6 +114,7 @@ impl Responder<'_> {
             let has_failed = matches!(body, ResponseBody::Error(_));
             self.responses.finished.push(FinishedCall { waiter, kind, result_bytes, has_failed });
         }
+        self.responses.reached_limits.extend(reached_limit(&body).map(str::to_owned));
         self.responses.push(waiter.client, self.header.response(waiter.request, body));
     }
 
@@ -117,7 +123,34 @@ impl Responder<'_> {
     }
 }
 
-/// Returns the error for a request that exceeds a limit and can be retried shortly.
+/// Returns the error for a request that can be retried shortly. At a limit, use [`at_limit`].
 pub(crate) fn busy(cause: &str) -> RequestError {
     RequestError::Busy(format!("{cause}; try again in a moment"))
+}
+
+/// The start of the message of [`at_limit`], which continues with the name and a colon. The error
+/// has no other field, and older clients could not decode one.
+const LIMIT_PREFIX: &str = "reached the limit ";
+
+/// Returns the error for a request that exceeds the limit with this `name` in
+/// `docs/reference/bounds.md`, and can be retried shortly. Sending it logs and counts the name.
+pub(crate) fn at_limit(name: &'static str, cause: &str) -> RequestError {
+    busy(&format!("{LIMIT_PREFIX}{name}: {cause}"))
+}
+
+/// Returns the name of the limit because of which `body` reports a failure, if there is one.
+fn reached_limit(body: &ResponseBody) -> Option<&str> {
+    match body {
+        ResponseBody::Error(RequestError::Busy(message)) => {
+            Some(message.strip_prefix(LIMIT_PREFIX)?.split_once(':')?.0)
+        }
+        ResponseBody::Error(RequestError::Store(error))
+        | ResponseBody::Written { outcome: Outcome::Failed(error), .. } => match error {
+            StoreError::TooManyWatches { .. } => Some("watches"),
+            StoreError::TooManyLeases { .. } => Some("leases"),
+            StoreError::TooExpensive => Some("examined_keys"),
+            _ => None,
+        },
+        _ => None,
+    }
 }

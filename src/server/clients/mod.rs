@@ -420,6 +420,9 @@ impl Clients {
         client.active_at = connections.now();
         self.input_turn.take_if(|turn| turn.id == id);
         self.in_flight.set(client, client.unanswered + 1);
+        if client.unanswered == MAX_UNANSWERED {
+            connections.on_limit_reached("client_requests");
+        }
         let (request, rejected) = match Request::decode(payload) {
             Ok(mut request) => {
                 self.counts.on_request(&request.body);
@@ -492,12 +495,7 @@ impl Clients {
             && let Some(&(_, _, slowest)) =
                 self.slowest.range((account, Instant::ZERO, FIRST_ID)..).next()
         {
-            self.give_up(
-                connections,
-                slowest,
-                "the input memory limit was reached, and this client had the oldest incomplete \
-                 frame",
-            );
+            self.give_up(connections, slowest, "all_clients_input_bytes");
         }
     }
 
@@ -528,14 +526,20 @@ impl Clients {
         let bytes = held_bytes(response);
         let held = self.withheld.held_by(client.account);
         let free = self.budget.withheld_bytes - self.withheld.sum();
-        let is_too_much = client.withheld_bytes + bytes > self.budget.client_withheld_bytes()
-            || !client.is_proxy
-                && bytes as u64 > client.account.allowance(held as u64, free as u64);
-        if bytes == 0 || !is_too_much {
+        let limit = if client.withheld_bytes + bytes > self.budget.client_withheld_bytes() {
+            Some("client_withheld_bytes")
+        } else {
+            let allowance = client.account.allowance(held as u64, free as u64);
+            (!client.is_proxy && bytes as u64 > allowance).then_some("all_clients_withheld_bytes")
+        };
+        if bytes > 0
+            && let Some(limit) = limit
+        {
+            connections.on_limit_reached(limit);
+            client.withheld.push_back(retry_error(response));
+        } else {
             client.count_withheld(id, &mut self.withheld, client.withheld_bytes + bytes);
             client.withheld.push_back(response.clone());
-        } else {
-            client.withheld.push_back(retry_error(response));
         }
     }
 
@@ -544,7 +548,10 @@ impl Clients {
     fn encode(&mut self, connections: &mut Connections, id: ConnectionId, response: &Response) {
         let bytes = held_bytes(response).min(MAX_RESPONSE_BYTES);
         while !self.has_space(id, bytes) && self.close_stalled(connections) {}
-        let error = (!self.has_space(id, bytes)).then(|| retry_error(response));
+        let error = (!self.has_space(id, bytes)).then(|| {
+            connections.on_limit_reached("all_clients_output_bytes");
+            retry_error(response)
+        });
         let Some((connection, client)) = connections.get_mut(id).zip(self.clients.get_mut(id))
         else {
             return;
@@ -589,11 +596,7 @@ impl Clients {
                 .is_some_and(|slot| slot.is_blocked(connections.now(), STALLED_OUTPUT_TIMEOUT))
         });
         let Some(id) = stalled else { return false };
-        self.give_up(
-            connections,
-            id,
-            "the client is not reading its responses, and others need the memory",
-        );
+        self.give_up(connections, id, "all_clients_output_bytes");
         true
     }
 
@@ -645,7 +648,7 @@ impl Clients {
             client.count_output(id, &mut self.output, unsent);
         }
         if unsent > connections.limits.max.client_output_bytes {
-            return self.give_up(connections, id, "the client is not reading its responses");
+            return self.give_up(connections, id, "client_output_bytes");
         }
         connections.note_output(id);
     }
@@ -673,11 +676,7 @@ impl Clients {
         while usual_sum(&self.output) > self.budget.output_bytes
             && let Some((_, slowest)) = self.output.largest_holder()
         {
-            self.give_up(
-                connections,
-                slowest,
-                "the output memory limit was reached, and this client had the most unread output",
-            );
+            self.give_up(connections, slowest, "all_clients_output_bytes");
         }
         self.resume_waiting(connections, inbox);
     }
@@ -745,11 +744,11 @@ impl Clients {
         self.postponed.push_back(id);
     }
 
-    /// Closes a client's connection, and immediately subtracts its memory from the totals of all
-    /// clients.
-    fn give_up(&mut self, connections: &mut Connections, id: ConnectionId, why: &'static str) {
+    /// Closes a client's connection at the `limit` with this name, and immediately subtracts its
+    /// memory from the totals of all clients.
+    fn give_up(&mut self, connections: &mut Connections, id: ConnectionId, limit: &'static str) {
         self.forget(id);
-        connections.fail(id, CloseCause::Local(why));
+        connections.fail(id, CloseCause::Limit(limit));
     }
 
     /// Drops a client's queued responses, and subtracts its memory and requests from the totals of

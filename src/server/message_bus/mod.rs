@@ -778,6 +778,10 @@ impl Transport for MessageBus {
         all.map(resource_usage).collect()
     }
 
+    fn on_limit_reached(&mut self, name: &str) {
+        self.connections.on_limit_reached(name);
+    }
+
     fn describe_client(&self, client: ClientConnection) -> Option<String> {
         self.clients.describe(ConnectionId::from_u64(client.0))
     }

@@ -71,6 +71,15 @@ fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     for resource in &status.resources {
         out.sample_of("bound", &resource.name, resource.limit);
     }
+    let help = "Times each limit in docs/reference/bounds.md was reached.";
+    out.family("counter", "bound_reached_total", help);
+    // A counter that starts at 0 shows its first increase.
+    let mut reached: BTreeMap<&String, u64> =
+        status.resources.iter().map(|resource| (&resource.name, 0)).collect();
+    reached.extend(node.reached_limits.iter().map(|(name, count)| (name, *count)));
+    for (name, count) in reached {
+        out.sample_of("bound", name, count);
+    }
     let expires = status
         .security
         .certificate_expires

@@ -1,5 +1,7 @@
 //! Read-only access to a node, for the metrics and the HTTP pages.
 
+use std::collections::BTreeMap;
+
 use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
 use kvstore_protocol::client::NodeStatus;
@@ -24,6 +26,7 @@ pub(crate) struct NodeRef<'a> {
     pub(crate) now: Instant,
     pub(crate) requests: &'a RequestCounts,
     pub(crate) handshakes: &'a HandshakeCounts,
+    pub(crate) reached_limits: &'a BTreeMap<String, u64>,
     pub(crate) traffic: &'a PeerTraffic,
     pub(crate) steps: &'a ElectionSteps,
     pub(crate) turns: &'a Turns,

@@ -433,13 +433,7 @@ impl Links {
         } else if self.peers.is_claim(id)
             && let Some(oldest) = connections.recognise_claimant(id, CONFIRMATION_TIMEOUT)
         {
-            self.end(
-                connections,
-                oldest,
-                CloseCause::Local(
-                    "evicted because too many connections are waiting for a dial-back",
-                ),
-            );
+            self.end(connections, oldest, CloseCause::Limit("unconfirmed_nodes"));
         }
         Ok(())
     }

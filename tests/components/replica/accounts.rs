@@ -28,11 +28,11 @@ fn leaderless() -> (World, usize) {
     (world, 2)
 }
 
-/// Sends `count` requests as one identity, which must be too many, and then one as another, which
-/// must be accepted.
+/// Sends `count` requests as one identity, which must reach the `limit` with this name, and then
+/// one as another, which must be accepted.
 fn assert_shared(
     (mut world, node): (World, usize),
-    count: u64,
+    (limit, count): (&str, u64),
     body: impl Fn(u64) -> RequestBody,
 ) -> World {
     world.node(node).on_client_hello(CLIENT, Account::of_user("mallory"));
@@ -57,24 +57,26 @@ fn assert_shared(
         "an identity that is alone gets most of a limit"
     );
     assert_eq!(world.response(OTHER_REQUEST), None, "the other identity's request waits");
+    assert_eq!(Vec::from_iter(&world.network.reached_limits), [limit]);
     world
 }
 
 #[test]
 fn waiting_reads_are_shared() {
-    assert_shared(stalled_leader(), 1 << 16, |_| get("key".into()));
-    assert_shared(stalled_leader(), 1 << 13, |_| get(vec![7; 4096].into()));
+    assert_shared(stalled_leader(), ("waiting_reads", 1 << 16), |_| get("key".into()));
+    assert_shared(stalled_leader(), ("waiting_read_bytes", 1 << 13), |_| get(vec![7; 4096].into()));
 }
 
 #[test]
 fn waiting_writes_are_shared() {
-    assert_shared(stalled_leader(), 1 << 16, |_| put(1, "key", "value"));
+    assert_shared(stalled_leader(), ("waiting_writes", 1 << 16), |_| put(1, "key", "value"));
 }
 
 #[test]
 fn uncommitted_log_is_shared_and_an_identity_at_its_share_gets_back_pressure() {
     let large = "x".repeat(1 << 20);
-    let mut world = assert_shared(stalled_leader(), 16, |id| put(id, "key", &large));
+    let mut world =
+        assert_shared(stalled_leader(), ("uncommitted_bytes", 16), |id| put(id, "key", &large));
     let now = world.now;
     assert!(!world.node(0).takes_requests(now));
     world.cut_off.clear();
@@ -85,9 +87,9 @@ fn uncommitted_log_is_shared_and_an_identity_at_its_share_gets_back_pressure() {
 
 #[test]
 fn parked_requests_are_shared() {
-    assert_shared(leaderless(), 4096, |_| get("key".into()));
+    assert_shared(leaderless(), ("parked_requests", 4096), |_| get("key".into()));
     let large = "x".repeat(1 << 20);
-    assert_shared(leaderless(), 32, |id| put(id, "key", &large));
+    assert_shared(leaderless(), ("parked_bytes", 32), |id| put(id, "key", &large));
 }
 
 #[test]

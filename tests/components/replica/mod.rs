@@ -83,6 +83,8 @@ struct Network {
     congested: BTreeSet<NodeId>,
     /// The number of calls to `resources`.
     looked_up: Cell<usize>,
+    /// The names of the limits that any node has reached.
+    reached_limits: BTreeSet<String>,
 }
 
 impl Transport for Network {
@@ -109,6 +111,10 @@ impl Transport for Network {
     fn resources(&self) -> Vec<ResourceUsage> {
         self.looked_up.set(self.looked_up.get() + 1);
         vec![ResourceUsage { name: "of_the_network".to_owned(), used: 0, limit: 1 }]
+    }
+
+    fn on_limit_reached(&mut self, name: &str) {
+        self.reached_limits.insert(name.to_owned());
     }
 
     fn waiting_for(&self) -> String {

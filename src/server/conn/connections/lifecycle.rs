@@ -123,10 +123,7 @@ impl Connections {
                     self.waiting.rotate_left(1); // Alternate between the listeners.
                     self.set_timer(id, self.now + HANDSHAKE_TIMEOUT);
                     if listener == ListenerKind::Main {
-                        self.note_unknown(
-                            id,
-                            "evicted because too many connections have not sent a hello",
-                        );
+                        self.note_unknown(id);
                     }
                     return Some((id, listener));
                 }
@@ -162,11 +159,10 @@ impl Connections {
         self.is_paused = false;
     }
 
-    /// Counts a connection as unidentified or closing. If there are too many, closes an old one
-    /// with the reason `why`.
-    fn note_unknown(&mut self, id: ConnectionId, why: &'static str) {
+    /// Counts a connection as unidentified or closing. If there are too many, closes an old one.
+    fn note_unknown(&mut self, id: ConnectionId) {
         if let Some(oldest) = self.limits.on_unknown(id) {
-            self.close(oldest, &CloseCause::Local(why));
+            self.close(oldest, &CloseCause::Limit("unknown_connections"));
         }
     }
 
@@ -191,6 +187,7 @@ impl Connections {
         account: Account,
     ) -> ConnectionResult {
         if !self.limits.accept_client(account) {
+            self.on_limit_reached("client_connections");
             let most = self.limits.max.clients;
             let message = if self.limits.clients() < most {
                 format!(
@@ -226,10 +223,7 @@ impl Connections {
     /// closes the one that has been idle longest.
     pub(crate) fn on_http_activity(&mut self, id: ConnectionId) {
         if let Some(idle) = self.limits.on_http(id) {
-            self.close(
-                idle,
-                &CloseCause::Local("evicted as the longest idle of too many HTTP connections"),
-            );
+            self.close(idle, &CloseCause::Limit("http_connections"));
         }
     }
 
@@ -296,10 +290,7 @@ impl Connections {
         if self.is_adopted(id) {
             self.limits.forget(id);
         } else {
-            self.note_unknown(
-                id,
-                "evicted because too many connections are unidentified or closing",
-            );
+            self.note_unknown(id);
         }
         Some(kind)
     }
@@ -314,6 +305,9 @@ impl Connections {
         }
         self.ended.push_back(stream.into_socket());
         debug!("connection {id:?} closed: {cause}");
+        if let CloseCause::Limit(name) = cause {
+            self.on_limit_reached(name);
+        }
         self.limits.forget(id);
         Some(kind)
     }
@@ -325,6 +319,13 @@ impl Connections {
         if count > 0 {
             self.resume_accepting();
         }
+    }
+
+    /// Counts and logs that the limit with this name has been reached. There are too few names to
+    /// suppress other warnings.
+    pub(crate) fn on_limit_reached(&mut self, name: &str) {
+        *self.reached_limits.entry(name.to_owned()).or_default() += 1;
+        self.warn(format!("reached the limit {name}; see docs/reference/bounds.md"));
     }
 
     /// Logs a warning about this node or one of its peers, unless it was logged recently.

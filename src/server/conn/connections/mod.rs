@@ -7,7 +7,7 @@
 mod certificates;
 mod lifecycle;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 
 use kvstore_core::time::Instant;
@@ -95,6 +95,8 @@ pub(crate) struct Connections {
     /// The [generation](kvstore_tls::generation) for which `unwanted` was collected.
     tls_generation: u64,
     pub(crate) handshake_counts: HandshakeCounts,
+    /// How often each limit of the node has been reached, by name.
+    pub(crate) reached_limits: BTreeMap<String, u64>,
     log: RateLimitedLog,
 }
 
@@ -127,6 +129,7 @@ impl Connections {
             unwanted: Vec::new(),
             tls_generation: 0,
             handshake_counts: HandshakeCounts::default(),
+            reached_limits: BTreeMap::new(),
             log: RateLimitedLog::default(),
         }
     }
@@ -257,10 +260,7 @@ impl Connections {
         }
         frame::encode(kind, stream.output(), write);
         if stream.unsent() > self.limits.max.peer_output_bytes {
-            self.fail(
-                id,
-                CloseCause::Local("too much unsent output; the remote end is not reading"),
-            );
+            self.fail(id, CloseCause::Limit("peer_output_bytes"));
         } else {
             self.note_output(id);
         }
