@@ -1,7 +1,7 @@
 //! Divides a fifth of a node's memory among the buffers and queues that clients can fill.
 //!
-//! Each limit is a fixed share of the memory, up to a maximum. [`Budget::for_memory`] has the
-//! shares. Sessions are replicated, so their share comes from the quota instead.
+//! Each limit is a fixed share of the memory, which [`Budget::for_memory`] sets.
+//! Sessions are replicated, so their share comes from the quota instead.
 
 /// A node with less memory gets the limits for this many bytes, because smaller ones could not hold
 /// the largest usual request or response.
@@ -52,14 +52,9 @@ pub struct Budget {
     /// The number of writes that wait for their entry, and separately the number of such lease
     /// renewals.
     pub waiting_writes: usize,
-    /// Reads that wait for the state to be current.
-    pub reads: QueueLimit,
-    /// Requests that wait for a leader.
-    pub parked: QueueLimit,
-    /// Expensive writes that wait to enter the log.
-    pub paced: QueueLimit,
-    /// Requests that wait to be relayed to the leader, or for its response.
-    pub relayed: QueueLimit,
+    /// The limits on each of four queues: reads that wait for the state to be current, requests
+    /// that wait for a leader, expensive writes that wait to enter the log, and relayed requests.
+    pub queue: QueueLimit,
 }
 
 impl Default for Budget {
@@ -69,46 +64,31 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// The maximum of every limit.
+    /// The limits of a node with unlimited memory.
     pub const MAX: Self = Self::for_memory(u64::MAX);
 
     /// Returns the limits of a node that may use `memory_bytes`.
     pub const fn for_memory(memory_bytes: u64) -> Self {
         let part =
             if memory_bytes < MIN_MEMORY_BYTES { MIN_MEMORY_BYTES } else { memory_bytes } / PARTS;
-        let requests = part / 2 / REQUEST_BYTES;
+        let requests = (part / 2 / REQUEST_BYTES) as usize;
         Self {
-            input_bytes: at_most(8 * part, 256 << 20),
-            output_bytes: at_most(6 * part, 256 << 20),
-            withheld_bytes: at_most(4 * part, 256 << 20),
-            plain_clients: at_most(3 * part / PLAIN_CONNECTION_BYTES, 1 << 16),
-            tls_clients: at_most(3 * part / TLS_CONNECTION_BYTES, 1 << 16),
-            watches: at_most(12 * part / WATCH_BYTES, usize::MAX),
-            waiting_writes: at_most(requests, 1 << 16),
-            reads: QueueLimit {
-                requests: at_most(requests, 1 << 16),
-                bytes: at_most(part, 32 << 20),
-            },
-            parked: QueueLimit {
-                requests: at_most(requests, 4096),
-                bytes: at_most(part, 32 << 20),
-            },
-            paced: QueueLimit { requests: at_most(requests, 8192), bytes: at_most(part, 64 << 20) },
-            relayed: QueueLimit {
-                requests: at_most(requests, 4096),
-                bytes: at_most(part, 16 << 20),
-            },
+            input_bytes: (8 * part) as usize,
+            output_bytes: (6 * part) as usize,
+            withheld_bytes: (4 * part) as usize,
+            plain_clients: (3 * part / PLAIN_CONNECTION_BYTES) as usize,
+            tls_clients: (3 * part / TLS_CONNECTION_BYTES) as usize,
+            watches: (12 * part / WATCH_BYTES) as usize,
+            waiting_writes: requests,
+            queue: QueueLimit { requests, bytes: part as usize },
         }
     }
 
-    /// Returns how much of [`Self::withheld_bytes`] one client may use.
-    pub const fn client_withheld_bytes(&self) -> usize {
-        at_most(self.withheld_bytes as u64, 64 << 20)
+    /// Returns how much of [`Self::withheld_bytes`] one client may use: a quarter, or more if that
+    /// would hold only a few of the largest responses.
+    pub fn client_withheld_bytes(&self) -> usize {
+        self.withheld_bytes.min(64 << 20).max(self.withheld_bytes / 4)
     }
-}
-
-const fn at_most(share: u64, max: usize) -> usize {
-    if share < max as u64 { share as usize } else { max }
 }
 
 #[cfg(test)]
@@ -133,13 +113,8 @@ mod tests {
                 tls_clients,
                 watches,
                 waiting_writes,
-                reads,
-                parked,
-                paced,
-                relayed,
+                queue,
             } = Budget::for_memory(memory_bytes);
-            let queue =
-                |limit: QueueLimit| limit.requests as u64 * REQUEST_BYTES + limit.bytes as u64;
             // The default quota is less than 30% of the memory.
             let SessionLimits { ephemeral, named, .. } =
                 SessionLimits::STANDARD.with_reserve_within(memory_bytes * 3 / 10);
@@ -148,9 +123,8 @@ mod tests {
                     .max(tls_clients as u64 * TLS_CONNECTION_BYTES)
                 + watches as u64 * WATCH_BYTES
                 + 2 * waiting_writes as u64 * REQUEST_BYTES
-                + [reads, parked, paced, relayed].map(queue).iter().sum::<u64>()
-                + ((reads.requests + parked.requests + paced.requests) * QueueLimit::SMALL_BYTES)
-                    as u64
+                + 4 * (queue.requests as u64 * REQUEST_BYTES + queue.bytes as u64)
+                + (3 * queue.requests * QueueLimit::SMALL_BYTES) as u64
                 + (ephemeral.sessions + named.sessions) as u64 * SESSION_BYTES
                 + (ephemeral.kept_bytes + named.kept_bytes);
             assert!(sum <= memory_bytes / 5, "{sum} bytes with {mebibytes} MiB");

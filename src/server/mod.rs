@@ -73,9 +73,6 @@ pub use self::startup::{
 const SIGNALS: Token = Token(usize::MAX - 1);
 /// The poll token with which background threads wake the event loop.
 const WAKER: Token = Token(usize::MAX - 2);
-/// The maximum number of events per poll. It exceeds the number of connections, so that events from
-/// thousands of clients cannot crowd out a leader's event and delay its heartbeats.
-const EVENTS_PER_POLL: usize = 1 << 17;
 
 /// A node together with its real sockets, disk, clock and signal handling.
 pub struct Server {

@@ -58,7 +58,8 @@ struct Received {
 /// The relayed requests that have no response yet, in both roles.
 ///
 /// Invariants:
-/// - Ids increase, so the first request in `sent` expires first. `usage` counts `sent`.
+/// - Ids increase, so the first request in `sent` expires first. `usage` counts `sent`, and
+///   `of_clients` indexes it by connection, so closing a connection does not scan all requests.
 /// - Each request in `received` waits elsewhere in the replica as a request of
 ///   [`ClientConnection::RELAY`], under its key as the request id. The limits of those places
 ///   therefore limit `received`.
@@ -67,6 +68,7 @@ pub(super) struct Relay {
     boot: BootNumber,
     last_id: u64,
     sent: BTreeMap<u64, Sent>,
+    of_clients: BTreeSet<(ClientConnection, u64)>,
     usage: Usage,
     /// The maximum number of requests for which a follower awaits the leader's response.
     max_sent: usize,
@@ -102,6 +104,7 @@ impl Relay {
             return Err(at_limit("relayed_bytes", cause));
         }
         self.usage.add(waiter.account, 1);
+        self.of_clients.insert((waiter.client, id));
         self.sent.insert(id, Sent { waiter, leader, expires_at: now + RESPONSE_TIMEOUT });
         Ok(())
     }
@@ -138,8 +141,8 @@ impl Relay {
 
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         self.confined.remove(&client);
-        let orphaned = self.sent.iter().filter(|(_, sent)| sent.waiter.client == client);
-        self.abandon(orphaned.map(|(id, _)| *id).collect());
+        let orphaned = self.of_clients.range((client, 0)..=(client, u64::MAX));
+        self.abandon(orphaned.map(|(_, id)| *id).collect());
     }
 
     /// Stops awaiting the requests with these ascending `ids`, and returns their clients.
@@ -154,6 +157,7 @@ impl Relay {
     fn finish(&mut self, id: u64) -> Waiter {
         let Sent { waiter, .. } = self.sent.remove(&id).expect("the caller found the request");
         self.usage.remove(waiter.account, 1);
+        self.of_clients.remove(&(waiter.client, id));
         waiter
     }
 }
@@ -239,6 +243,7 @@ impl Relay {
     /// Asserts the invariants that are cheap to check.
     pub(super) fn check_invariants(&self) {
         assert_eq!(self.usage.total(), self.sent.len(), "the relayed requests are miscounted");
+        assert_eq!(self.of_clients.len(), self.sent.len(), "each relayed request must be indexed");
         self.outbox.check_invariants();
     }
 }

@@ -7,12 +7,10 @@ use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::peer::PeerMessage;
 
+use crate::replica::QueueLimit;
 use crate::replica::transport::Transport;
 
-/// A message of at most this many bytes never waits, so large values cannot delay a renewal. The
-/// limit on the number of relayed requests keeps these messages to 4 MiB per link.
-const SMALL_BYTES: usize = 1 << 10;
-/// A larger message waits while its link has at least this many unsent bytes. Heartbeats share the
+/// A large message waits while its link has at least this many unsent bytes. Heartbeats share the
 /// link, and a link with too much unsent output is closed.
 const LINK_BACKLOG_BYTES: usize = 64 << 10;
 
@@ -53,7 +51,8 @@ impl Outbox {
     /// `max_bytes`.
     pub(super) fn push(&mut self, to: Member, account: Account, message: PeerMessage) -> bool {
         let bytes = to_bytes(&message).len();
-        if bytes <= SMALL_BYTES {
+        // A small message never waits, so that large values cannot delay a renewal.
+        if bytes <= QueueLimit::SMALL_BYTES {
             self.small.push((to, message));
         } else if self.bytes.allows(account, bytes, self.max_bytes) {
             self.bytes.add(account, bytes);

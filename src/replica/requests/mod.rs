@@ -60,8 +60,8 @@ pub(super) struct Requests {
 impl Requests {
     pub(super) fn new(budget: &Budget) -> Self {
         Self {
-            parking: Parking::new(budget.parked),
-            reads: Reads::new(budget.reads),
+            parking: Parking::new(budget.queue),
+            reads: Reads::new(budget.queue),
             writes: Writes::new(budget.waiting_writes),
             ..Self::default()
         }

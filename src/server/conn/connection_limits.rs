@@ -20,7 +20,7 @@ use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::DialBack;
 
-use crate::replica::Budget;
+use crate::replica::{Budget, QueueLimit};
 
 /// File descriptors reserved for everything except connections: log files, the poll, signals, the
 /// standard streams, and those of a gateway in the same process.
@@ -31,8 +31,6 @@ const DESCRIPTORS_PER_PEER: u64 = 5;
 /// The limit on open files is divided by this number to get the minimum number of peers to reserve
 /// descriptors for (at most `MAX_MEMBERS`), so that the cluster can grow without a restart.
 const DESCRIPTORS_PER_JOINING: u64 = 64;
-/// The maximum number of client connections, however many file descriptors are available.
-const MAX_CLIENTS: u64 = 65_536;
 /// The maximum number of connections that are unidentified or being closed.
 const MAX_UNKNOWN: u64 = 256;
 /// The maximum number of unverified connections that claim to be nodes.
@@ -90,7 +88,7 @@ impl Limits {
         let claims = (free / 8).clamp(1, MAX_CLAIMS);
         let http = (free / 8).clamp(1, MAX_HTTP);
         let viewers = (free / 16).clamp(1, MAX_VIEWERS);
-        let clients = free.saturating_sub(unknown + claims + http + viewers).clamp(1, MAX_CLIENTS);
+        let clients = free.saturating_sub(unknown + claims + http + viewers).max(1);
         Self {
             clients: clients as usize,
             unknown: unknown as usize,
@@ -103,11 +101,21 @@ impl Limits {
         }
     }
 
-    /// Returns these limits, lowered to fit in `budget`.
+    /// Returns these limits, adjusted to `budget`.
     #[must_use]
     pub fn within(self, budget: Budget, has_tls: bool) -> Self {
         let clients = if has_tls { budget.tls_clients } else { budget.plain_clients };
-        Self { clients: self.clients.min(clients), budget, ..self }
+        // Small relayed messages enter the output of a link without waiting.
+        let peer_output_bytes =
+            self.peer_output_bytes + budget.queue.requests * QueueLimit::SMALL_BYTES;
+        Self { clients: self.clients.min(clients), peer_output_bytes, budget, ..self }
+    }
+
+    /// Returns an upper limit on the number of sockets and other sources of events.
+    pub(crate) fn event_sources(&self) -> usize {
+        let others =
+            usize::from(RESERVED_DESCRIPTORS) + DESCRIPTORS_PER_PEER as usize * MAX_MEMBERS;
+        self.clients + self.unknown + self.claims + self.http + self.viewers + others
     }
 }
 
@@ -250,7 +258,7 @@ mod tests {
     #[test]
     fn limits_reserve_descriptors_for_files_and_nodes() {
         for (descriptors, viewers, expected) in
-            [(1024, 16, limits(470, 220, 110, 64)), (1 << 40, 16, limits(65_536, 256, 256, 64))]
+            [(1024, 16, limits(470, 220, 110, 64)), (1 << 20, 16, limits(1_047_765, 256, 256, 64))]
         {
             let expected = Limits { viewers, ..expected };
             assert_eq!(Limits::for_descriptors(descriptors, 2), expected, "{descriptors}");

@@ -41,7 +41,7 @@ const LIMITS: Limits = Limits {
     viewers: 2,
     client_output_bytes: 8 << 20,
     peer_output_bytes: 16 << 20,
-    budget: Budget::MAX,
+    budget: Budget::for_memory(16 << 30),
 };
 
 fn address(id: u64) -> SocketAddr {

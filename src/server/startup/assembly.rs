@@ -25,7 +25,7 @@ use crate::server::message_bus::MessageBus;
 use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
 use crate::server::peers::{self, LocalIdentity, NodeKey, Peers};
-use crate::server::{EVENTS_PER_POLL, Reactor, SIGNALS, Server, WAKER};
+use crate::server::{Reactor, SIGNALS, Server, WAKER};
 
 impl Server {
     /// Creates the node, listens on its ports and starts dialling the other nodes. `seed` must be
@@ -59,7 +59,9 @@ impl Server {
         let node = create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
         let reactor = Reactor {
             poll,
-            events: Events::with_capacity(EVENTS_PER_POLL),
+            // One poll reports every socket, so that events from thousands of clients cannot crowd
+            // out a leader's event and delay its heartbeats.
+            events: Events::with_capacity(node.bus.connections.limits.max.event_sources()),
             signals: None,
             wake,
             names: Resolver::default(),

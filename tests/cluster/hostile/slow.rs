@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_protocol::client::{Response, ResponseBody};
-use testkit::setup::eventually;
+use testkit::setup::{CALM, eventually};
 
 use super::{Target, processor_time};
 use crate::raw::{Raw, client_hello, get, header, put, request};
@@ -211,7 +211,7 @@ fn reset_in_each_state_of_the_protocol_is_cleaned_up() -> Result<()> {
 #[test]
 fn unfinished_frames_stay_within_the_total_input_limit() -> Result<()> {
     const SENT: usize = 2 << 20;
-    let target = Target::new()?;
+    let target = Target::with(&[&CALM[..], &["--max-memory-bytes", "8589934592"]].concat())?;
     let (_, limit) = target.resource("all_clients_input_bytes")?;
     let crowd = limit as usize / SENT + 40;
     target.withstands(|| {

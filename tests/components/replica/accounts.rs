@@ -87,7 +87,7 @@ fn uncommitted_log_is_shared_and_an_identity_at_its_share_gets_back_pressure() {
 
 #[test]
 fn parked_requests_are_shared() {
-    assert_shared(leaderless(), ("parked_requests", 4096), |_| get("key".into()));
+    assert_shared(leaderless(), ("parked_requests", 1 << 16), |_| get("key".into()));
     let large = "x".repeat(1 << 20);
     assert_shared(leaderless(), ("parked_bytes", 32), |id| put(id, "key", &large));
 }

@@ -141,9 +141,16 @@ fn leader_ignores_a_request_that_a_non_member_relays() {
     assert_eq!(world.node(0).raft().log().last_index(), before);
 }
 
+/// Returns three nodes whose memory makes `relayed_bytes` 16 MiB.
+fn cluster_that_queues_16_mebibytes() -> World {
+    let machines: Vec<Free> = (0..3).map(|_| Free::default()).collect();
+    machines.iter().for_each(|free| free.memory_bytes.set(4 << 30));
+    World::bootstrapped_on(machines, SnapshotOptions::default())
+}
+
 #[test]
 fn large_requests_wait_for_the_link_within_a_share_and_small_ones_pass() {
-    let mut world = World::bootstrapped(3);
+    let mut world = cluster_that_queues_16_mebibytes();
     let other = ClientConnection(2);
     world.node(1).on_client_hello(CLIENT, Account::of_user("mallory"));
     world.node(1).on_client_hello(other, Account::of_user("alice"));
@@ -206,7 +213,7 @@ fn queued_requests_of_a_closed_connection_are_discarded() {
 
 #[test]
 fn large_responses_wait_for_the_link_and_the_excess_is_in_doubt() {
-    let mut world = World::bootstrapped(3);
+    let mut world = cluster_that_queues_16_mebibytes();
     world.relayed(put(1, "key", &"x".repeat(1 << 20)));
     world.network.congested.insert(NodeId(2));
     let txn = Txn::default().then(Put::new("other", "")).then(Range::new(KeyRange::key("key")));

@@ -537,21 +537,25 @@ fn request_with_no_time_left_is_not_parked() {
 }
 
 #[test]
-fn parked_requests_are_limited_in_number_too() {
-    let mut world = World::last_of_three();
-    for id in 1..=4_097 {
-        world.ask(2, id, put(id, "key", "value"));
+fn number_of_parked_requests_follows_the_memory() {
+    for (memory_bytes, limit) in [(256 << 20, 2_048), (1 << 30, 8_192)] {
+        let mut world = World::last_of_three();
+        world.free[2].memory_bytes.set(memory_bytes);
+        world.kill(2);
+        world.restart(2);
+        for id in 1..=limit + 1 {
+            world.ask(2, id, put(id, "key", "value"));
+        }
+        world.turn(2);
+        let rejected =
+            world.response(limit + 1).expect("the request over the limit gets a response").1.body;
+        assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
+        assert_eq!(world.used(2, "parked_requests"), limit);
+        world.pass(151);
+        let no_leader = ResponseBody::Error(RequestError::NoLeader);
+        let timed_out = world.network.responses.iter().filter(|(_, sent)| sent.body == no_leader);
+        assert_eq!(timed_out.count() as u64, limit, "the others waited for the normal time");
     }
-    world.turn(2);
-    let rejected =
-        world.response(4_097).expect("the request over the limit gets a response").1.body;
-    assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
-    assert_eq!(world.used(2, "parked_requests"), 4_096);
-    world.pass(151);
-    assert!(
-        (1..=4_096).all(|id| world.is_rejected(id, &RequestError::NoLeader)),
-        "the other requests waited for the normal time"
-    );
 }
 
 #[test]
