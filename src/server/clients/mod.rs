@@ -69,7 +69,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// drops to half.
 pub(super) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
 /// The most requests that one client may have in flight. At the limit, the node stops reading from
-/// the client until fewer than half that many are in flight.
+/// the client until fewer than half that many are in flight. A proxy has no such limit: it limits
+/// its own callers, and their slow writes must not keep the reads of others unread.
 const MAX_UNANSWERED: usize = 1024;
 /// The most input buffered for one client: an incomplete frame plus an incomplete TLS record.
 const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES + MAX_RECORD_BYTES;
@@ -139,6 +140,10 @@ impl ClientState {
         describe_caller(self.certified.user.as_deref(), self.address)
     }
 
+    fn max_unanswered(&self) -> usize {
+        if self.is_proxy { usize::MAX } else { MAX_UNANSWERED }
+    }
+
     /// Counts the client's `unsent` bytes in `output`, the unsent output of all clients.
     fn count_output(&mut self, id: ConnectionId, output: &mut AccountShares, unsent: usize) {
         if !self.is_proxy {
@@ -179,7 +184,7 @@ impl InputTurn {
 }
 
 /// Counts clients by their number of requests in flight, so that the highest number can be found
-/// without visiting every client.
+/// without visiting every client. Proxies are not counted.
 #[derive(Debug)]
 struct InFlightHistogram {
     clients_by_count: Vec<u32>,
@@ -194,10 +199,10 @@ impl Default for InFlightHistogram {
 impl InFlightHistogram {
     /// Sets the number of requests that `client` has in flight.
     fn set(&mut self, client: &mut ClientState, count: usize) {
-        if client.unanswered > 0 {
+        if client.unanswered > 0 && !client.is_proxy {
             self.clients_by_count[client.unanswered] -= 1;
         }
-        if count > 0 {
+        if count > 0 && !client.is_proxy {
             self.clients_by_count[count] += 1;
         }
         client.unanswered = count;
@@ -282,7 +287,7 @@ impl Clients {
     pub(super) fn available(&self, id: ConnectionId, unsent: usize) -> usize {
         match self.clients.get(id) {
             Some(client) if unsent <= SOFT_OUTPUT_BYTES && !self.ungreeted.contains(&id) => {
-                MAX_UNANSWERED - client.unanswered
+                client.max_unanswered() - client.unanswered
             }
             _ => 0,
         }
@@ -420,7 +425,7 @@ impl Clients {
         client.active_at = connections.now();
         self.input_turn.take_if(|turn| turn.id == id);
         self.in_flight.set(client, client.unanswered + 1);
-        if client.unanswered == MAX_UNANSWERED {
+        if client.unanswered == client.max_unanswered() {
             connections.on_limit_reached("client_requests");
         }
         let (request, rejected) = match Request::decode(payload) {
@@ -702,7 +707,7 @@ impl Clients {
             return written;
         }
         let has_withheld = !client.withheld.is_empty();
-        if !has_withheld && client.unanswered < MAX_UNANSWERED / 2 {
+        if !has_withheld && client.unanswered < client.max_unanswered() / 2 {
             connections.enlist(id);
         }
         while let Some(response) = self.next_withheld(connections, id) {

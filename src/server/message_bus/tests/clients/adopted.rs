@@ -83,3 +83,21 @@ fn responses_to_a_pipe_are_withheld_although_other_clients_have_used_up_the_shar
     }
     assert!(received == sent, "a response was lost, or replaced with an error");
 }
+
+#[test]
+fn pipe_is_read_however_many_of_its_requests_are_in_flight() {
+    let mut world = World::bootstrapped(1);
+    let mut gets = Writer::new();
+    for id in 0..1_500 {
+        frame::encode(FrameKind::Request, &mut gets, |out| request(id).encode(out));
+    }
+    let mut listener = world.network.listen(address(9));
+    let mut pipe = world.client(9);
+    pipe.send(FrameKind::ClientHello, |_| {});
+    pipe.send_bytes(gets.as_slice());
+    let accept = |id| listener.accept(ListenerKind::Main, id).map(Stream::connected);
+    world.node(1).bus.connections.adopt(Adopted::Pipe, accept);
+    world.pass(20);
+    let is_request = |inbound: &Inbound| matches!(inbound, Inbound::Request(..));
+    assert_eq!(world.inbound(1).into_iter().filter(is_request).count(), 1_500);
+}
