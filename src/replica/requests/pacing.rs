@@ -5,7 +5,8 @@
 //! therefore estimates the work of each write. It proposes a cheap write immediately, and *paces*
 //! the others: they wait in a [`FairQueue`], outside the log, while one of these holds:
 //!
-//! - The paced entries that the leader has not applied add up to [`MAX_UNAPPLIED_BYTES`].
+//! - The paced entries that the leader has not applied add up to [`MAX_UNAPPLIED_BYTES`]. While
+//!   they only wait for disks or links, that limit grows by [`SLOW_BYTES_PER_SECOND`].
 //! - Paced entries have just taken a long turn, and cheap writes are arriving too. Those get as
 //!   much time again.
 //! - A member reports that it applies entries too slowly, and paced writes exceed
@@ -13,7 +14,7 @@
 
 use std::collections::VecDeque;
 
-use kvstore_core::raft::{Log, Raft};
+use kvstore_core::raft::{Config, Log, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_protocol::client::{RequestError, RequestResult};
@@ -39,8 +40,8 @@ const LAGGING_BYTES: u64 = 128 << 20;
 /// A report of lag holds for this many heartbeat intervals. A node repeats its status twice as
 /// often.
 const LAG_REPORT_HEARTBEATS: u32 = 20;
-/// The rate of paced work while a member is lagging: about 4% of a core. It is not zero, so that
-/// one broken member cannot stop these writes.
+/// The rate of paced work while a member is lagging or commits are slow: about 4% of a core. It is
+/// not zero, so that neither one broken member nor a slow disk stops these writes.
 const SLOW_BYTES_PER_SECOND: u64 = 64 << 20;
 
 const TOO_MANY: &str = "too many writes that examine or change many keys are waiting";
@@ -48,6 +49,7 @@ const TOO_MANY: &str = "too many writes that examine or change many keys are wai
 /// A paced entry that the leader has not applied yet.
 struct PacedEntry {
     index: LogIndex,
+    proposed_at: Instant,
     work_bytes: u64,
     /// An upper limit on the number of keys that the entry creates.
     new_keys: u64,
@@ -75,6 +77,8 @@ pub(crate) struct Pacer {
     slow_until: Option<Instant>,
     /// The work that this node has done since it last reached its commit index.
     catch_up_bytes: u64,
+    /// Whether the last turn has applied all committed entries.
+    has_applied_commits: bool,
 }
 
 // The queue.
@@ -98,7 +102,17 @@ impl Pacer {
     }
 
     fn is_open(&self, now: Instant) -> bool {
-        self.unapplied_bytes < MAX_UNAPPLIED_BYTES && self.paused_until <= Some(now)
+        self.unapplied_bytes < self.max_unapplied_bytes(now) && self.paused_until <= Some(now)
+    }
+
+    /// Returns the limit on unapplied work. A fixed one would allow only a few paced writes per
+    /// commit, however long that takes. The additional work delays other writes by a small part of
+    /// their commit. It needs no timer, because the leader wakes up for its heartbeats.
+    fn max_unapplied_bytes(&self, now: Instant) -> u64 {
+        let oldest = self.unapplied.front().filter(|_| self.has_applied_commits);
+        let waited = oldest.map_or(Duration::ZERO, |entry| now.since(entry.proposed_at));
+        let waited_ms = waited.min(Config::SLOWEST_COMMIT).as_millis() as u64;
+        MAX_UNAPPLIED_BYTES + waited_ms * SLOW_BYTES_PER_SECOND / 1_000
     }
 
     /// Queues a write whose `work_bytes` is set, or rejects it if too many are waiting.
@@ -210,7 +224,7 @@ impl Pacer {
             self.last_cheap_write = Some(now);
             return;
         }
-        self.unapplied.push_back(PacedEntry { index, work_bytes, new_keys });
+        self.unapplied.push_back(PacedEntry { index, proposed_at: now, work_bytes, new_keys });
         self.unapplied_bytes += work_bytes;
         self.unapplied_keys += new_keys;
         if Some(now) < self.slow_until {
@@ -230,10 +244,11 @@ impl Pacer {
         work_bytes: u64,
         log: &Log,
     ) {
-        self.catch_up_bytes = if log.applied() < log.committed() {
-            self.catch_up_bytes + work_bytes.min(LAGGING_BYTES / 2)
-        } else {
+        self.has_applied_commits = log.applied() >= log.committed();
+        self.catch_up_bytes = if self.has_applied_commits {
             0
+        } else {
+            self.catch_up_bytes + work_bytes.min(LAGGING_BYTES / 2)
         };
         let before = self.unapplied_bytes;
         while let Some(entry) = self.unapplied.pop_front_if(|entry| entry.index <= log.applied()) {

@@ -16,6 +16,7 @@
 use std::ops::Range;
 use std::sync::mpsc::{Receiver, TryRecvError};
 
+use kvstore_core::raft::Config;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, NodeId};
@@ -32,8 +33,6 @@ use crate::replica::transport::{ClientConnection, Responder, Waiter, at_limit, b
 const MAX_DOWNLOADS: usize = 4;
 /// A download ends if its client requests no chunk for this long.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// A download fails if no majority has confirmed its state after this long.
-const MAX_UNCONFIRMED: Duration = Duration::from_secs(10);
 /// After a pause of this length, a download is the first to be cancelled when memory is short.
 const IDLE: Duration = Duration::from_secs(1);
 
@@ -358,7 +357,9 @@ impl Download {
             return None;
         }
         if !verification.allows(self.index) {
-            self.is_ended = self.used_at.is_some_and(|began| now.since(began) >= MAX_UNCONFIRMED);
+            // The other members must first store and apply the same entries.
+            self.is_ended =
+                self.used_at.is_some_and(|began| now.since(began) >= Config::SLOWEST_COMMIT);
             if self.is_ended
                 && let Some((waiter, _)) = self.request.take()
             {

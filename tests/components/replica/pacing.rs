@@ -229,6 +229,18 @@ fn paced_write_that_gets_no_turn_is_rejected_before_its_deadline() {
 }
 
 #[test]
+fn paced_writes_keep_entering_the_log_while_a_commit_is_slow() {
+    let mut world = World::with_long_keys(3, SnapshotOptions::default());
+    // Each of these writes takes a little more than 1 MiB of work.
+    let few_compares = Txn::new(compares().compares[..8].to_vec(), Vec::new(), Vec::new());
+    world.cut_off.insert(0);
+    world.flood(40, &Operation::Txn(few_compares));
+    let at_first = world.unapplied(0);
+    world.pass(125);
+    assert_eq!((at_first, world.unapplied(0)), (8, 15), "125 ms add 8 MiB to the limit");
+}
+
+#[test]
 fn paced_writes_are_redirected_to_a_new_leader() {
     let mut world = World::with_long_keys(3, SnapshotOptions::default());
     world.flood(2, &expensive());
