@@ -181,7 +181,12 @@ impl ConnectionSlot {
     /// Returns when the connection times out for lack of progress, or `None` if no input or output
     /// is pending.
     pub(crate) fn stalls_at(&self) -> Option<Instant> {
-        let since = self.awaits_input_since().into_iter().chain(self.output_since).min()?;
+        // Any byte from another node is progress. On a thin link, a frame that had to start again
+        // would never arrive.
+        let is_peer = self.kind == ConnectionKind::Peer;
+        let input =
+            self.awaits_input_since().map(|since| if is_peer { self.heard_at } else { since });
+        let since = input.into_iter().chain(self.output_since).min()?;
         Some(since + PROGRESS_TIMEOUT)
     }
 
@@ -218,6 +223,9 @@ pub(crate) enum CloseCause {
     /// The remote end has rejected this node.
     #[error("refused")]
     Rejected,
+    /// The remote end was idle, or did not finish a handshake, a frame or its reading in time.
+    #[error("the connection timed out")]
+    TimedOut,
     /// This node closed the connection for the given reason, which is only logged.
     #[error("{0}")]
     Local(&'static str),

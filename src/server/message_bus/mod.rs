@@ -671,13 +671,7 @@ impl MessageBus {
             Some(at) if at > now => self.connections.set_timer(id, at),
             Some(_) => {
                 let rejection = self.links.peers.rejection_of_overdue(id);
-                self.end(
-                    id,
-                    rejection.map_or(
-                        CloseCause::Local("the connection timed out"),
-                        CloseCause::Rejecting,
-                    ),
-                );
+                self.end(id, rejection.map_or(CloseCause::TimedOut, CloseCause::Rejecting));
             }
         }
     }

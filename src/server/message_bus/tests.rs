@@ -64,6 +64,7 @@ struct World {
     first_credential: Option<Credential>,
     takes_plain: bool,
     limits: Limits,
+    heartbeat: Duration,
 }
 
 struct TestNode {
@@ -85,6 +86,7 @@ impl World {
             first_credential: None,
             takes_plain: false,
             limits: LIMITS,
+            heartbeat: Duration::from_millis(30),
         }
     }
 
@@ -141,10 +143,9 @@ impl World {
             advertise: address(place).to_string(),
             versions: VersionRange::SUPPORTED,
         };
-        let heartbeat = Duration::from_millis(30);
         let peers = Peers::new(
             identity,
-            heartbeat,
+            self.heartbeat,
             entries.collect(),
             configuration.as_ref().map(membership_of).unwrap_or_default(),
             &[],

@@ -26,8 +26,6 @@ use super::PeerEntry;
 use super::addresses::{Addresses, ProbeResult};
 use super::dial_back::DialBackQueue;
 
-/// The timeout for a TCP connect. The operating system's default is minutes.
-pub(super) const DIAL_TIMEOUT: Duration = Duration::from_millis(300);
 /// The longest pause between dials, regardless of the heartbeat interval. A node with an empty data
 /// directory waits a multiple of this pause before it bootstraps, so a longer pause would delay the
 /// first leader of every new cluster.

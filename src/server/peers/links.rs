@@ -20,29 +20,19 @@ use kvstore_tls::Tls;
 use log::{debug, info};
 use rand::RngExt;
 
-use super::dialler::{DIAL_TIMEOUT, DialFailure, MAX_PAUSE};
+use super::dialler::{DialFailure, MAX_PAUSE};
 use super::plain_fallback::PlainFallback;
 use super::proof::{check_response, is_endorsed};
+use super::timeouts::LinkTimeouts;
 use super::{Effect, MembershipView, Peers};
 use crate::replica::check_commands;
 use crate::server::conn::{
-    CloseCause, ConnectionKind, ConnectionTimer, Connections, HANDSHAKE_TIMEOUT, KeyExchange,
-    Priority, decode_all, malformed,
+    CloseCause, ConnectionKind, ConnectionTimer, Connections, KeyExchange, Priority, decode_all,
+    malformed,
 };
 use crate::server::inbound::{Inbound, Inbox};
 use crate::server::metrics::{Direction, ElectionSteps, PeerTraffic, StepKind};
 
-/// The minimum time without input before a member counts as unresponsive, however short the
-/// heartbeat interval is.
-const MIN_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long an incoming connection may wait to be verified by a dial-back. This is shorter than the
-/// handshake timeout, so that the dialling node is still connected and receives the reason for a
-/// rejection.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
-/// The `TCP_USER_TIMEOUT` of links: the kernel closes a link whose data stays unacknowledged for
-/// this long. After a network partition heals, TCP's backoff could otherwise delay recovery for as
-/// long as the partition lasted, whereas a redial succeeds immediately.
-const PEER_USER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a node without a cluster logs what it is waiting for.
 const BOOTSTRAP_LOG_PERIOD: Duration = Duration::from_secs(1);
 
@@ -54,6 +44,7 @@ pub(crate) struct Links {
     pub(crate) look_ups: Vec<String>,
     /// The timer for the next dial of each address book entry, if one is scheduled.
     redials: Vec<Option<TimerKey>>,
+    timeouts: LinkTimeouts,
     has_bootstrap_timer: bool,
     /// When this node last logged why it has no cluster yet.
     bootstrap_logged_at: Instant,
@@ -66,6 +57,7 @@ impl Links {
     pub(crate) fn start(connections: &mut Connections, peers: Peers) -> Self {
         let now = connections.now();
         let mut links = Self {
+            timeouts: LinkTimeouts::new(peers.heartbeat()),
             peers,
             look_ups: Vec::new(),
             redials: Vec::new(),
@@ -137,7 +129,7 @@ impl Links {
                     .timers
                     .insert(connections.now() + pause, ConnectionTimer::DialBack(entry));
             }
-            Effect::Accept(id) => become_peer(connections, id),
+            Effect::Accept(id) => self.become_peer(connections, id),
             Effect::Close(id) => {
                 connections.dismiss(id);
             }
@@ -185,7 +177,7 @@ impl Links {
         self.cancel_redial(connections, entry);
         let id = connections.next_id();
         let address = self.peers.on_dial(entry, id);
-        if let Err(error) = connect(connections, address, ConnectionKind::Dialled(entry)) {
+        if let Err(error) = self.connect(connections, address, ConnectionKind::Dialled(entry)) {
             self.on_dial_failed(connections, id, entry, &error.into());
         }
     }
@@ -215,6 +207,11 @@ impl Links {
             && error.kind() != ErrorKind::UnexpectedEof
         {
             connections.warn(format!("no link to {address}: {error}; retrying"));
+        } else if !self.peers.expects_failed_dials() && matches!(cause, CloseCause::TimedOut) {
+            connections.warn(format!(
+                "no link to {address}: {cause}; retrying (if that node is running, raise the \
+                 heartbeat interval to the round-trip time)"
+            ));
         }
         self.plain_fallback.on_dial_failed(entry, failure(cause));
         self.peers.on_dial_failed(now, entry, id, failure(cause));
@@ -254,7 +251,7 @@ impl Links {
     /// Opens a separate connection to `entry` for a dial-back.
     fn start_dial_back(&mut self, connections: &mut Connections, entry: usize) {
         let address = self.peers.on_dial_back_started(entry);
-        if connect(connections, address, ConnectionKind::DialBack(entry)).is_err() {
+        if self.connect(connections, address, ConnectionKind::DialBack(entry)).is_err() {
             self.peers.on_dial_back_ended(connections.now(), entry, false);
         }
     }
@@ -329,7 +326,7 @@ impl Links {
             connections.queue(id, FrameKind::PeerHello, |out| hello.encode(out));
             set_key_exchange(connections, id, KeyExchange::HelloSent(hello));
         }
-        connections.set_timer(id, connections.now() + HANDSHAKE_TIMEOUT);
+        connections.set_timer(id, connections.now() + self.timeouts.handshake());
         connections.enlist(id);
         Ok(())
     }
@@ -429,9 +426,9 @@ impl Links {
         // If the connection is neither verified nor awaiting verification, it is a duplicate or
         // leads back to this node. `Peers` has then already queued an effect that closes it.
         if self.peers.is_handshaken(id) {
-            become_peer(connections, id);
+            self.become_peer(connections, id);
         } else if self.peers.is_claim(id)
-            && let Some(oldest) = connections.recognise_claimant(id, CONFIRMATION_TIMEOUT)
+            && let Some(oldest) = connections.recognise_claimant(id, self.timeouts.confirmation())
         {
             self.end(connections, oldest, CloseCause::Limit("unconfirmed_nodes"));
         }
@@ -569,7 +566,7 @@ impl Links {
             PeerMessage::Raft(Message::Heartbeat(_) | Message::HeartbeatResponse(_))
         ) && let Some(link) = connections.get_mut(id)
         {
-            link.expect_input_every(self.idle_timeout());
+            link.expect_input_every(self.timeouts.idle());
         }
         connections.queue(id, FrameKind::Message, |out| {
             let start = out.len();
@@ -585,13 +582,7 @@ impl Links {
         let link = self.peers.link(node).and_then(|id| connections.get(id));
         // A link between two followers carries no heartbeats, but it does carry a status message at
         // least every ten heartbeat intervals. So a longer timeout applies to such links.
-        link.is_some_and(|link| !link.is_unresponsive(connections.now(), 3 * self.idle_timeout()))
-    }
-
-    /// Returns how long a link that carries heartbeats may be idle before the remote node counts as
-    /// unresponsive.
-    fn idle_timeout(&self) -> Duration {
-        MIN_IDLE_TIMEOUT.max(4 * self.peers.heartbeat())
+        link.is_some_and(|link| !link.is_unresponsive(connections.now(), 3 * self.timeouts.idle()))
     }
 
     /// Returns whether the link to `node` has unread input, or a frame that is still arriving.
@@ -623,6 +614,30 @@ impl Links {
         }
     }
 
+    fn connect(
+        &self,
+        connections: &mut Connections,
+        address: SocketAddr,
+        kind: ConnectionKind,
+    ) -> io::Result<()> {
+        let id = connections.dial(address, kind)?;
+        connections.set_timer(id, connections.now() + self.timeouts.connect());
+        Ok(())
+    }
+
+    fn become_peer(&self, connections: &mut Connections, id: ConnectionId) {
+        let Some(connection) = connections.get(id) else { return };
+        if connection.kind() == ConnectionKind::Peer {
+            return;
+        }
+        let timeout = self.timeouts.acknowledgement();
+        if let Err(error) = connection.stream.socket().set_user_timeout(timeout) {
+            // This is not fatal, because the link still times out if its output makes no progress.
+            debug!("cannot set the TCP user timeout of a link: {error}");
+        }
+        connections.recognise(id, ConnectionKind::Peer, Priority::First);
+    }
+
     /// Starts the bootstrap timer, unless it is already running.
     fn drive_bootstrap(&mut self, connections: &mut Connections) {
         if !self.has_bootstrap_timer {
@@ -632,32 +647,10 @@ impl Links {
     }
 }
 
-fn connect(
-    connections: &mut Connections,
-    address: SocketAddr,
-    kind: ConnectionKind,
-) -> io::Result<()> {
-    let id = connections.dial(address, kind)?;
-    connections.set_timer(id, connections.now() + DIAL_TIMEOUT);
-    Ok(())
-}
-
 fn set_key_exchange(connections: &mut Connections, id: ConnectionId, state: KeyExchange) {
     if let Some(connection) = connections.get_mut(id) {
         connection.key_exchange = Some(Box::new(state));
     }
-}
-
-fn become_peer(connections: &mut Connections, id: ConnectionId) {
-    let Some(connection) = connections.get(id) else { return };
-    if connection.kind() == ConnectionKind::Peer {
-        return;
-    }
-    if let Err(error) = connection.stream.socket().set_user_timeout(PEER_USER_TIMEOUT) {
-        // This is not fatal, because the link still times out if its output makes no progress.
-        debug!("cannot set the TCP user timeout of a link: {error}");
-    }
-    connections.recognise(id, ConnectionKind::Peer, Priority::First);
 }
 
 /// Returns an upgrade hint if `message` contains an entry that this binary cannot read. This is

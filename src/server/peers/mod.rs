@@ -48,6 +48,7 @@ mod membership;
 mod plain_fallback;
 mod proof;
 mod rejections;
+mod timeouts;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -442,3 +442,36 @@ fn dial_waits_for_the_lookup_if_two_introductions_arrive_in_one_read() {
     world.node(1).bus.on_looked_up(now, "nine:9000", &Ok(vec![address(9)]));
     assert_eq!(world.network.pipes(), pipes + 1);
 }
+
+#[test]
+fn distant_nodes_are_linked_if_the_heartbeat_interval_covers_their_round_trip() {
+    let heartbeat = Duration::from_millis(800);
+    let mut world = World { heartbeat, ..World::new() };
+    for id in [1, 2] {
+        world.start(id, 1, &[1, 2], Some(cluster_of(&[1, 2])));
+    }
+    // The nodes take turns, so a response arrives one heartbeat interval after its request.
+    for place in [0, 1].repeat(20) {
+        world.now += heartbeat / 2;
+        world.nodes[place].bus.fire_timers(world.now);
+        world.turn_of(place);
+    }
+    assert!(all_are_linked(&world));
+}
+
+#[test]
+fn link_stays_open_while_a_frame_arrives_however_slowly() {
+    let mut world = World::bootstrapped(2);
+    let link = world.node(2).bus.link(member(1)).unwrap();
+    let mut frame = Writer::new();
+    frame::encode(FrameKind::Message, &mut frame, |out| heartbeat(1).encode(out));
+    for byte in frame.as_slice() {
+        let connections = &mut world.node(2).bus.connections;
+        connections.get_mut(link).unwrap().stream.output().put(&[*byte]);
+        connections.flush(link);
+        world.settle();
+        world.now += Duration::from_secs(9);
+        world.pass(1);
+    }
+    assert_eq!(world.inbound(1), [Inbound::Message(member(2), heartbeat(1))]);
+}
