@@ -7,10 +7,6 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_process::histogram::{Histogram, doubling_bounds};
 
-/// The maximum number of event loop turns for which the proposal time is kept, to measure commit
-/// latency. Beyond this limit, new entries are timed as if they were proposed in the last recorded
-/// turn.
-const MAX_TURNS: usize = 4096;
 /// The buckets for syncs, from 0.25 ms to 8.192 s.
 const SYNC_BOUNDS: &[u64] = &doubling_bounds(250_000);
 
@@ -36,7 +32,7 @@ pub struct Counters {
     /// The duration of each log write, including its sync.
     pub syncs: Histogram,
     /// The entries that this leader has proposed but not yet applied, grouped by the event loop
-    /// turn that proposed them.
+    /// turn that proposed them. Each group has an entry in the log, which limits their number.
     proposed: VecDeque<Proposed>,
     /// The last log index at the previous call to `on_log`.
     last: LogIndex,
@@ -83,14 +79,7 @@ impl Counters {
         if !leads {
             return self.proposed.clear();
         }
-        if count == 0 {
-            return;
-        }
-        let is_full = self.proposed.len() == MAX_TURNS;
-        if is_full && let Some(turn) = self.proposed.back_mut() {
-            turn.last = last;
-            turn.count += count;
-        } else {
+        if count > 0 {
             self.proposed.push_back(Proposed { last, count, at: now });
         }
     }

@@ -2,20 +2,17 @@
 //! wording of these lines.
 
 use kvstore_core::raft::{Cause, Raft, RaftEvent, StepDown};
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::Instant;
+use kvstore_process::LineLimit;
 
 use super::counters::Counters;
 use super::membership::{ChangeLog, Membership};
-
-/// The minimum interval between log lines about protocol violations.
-const WARNING_PERIOD: Duration = Duration::from_secs(1);
 
 /// Logs and counts Raft's events.
 pub(super) struct EventLog {
     /// When this process started.
     started: Instant,
-    /// The earliest time at which another protocol violation is logged.
-    no_warning_before: Instant,
+    violation_lines: LineLimit,
     /// The Raft events from the last turn of the event loop.
     pub(super) events: Vec<RaftEvent>,
     members: ChangeLog,
@@ -25,7 +22,7 @@ impl EventLog {
     pub(super) fn new(now: Instant, raft: &Raft) -> Self {
         Self {
             started: now,
-            no_warning_before: now,
+            violation_lines: LineLimit::default(),
             events: Vec::new(),
             members: ChangeLog::new(raft.log()),
         }
@@ -93,9 +90,8 @@ impl EventLog {
                 }
                 // Rate-limit the log line, because a faulty peer may violate the protocol in every
                 // message.
-                RaftEvent::ProtocolViolation { .. } if now < self.no_warning_before => {}
+                RaftEvent::ProtocolViolation { .. } if !self.violation_lines.take(now) => {}
                 RaftEvent::ProtocolViolation { from, what } => {
-                    self.no_warning_before = now + WARNING_PERIOD;
                     log::error!(
                         "dropped a message from node {from} that violates the protocol: {what}"
                     );

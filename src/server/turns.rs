@@ -1,11 +1,9 @@
 //! Measures how long turns take, and detects stalls of the event loop.
 
 use kvstore_core::time::{Duration, Instant};
+use kvstore_process::LineLimit;
 use kvstore_process::histogram::Histogram;
 use log::warn;
-
-/// Long turns are logged at most this often.
-const LINE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Timing state and statistics for the turns of the event loop.
 #[derive(Debug, Default)]
@@ -20,7 +18,7 @@ pub(crate) struct Turns {
     pub(super) durations: Histogram,
     /// How many turns took longer than the heartbeat interval.
     pub(super) long: u64,
-    last_line: Option<Instant>,
+    lines: LineLimit,
 }
 
 impl Turns {
@@ -59,8 +57,7 @@ impl Turns {
         }
         self.is_stalled = true;
         self.long += 1;
-        if self.last_line.is_none_or(|then| now.since(then) >= LINE_PERIOD) {
-            self.last_line = Some(now);
+        if self.lines.take(now) {
             warn!(
                 "an event loop turn took {} ms, longer than the heartbeat interval of {} ms ({} \
                  long turns so far); check for a paused or overloaded machine",

@@ -53,7 +53,7 @@ const LAYERS: &[(&str, &str)] = &[
     (
         "kvstore::replica",
         "kvstore_core kvstore_protocol kvstore_storage kvstore_store kvstore_process::histogram \
-         kvstore_process::slow_log",
+         kvstore_process::slow_log kvstore_process::LineLimit",
     ),
     (
         "kvstore::server",

@@ -1,7 +1,7 @@
 //! The interface between a kvstore process and the system that runs it.
 //!
-//! - Logs: [`log_writer`] writes them without blocking. [`RateLimitedLog`] and [`slow_log`] limit
-//!   their volume.
+//! - Logs: [`log_writer`] writes them without blocking. [`RateLimitedLog`], [`LineLimit`] and
+//!   [`slow_log`] limit their volume.
 //! - Metrics: [`Exposition`] writes Prometheus's text format, and [`histogram`] records latencies.
 //! - Resources: [`resources`] measures their use and limits, and [`allocator`] returns free memory.
 //! - Start and exit: [`announce_ready`] notifies systemd, and [`pid_one`] handles signals.
@@ -19,6 +19,7 @@
 pub mod allocator;
 mod exposition;
 pub mod histogram;
+mod line_limit;
 pub mod log_writer;
 pub mod pid_one;
 mod rate_limited_log;
@@ -31,6 +32,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 pub use exposition::Exposition;
+pub use line_limit::LineLimit;
 pub use rate_limited_log::RateLimitedLog;
 use sd_notify::NotifyState;
 use signal_hook::consts::{SIGINT, SIGTERM, SIGXFSZ};

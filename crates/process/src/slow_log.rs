@@ -5,11 +5,10 @@ use std::fmt;
 
 use kvstore_core::time::{Duration, Instant};
 
+use crate::LineLimit;
+
 /// The default of `--slow-call-ms`. etcd has the same threshold for a whole call.
 pub const DEFAULT_SLOW_CALL_MS: u32 = 300;
-/// The least time between two lines. One stall delays thousands of calls, which all have the same
-/// cause.
-const INTERVAL: Duration = Duration::from_secs(1);
 /// The most bytes of a key that are logged.
 const PREFIX_BYTES: usize = 40;
 
@@ -17,7 +16,8 @@ const PREFIX_BYTES: usize = 40;
 #[derive(Debug)]
 pub struct SlowLog {
     threshold: Duration,
-    next_line_at: Instant,
+    /// One stall delays thousands of calls, which all have the same cause.
+    lines: LineLimit,
     /// The number of slow calls since the last line.
     omitted: u64,
 }
@@ -26,7 +26,7 @@ impl SlowLog {
     /// Creates a log of the calls that take at least `threshold`. With a threshold of zero, it logs
     /// nothing.
     pub fn new(threshold: Duration) -> Self {
-        Self { threshold, next_line_at: Instant::ZERO, omitted: 0 }
+        Self { threshold, lines: LineLimit::default(), omitted: 0 }
     }
 
     /// Returns whether a call that `took` this long is slow.
@@ -36,11 +36,10 @@ impl SlowLog {
 
     /// Logs a slow call that has ended at `now`, or only counts it if the last line is too recent.
     pub fn record(&mut self, now: Instant, describe: impl FnOnce() -> String) {
-        if now < self.next_line_at {
+        if !self.lines.take(now) {
             self.omitted += 1;
             return;
         }
-        self.next_line_at = now + INTERVAL;
         match std::mem::take(&mut self.omitted) {
             0 => log::warn!("slow call: {}", describe()),
             omitted => {

@@ -12,9 +12,10 @@
 //! carry data.
 
 use kvstore_core::raft::{Priority, Raft};
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, Term, mebibytes};
 use kvstore_core::wire::entry::Member;
+use kvstore_process::LineLimit;
 use kvstore_protocol::client::{Command, QuotaStatus, StorageLimits};
 use kvstore_protocol::peer::Capacity;
 use kvstore_store::StateMachine;
@@ -32,9 +33,6 @@ const SMALL_DIVISOR: u64 = 8;
 /// A lack of space never limits the history to less than this, which would free little and end
 /// watches.
 const MIN_HISTORY_BYTES: u64 = 1 << 20;
-/// The minimum interval between log lines about the quota, which clients can reach and leave at
-/// will.
-const LOG_PAUSE: Duration = Duration::from_secs(1);
 
 /// This node's memory, and the progress of its changes to the storage limits.
 #[derive(Default)]
@@ -50,7 +48,8 @@ pub(super) struct QuotaState {
     proposed: (Term, LogIndex),
     /// Whether the last log line said that the store is full.
     was_full: bool,
-    next_log_at: Instant,
+    /// Clients can reach and leave the quota at will.
+    lines: LineLimit,
 }
 
 impl QuotaState {
@@ -105,9 +104,8 @@ impl Space {
             if quota.capacity.is_low_on_memory { on_disk.min(MIN_HISTORY_BYTES) } else { on_disk };
         quota.needed_bytes = state.live_bytes().min(state.quota_bytes());
         quota.is_check_due = true;
-        if state.is_full() != quota.was_full && now >= quota.next_log_at {
+        if state.is_full() != quota.was_full && quota.lines.take(now) {
             quota.was_full = state.is_full();
-            quota.next_log_at = now + LOG_PAUSE;
             if state.is_full() {
                 log::warn!("{}", describe_full(state));
             } else {

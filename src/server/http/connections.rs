@@ -11,12 +11,11 @@ use kvstore_net::{ConnectionId, ListenerKind};
 
 use super::protocol::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin};
 use crate::server::conn::{
-    CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, Connections, Priority,
+    CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, Connections, HANDSHAKE_TIMEOUT,
+    Priority,
 };
 use crate::server::metrics::ElectionSteps;
 
-/// The time allowed for a request head to arrive, counted from its first byte.
-const HEAD_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an idle connection stays open. This is longer than a typical scrape interval, so
 /// Prometheus can reuse its connection.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -73,7 +72,7 @@ impl HttpConnection {
         }
         let ends_at = connection
             .awaits_input_since()
-            .map_or(self.responded_at + IDLE_TIMEOUT, |since| since + HEAD_TIMEOUT);
+            .map_or(self.responded_at + IDLE_TIMEOUT, |since| since + HANDSHAKE_TIMEOUT);
         connection.stalls_at().into_iter().chain([ends_at]).min()
     }
 }
@@ -158,7 +157,7 @@ impl HttpConnections {
         if let Some(since) = connections.get(id).and_then(ConnectionSlot::input_since)
             && !has_request
         {
-            connections.set_timer(id, since + HEAD_TIMEOUT);
+            connections.set_timer(id, since + HANDSHAKE_TIMEOUT);
         }
         Ok(page)
     }

@@ -1,12 +1,13 @@
 //! Builds the summary of a node's state that is sent periodically to the live view in the browser.
 
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_protocol::client::{NodeStatus, ResourceUsage, RoleName};
 use kvstore_protocol::hello::MemberAddress;
 use serde_json::{Value, json};
 
+use super::pages::STATE_CHECK_PERIOD;
 use crate::server::metrics::NodeRef;
 use crate::status_json;
 
@@ -15,9 +16,6 @@ const LAST_ENTRIES: u64 = 24;
 /// The number of resource limits that the live view shows. Those closest to being reached are
 /// chosen.
 const FULLEST_RESOURCES: usize = 5;
-/// The election timer is shown only if the heartbeat interval is at least this long. Otherwise it
-/// resets too fast to see.
-const VISIBLE_HEARTBEAT: Duration = Duration::from_millis(100);
 
 /// Returns everything that the live view shows about a node as JSON, except the election steps.
 pub(super) fn state(node: &NodeRef<'_>) -> Value {
@@ -26,7 +24,8 @@ pub(super) fn state(node: &NodeRef<'_>) -> Value {
     let first = status.last_index.0.saturating_sub(LAST_ENTRIES) + 1;
     let terms =
         (first..=status.last_index.0).filter_map(|index| raft.log().term_at(LogIndex(index)));
-    let is_timed = status.role != RoleName::Leader && raft.config().heartbeat >= VISIBLE_HEARTBEAT;
+    // The election timer is not shown if it resets faster than the view is updated.
+    let is_timed = status.role != RoleName::Leader && raft.config().heartbeat >= STATE_CHECK_PERIOD;
     let deadline = Some(raft.next_deadline()).filter(|at| is_timed && *at < Instant::MAX);
     let warnings = node.replica.warnings(node.now);
     let commits = &node.replica.counters().commits;

@@ -18,7 +18,7 @@ const VIEW: &str = include_str!("view.html");
 const METRICS_PERIOD: Duration = Duration::from_millis(100);
 
 /// How often the node checks whether its state, as shown in the live view, has changed.
-const STATE_CHECK_PERIOD: Duration = Duration::from_millis(100);
+pub(super) const STATE_CHECK_PERIOD: Duration = Duration::from_millis(100);
 /// How often the node sends its state to the live view even if the state has not changed.
 const VIEWER_UPDATE_PERIOD: Duration = Duration::from_secs(1);
 

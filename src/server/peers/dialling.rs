@@ -16,12 +16,9 @@ use super::addresses::ProbeResult;
 use super::dialler::{Dial, DialFailure, MAX_PAUSE, min_pause};
 use super::{Effect, Peers, claims};
 
-/// How often to check whether an address that needs no dial now needs one. An example is an extra
-/// address in `--peers` while all members are connected.
-const IDLE_PAUSE: Duration = Duration::from_secs(10);
-/// How often to resolve a host name that points to this node, since it may later point to another
-/// node.
-pub(super) const LOCAL_NAME_LOOKUP_PERIOD: Duration = Duration::from_secs(10);
+/// How often to check whether an address that needs no dial now needs one. Examples are an extra
+/// address in `--peers` while all members are connected, and a host name that points to this node.
+pub(super) const IDLE_PAUSE: Duration = Duration::from_secs(10);
 
 // Dials, which open connections to other nodes.
 impl Peers {
@@ -38,7 +35,7 @@ impl Peers {
             self.book.dial(now, entry, &mut self.effects);
         } else if dialler.is_local() {
             self.book.look_up(now, entry, &mut self.effects);
-            self.effects.push(Effect::DialAfter(entry, LOCAL_NAME_LOOKUP_PERIOD));
+            self.effects.push(Effect::DialAfter(entry, IDLE_PAUSE));
         }
     }
 

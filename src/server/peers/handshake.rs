@@ -13,7 +13,7 @@ use kvstore_protocol::hello::{ConnectionResult, DialNumber, PeerHello, Reject, R
 use super::addresses::ProbeResult;
 use super::clone_check::CloneCheck;
 use super::dialler::min_pause;
-use super::dialling::LOCAL_NAME_LOOKUP_PERIOD;
+use super::dialling::IDLE_PAUSE;
 use super::link_table::EstablishedConnection;
 use super::{Effect, Peers, link_rules, rejections};
 
@@ -197,7 +197,7 @@ impl Peers {
         self.book[entry].on_reached_self();
         self.on_seen(now, entry, ProbeResult::Node(self.view.local_member()));
         if self.book[entry].addresses.is_name() {
-            self.effects.push(Effect::DialAfter(entry, LOCAL_NAME_LOOKUP_PERIOD));
+            self.effects.push(Effect::DialAfter(entry, IDLE_PAUSE));
         }
         self.effects.push(Effect::Close(connection));
         self.announce();

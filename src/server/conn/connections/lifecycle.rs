@@ -16,7 +16,7 @@ use crate::server::conn::{
     Adopted, CloseCause, ConnectionKind, ConnectionSlot, ListenerRole, Priority, malformed,
 };
 
-/// How long a new connection has to complete its handshake.
+/// How long an incoming connection has to complete its handshake, or the head of an HTTP request.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a closing connection stays open so that the remote end can read the last frame.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
