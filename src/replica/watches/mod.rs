@@ -75,7 +75,7 @@ use output::{Output, STEP_WORK};
 use round_robin::RoundRobin;
 use subscriber::{Ending, Subscriber};
 
-use super::transport::{ClientConnection, Header, Transport, Waiter, busy};
+use super::transport::{ClientConnection, Header, Transport, Waiter, at_limit};
 
 /// The keys that delimit the watched ranges may take this many bytes for each watch that the node
 /// allows.
@@ -189,7 +189,7 @@ impl Watches {
         {
             // A watch that has been created must survive a failover, so its client keeps trying.
             return Err(if resumed {
-                busy("this node has too many watches")
+                at_limit("watches", "this node has too many watches")
             } else {
                 RequestError::Store(StoreError::TooManyWatches { limit: self.max_watches as u64 })
             });
