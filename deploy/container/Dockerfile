@@ -1,7 +1,8 @@
 # Build from the root of the repository: docker build --tag kvstore --file deploy/container/Dockerfile .
 
-# Debian 12 has only etcd 3.4, which lacks etcdutl.
-FROM debian:trixie-slim AS etcd-tools
+# Before 3.5.29, `etcdctl endpoint health --cluster` omits its password. Debian 13 has only 3.5.16,
+# so the tools come from the next release.
+FROM debian:forky-slim AS etcd-tools
 WORKDIR /tmp
 RUN apt-get update && apt-get download etcd-client etcd-server \
     && dpkg-deb --extract etcd-client_*.deb /etcd && dpkg-deb --extract etcd-server_*.deb /etcd
