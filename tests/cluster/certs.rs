@@ -126,7 +126,7 @@ fn documented_certificate_from_an_existing_ca_is_accepted_unless_a_curve_is_unsu
     let directory = TempDir::new()?;
     for (curve, node_curve, why) in [
         ("P-256", "P-256", ""),
-        ("P-521", "P-256", "its CA must have a P-256"),
+        ("P-521", "P-256", "by a CA with a P-256"),
         ("P-256", "P-521", "its type is not supported"),
     ] {
         let ca = format!(
@@ -142,6 +142,54 @@ fn documented_certificate_from_an_existing_ca_is_accepted_unless_a_curve_is_unsu
             error.contains(why) && error.is_empty() == why.is_empty(),
             "{curve} {node_curve}: {error}"
         );
+    }
+    Ok(())
+}
+
+#[test]
+fn signature_is_accepted_exactly_if_it_follows_the_advice_in_the_error() -> Result<()> {
+    const PSS: &str = "-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen";
+    require_program("openssl");
+    let directory = TempDir::new()?;
+    let curve = |name| format!("ec -pkeyopt ec_paramgen_curve:{name}");
+    let pss = ["digest", "max"].map(|salt| format!("{PSS}:{salt}"));
+    let cases: [(String, &[&str], &[&str]); 8] = [
+        (curve("P-256"), &["-sha256", "-sha384"], &["-sha512", "-sha224"]),
+        (curve("P-384"), &["-sha256", "-sha384"], &["-sha512"]),
+        (curve("P-521"), &[], &["-sha256", "-sha512"]),
+        ("ed25519".into(), &[""], &[]),
+        ("ed448".into(), &[], &[""]),
+        ("rsa:2048".into(), &["-sha256", "-sha384", "-sha512", &pss[0]], &["-sha224", &pss[1]]),
+        ("rsa:1024".into(), &[], &["-sha256"]),
+        ("rsa-pss -pkeyopt rsa_keygen_bits:2048".into(), &[], &[""]),
+    ];
+    let request = "openssl req -new -newkey ed25519 -nodes -keyout node-1.key -out node-1.csr \
+         -subj /CN=node-1; echo 'subjectAltName = IP:10.0.0.1' > node-1.cnf";
+    shell(directory.path(), request)?;
+    for (key, accepted, rejected) in cases {
+        let ca = format!(
+            "openssl req -x509 -newkey {key} -nodes -keyout ca.key -out ca.crt -subj /CN=ca"
+        );
+        shell(directory.path(), &ca)?;
+        for options in accepted.iter().chain(rejected) {
+            // Without extensions, OpenSSL before 3.2 writes X.509 version 1.
+            for extensions in ["-extfile node-1.cnf", ""] {
+                let sign = format!(
+                    "openssl x509 -req -in node-1.csr -CA ca.crt -CAkey ca.key -out node-1.crt \
+                     {extensions} {options}"
+                );
+                shell(directory.path(), &sign)?;
+                let policy = Policy { role: Role::Node, ..Policy::default() };
+                let error = Credential::open(&files(directory.path(), "node-1"), policy).err();
+                let error = error.map(|error| error.to_string()).unwrap_or_default();
+                let is_expected = if accepted.contains(options) {
+                    error.is_empty()
+                } else {
+                    error.contains("sign it with SHA-256 or SHA-384")
+                };
+                ensure!(is_expected, "{key} {extensions} {options}: {error}");
+            }
+        }
     }
     Ok(())
 }

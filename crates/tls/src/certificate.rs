@@ -7,12 +7,21 @@ use std::sync::Arc;
 use rustls::pki_types::{CertificateDer, ServerName};
 use webpki::EndEntityCert;
 use x509_parser::prelude::{ASN1Time, FromDer, X509Certificate, X509Version};
+use x509_parser::public_key::PublicKey;
 
 /// How long before a certificate expires the warnings start: 30 days.
 pub const NOTICE_SECONDS: i64 = 30 * 24 * 60 * 60;
 /// The most characters of a name that a message quotes. An unauthenticated peer can send names of
 /// any length.
 const MAX_NAME_CHARS: usize = 120;
+
+/// Returns whether `certificate` has an RSA key that is too short or too long for `ring`, which
+/// reports every signature of such a key as forged.
+pub(super) fn has_unsupported_rsa_key(certificate: &X509Certificate<'_>) -> bool {
+    let Ok(PublicKey::RSA(key)) = certificate.public_key().parsed() else { return false };
+    let modulus_bytes = key.modulus.iter().skip_while(|byte| **byte == 0).count();
+    !(2048..=8192).contains(&(8 * modulus_bytes))
+}
 
 /// The side of a connection that a certificate identifies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

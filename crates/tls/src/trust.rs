@@ -17,14 +17,15 @@ use rustls::CertificateError;
 use rustls::pki_types::{TrustAnchor, UnixTime};
 use webpki::{EndEntityCert, Error, KeyUsage, VerifiedPath};
 use x509_parser::error::X509Error;
-use x509_parser::oid_registry::{OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
+use x509_parser::oid_registry::{OID_PKCS1_RSASSAPSS, OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA};
 
-use super::certificate::{Certificate, Side, parse};
+use super::certificate::{Certificate, Side, has_unsupported_rsa_key, parse};
 use super::{pem, provider};
 
-const UNSUPPORTED_SIGNATURE: &str = "has an unsupported signature: its CA must have a P-256, \
-     P-384, Ed25519 or RSA key (2048 bits or more), and sign with SHA-256 or better. If it does, \
-     that CA is not trusted, and only shares a trusted one's name";
+const UNSUPPORTED_SIGNATURE: &str = "or a CA in its chain has an unsupported signature: sign it \
+     with SHA-256 or SHA-384, by a CA with a P-256, P-384, Ed25519 or plain RSA key (2048 to 8192 \
+     bits). SHA-512 works only with RSA, and PSS only with a salt as long as the hash. If all that \
+     holds, the CA is not trusted, and only shares a trusted one's name";
 
 /// Why a certificate was rejected.
 #[derive(Debug)]
@@ -145,6 +146,11 @@ impl TrustedCas {
         now: i64,
     ) -> Untrusted {
         let reason = match error {
+            Error::UnknownIssuer | Error::InvalidSignatureForPublicKey
+                if self.names_unsupported_ca(leaf, shown) =>
+            {
+                UNSUPPORTED_SIGNATURE
+            }
             Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => {
                 let message = self.explain_issuer(side, leaf, shown, now);
                 return Untrusted { error: CertificateError::UnknownIssuer, message };
@@ -180,6 +186,14 @@ impl TrustedCas {
             error => &format!("is rejected: {error}"),
         };
         Untrusted::other(format!("{leaf} {reason}"))
+    }
+
+    /// Returns whether an issuer that the chain of `leaf` names has an RSA key of unsupported size.
+    fn names_unsupported_ca(&self, leaf: &Certificate, shown: &[Certificate]) -> bool {
+        let cas = self.0.iter().map(|trusted| &trusted.certificate).chain(shown);
+        cas.filter(|ca| shown.iter().chain([leaf]).any(|one| one.issuer == ca.subject))
+            .filter_map(|ca| parse(&ca.der))
+            .any(|ca| has_unsupported_rsa_key(&ca))
     }
 
     /// Explains why the chain of `leaf` has no trusted issuer. That issuer may be in the file, but
@@ -286,6 +300,10 @@ fn verify_version_1(leaf: &Certificate, cas: &[&Trusted]) -> Result<(), Error> {
         match parsed.verify_signature(Some(ca.public_key())) {
             Ok(()) => return Ok(()),
             Err(X509Error::SignatureUnsupportedAlgorithm) => {
+                error = Error::SignatureAlgorithmMismatch
+            }
+            // `x509_parser` ignores the length of the salt, so an unsupported one looks forged.
+            Err(_) if parsed.signature_algorithm.algorithm == OID_PKCS1_RSASSAPSS => {
                 error = Error::SignatureAlgorithmMismatch
             }
             Err(_) => {}

@@ -12,7 +12,7 @@ use rustls::{
 };
 use x509_parser::prelude::{X509Certificate, X509Version};
 
-use super::certificate::{Certificate, Side, parse};
+use super::certificate::{Certificate, Side, has_unsupported_rsa_key, parse};
 use super::trust::{TrustedCas, Untrusted};
 use super::{Policy, Role, provider, seconds};
 
@@ -159,8 +159,10 @@ fn verify_tls13_signature(
 fn explain_signature(error: Error, certificate: &X509Certificate<'_>) -> Error {
     let Error::InvalidCertificate(error) = error else { return error };
     let why = match error {
-        CertificateError::BadSignature => "was presented without its private key",
-        _ => "has an unsupported key type: use P-256, P-384, Ed25519 or RSA (2048 bits or more)",
+        CertificateError::BadSignature if !has_unsupported_rsa_key(certificate) => {
+            "was presented without its private key"
+        }
+        _ => "has an unsupported key type: use P-256, P-384, Ed25519 or RSA (2048 to 8192 bits)",
     };
     let message = format!("the certificate {:?} {why}", certificate.subject().to_string());
     Untrusted { error, message }.into()
