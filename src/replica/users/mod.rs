@@ -19,6 +19,8 @@ pub(super) use self::switch::SwitchSearch;
 use super::requests::command_of;
 use kvstore_store::{MAX_TOKENS, Users};
 
+/// etcd's default for the TTL of a token.
+const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(300);
 /// A node reports the tokens that were used at most this many times per TTL.
 const REPORTS_PER_TTL: u32 = 16;
 /// The pause before a node tries again to reach a leader, or to set the root password.
@@ -42,12 +44,7 @@ pub struct UserOptions {
 
 impl Default for UserOptions {
     fn default() -> Self {
-        Self {
-            token_ttl: Duration::from_secs(300),
-            bcrypt_cost: 10,
-            root_hash: None,
-            resets_root: false,
-        }
+        Self { token_ttl: DEFAULT_TOKEN_TTL, bcrypt_cost: 10, root_hash: None, resets_root: false }
     }
 }
 
@@ -81,8 +78,10 @@ impl UserUpkeep {
         2 * self.report_period()
     }
 
+    /// Returns the time between two reports. It does not grow with a long TTL, because unused
+    /// tokens then fill the table, and only a recent report keeps a token from being evicted.
     fn report_period(&self) -> Duration {
-        self.options.token_ttl / REPORTS_PER_TTL
+        self.options.token_ttl.min(DEFAULT_TOKEN_TTL) / REPORTS_PER_TTL
     }
 
     /// Returns whether the configured root password has yet to be set.
@@ -174,4 +173,18 @@ fn may_change_users(entry: &Entry) -> bool {
         || command
             .as_write()
             .is_some_and(|write| matches!(write.operation, Operation::ChangeUsers(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn use_of_a_token_with_a_long_ttl_is_reported_within_seconds() {
+        let options = UserOptions { token_ttl: Duration::from_hours(24), ..UserOptions::default() };
+        let mut upkeep = UserUpkeep::new(options);
+        upkeep.take_commands(Instant::ZERO, &Users::default());
+        upkeep.on_token_used(1);
+        assert!(upkeep.deadline(false).unwrap() < Instant::ZERO + Duration::from_secs(20));
+    }
 }

@@ -1,7 +1,10 @@
 //! The settings for TLS and users. A setting that would not be enforced is an error, where etcd
 //! only warns.
 
+use std::time::Duration;
+
 use anyhow::{Result, ensure};
+use jiff::SignedDuration;
 use kvstore::replica::UserOptions;
 use kvstore::server::config::UserFlags;
 use kvstore_cli::ListenFlags;
@@ -109,10 +112,6 @@ fn has_name(suite: SupportedCipherSuite, name: &str) -> bool {
 
 /// Returns the settings for passwords and tokens.
 pub(super) fn users(values: &mut Values) -> Result<UserOptions> {
-    if values.text("auth-token").is_some_and(|kind| kind != "simple") {
-        values
-            .warn("--auth-token: kvstore issues its own tokens, and rejects every JWT".to_owned());
-    }
     let given = ["root-password", "root-password-file"].map(|name| values.raw(name));
     ensure!(
         given == [None; 2] || given.iter().flatten().any(|text| !text.is_empty()),
@@ -122,8 +121,36 @@ pub(super) fn users(values: &mut Values) -> Result<UserOptions> {
     let flags = UserFlags {
         root_password_file: values.path("root-password-file"),
         reset_root_password: values.is_on("reset-root-password"),
-        auth_token_ttl: values.number("auth-token-ttl")?,
-        bcrypt_cost: values.number("bcrypt-cost")?,
+        auth_token_ttl: token_ttl(values)?.map(|seconds| seconds.try_into().unwrap_or(u32::MAX)),
+        bcrypt_cost: bcrypt_cost(values)?,
     };
     flags.options(values.text("root-password"))
+}
+
+/// Returns the TTL of tokens in seconds, unless it is the default. For JWTs, etcd takes it from the
+/// option `ttl` and ignores `--auth-token-ttl`.
+fn token_ttl(values: &mut Values) -> Result<Option<u64>> {
+    let seconds = values.number("auth-token-ttl")?;
+    let options = values.list("auth-token");
+    if options.first().is_none_or(|kind| kind == "simple") {
+        return Ok(seconds);
+    }
+    values.warn("--auth-token: kvstore issues its own tokens, and rejects every JWT".to_owned());
+    let Some(ttl) = options.iter().find_map(|option| option.strip_prefix("ttl=")) else {
+        return Ok(None);
+    };
+    values.parse("auth-token", "a duration after ttl=, such as 10m or 24h", |_| {
+        let ttl = Duration::try_from(ttl.parse::<SignedDuration>().ok()?).ok()?;
+        Some(ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0))
+    })
+}
+
+/// Returns the cost of new password hashes. etcd starts with the default if the cost is invalid.
+fn bcrypt_cost(values: &mut Values) -> Result<Option<u32>> {
+    let cost = values.number("bcrypt-cost")?;
+    if let Some(cost @ (1..4 | 32..)) = cost {
+        values.warn(format!("ignoring --bcrypt-cost {cost}: use 4 to 31"));
+        return Ok(None);
+    }
+    Ok(cost)
 }

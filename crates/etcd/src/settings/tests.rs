@@ -52,6 +52,30 @@ fn the_settings_of_launchers_are_accepted() -> Result<()> {
 }
 
 #[test]
+fn token_lives_at_least_as_long_as_in_etcd() -> Result<()> {
+    for (line, seconds) in [
+        ("", 300),
+        ("--auth-token simple --auth-token-ttl 60", 60),
+        ("--auth-token-ttl 99999999999", u32::MAX.into()),
+        ("--auth-token jwt,priv-key=k,ttl=24h,sign-method=RS256 --auth-token-ttl 60", 86_400),
+        ("--auth-token jwt,priv-key=k --auth-token-ttl 60", 300),
+        ("--auth-token jwt,ttl=1500ms", 2),
+    ] {
+        assert_eq!(parse(line)?.users.token_ttl, Duration::from_secs(seconds), "{line}");
+    }
+    assert_fails(parse("--auth-token jwt,ttl=1d"), "a duration after ttl=");
+    Ok(())
+}
+
+#[test]
+fn invalid_bcrypt_cost_gives_a_warning_and_the_default() -> Result<()> {
+    let settings = parse("--bcrypt-cost 3")?;
+    assert_eq!(settings.users.bcrypt_cost, 10);
+    assert!(settings.warnings.concat().contains("ignoring --bcrypt-cost 3"));
+    Ok(())
+}
+
+#[test]
 fn names_and_urls_default_as_in_etcd() -> Result<()> {
     let settings = parse("")?;
     assert_eq!(settings.data_dir, PathBuf::from("default.etcd"));
