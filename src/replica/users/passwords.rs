@@ -1,12 +1,14 @@
 //! Checks and hashes passwords, one at a time, on a thread of their own.
 //!
-//! bcrypt is slow on purpose, so hosts take turns, and each connection may have one login waiting.
-//! After a wrong password, that host's next login waits for [`FAILURE_PAUSE`]. Nothing is counted
-//! against a user, because anyone could then lock that user out.
+//! bcrypt is slow on purpose, so hosts take turns. After a wrong password, that host's next login
+//! waits for [`FAILURE_PAUSE`], whichever user it names, and the logins for other users and from
+//! other connections go first. Nothing is counted against a user, because anyone could then lock
+//! that user out.
 //!
-//! A password that has matched once is recognised without bcrypt, so that many clients can log in
-//! together. That does not speed up guessing, because it happens only in the host's turn, and every
-//! wrong guess still runs bcrypt.
+//! A password that has been checked once is recognised without bcrypt and without a pause. Many
+//! clients can therefore log in together, and clients that retry an old password delay no other
+//! login. That does not speed up guessing, because a repeated guess reveals nothing new. The lookup
+//! happens only in the host's turn, or a caller could test many passwords by not awaiting a miss.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hint::black_box;
@@ -27,10 +29,9 @@ use crate::replica::transport::{ClientConnection, busy};
 const FAILURE_PAUSE: Duration = Duration::from_millis(250);
 /// The number of waiting requests, or of hosts, at which further logins are rejected.
 const MAX_WAITING: usize = 4_096;
-/// The most waiting requests of one host.
+/// The most waiting requests of one host. A login needs no user, so one host must not fill the
+/// queue in which a follower keeps its relayed requests.
 const MAX_PER_HOST: usize = 256;
-/// The most of those from one connection to the node, which can speak for any number of callers.
-const MAX_PER_PROXY: usize = 64;
 
 /// Returns the bcrypt hash of `password`. `salt` must be random. This takes about 60 ms at a `cost`
 /// of 10.
@@ -53,7 +54,9 @@ pub fn hash_password(password: &[u8], cost: u32, salt: u128) -> Result<Secret, A
 type Verdict = RequestResult<Secret>;
 
 /// The work for one request.
+#[derive(Clone)]
 struct Check {
+    name: String,
     password: Secret,
     /// The user's current hash, if there is one.
     hash: Option<Secret>,
@@ -63,12 +66,16 @@ struct Check {
 
 impl Check {
     fn new(pending: &PendingRequest, users: &Users) -> Self {
-        let (name, password, salt) = match &pending.request.body {
-            RequestBody::LogIn { name, password, .. } => (name, password, None),
-            RequestBody::HashPassword { name, password, salt } => (name, password, Some(*salt)),
-            _ => unreachable!("only requests with a password are queued"),
-        };
-        Self { password: password.clone(), hash: users.hash_of(name).cloned(), salt }
+        let (name, password, salt) = parts_of(pending);
+        let hash = users.hash_of(name).cloned();
+        Self { name: name.to_owned(), password: password.clone(), hash, salt }
+    }
+
+    /// Returns a digest of all that decides the verdict of a login. It includes the name, so that
+    /// unknown users, which all lack a hash, are remembered separately like real ones.
+    fn fingerprint(&self) -> u128 {
+        let secrets = (self.hash.clone().unwrap_or_default(), self.password.clone());
+        digest_of(&to_bytes(&(self.name.clone(), secrets)))
     }
 
     fn run(self, cost: u32) -> Verdict {
@@ -98,11 +105,13 @@ pub(crate) struct Passwords {
     waiting: BTreeMap<Account, VecDeque<PendingRequest>>,
     count: usize,
     ready: VecDeque<Account>,
-    running: Option<(PendingRequest, Secret, Receiver<Verdict>)>,
+    running: Option<(PendingRequest, Check, Receiver<Verdict>)>,
     /// The hosts whose last login has failed, with the end of their pause, earliest first.
     paused: VecDeque<(Instant, Account)>,
-    /// The [`fingerprint`] of each password that has matched its hash.
-    known: BTreeSet<u128>,
+    /// The fingerprints of the checks that have succeeded.
+    matched: BTreeSet<u128>,
+    /// Those of the logins that have failed. They are kept apart, so that guesses evict no match.
+    wrong: BTreeSet<u128>,
 }
 
 impl Passwords {
@@ -127,12 +136,12 @@ impl Passwords {
     fn is_full_for(&self, pending: &PendingRequest) -> bool {
         let caller = caller_of(pending);
         let of_host = self.waiting.get(&caller.client).into_iter().flatten();
-        let is_login = caller != Caller::NONE;
-        of_host.clone().count() == MAX_PER_HOST
-            || of_host.clone().filter(|other| other.client == pending.client).count()
-                == MAX_PER_PROXY
-            || is_login && of_host.map(caller_of).any(|other| other == caller)
-            || is_login && self.count.max(self.waiting.len()) >= MAX_WAITING
+        let free = MAX_PER_HOST - of_host.clone().count();
+        // A login with both the same user and the same connection counts twice, which leaves
+        // capacity for that user's other connections too.
+        let held = of_host.map(|other| similarity(pending, other)).sum();
+        !caller.client.may_take(1, held, free)
+            || caller != Caller::NONE && self.count.max(self.waiting.len()) >= MAX_WAITING
     }
 
     pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
@@ -166,21 +175,19 @@ impl Passwords {
             };
             self.count -= 1;
             let check = Check::new(&pending, users);
+            let fingerprint = check.fingerprint();
             let verdict = match &check.hash {
                 _ if pending.is_overdue(now) => {
                     Err(busy("the deadline passed while other passwords were checked"))
                 }
-                Some(hash) if self.known.contains(&fingerprint(hash, &check.password)) => {
-                    Ok(hash.clone())
+                Some(hash) if self.matched.contains(&fingerprint) => Ok(hash.clone()),
+                _ if check.salt.is_none() && self.wrong.contains(&fingerprint) => {
+                    Err(AuthError::WrongPassword.into())
                 }
                 _ => {
-                    let cost = self.cost;
-                    let password = check.password.clone();
-                    self.running = Some((
-                        pending,
-                        password,
-                        storage.run_as(JobKind::Passwords, move || check.run(cost)),
-                    ));
+                    let (job, cost) = (check.clone(), self.cost);
+                    let verdict = storage.run_as(JobKind::Passwords, move || job.run(cost));
+                    self.running = Some((pending, check, verdict));
                     break;
                 }
             };
@@ -192,16 +199,18 @@ impl Passwords {
 
     fn take_result(&mut self, now: Instant) -> Option<(PendingRequest, Verdict)> {
         let verdict = self.running.as_ref()?.2.try_recv().ok()?;
-        let (pending, password, _) = self.running.take()?;
+        let (pending, check, _) = self.running.take()?;
         let host = caller_of(&pending).client;
         if let Ok(hash) = &verdict {
-            if self.known.len() == MAX_USERS_AND_ROLES {
-                self.known.pop_first();
-            }
-            self.known.insert(fingerprint(hash, &password));
+            remember(&mut self.matched, &Check { hash: Some(hash.clone()), ..check });
             self.ready.push_back(host);
         } else {
+            if check.salt.is_none() {
+                remember(&mut self.wrong, &check);
+            }
             self.paused.push_back((now + FAILURE_PAUSE, host));
+            let queue = self.waiting.get_mut(&host).expect("a running host has a queue");
+            queue.make_contiguous().sort_by_key(|other| similarity(&pending, other));
         }
         Some((pending, verdict))
     }
@@ -216,10 +225,27 @@ fn caller_of(pending: &PendingRequest) -> Caller {
     }
 }
 
-/// Returns a digest of a password with its hash. A caller cannot predict it, so the time of a
-/// lookup reveals nothing.
-fn fingerprint(hash: &Secret, password: &Secret) -> u128 {
-    digest_of(&to_bytes(&(hash.clone(), password.clone())))
+/// Returns the user and the password of a request, and its salt unless it is a login.
+fn parts_of(pending: &PendingRequest) -> (&str, &Secret, Option<u128>) {
+    match &pending.request.body {
+        RequestBody::LogIn { name, password, .. } => (name, password, None),
+        RequestBody::HashPassword { name, password, salt } => (name, password, Some(*salt)),
+        _ => unreachable!("only requests with a password are queued"),
+    }
+}
+
+/// Counts what two requests have in common: one for their user, and one for their connection.
+fn similarity(first: &PendingRequest, second: &PendingRequest) -> usize {
+    usize::from(parts_of(first).0 == parts_of(second).0)
+        + usize::from(caller_of(first) == caller_of(second))
+}
+
+/// Adds the fingerprint of `check` to `known`, which has space for one password of every user.
+fn remember(known: &mut BTreeSet<u128>, check: &Check) {
+    if known.len() == MAX_USERS_AND_ROLES {
+        known.clear();
+    }
+    known.insert(check.fingerprint());
 }
 
 impl Passwords {

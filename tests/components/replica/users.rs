@@ -55,9 +55,13 @@ fn login(name: &str, password: &str, token: &str) -> RequestBody {
 }
 
 fn login_from(host: u64, connection: u64, password: &str) -> RequestBody {
+    login_of(APP, host, connection, password)
+}
+
+fn login_of(name: &str, host: u64, connection: u64, password: &str) -> RequestBody {
     let caller = Caller { client: Account(host), connection: Account(connection) };
     RequestBody::LogIn {
-        name: APP.into(),
+        name: name.into(),
         password: Secret::new(password),
         token: Secret::new("new"),
         caller,
@@ -410,39 +414,82 @@ fn wrong_password_delays_only_the_logins_of_its_host() {
 }
 
 #[test]
+fn clients_that_retry_an_old_password_delay_no_login_from_their_host() {
+    let mut world = closed();
+    for name in [APP, "deleted"] {
+        assert_eq!(call(&mut world, 0, login_of(name, 1, 0, "old")), failed(WrongPassword));
+        world.pass(250);
+        for connection in 0..20 {
+            let retry = login_of(name, 1, connection, "old");
+            assert_eq!(call(&mut world, 0, retry), failed(WrongPassword));
+        }
+    }
+    for name in [ROOT, APP] {
+        assert_eq!(call(&mut world, 0, login_of(name, 1, 0, name)), written(false));
+    }
+    // A password that was wrong can be set, and is then accepted.
+    let password = Secret::new("old");
+    let request = as_root(RequestBody::HashPassword { name: APP.into(), password, salt: 1 });
+    assert!(matches!(call(&mut world, 0, request), ResponseBody::Users(UserReport::Hash(_))));
+    commit(&mut world, changing(UserChange::SetPassword(APP.into(), hash("old"))));
+    assert_eq!(call(&mut world, 0, login_from(1, 0, "old")), written(false));
+}
+
+#[test]
+fn each_new_guess_takes_a_pause_and_lets_other_users_and_connections_go_first() {
+    // Each case gives the user and the connection of a guess, by its number.
+    let cases: [fn(u64) -> (String, u64); 4] = [
+        |number| (APP.into(), number),
+        |_| (APP.into(), 0),
+        |_| (ROOT.into(), 1),
+        |number| (format!("unknown-{number}"), 1),
+    ];
+    for guess in cases {
+        let mut world = closed();
+        for number in 1..=20 {
+            let (name, connection) = guess(number);
+            world.ask(0, number, login_of(&name, 1, connection, &format!("guess-{number}")));
+        }
+        world.ask(0, 21, login_of(ROOT, 1, 0, ROOT));
+        world.settle();
+        world.pass(250);
+        assert_eq!(body_of(&mut world, 21), Some(written(false)));
+        world.pass(250);
+        assert_eq!((1..=20).filter_map(|id| body_of(&mut world, id)).count(), 3);
+    }
+}
+
+#[test]
 fn waiting_logins_are_limited_and_do_not_delay_callers_with_tokens() {
     let mut world = closed();
     // The check of this password does not finish, so all later logins wait.
     world.free[0].set_stalled(true);
     world.ask(0, 1, login_from(99, 1, "guess"));
-    // Each host has four proxies, and each proxy has 64 callers. The first proxy is `CLIENT`.
-    for (callers, (host, connection), limit) in [
-        (0..1, (1, 0), "caller"),
-        (1..64, (1, 64), "proxy"),
-        (256..512, (2, 0), "host"),
-        (512..4_288, (50, 0), "node"),
-    ] {
-        for number in callers {
+    world.settle();
+    let flood = |world: &mut World, name: &str, host, connection| {
+        for _ in 0..256 {
             let now = world.now;
-            let body = login_from(1 + number / 256, number, "guess");
-            let request = Request { id: 1, time_left_ms: 5_000, unresponsive_leader: None, body };
-            world.node(0).on_request(now, ClientConnection(1 + number / 64), request);
+            let body = login_of(name, host, connection, "guess");
+            let request = Request { id: 2, time_left_ms: 5_000, unresponsive_leader: None, body };
+            world.node(0).on_request(now, ClientConnection(1), request);
         }
         world.settle();
-        assert!(
-            is_busy(&call(&mut world, 0, login_from(host, connection, APP))),
-            "the limit of a {limit}"
-        );
-    }
+        let responses = std::mem::take(&mut world.network.responses);
+        256 - responses.len()
+    };
+    let accepted = [(APP, 1), (APP, 2), (ROOT, 1), (ROOT, 3), ("other", 4)]
+        .map(|(name, connection)| flood(&mut world, name, 1, connection));
+    assert_eq!(accepted, [225, 14, 1, 14, 1], "users and connections share a host's limit");
+    let of_other_hosts: usize = (2..30).map(|host| flood(&mut world, APP, host, 1)).sum();
+    assert_eq!(accepted.iter().sum::<usize>() + of_other_hosts, 4_096);
+    assert!(is_busy(&call(&mut world, 0, login_from(50, 0, APP))));
     assert_eq!(body_of(&mut world, 1), None);
     assert_eq!(
         call(&mut world, 0, with_token(APP, ephemeral_put(1, "app/k", "v"))),
         written(false)
     );
 
-    for proxy in 1..=4_288 / 64 {
-        world.node(0).on_client_gone(ClientConnection(proxy));
-    }
+    world.node(0).on_client_gone(ClientConnection(1));
     world.free[0].set_stalled(false);
     world.settle();
     assert_eq!(call(&mut world, 0, login_from(1, 0, APP)), written(false));

@@ -60,12 +60,13 @@ fn flood_of_logins_causes_no_election_and_callers_with_tokens_overtake_it() -> R
     // At the default cost, these 800 checks would block an event loop for many election timeouts.
     let mut store = Protected::new(bootstrapped_with(3, &CALM)?, &[])?;
     let term = store.cluster.status(0)?.term;
-    let guess = AuthenticateRequest { name: "root".into(), password: "guess".into() };
     let mut flood = Vec::new();
-    for _ in 0..100 {
+    for connection in 0..100 {
         let mut client = store.gateway.client()?;
         let mut logins = Vec::new();
-        for _ in 0..8 {
+        for number in 0..8 {
+            let password = format!("guess-{connection}-{number}");
+            let guess = AuthenticateRequest { name: "root".into(), password };
             let mut login = client.open_with(&[("grpc-timeout", "1H")])?;
             client.send(&mut login, &guess)?;
             logins.push(login);
@@ -88,6 +89,25 @@ fn flood_of_logins_causes_no_election_and_callers_with_tokens_overtake_it() -> R
     for node in 0..3 {
         assert_eq!(store.cluster.status(node)?.term, term);
     }
+    Ok(())
+}
+
+#[test]
+fn login_overtakes_the_guesses_for_another_user_on_its_connection() -> Result<()> {
+    let mut store = Protected::start()?;
+    store.root.run("user add app secret")?;
+    let mut proxy = store.gateway.client()?;
+    let mut guesses = Vec::new();
+    // These take 50 s in all.
+    for number in 0..200 {
+        let guess =
+            AuthenticateRequest { name: "root".into(), password: format!("guess-{number}") };
+        let mut login = proxy.open_with(&[("grpc-timeout", "1H")])?;
+        proxy.send(&mut login, &guess)?;
+        guesses.push(login);
+    }
+    proxy.call(&AuthenticateRequest { name: "app".into(), password: "secret".into() })?;
+    assert!(!proxy.wait_for(&mut guesses[100], Duration::from_millis(10))?);
     Ok(())
 }
 
