@@ -57,6 +57,9 @@ use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::shares::{Limit, Permit, Quota};
 
+/// The most logins at the nodes. Wrong ones can wait there for long, so they must leave most of the
+/// places for writes free.
+const MAX_STARTED_LOGINS: usize = 128;
 /// The largest small result, in bytes. It is sent even to a caller that has no capacity, because
 /// the number of reads at the nodes limits such results.
 const SMALL_RESULT_BYTES: u32 = 64 << 10;
@@ -147,9 +150,8 @@ impl Class {
             Self::WriteWithPairs => Lane::new(MAX_STARTED, writes_with_pairs),
             Self::ReadWithScans => Lane::new(MAX_STARTED_SCANS, reads),
             Self::WriteWithScans => Lane::new(MAX_STARTED_SCANS, writes_with_pairs),
-            // The leader accepts one waiting login from each connection. It checks a login even if
-            // its caller has left, so most logins wait here instead.
-            Self::Login => Lane::new(8, 1),
+            // The leader decides whose password it checks next, so it must see most logins.
+            Self::Login => Lane::new(MAX_STARTED_LOGINS, MAX_STARTED_LOGINS / 8),
         }
     }
 }
@@ -328,6 +330,10 @@ impl UnaryCalls {
             // them, even on the same connection.
             let client = Account::named(&format!("scans/{}", head.caller.client.0));
             (head.caller.with_client(client), MANY_SCANS_PLACES)
+        } else if let Some((name, _)) = handler.login() {
+            // Behind a proxy, guesses for one user must not hold up the others on that connection.
+            let connection = head.caller.with_client(Account::of_user(name)).connection;
+            (Caller { connection, ..head.caller }, 1)
         } else {
             (head.caller, 1)
         };
