@@ -19,7 +19,7 @@ use super::{DEFAULT_TIMEOUT, Dispatcher};
 use crate::core::error::Error;
 
 /// After each wrong password in a row, the next login starts this much later. Lease renewals would
-/// otherwise keep guessing, and delay all logins from the client's host.
+/// otherwise repeat it many times per second.
 const FAILURE_PAUSE: Duration = Duration::from_millis(500);
 
 /// The client's credentials, and the state of its login.
