@@ -4,7 +4,7 @@ use kv_gateway::api::{
     Code, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use kvstore_protocol::client::users::AuthError;
-use kvstore_protocol::client::{Event, EventKind, KeyValue, RequestBody};
+use kvstore_protocol::client::{Event, EventKind, KeyValue, RequestBody, RequestError, StoreError};
 use kvstore_protocol::hello::{Reject, RejectReason};
 
 use super::*;
@@ -126,6 +126,30 @@ fn watch_that_starts_in_the_past_is_confirmed_only_once_a_node_serves_it_from_th
     script.responses::<0>(stream);
     script.accept(&past);
     assert!(script.response(stream).created);
+}
+
+#[test]
+fn watch_that_starts_ahead_of_its_node_is_compacted_only_if_its_start_is() {
+    let compacted = |oldest| {
+        ResponseBody::Error(RequestError::Store(StoreError::Compacted { oldest: Revision(oldest) }))
+    };
+    let mut script = Script::start();
+    let stream = script.open(Method::Watch);
+    script.request(stream, create(1, 50));
+    let [current] = script.received();
+    script.accept(&current);
+    assert!(script.response(stream).created);
+
+    script.node.lock().revision = Revision(60);
+    script.respond(&current, compacted(50));
+    script.responses::<0>(stream);
+    let [reopened] = script.received();
+    assert_eq!(start_of(&reopened), 50);
+    script.accept(&reopened);
+
+    script.respond(&reopened, compacted(51));
+    let response = script.response(stream);
+    assert_eq!((response.canceled, response.compact_revision), (true, 51));
 }
 
 #[test]

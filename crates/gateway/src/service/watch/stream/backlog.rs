@@ -1,8 +1,8 @@
 //! Sends the changes of a stream's watches, or leaves them in the driver while the transport has no
 //! capacity.
 
-use kvstore_client::EventKind;
 use kvstore_client::nonblocking::WatchId;
+use kvstore_client::{Error, EventKind, StoreError};
 
 use super::queue::Queue;
 use super::{Context, Progress, Source, Stream, Watch};
@@ -105,8 +105,11 @@ impl Stream {
             batch.push(changes);
         };
         self.send_batch(id, batch, context);
-        if let Err(error) = end {
-            self.fail(id, &error, context);
+        match end {
+            Err(Error::Store(StoreError::Compacted { oldest }))
+                if self.skip_compacted(id, oldest, context) => {}
+            Err(error) => self.fail(id, &error, context),
+            Ok(_) => {}
         }
     }
 

@@ -48,6 +48,24 @@ impl Stream {
         }
     }
 
+    /// Reopens a watch at `oldest` if only revisions before its start have been compacted, and
+    /// returns whether it did. The driver follows the store from the watch's creation on, and a
+    /// node that lagged then may catch up through a snapshot.
+    pub(super) fn skip_compacted(
+        &mut self,
+        id: i64,
+        oldest: Revision,
+        context: &mut Context,
+    ) -> bool {
+        let watch = &self.watches[&id];
+        let may_skip = watch.position(context).next() < oldest && oldest <= watch.selection.start;
+        if may_skip {
+            self.stop_before(id, oldest, context);
+            self.suspended.ready.push_back(id);
+        }
+        may_skip
+    }
+
     fn stop_before(&mut self, id: i64, next: Revision, context: &mut Context) {
         self.remove_barrier(context);
         self.set_unread(id, 0, context);
