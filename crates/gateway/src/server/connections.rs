@@ -637,6 +637,13 @@ impl TurnOutput<'_> {
         Some(&self.connections.entries.get(&call.connection)?.connection)
     }
 
+    /// Responds to a connection's last request for a page. Over HTTP/2, anyone can ask for
+    /// thousands of them at once.
+    pub(super) fn send_page(&mut self, connection: u64, reply: kvstore_http::Response) {
+        self.connections.with_protocol(connection, |protocol| protocol.send_page(reply));
+        self.enforce_budget();
+    }
+
     /// One turn can produce any number of responses, so the limit on memory cannot wait for its
     /// end.
     fn enforce_budget(&mut self) {

@@ -356,8 +356,8 @@ impl Server {
                 }
                 Event::Page(page) => {
                     let reply = self.render(page, now);
-                    self.connections
-                        .with_protocol(connection, |protocol| protocol.send_page(reply));
+                    TurnOutput { connections: &mut self.connections, now }
+                        .send_page(connection, reply);
                 }
             }
         }

@@ -87,6 +87,32 @@ fn a_thousand_large_gets_that_are_never_read_hold_little_memory() -> Result<()> 
 }
 
 #[test]
+fn pages_that_many_connections_request_in_one_turn_hold_little_memory() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let gateway = Gateway::start_with(&cluster, &["--limit", "buffer-bytes=8000000"])?;
+    let mut http = Http::connect(&gateway)?;
+    let connect = |_| TcpStream::connect(("127.0.0.1", gateway.port()));
+    let mut sockets = (0..16).map(connect).collect::<Result<Vec<_>, _>>()?;
+    http.await_metric("kv_gateway_connections", |count| count == 17)?;
+    let before = gateway.peak_mib()?;
+
+    // In HPACK, the first three bytes mean `GET`, `http` and a path.
+    let head = b"\x82\x86\x04\x08/metrics";
+    let flags = frames::END_HEADERS | frames::END_STREAM;
+    let gets =
+        frames::streams(1_000).flat_map(|id| frames::frame(frames::HEADERS, flags, id, head));
+    let requests = [frames::preface(), gets.collect()].concat();
+    kill_process(gateway.pid(), Signal::STOP)?;
+    sockets.iter_mut().try_for_each(|socket| socket.write_all(&requests))?;
+    kill_process(gateway.pid(), Signal::CONT)?;
+
+    http.await_metric("kv_gateway_evicted_calls_total", |count| count > 0)?;
+    let peak = gateway.peak_mib()?;
+    assert!(peak < before + 56, "the memory rose from {before} to {peak} MiB");
+    Ok(())
+}
+
+#[test]
 fn callers_that_keep_reading_are_not_closed_although_their_results_exceed_the_budget() -> Result<()>
 {
     let (cluster, _) = setup::running(1)?;
