@@ -81,6 +81,9 @@ impl GrpcProtocol {
         if let Some(max) = shared.max_streams {
             builder.max_concurrent_streams(max);
         }
+        // `h2` closes a connection after 1,024 streams on which the caller broke the protocol. That
+        // limit must stay, because `h2` queues their resets where the memory budget cannot count
+        // them. Calls that either side cancels or rejects do not count towards it.
         let handshake = builder
             .max_header_list_size(MAX_HEAD_BYTES as u32)
             .initial_window_size(STREAM_WINDOW_BYTES)

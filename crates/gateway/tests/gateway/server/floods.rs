@@ -133,6 +133,24 @@ fn provoking_resets_closes_the_connection() {
 }
 
 #[test]
+fn a_proxy_keeps_its_connection_after_thousands_of_calls_that_the_gateway_has_reset() {
+    let mut wire = proxy();
+    for (number, id) in (0..).zip(streams(2_400)) {
+        wire.write(&open(id, Method::Watch));
+        if number % 2 == 0 {
+            wire.protocol.finish(number, Ok(()));
+        } else {
+            assert_eq!(wire.protocol.end_calls(wire.now, usize::MAX, Victims::Large), 1);
+        }
+        assert_eq!(streams_with(RST_STREAM, &mut wire), [id]);
+        // The proxy sent this request before it saw the reset.
+        wire.write(&frame(DATA, 0, id, &prefixed(&[])));
+    }
+    assert_eq!(parse(&wire.read()), []);
+    assert!(!wire.protocol.is_closed());
+}
+
+#[test]
 fn a_proxy_may_open_and_cancel_thousands_of_calls_in_an_instant() {
     let mut wire = Wire::http2();
     for first in [0, 4_000, 8_000] {
