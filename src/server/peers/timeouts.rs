@@ -39,8 +39,11 @@ impl LinkTimeouts {
     /// Returns the `TCP_USER_TIMEOUT` of a link: the kernel closes it if data stays unacknowledged
     /// for this long. After a network partition heals, TCP's backoff could otherwise delay recovery
     /// for as long as the partition lasted, whereas a redial succeeds immediately.
+    ///
+    /// It allows for a few retransmissions. Each takes about one round trip before the backoff, but
+    /// at least 200 ms on Linux, so nearby nodes need more than their round trip suggests.
     pub(super) fn acknowledgement(self) -> Duration {
-        self.round_trip * 20
+        self.round_trip.max(MIN_ROUND_TRIP * 2) * 10
     }
 
     /// Returns how long a link that carries heartbeats may be idle before the remote node counts as
