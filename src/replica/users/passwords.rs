@@ -23,7 +23,7 @@ use kvstore_storage::{JobKind, Storage};
 use kvstore_store::Users;
 
 use crate::replica::requests::{PendingRequest, digest_of};
-use crate::replica::transport::{ClientConnection, busy};
+use crate::replica::transport::{ClientConnection, at_limit, busy};
 
 /// How long a host's logins wait after one of them has failed.
 const FAILURE_PAUSE: Duration = Duration::from_millis(250);
@@ -123,7 +123,7 @@ impl Passwords {
     pub(crate) fn push(&mut self, pending: PendingRequest) -> RequestResult {
         let caller = caller_of(&pending);
         if self.is_full_for(&pending) {
-            return Err(busy("too many logins are waiting"));
+            return Err(at_limit("waiting_logins", "too many logins are waiting"));
         }
         if !self.waiting.contains_key(&caller.client) {
             self.ready.push_back(caller.client);
