@@ -104,6 +104,9 @@ pub struct Watches {
     urgent: BTreeSet<WatchId>,
     /// The other watches that need a call, with the time at which it may start.
     due: BTreeSet<(Instant, WatchId)>,
+    /// When the latest call was started. A new watch is due from then, so that a flood of new
+    /// watches cannot overtake those that must be resumed.
+    latest_call: Instant,
     /// The watches whose calls count against [`MAX_CALLS`].
     calling: BTreeSet<WatchId>,
     /// The unanswered progress requests, by the connection and the request's id.
@@ -133,7 +136,7 @@ impl Watches {
             oldest: None,
             is_reopened: false,
             notices_before: 0,
-            next_call: Instant::ZERO,
+            next_call: self.latest_call,
             awaits_progress: false,
         };
         self.all.insert(id, watch);
@@ -277,6 +280,7 @@ impl Watches {
             self.calling.insert(id);
             Some(id)
         })?;
+        self.latest_call = now;
         let watch = self.get_mut(id);
         watch.next_call = now + RESUME_INTERVAL;
         let request = watch.cursor.restart(watch.oldest.is_some() || watch.is_reopened);

@@ -380,3 +380,17 @@ fn watches_without_a_deadline_start_their_calls_as_earlier_ones_end() {
     watches.close(WatchId(3));
     assert_eq!(started(&mut watches), Vec::from_iter(limit..limit + 4));
 }
+
+#[test]
+fn new_watch_does_not_overtake_one_that_must_be_resumed() {
+    let Script { mut watches, now } = Script::streaming(0);
+    let later = now + 2 * RESUME_INTERVAL;
+    let open = |watches: &mut Watches, id| {
+        watches.open(WatchId(id), KeyRange::prefix(""), WatchOptions::default(), None);
+    };
+    open(&mut watches, 2);
+    assert!(watches.next_call(later).is_some());
+    watches.resume(WATCH);
+    open(&mut watches, 3);
+    assert_eq!(watches.next_call(later).map(|(id, ..)| id), Some(WATCH));
+}
