@@ -48,6 +48,9 @@ spec:
             # The kubelet and Prometheus cannot reach loopback. This listener gives no access to keys.
             - name: KVSTORE_GATEWAY_HTTP
               value: 0.0.0.0:2381
+            # The default follows from the whole machine's memory, and can exceed what members with 1 GiB allow.
+            - name: KVSTORE_GATEWAY_LIMIT
+              value: watches=32768
           ports:
             - name: gateway-http
               containerPort: 2381
