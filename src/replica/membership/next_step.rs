@@ -38,8 +38,8 @@ pub(crate) struct ClusterFacts {
 pub(super) struct MemberFacts {
     /// Whether the member is connected and was heard from within the minimum election timeout.
     pub(super) is_responsive: bool,
-    /// Whether the member has the latest configuration and is at most one second behind the
-    /// leader's log. This proves that the member was alive after the operator's command.
+    /// Whether the member has the latest configuration and lags by at most one second and a few of
+    /// its writes. This proves that the member was alive after the operator's command.
     /// `is_responsive` does not, because it stays true briefly after a member freezes.
     pub(super) is_current: bool,
     /// Whether the member keeps up with commits and has enough disk space and memory.

@@ -4,9 +4,9 @@
 //! The decisions are pure functions in [`goals`](super::goals) and [`next_step`](super::next_step).
 //! This file collects their inputs and carries out their results.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 
-use kvstore_core::raft::{ChangeError, Raft};
+use kvstore_core::raft::{ChangeError, Raft, longest_lap};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
@@ -24,15 +24,16 @@ use super::upgrade::{Program, Upgrade};
 use crate::replica::space::Space;
 use crate::replica::transport::{ClientConnection, Transport, Waiter};
 
-/// A member counts as up to date if it has every log entry that the leader committed more than this
-/// long ago.
+/// A member counts as up to date if it lags by at most this much more than its writes explain. A
+/// brief pause of a healthy member must not make the leader reject a change.
 const CURRENT: Duration = Duration::from_secs(1);
 /// A join request is dropped if it is not repeated within this time.
 const JOIN_REQUEST_TTL: Duration = Duration::from_secs(2);
 /// The initial delay before a leader that is being removed retries its leadership transfer. It
 /// doubles on each attempt.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
-/// How long a leader tries to complete a committed removal before it [cancels](cancel_removals) it.
+/// How long a leader tries to complete a committed removal before it [cancels](cancel_removals) it,
+/// in addition to the time that the members need to store it.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that a leader needs to change the configuration.
@@ -56,9 +57,6 @@ pub(crate) struct Reconfiguration {
     removing_since: Option<Instant>,
     /// When to check for the next membership step.
     look_at: Instant,
-    /// Samples of the leader's commit index over the past second, used to decide which members are
-    /// up to date.
-    commits: VecDeque<(Instant, LogIndex)>,
     /// The earliest time for the next leadership transfer attempt, and the delay to use after it.
     leadership_transfer: Option<(Instant, Duration)>,
     /// The clients whose changes are not applied yet, each with the message to send on success.
@@ -77,7 +75,6 @@ impl Reconfiguration {
             leads_since: None,
             removing_since: None,
             look_at: Instant::ZERO,
-            commits: VecDeque::new(),
             leadership_transfer: None,
             awaited: Vec::new(),
         }
@@ -172,7 +169,6 @@ impl Reconfiguration {
             self.leads_since = None;
             self.removing_since = None;
             self.leadership_transfer = None;
-            self.commits.clear();
             return;
         }
         let since = *self.leads_since.get_or_insert(now);
@@ -180,10 +176,6 @@ impl Reconfiguration {
             return;
         }
         self.look_at = now + raft.config().heartbeat;
-        self.commits.push_back((now, raft.log().committed()));
-        while self.commits.get(1).is_some_and(|(at, _)| now.since(*at) >= CURRENT) {
-            self.commits.pop_front();
-        }
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
         let Some(configuration) = raft.log().configuration() else { return };
         // A member cannot move until its key is recorded, so this comes first, and needs no facts
@@ -215,8 +207,9 @@ impl Reconfiguration {
         let mut step = renewal
             .and_then(|(member, incarnation)| renew(configuration, &facts, member, incarnation))
             .or_else(|| next_step(configuration, &facts));
-        let is_overdue =
-            self.removing_since.is_some_and(|since| now.since(since) >= REMOVAL_TIMEOUT);
+        let is_overdue = self
+            .removing_since
+            .is_some_and(|since| now.since(since) >= removal_timeout(now, raft, &facts));
         if is_overdue && !matches!(step, Some(MembershipStep::Change(_))) {
             step = cancel_removals(configuration).or(step);
         }
@@ -279,15 +272,16 @@ impl Reconfiguration {
             next: log.configuration().and_then(|known| after(known.cluster_version)),
             after: self.upgrade_after,
         };
-        let second_ago = self.commits.front().map_or(LogIndex::ZERO, |(_, length)| *length);
         let fact = |member: Member| {
             let progress = raft.status().progress_of(member)?;
             let has_space = space.peers.disk_space(member).level == SpaceLevel::Enough
                 && space.insufficient_quota(member).is_none();
             let was_heard = now.since(progress.heard_at) < raft.status().election_min();
+            let is_close = progress.match_index >= log.committed()
+                || progress.excess_lag.is_some_and(|lag| lag <= CURRENT);
             let fact = MemberFacts {
                 is_responsive: was_heard && members.is_linked(member),
-                is_current: progress.match_index >= second_ago.max(log.configured_at()),
+                is_current: is_close && progress.match_index >= log.configured_at(),
                 is_ready: progress.is_ready && has_space,
                 links: members.links_of(member),
                 address: members.found_address(member).cloned(),
@@ -317,4 +311,13 @@ impl Reconfiguration {
         let local_address = if is_found || is_alone { address.cloned() } else { None };
         ClusterFacts { local, local_address, members: others, join_requests, upgrade }
     }
+}
+
+/// Returns how long a removal may wait for its next step. A member that responds, but is still
+/// writing the entry that requests the removal, is making progress.
+fn removal_timeout(now: Instant, raft: &Raft, facts: &ClusterFacts) -> Duration {
+    let responsive = facts.members.iter().filter(|(_, fact)| fact.is_responsive);
+    let progress = responsive.filter_map(|(member, _)| raft.status().progress_of(*member));
+    let write = progress.map(|it| it.latency.latest(now).max(it.latency.typical())).max();
+    REMOVAL_TIMEOUT + longest_lap(write.unwrap_or_default())
 }

@@ -376,3 +376,73 @@ fn brief_silence_of_the_leader_causes_no_election_while_elections_are_slow() {
     world.wait(1_000);
     assert_eq!((world.node(0).raft().is_leader(), world.node(1).raft().term()), (true, Term(1)));
 }
+
+/// Returns a cluster of one voter with a fast disk and one new member, which has not received any
+/// entry yet.
+fn with_new_member(sync_ms: u64, read_only: bool) -> World {
+    let disks = vec![Free::default(), Free::default()];
+    let mut world = World::linked(TempDir::new().unwrap(), disks, SnapshotOptions::default());
+    let now = world.now;
+    world.node(0).bootstrap(now, cluster_of(1));
+    world.wait(200);
+    let seen = world.node(0).seen_members();
+    let change = MemberChange::Add { id: NodeId(2), read_only };
+    world.call_within(0, RequestBody::ChangeMembers { seen, change });
+    let now = world.now;
+    let request = JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() };
+    world.node(0).on_join_request(now, request);
+    world.wait(50);
+    let now = world.now;
+    let index = world.node(0).seen_members().index;
+    let configuration = world.node(0).configuration().unwrap().clone();
+    let accept = PeerMessage::JoinAccept(JoinAccept { index, configuration });
+    world.node(1).on_message(now, member(1), accept);
+    world.set_syncs(&[0, sync_ms]);
+    world.link_all();
+    world
+}
+
+#[test]
+fn new_member_with_a_slow_disk_gets_its_vote_under_load() {
+    for sync_ms in [200, 5_000] {
+        let mut world = with_new_member(sync_ms, false);
+        let is_promoted = (0..20).any(|_| {
+            world.write_for(sync_ms);
+            world.node(0).raft().log().voters().len() == 2
+        });
+        assert!(is_promoted, "{sync_ms} ms");
+    }
+}
+
+#[test]
+fn new_member_whose_disk_gets_ever_slower_gets_no_vote() {
+    let mut world = with_new_member(100, false);
+    for sync_ms in (100..3_000).step_by(25) {
+        world.set_syncs(&[0, sync_ms]);
+        world.write_for(100);
+    }
+    assert_eq!(world.node(0).raft().log().voters().len(), 1);
+}
+
+#[test]
+fn learner_with_a_slow_disk_counts_as_in_sync_under_load_until_its_disk_hangs() {
+    let mut world = with_new_member(2_000, true);
+    for (sync_ms, is_in_sync) in [(2_000, true), (u64::MAX, false)] {
+        world.set_syncs(&[0, sync_ms]);
+        world.write_for(20_000);
+        let response = world.call_within(0, RequestBody::Roster { stale: true });
+        let ResponseBody::Roster(roster) = response else { panic!("{response:?}") };
+        assert_eq!(roster.in_sync.contains(&NodeId(2)), is_in_sync);
+    }
+}
+
+#[test]
+fn removal_waits_for_the_slow_voter_that_it_relies_on() {
+    let mut world = World::with_syncs(&[0, 5_000, 0]);
+    world.write_for(1_000);
+    let seen = world.node(0).seen_members();
+    let change = MemberChange::Remove { ids: vec![NodeId(3)], force: true };
+    world.call_within(0, RequestBody::ChangeMembers { seen, change });
+    world.write_for(20_000);
+    assert_eq!(world.node(0).raft().log().voters().len(), 2);
+}

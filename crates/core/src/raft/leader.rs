@@ -1,6 +1,5 @@
 //! The leader role: log replication, commitment and heartbeats.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::core::Core;
@@ -33,10 +32,8 @@ pub(super) struct Leader {
     /// When to send the latest commit index in a separate message, to followers that have no
     /// entries in flight.
     commit_deadline: Instant,
-    /// The commit index at each of the last three heartbeat intervals, oldest first. Used to decide
-    /// whether a follower keeps up. Extra heartbeats sent to confirm reads do not count as
-    /// intervals.
-    committed_before: [LogIndex; 3],
+    /// When to update each follower's [lag](super::lag). Extra heartbeats sent to confirm reads
+    /// do not count as intervals.
     readiness_deadline: Instant,
     /// After a stall of this process, the leader counts as having a quorum until this time.
     grace_until: Instant,
@@ -58,7 +55,6 @@ impl Leader {
             rounds: Rounds::new(now),
             heartbeat_deadline: now,
             commit_deadline: now,
-            committed_before: [LogIndex::ZERO; 3],
             readiness_deadline: now,
             grace_until: now,
             no_op: core.log.last_index().next(),
@@ -186,30 +182,17 @@ impl Leader {
         core.log.committed() >= self.no_op
     }
 
-    /// Returns how long a majority of the voters typically takes to store an entry.
-    fn commit_latency(&self, core: &Core) -> Duration {
-        // A voter that is down has no measurements, so it would otherwise count as the fastest.
-        let measured = self
-            .voters()
-            .map(|progress| progress.latency.typical())
-            .filter(|typical| !typical.is_zero());
-        quorum::reached(measured.chain([core.latency.typical()]).map(Reverse)).0
-    }
-
     /// Sends a heartbeat to every follower. The responses confirm the reads that are waiting now.
     fn begin_round(&mut self, core: &mut Core, now: Instant) {
         let committed = core.log.committed();
         let read_index = self.may_read(core).then_some(committed);
         let round = self.rounds.begin(now, read_index);
         if now >= self.readiness_deadline {
-            self.readiness_deadline = now + core.config.heartbeat.max(self.commit_latency(core));
-            // Judge whether each follower keeps up by the commit index of three intervals ago. The
-            // current index would be too strict, because a round trip or a sync may take a whole
-            // interval.
-            let [oldest, before, last] = self.committed_before;
-            self.committed_before = [before, last, committed];
+            self.readiness_deadline = now + core.config.heartbeat;
             for progress in self.progress.values_mut() {
-                progress.note_whether_ready(oldest);
+                let matched = progress.match_index();
+                let write = progress.latency.typical();
+                progress.lag.on_interval(&core.config, matched, committed, write);
             }
         }
         self.heartbeat_deadline = now + core.config.heartbeat;

@@ -6,7 +6,7 @@ use super::node::Role;
 use super::progress::{Progress, ProgressState};
 use super::snapshots::SnapshotReceiver;
 use super::status::Status;
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 use crate::wire::entry::Member;
 
@@ -17,8 +17,11 @@ pub struct MemberProgress {
     pub match_index: LogIndex,
     /// When the leader last received a response from the member.
     pub heard_at: Instant,
-    /// Whether the member has kept up with the commit index for three consecutive heartbeats.
+    /// Whether the member's lag is steady, and within a few of its writes.
     pub is_ready: bool,
+    /// By how much the member lags more than the duration of its writes explains, or `None` if that
+    /// is not known yet.
+    pub excess_lag: Option<Duration>,
     /// How long the member takes to acknowledge entries on its current connection.
     pub latency: WriteLatency,
 }
@@ -41,7 +44,8 @@ impl<'a> Status<'a> {
         Some(MemberProgress {
             match_index: progress.match_index(),
             heard_at: progress.seen_at,
-            is_ready: progress.is_ready(),
+            is_ready: progress.lag.is_steady(),
+            excess_lag: progress.lag.excess(&self.core.config, progress.latency.typical()),
             latency: progress.latency,
         })
     }

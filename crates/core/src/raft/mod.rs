@@ -53,6 +53,7 @@
 //! | `read_back.rs` | entries that have left memory and are needed again |
 //! | `membership.rs` | voters and membership changes |
 //! | `progress.rs` `window.rs` `quorum.rs` | replication progress; flow control; majorities |
+//! | `lag.rs` | whether a follower keeps up well enough to vote |
 //! | `read_index.rs` | linearizable reads without a log entry |
 //! | `stickiness.rs` | leader stickiness and detection of a dead leader |
 //! | `timeouts.rs` `latency.rs` | adaptive election timeouts; the speed of each member's log |
@@ -108,6 +109,7 @@ mod follower;
 mod leader;
 mod stickiness;
 
+mod lag;
 mod latency;
 mod leader_view;
 mod log;
@@ -131,6 +133,7 @@ pub mod test_util;
 pub use core::{Priority, ProposeError, TransferError};
 
 pub use config::Config;
+pub use lag::longest_lap;
 pub use latency::WriteLatency;
 pub use leader_view::MemberProgress;
 pub use log::{Log, Position};

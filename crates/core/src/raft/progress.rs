@@ -2,6 +2,7 @@
 //! flight.
 
 use super::config::Config;
+use super::lag::Lag;
 use super::latency::WriteLatency;
 use super::log::Log;
 use super::read_back::ReadBuffer;
@@ -29,10 +30,6 @@ pub(super) enum ProgressState {
     },
 }
 
-/// The number of consecutive heartbeats for which a learner must keep up before it can be promoted
-/// to voter.
-const STEADY_HEARTBEATS: u32 = 3;
-
 /// The replication progress of one follower.
 ///
 /// Invariants: `match_index` < `next_index`; `match_index` never decreases within a term; the
@@ -45,9 +42,7 @@ pub(super) struct Progress {
     state: ProgressState,
     /// Whether the follower is a voter in the latest configuration.
     pub(super) is_voter: bool,
-    /// The number of consecutive heartbeats at which the follower was keeping up. A follower keeps
-    /// up if it has every entry that was committed three heartbeats earlier.
-    steady_heartbeats: u32,
+    pub(super) lag: Lag,
     pub(super) window: Window,
     /// Snapshot bytes sent but not yet acknowledged. A quarantined follower receives them alongside
     /// entries.
@@ -89,7 +84,7 @@ impl Progress {
             next_index: last_index.next(),
             state: ProgressState::Probe { paused },
             is_voter: false,
-            steady_heartbeats: 0,
+            lag: Lag::default(),
             window: Window::new(config),
             chunk_bytes: 0,
             latency: WriteLatency::default(),
@@ -103,20 +98,6 @@ impl Progress {
             may_have_lost: false,
             may_win: false,
         }
-    }
-
-    /// Records whether the follower is keeping up. Called once per heartbeat interval with the
-    /// commit index from three intervals earlier.
-    pub(super) fn note_whether_ready(&mut self, committed: LogIndex) {
-        let keeps_up = self.match_index >= committed && committed > LogIndex::ZERO;
-        self.steady_heartbeats =
-            if keeps_up { self.steady_heartbeats.saturating_add(1) } else { 0 };
-    }
-
-    /// Returns whether the follower keeps up well enough that making it a voter would not delay
-    /// commits.
-    pub(super) fn is_ready(&self) -> bool {
-        self.steady_heartbeats >= STEADY_HEARTBEATS
     }
 
     /// Returns the highest index known to be replicated on the follower.

@@ -9,6 +9,7 @@
 use std::cmp::Reverse;
 
 use super::core::{Core, TransferError};
+use super::lag::longest_lap;
 use super::leader::Leader;
 use super::node::{Raft, Role};
 use super::progress::Progress;
@@ -76,7 +77,7 @@ impl Leader {
         let linked =
             self.progress.iter().filter(|(id, progress)| may_win(**id, progress) && may_lead(**id));
         let best = linked.max_by_key(|(id, progress)| {
-            let stays = progress.is_ready() && !core.is_to_leave(**id);
+            let stays = progress.lag.is_steady() && !core.is_to_leave(**id);
             (stays, progress.match_index(), progress.acked_round, Reverse(**id))
         });
         best.map(|(id, _)| *id)
@@ -111,9 +112,9 @@ impl Leader {
     }
 
     /// Returns how long `to` may take to catch up, and then to start its election: the maximum
-    /// election timeout and two writes of its log.
+    /// election timeout and a few writes of its log.
     fn transfer_timeout(&self, core: &Core, to: Member) -> Duration {
-        core.election_max() + self.progress[&to].latency.typical() * 2
+        core.election_max() + longest_lap(self.progress[&to].latency.typical())
     }
 
     /// Starts or speeds up a transfer because this node is about to leave. Returns the target, or
