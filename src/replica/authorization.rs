@@ -8,6 +8,7 @@
 //! | a read or a new watch | when it is served, which is after its read index if it needs one |
 //! | an open watch | after each change of the users, before any further event |
 //! | any other request for the leader | on arrival, once inherited user changes are applied |
+//! | a batch of renewals | likewise, but separately for each lease |
 //! | an export without a leader | after the node has replayed its whole log |
 //!
 //! Writes are also checked on arrival, so that a client without permission cannot fill the log. A
@@ -22,11 +23,13 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
 use kvstore_protocol::client::properties::{Flag, Subject, Timing};
 use kvstore_protocol::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
-use kvstore_protocol::client::{Command, RequestBody, RequestError, RequestResult, ResponseBody};
+use kvstore_protocol::client::{
+    Command, LeaseBatch, RequestBody, RequestError, RequestResult, ResponseBody,
+};
 use kvstore_protocol::peer::PeerMessage;
 
 use super::Replica;
-use super::requests::{PendingRequest, digest_of};
+use super::requests::{PendingRequest, author_of, digest_of};
 use super::transport::{Transport, busy};
 
 impl Replica {
@@ -116,7 +119,28 @@ impl Replica {
         if requester.needs_root {
             self.state.require_root(author)?;
         }
+        if matches!(body, RequestBody::RenewLeases(_)) {
+            // See `authorize_renewals`.
+            return Ok(());
+        }
         Ok(self.state.authorize(author, body)?)
+    }
+
+    /// Returns for each lease of `batch` whether its user may renew it, and notes the tokens that
+    /// are used. `sender` is the user of the request.
+    pub(super) fn authorize_renewals(&mut self, sender: &Author, batch: &LeaseBatch) -> Vec<bool> {
+        let mut permitted = Vec::new();
+        for group in &batch.groups {
+            let author = group.proof.as_ref().map_or_else(|| sender.clone(), author_of);
+            if let Author::Token(token) = author
+                && matches!(self.state.users().name_of(&author), Ok(Some(_)))
+            {
+                self.user_upkeep.on_token_used(token);
+            }
+            let renewals = group.ids.iter().map(|&id| RequestBody::RenewLease { id });
+            permitted.extend(renewals.map(|body| self.state.authorize(&author, &body).is_ok()));
+        }
+        permitted
     }
 
     /// Checks a request that needs no read index for its result. Returns whether it needs one for

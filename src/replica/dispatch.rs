@@ -8,20 +8,21 @@ use kvstore_core::raft::ProposeError;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{ClientId, ClusterTime, LeaseId, LogIndex, NodeId, Revision};
+use kvstore_core::types::{ClientId, ClusterTime, LogIndex, NodeId, Revision};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::properties::{Flag, Route, Timing};
 use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
-    Command, ExportStep, ITEM_BYTES, MemberChange, Operation, Range, RangeResult, RequestBody,
-    RequestError, RequestResult, ResponseBody, SeenMembers, StoreError, StoreResult, Txn,
-    UnresponsiveLeader, Write,
+    Command, ExportStep, ITEM_BYTES, MemberChange, Operation, Range, RangeResult, RenewalResult,
+    RequestBody, RequestError, RequestResult, ResponseBody, SeenMembers, StoreError, StoreResult,
+    Txn, UnresponsiveLeader, Write,
 };
 use kvstore_protocol::peer::RelayRequest;
 use kvstore_store::{Recorded, StateMachine};
 
+use super::leases::Renewal;
 use super::membership::{Membership, is_joining, seen_members};
 use super::requests::{Pacer, PendingRequest, digest_of};
 use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, at_limit, busy};
@@ -61,6 +62,12 @@ impl Replica {
             // The leader checks the user, but it may have been started without the root password.
             if self.awaits_root() {
                 self.authorize(&pending)?;
+            }
+            if matches!(pending.request.body, RequestBody::RenewLeases(_))
+                && !self.membership.members.renews_in_batches(leader)
+            {
+                let message = "the leader is not known to accept batches: renew each lease alone";
+                return Err(RequestError::Malformed(message.to_owned()));
             }
             pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
@@ -160,7 +167,16 @@ impl Replica {
                 return Ok(());
             }
             R::WatchProgress => return self.on_watch_progress(waiter),
-            R::RenewLease { id } => return self.on_renewal(now, pending, id),
+            R::RenewLease { id } => return self.on_renewal(now, pending, Renewal::Single(id)),
+            R::RenewLeases(ref batch) => {
+                let permitted = self.authorize_renewals(&pending.author, batch);
+                if permitted.contains(&true) {
+                    let ids = batch.ids().zip(permitted).map(|(id, may)| may.then_some(id));
+                    let renewal = Renewal::Batch(ids.collect());
+                    return self.on_renewal(now, pending, renewal);
+                }
+                ResponseBody::LeasesRenewed(vec![RenewalResult::Skipped; permitted.len()])
+            }
             R::LeaseInfo { id, ref keys_from } => {
                 let time = self.cluster_time(now);
                 leases::lease_info(self.state.leases(), id, keys_from.clone(), time, work_bytes)
@@ -423,14 +439,19 @@ impl Replica {
     }
 
     /// Adds a renewal to this turn's log entry.
-    fn on_renewal(&mut self, now: Instant, pending: PendingRequest, id: LeaseId) -> RequestResult {
+    fn on_renewal(
+        &mut self,
+        now: Instant,
+        pending: PendingRequest,
+        renewal: Renewal,
+    ) -> RequestResult {
         if self.raft.status().is_transferring() {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
         self.space.check_renewal(&self.raft, &self.state)?;
         let mut waiter = pending.waiter();
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
-        self.leases.renewals.add(waiter, id)
+        self.leases.renewals.add(waiter, renewal)
     }
 
     /// Rejects a request that has waited too long for a usable leader.

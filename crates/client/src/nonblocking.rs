@@ -69,6 +69,7 @@ pub use mio;
 
 pub use super::core::Pager;
 pub use super::core::dispatcher::{
-    Absence, CallId, CallResult, Completion, DEFAULT_TIMEOUT, WatchId, WatchStatus,
+    Absence, CallId, CallResult, Completion, DEFAULT_TIMEOUT, MAX_RENEWAL_REQUESTS, WatchId,
+    WatchStatus, renewal_results,
 };
 pub use super::driver::{Driver, MEMBER_REFRESH, Network, Registration, TOKENS_PER_DRIVER};

@@ -77,7 +77,8 @@ impl StateMachine {
             }
             Subject::Leases => (self.leases.len() * size_of::<LeaseId>()) as u64,
             Subject::Write(_) | Subject::Key(_) | Subject::Watch(_) | Subject::Lease(_, None) => 0,
-            Subject::Renewal(_) | Subject::Users(_) | Subject::Status | Subject::Admin => 0,
+            Subject::Renewal(_) | Subject::Renewals(_) => 0,
+            Subject::Users(_) | Subject::Status | Subject::Admin => 0,
         }
     }
 }

@@ -24,6 +24,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_protocol::client::Command;
 pub(super) use reads::{lease_info, list_leases};
+pub(super) use renewals::Renewal;
 use renewals::Renewals;
 
 use super::requests::{MAX_UNAPPLIED_BYTES, PendingRequest};
@@ -69,7 +70,7 @@ impl LeaseKeeper {
         self.renewals.len() > 0
     }
 
-    /// Proposes one entry with this turn's renewals, and then the `ExpireLeases` entries that are
+    /// Proposes this turn's renewals, and then the `ExpireLeases` entries that are
     /// due. In this order, a renewal that arrives at the deadline still succeeds.
     pub(super) fn propose(
         &mut self,

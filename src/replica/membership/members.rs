@@ -128,6 +128,12 @@ impl Members {
         self.notices.get(&member).map(|(links, _)| links.clone()).unwrap_or_default()
     }
 
+    /// Returns whether `member` is known to accept a batch of renewals. Release 0.2 cannot decode
+    /// one, and would close the link over which it is relayed.
+    pub(crate) fn renews_in_batches(&self, member: Member) -> bool {
+        self.notices.get(&member).is_some_and(|(_, version)| !version.starts_with("0.2."))
+    }
+
     /// Returns the program version that `member` last reported, or an empty string.
     pub(super) fn version_of(&self, member: Member) -> String {
         self.notices.get(&member).map(|(_, version)| version.clone()).unwrap_or_default()

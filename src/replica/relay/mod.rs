@@ -44,6 +44,8 @@ struct Sent {
     waiter: Waiter,
     leader: Member,
     expires_at: Instant,
+    /// The number of requests that this one counts as.
+    weight: usize,
 }
 
 /// A request that a follower has relayed to this node.
@@ -58,7 +60,7 @@ struct Received {
 /// The relayed requests that have no response yet, in both roles.
 ///
 /// Invariants:
-/// - Ids increase, so the first request in `sent` expires first. `usage` counts `sent`, and
+/// - Ids increase, so the first request in `sent` expires first. `usage` sums its weights, and
 ///   `of_clients` indexes it by connection, so closing a connection does not scan all requests.
 /// - Each request in `received` waits elsewhere in the replica as a request of
 ///   [`ClientConnection::RELAY`], under its key as the request id. The limits of those places
@@ -94,18 +96,19 @@ impl Relay {
         // A report of an unresponsive leader would ask the receiver to relay the request again.
         let mut request = Request { id, unresponsive_leader: None, ..request };
         request.body.detach();
+        let weight = outbox::weight(&request.body);
         let message =
             PeerMessage::RelayRequest(Box::new(RelayRequest { boot: self.boot, account, request }));
         let cause = "too many requests are being relayed to the leader";
-        if !self.usage.allows(waiter.account, 1, self.max_sent) {
+        if !self.usage.allows(waiter.account, weight, self.max_sent) {
             return Err(at_limit("relayed_requests", cause));
         }
         if !self.outbox.push(leader, waiter.account, message) {
             return Err(at_limit("relayed_bytes", cause));
         }
-        self.usage.add(waiter.account, 1);
+        self.usage.add(waiter.account, weight);
         self.of_clients.insert((waiter.client, id));
-        self.sent.insert(id, Sent { waiter, leader, expires_at: now + RESPONSE_TIMEOUT });
+        self.sent.insert(id, Sent { waiter, leader, expires_at: now + RESPONSE_TIMEOUT, weight });
         Ok(())
     }
 
@@ -155,8 +158,9 @@ impl Relay {
     }
 
     fn finish(&mut self, id: u64) -> Waiter {
-        let Sent { waiter, .. } = self.sent.remove(&id).expect("the caller found the request");
-        self.usage.remove(waiter.account, 1);
+        let Sent { waiter, weight, .. } =
+            self.sent.remove(&id).expect("the caller found the request");
+        self.usage.remove(waiter.account, weight);
         self.of_clients.remove(&(waiter.client, id));
         waiter
     }
@@ -228,7 +232,7 @@ impl Relay {
     /// Returns the name, current usage and maximum of each limit on relaying.
     pub(super) fn limits(&self) -> [(&'static str, usize, usize); 2] {
         [
-            ("relayed_requests", self.sent.len(), self.max_sent),
+            ("relayed_requests", self.usage.total(), self.max_sent),
             ("relayed_bytes", self.outbox.bytes(), self.outbox.max_bytes),
         ]
     }
@@ -242,7 +246,8 @@ impl Relay {
 impl Relay {
     /// Asserts the invariants that are cheap to check.
     pub(super) fn check_invariants(&self) {
-        assert_eq!(self.usage.total(), self.sent.len(), "the relayed requests are miscounted");
+        let weight: usize = self.sent.values().map(|sent| sent.weight).sum();
+        assert_eq!(self.usage.total(), weight, "the relayed requests are miscounted");
         assert_eq!(self.of_clients.len(), self.sent.len(), "each relayed request must be indexed");
         self.outbox.check_invariants();
     }

@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, VecDeque};
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
+use kvstore_protocol::client::properties::Subject;
+use kvstore_protocol::client::{RequestBody, ResponseBody};
 use kvstore_protocol::peer::PeerMessage;
 
 use crate::replica::QueueLimit;
@@ -52,7 +54,7 @@ impl Outbox {
     pub(super) fn push(&mut self, to: Member, account: Account, message: PeerMessage) -> bool {
         let bytes = to_bytes(&message).len();
         // A small message never waits, so that large values cannot delay a renewal.
-        if bytes <= QueueLimit::SMALL_BYTES {
+        if bytes <= QueueLimit::SMALL_BYTES || is_batch_of_renewals(&message) {
             self.small.push((to, message));
         } else if self.bytes.allows(account, bytes, self.max_bytes) {
             self.bytes.add(account, bytes);
@@ -94,6 +96,27 @@ impl Outbox {
             }
             !queue.is_empty()
         });
+    }
+}
+
+/// Returns how many relayed requests `body` counts as. A batch of renewals never waits either, so
+/// it counts as enough small requests to cover its size.
+pub(super) fn weight(body: &RequestBody) -> usize {
+    match body.properties().subject {
+        Subject::Renewals(batch) => 1 + batch.payload_bytes() / QueueLimit::SMALL_BYTES,
+        _ => 1,
+    }
+}
+
+fn is_batch_of_renewals(message: &PeerMessage) -> bool {
+    match message {
+        PeerMessage::RelayRequest(relayed) => {
+            matches!(relayed.request.body.properties().subject, Subject::Renewals(_))
+        }
+        PeerMessage::RelayResponse(relayed) => {
+            matches!(relayed.response.body, ResponseBody::LeasesRenewed(_))
+        }
+        _ => false,
     }
 }
 

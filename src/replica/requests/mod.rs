@@ -26,7 +26,7 @@ use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{Command, Request, RequestBody, RequestResult};
 pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
 use parking::Parking;
-pub(super) use pending::{PendingRequest, digest_of};
+pub(super) use pending::{PendingRequest, author_of, digest_of};
 use reads::Reads;
 use writes::Writes;
 pub(super) use writes::command_of;

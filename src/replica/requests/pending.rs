@@ -57,11 +57,7 @@ impl PendingRequest {
         request: Request,
     ) -> Self {
         let (requester, body) = Requester::split(request.body);
-        let author = match &requester.proof {
-            None | Some(Proof::Missing) => Author::Anonymous,
-            Some(Proof::Token(token)) => Author::Token(digest_of(token.expose())),
-            Some(Proof::Certificate(name)) => Author::Name(name.clone()),
-        };
+        let author = requester.proof.as_ref().map_or(Author::Anonymous, author_of);
         let (local_after, body) = match body {
             RequestBody::Local { after, body } => (Some(after), *body),
             body => (None, body),
@@ -144,6 +140,7 @@ impl PendingRequest {
             Subject::Key(_)
             | Subject::Watch(_)
             | Subject::Renewal(_)
+            | Subject::Renewals(_)
             | Subject::Users(_)
             | Subject::Status => false,
         }
@@ -159,6 +156,15 @@ impl PendingRequest {
             bytes,
             trace: self.trace,
         }
+    }
+}
+
+/// Returns the user that `proof` names, in the form that a log entry may contain.
+pub(crate) fn author_of(proof: &Proof) -> Author {
+    match proof {
+        Proof::Missing => Author::Anonymous,
+        Proof::Token(token) => Author::Token(digest_of(token.expose())),
+        Proof::Certificate(name) => Author::Name(name.clone()),
     }
 }
 

@@ -62,7 +62,7 @@ fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])> {
         Subject::Txn(txn) => ("txn", first_key(txn)),
         Subject::Watch(keys) => ("watch", &keys.start),
         Subject::Lease(..) | Subject::Leases => ("lease", &[]),
-        Subject::Renewal(_) => ("renewal", &[]),
+        Subject::Renewal(_) | Subject::Renewals(_) => ("renewal", &[]),
         // Probes would crowd out the calls of users, and backups are slow by nature.
         Subject::Status | Subject::Users(_) | Subject::Admin => return None,
     })

@@ -11,17 +11,23 @@ use kvstore_protocol::client::users::{Proof, ROOT};
 /// `certified` is from the sender's certificate. The user [`ROOT`] may speak for any caller.
 pub(super) fn restrict(body: &mut RequestBody, certified: &Certified, address: Option<SocketAddr>) {
     let sender = certified.user.as_deref();
+    // A rejection here would be wrong while authentication is off. While it is on, the empty name
+    // is denied.
+    let restrict_proof = |proof: &mut Proof| {
+        if let Proof::Certificate(name) = proof
+            && sender != Some(ROOT)
+            && sender != Some(name)
+        {
+            name.clear();
+        }
+    };
     match body {
         RequestBody::AsUser { proof, body, .. } => {
-            // A rejection here would be wrong while authentication is off. While it is on, the
-            // empty name is denied.
-            if let Proof::Certificate(name) = proof
-                && sender != Some(ROOT)
-                && sender != Some(name)
-            {
-                name.clear();
-            }
+            restrict_proof(proof);
             restrict(body, certified, address);
+        }
+        RequestBody::RenewLeases(batch) => {
+            batch.groups.iter_mut().flat_map(|group| &mut group.proof).for_each(restrict_proof);
         }
         // A client could otherwise avoid the pause after a wrong password by inventing hosts.
         RequestBody::LogIn { caller, .. } => {
@@ -40,7 +46,9 @@ pub(super) fn restrict(body: &mut RequestBody, certified: &Certified, address: O
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::types::LeaseId;
     use kvstore_protocol::client::users::{Requester, Secret};
+    use kvstore_protocol::client::{LeaseBatch, LeaseGroup};
 
     use super::*;
 
@@ -69,6 +77,11 @@ mod tests {
     fn certified_name_is_accepted_only_from_its_holder_and_from_root() {
         let as_user =
             |name: &str| Requester::user(Proof::Certificate(name.into())).wrap(RequestBody::Status);
+        let as_group = |name: &str| {
+            let proof = Some(Proof::Certificate(name.into()));
+            let groups = vec![LeaseGroup { proof, ids: vec![LeaseId(1)] }];
+            RequestBody::RenewLeases(LeaseBatch { groups })
+        };
         for (sender, remaining) in [
             (None, ""),
             (Some("bob"), ""),
@@ -76,9 +89,11 @@ mod tests {
             (Some("root"), "alice"),
             (Some("node-1"), ""),
         ] {
-            let mut body = as_user("alice");
-            restrict(&mut body, &certified(sender), None);
-            assert_eq!(body, as_user(remaining), "{sender:?}");
+            for request in [as_user, as_group] {
+                let mut body = request("alice");
+                restrict(&mut body, &certified(sender), None);
+                assert_eq!(body, request(remaining), "{sender:?}");
+            }
         }
     }
 

@@ -66,7 +66,9 @@ impl RequestCounts {
             Subject::Key(_) => Kind::Get,
             Subject::Range(range) if range.keys.end == RangeEnd::Single => Kind::Get,
             Subject::Range(_) | Subject::Page(_) => Kind::Scan,
-            Subject::Lease(..) | Subject::Leases | Subject::Renewal(_) => Kind::Lease,
+            Subject::Lease(..) | Subject::Leases | Subject::Renewal(_) | Subject::Renewals(_) => {
+                Kind::Lease
+            }
             Subject::Watch(_) => Kind::Watch,
             Subject::Status | Subject::Users(_) | Subject::Admin => Kind::Other,
         };

@@ -2,7 +2,7 @@
 
 use kvstore_core::raft::{AppendEntriesResponse, AppendResult};
 use kvstore_core::types::{BootNumber, LeaseId};
-use kvstore_protocol::client::{KeyRange, Put, Range, Txn};
+use kvstore_protocol::client::{KeyRange, LeaseBatch, LeaseGroup, Put, Range, RenewalResult, Txn};
 use kvstore_protocol::peer::RelayRequest;
 
 use super::*;
@@ -248,4 +248,38 @@ fn request_for_the_warnings_of_the_leader_is_relayed() {
     for id in [0, 1] {
         assert_eq!(world.response(id).unwrap().1.body, ResponseBody::Warnings(Vec::new()));
     }
+}
+
+fn full_batch(id: LeaseId) -> RequestBody {
+    let groups = vec![LeaseGroup { proof: None, ids: vec![id; LeaseBatch::MAX_LEASES] }];
+    RequestBody::RenewLeases(LeaseBatch { groups })
+}
+
+#[test]
+fn batches_of_renewals_are_relayed_although_the_link_is_busy() {
+    let mut world = World::bootstrapped(3);
+    let id = LeaseId(7);
+    world.relayed(write(1, Operation::grant_lease(id, 500)));
+    world.pass(50);
+    world.network.congested.extend([1, 2].map(NodeId));
+    (0..20).for_each(|number| world.relay(CLIENT, number, full_batch(id)));
+    world.settle();
+    let results = vec![RenewalResult::Renewed { ttl_ms: 500 }; LeaseBatch::MAX_LEASES];
+    let expected = ResponseBody::LeasesRenewed(results);
+    assert!((0..20).all(|number| world.body_from_follower(number) == expected));
+}
+
+#[test]
+fn batch_of_renewals_is_not_relayed_to_a_leader_of_release_0_2() {
+    let mut world = World::bootstrapped(3);
+    world.link(0, 1);
+    world.turn(0);
+    for (.., message) in &mut world.network.queue {
+        if let PeerMessage::PeerStatus(status) = message {
+            status.version = "0.2.0".to_owned();
+        }
+    }
+    world.settle();
+    let response = world.relayed(full_batch(LeaseId(7)));
+    assert!(matches!(response, ResponseBody::Error(RequestError::Malformed(_))), "{response:?}");
 }

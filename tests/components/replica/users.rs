@@ -4,9 +4,9 @@
 use kvstore::replica::{UserOptions, hash_password};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_protocol::client::ExportStep;
 use kvstore_protocol::client::users::AuthError::{Denied, InvalidToken, NoUser, WrongPassword};
 use kvstore_protocol::client::users::*;
+use kvstore_protocol::client::{ExportStep, LeaseBatch, LeaseGroup, RenewalResult};
 
 use super::taking_snapshots::IMPATIENT;
 use super::*;
@@ -239,6 +239,38 @@ fn write_behind_a_revocation_in_the_log_is_denied_and_later_ones_take_no_entry()
     assert_eq!(call(&mut world, 0, put), failed(Denied));
     assert_eq!(world.node(0).raft().log().last_index(), last);
     assert!((0..3).all(|node| call(&mut world, node, as_root(get("app/k"))) == ABSENT));
+}
+
+#[test]
+fn batch_renews_only_the_leases_that_the_user_of_each_group_may_renew() {
+    use RenewalResult::{NotFound, Renewed, Skipped};
+    let mut world = closed();
+    for (id, key) in [(LeaseId(1), "app/k"), (LeaseId(2), "other")] {
+        commit(&mut world, Operation::grant_lease(id, 5_000));
+        commit(&mut world, Operation::Txn(Txn::default().then(Put::new(key, "").with_lease(id))));
+    }
+    world.pass(10);
+    let deadline = |world: &mut World| world.node(0).state().leases().get(LeaseId(2)).copied();
+    let before = deadline(&mut world);
+    let batch = |tokens: &[Option<&str>]| {
+        let group = |token: &Option<&str>| LeaseGroup {
+            proof: token.map(|token| Proof::Token(Secret::new(token))),
+            ids: [2, 1, 3].map(LeaseId).into(),
+        };
+        RequestBody::RenewLeases(LeaseBatch { groups: tokens.iter().map(group).collect() })
+    };
+    let of_app = [Skipped, Renewed { ttl_ms: 5_000 }, NotFound];
+    assert_eq!(
+        call(&mut world, 0, batch(&[None, Some("guess"), Some(APP)])),
+        ResponseBody::LeasesRenewed([[Skipped; 3], [Skipped; 3], of_app].concat())
+    );
+    assert_eq!(
+        call(&mut world, 0, with_token(APP, batch(&[None]))),
+        ResponseBody::LeasesRenewed(of_app.into())
+    );
+    let last = world.node(0).raft().log().last_index();
+    call(&mut world, 0, batch(&[None, Some("guess")]));
+    assert_eq!((world.node(0).raft().log().last_index(), deadline(&mut world)), (last, before));
 }
 
 #[test]

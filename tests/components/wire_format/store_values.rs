@@ -4,6 +4,7 @@ use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LeaseId, LogIndex, Revision};
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::layout::{self, take_whole};
+use kvstore_protocol::client::users::Proof;
 use kvstore_protocol::client::*;
 use proptest::collection::vec;
 use proptest::option;
@@ -15,6 +16,18 @@ use super::values::{bytes, key, text, value};
 
 pub(super) fn lease() -> impl Strategy<Value = LeaseId> {
     any::<i64>().prop_map(LeaseId)
+}
+
+fn lease_group() -> impl Strategy<Value = LeaseGroup> {
+    let proof = select(vec![None, Some(Proof::Missing), Some(Proof::Certificate("app".into()))]);
+    (proof, vec(lease(), 1..3)).prop_map(|(proof, ids)| LeaseGroup { proof, ids })
+}
+
+fn renewal_result() -> impl Strategy<Value = RenewalResult> {
+    prop_oneof![
+        any::<u64>().prop_map(|ttl_ms| RenewalResult::Renewed { ttl_ms }),
+        select(vec![RenewalResult::NotFound, RenewalResult::Skipped]),
+    ]
 }
 
 fn revision() -> impl Strategy<Value = Revision> {
@@ -205,6 +218,7 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
         }),
         select(vec![RequestBody::History, RequestBody::ListLeases, RequestBody::WatchProgress]),
         lease().prop_map(|id| RequestBody::RenewLease { id }),
+        vec(lease_group(), 0..3).prop_map(|groups| RequestBody::RenewLeases(LeaseBatch { groups })),
         (lease(), option::of(key()))
             .prop_map(|(id, keys_from)| RequestBody::LeaseInfo { id, keys_from }),
         (range(), any::<bool>())
@@ -248,6 +262,7 @@ pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
             ResponseBody::History(history, QuotaStatus::default(), record.map(Box::new))
         }),
         any::<u64>().prop_map(|ttl_ms| ResponseBody::LeaseRenewed { ttl_ms }),
+        vec(renewal_result(), 0..3).prop_map(ResponseBody::LeasesRenewed),
         option::of(info).prop_map(ResponseBody::Lease),
         vec(lease(), 0..3).prop_map(ResponseBody::Leases),
         any::<u64>().prop_map(|oldest| ResponseBody::WatchCreated { oldest: Revision(oldest) }),

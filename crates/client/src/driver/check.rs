@@ -103,6 +103,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         | RequestBody::History
         | RequestBody::Hash { .. }
         | RequestBody::RenewLease { .. }
+        | RequestBody::RenewLeases(_)
         | RequestBody::LeaseInfo { .. }
         | RequestBody::ListLeases => Ok(()),
     }

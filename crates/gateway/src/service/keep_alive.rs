@@ -1,49 +1,52 @@
 //! The keep-alive streams, which renew leases.
 //!
 //! They have their own share of the requests at the nodes, so that no load of other calls can make
-//! a lease expire. Callers take turns, and so do the streams of each caller, so that one with many
-//! leases does not delay one with few.
+//! a lease expire. All renewals that are waiting share one request, up to the size of a batch. The
+//! number of leases therefore does not depend on how long a commit takes.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
 
-use kvstore_client::nonblocking::{CallResult, Completion, Instant, RequestBody, ResponseBody};
-use kvstore_client::{Error, LeaseId, StoreError};
+use kvstore_client::nonblocking::{
+    CallResult, Instant, MAX_RENEWAL_REQUESTS, RequestBody, Requester, renewal_results,
+};
+use kvstore_client::{Error, LeaseId, Revision, StoreError};
+use kvstore_protocol::client::{LeaseBatch, LeaseGroup, RenewalResult};
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
-use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, Turn, convert, lease, timeout_status};
 use crate::api::{LeaseResponse, Request, Status};
 use crate::call::{CallHead, CallKey, Encoding, Input, Output};
-use crate::shares::{Limit, Limits, Permit, Quota};
+use crate::shares::{Holdings, Limit, Limits, Permit, Quota};
 
-/// The maximum number of renewals at the nodes.
-const MAX_STARTED: usize = 256;
-/// A stream's requests are paused while it has this many renewals that are unanswered or may be
-/// unread.
-const MAX_OUTSTANDING: usize = 128;
+/// The number of unanswered renewals that the streams share: as many as can be at the nodes. A
+/// stream's requests are paused while it has its share.
+const SHARED_RENEWALS: usize = MAX_RENEWAL_REQUESTS * LeaseBatch::MAX_LEASES;
+/// The number of renewals that a stream may have unanswered or unread, whatever other callers do.
+const RESERVED_RENEWALS: usize = 128;
 
-/// A stream's place in the lane. The number rises with each turn, so the streams of one connection
-/// take turns.
-type Ticket = (u64, CallKey);
-
-/// A renewal that has been started.
-enum Renewal {
-    Running(LeaseId, Started),
-    /// The response waits for those of earlier renewals.
-    Done(LeaseResponse),
+/// A renewal whose response has not been sent.
+struct Renewal {
+    id: LeaseId,
+    /// The revision and the TTL of the response, once they are known.
+    result: Option<(Revision, i64)>,
 }
 
-/// One keep-alive stream.
+/// One keep-alive stream. Its renewals are numbered in the order of their arrival.
 ///
-/// Invariants: `started` followed by `waiting` is the order of the unanswered requests. `ticket` is
-/// set exactly if `waiting` is not empty.
+/// Invariant: `ticket` is set exactly if a renewal is waiting to start.
 struct Stream {
     head: CallHead,
-    started: VecDeque<Renewal>,
-    /// The leases whose renewal has not started, each with the time by which it must.
-    waiting: VecDeque<(LeaseId, Instant)>,
-    ticket: Option<Ticket>,
-    /// The number of responses sent since the stream last had capacity. They are sent regardless,
+    /// The unanswered renewals, from the number `first` on.
+    renewals: VecDeque<Renewal>,
+    first: usize,
+    /// The number of the first renewal that has never been started.
+    next: usize,
+    /// The renewals that a batch has skipped. Each waits for a request of its own.
+    skipped: VecDeque<usize>,
+    /// The stream's place in the queue, and the time by which its turn must come.
+    ticket: Option<(u64, Instant)>,
+    /// The number of responses sent since the stream last had capacity. A few are sent regardless,
     /// because another caller may be the reason why it has none.
     unread: usize,
     is_paused: bool,
@@ -51,23 +54,54 @@ struct Stream {
     _permit: Permit,
 }
 
+impl Stream {
+    /// Returns the number that the next renewal to arrive will get.
+    fn end(&self) -> usize {
+        self.first + self.renewals.len()
+    }
+
+    /// Takes the numbers of one skipped renewal, or else of up to `most` that have never started.
+    fn take_waiting(&mut self, most: usize) -> Range<usize> {
+        if let Some(number) = self.skipped.pop_front() {
+            return number..number + 1;
+        }
+        let start = self.next;
+        self.next = self.end().min(start + most);
+        start..self.next
+    }
+}
+
+/// A request at the nodes.
+struct Running {
+    started: Started,
+    /// The number of leases in the request.
+    count: usize,
+    /// The streams whose renewals it has, with their numbers. Some may have ended since.
+    parts: Vec<(CallKey, Range<usize>)>,
+}
+
 /// All keep-alive streams.
 ///
-/// Invariant: `running` lists exactly the renewals that are [`Renewal::Running`]. `lane` counts
-/// those as started, and queues exactly the streams' tickets.
+/// Invariants: `queue` has exactly the streams' tickets. `unanswered` counts their renewals.
 pub(super) struct KeepAlives {
     quota: Quota,
     streams: BTreeMap<CallKey, Stream>,
-    lane: Lane<Ticket>,
+    unanswered: Holdings,
+    queue: BTreeMap<u64, CallKey>,
     last_ticket: u64,
-    running: BTreeMap<RequestId, CallKey>,
+    running: BTreeMap<RequestId, Running>,
 }
 
 impl KeepAlives {
     pub(super) fn new(limits: &Limits) -> Self {
-        let quota = limits.quota(Limit::KeepAliveStreams);
-        let lane = Lane::new(MAX_STARTED, MAX_STARTED).expecting(0);
-        Self { quota, streams: BTreeMap::new(), lane, last_ticket: 0, running: BTreeMap::new() }
+        Self {
+            quota: limits.quota(Limit::KeepAliveStreams),
+            streams: BTreeMap::new(),
+            unanswered: Holdings::default(),
+            queue: BTreeMap::new(),
+            last_ticket: 0,
+            running: BTreeMap::new(),
+        }
     }
 
     /// Returns the number of open streams.
@@ -89,15 +123,16 @@ impl KeepAlives {
             }
             (Input::Opened(head), _) => return self.open(key, head, turn.out),
             (Input::Request(Request::LeaseKeepAlive(request)), Some(stream)) => {
-                stream.waiting.push_back((LeaseId(request.id), turn.now + DEFAULT_TIMEOUT));
-                self.enqueue(key);
+                stream.renewals.push_back(Renewal { id: LeaseId(request.id), result: None });
+                self.unanswered.add(stream.head.caller, 1);
+                self.enqueue(key, turn.now);
             }
             (Input::RequestsEnded, Some(stream)) => stream.has_more_requests = false,
             (Input::Writable, Some(stream)) => stream.unread = 0,
             (Input::Cancelled, Some(_)) => return self.remove(key, turn.cluster),
             (Input::Request(_), _) | (_, None) => return,
         }
-        self.respond(key, turn.out);
+        self.respond(key, turn);
     }
 
     fn open(&mut self, key: CallKey, head: CallHead, out: &mut dyn Output) {
@@ -107,8 +142,10 @@ impl KeepAlives {
         };
         let stream = Stream {
             head,
-            started: VecDeque::new(),
-            waiting: VecDeque::new(),
+            renewals: VecDeque::new(),
+            first: 0,
+            next: 0,
+            skipped: VecDeque::new(),
             ticket: None,
             unread: 0,
             is_paused: false,
@@ -118,105 +155,151 @@ impl KeepAlives {
         self.streams.insert(key, stream);
     }
 
-    /// Queues the stream behind the others of its connection, if it has a waiting renewal and is
-    /// not queued yet.
-    fn enqueue(&mut self, key: CallKey) {
+    /// Queues the stream behind all others, if it has a waiting renewal and is not queued yet.
+    fn enqueue(&mut self, key: CallKey, now: Instant) {
         let stream = self.streams.get_mut(&key).expect("the stream is open");
-        if stream.ticket.is_none() && !stream.waiting.is_empty() {
+        if stream.ticket.is_none() && (stream.next < stream.end() || !stream.skipped.is_empty()) {
             self.last_ticket += 1;
-            self.lane
-                .add_queued(stream.head.caller, *stream.ticket.insert((self.last_ticket, key)));
+            stream.ticket = Some((self.last_ticket, now + DEFAULT_TIMEOUT));
+            self.queue.insert(self.last_ticket, key);
         }
     }
 
     /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
     pub(super) fn can_start(&self) -> bool {
-        self.lane.next(MAX_STARTED).is_some()
+        !self.queue.is_empty() && self.running.len() < MAX_RENEWAL_REQUESTS
     }
 
     /// Starts waiting renewals, as far as the limit allows.
     pub(super) fn start_queued(&mut self, now: Instant, cluster: &mut Cluster) {
-        while let Some(ticket @ (_, key)) = self.lane.next(MAX_STARTED) {
-            let stream = self.streams.get_mut(&key).expect("a queued stream is open");
-            let (id, _) =
-                stream.waiting.pop_front().expect("a queued stream has a waiting renewal");
-            let caller = stream.head.caller;
-            stream.ticket = None;
-            let request = NodeRequest::Other(RequestBody::RenewLease { id });
+        while self.can_start() {
+            let parts = self.take_parts(now);
+            let count = parts.iter().map(|(_, numbers)| numbers.len()).sum();
+            let (requester, body) = self.request_for(&parts);
             let started =
-                cluster.start(now, now + DEFAULT_TIMEOUT, stream.head.requester(), request);
+                cluster.start(now, now + DEFAULT_TIMEOUT, requester, NodeRequest::Other(body));
             let started = started.expect("the driver accepts a renewal of any lease");
-            stream.started.push_back(Renewal::Running(id, started));
-            self.running.insert(started.id, key);
-            // Queueing first keeps the client in the lane, which then remembers which connection
-            // has had its turn.
-            self.enqueue(key);
-            self.lane.remove_queued(caller, ticket);
-            self.lane.pass_turn(caller);
-            self.lane.add_started(caller, 1, 0);
+            self.running.insert(started.id, Running { started, count, parts });
         }
     }
 
-    /// Handles the result of the driver's call `id`. Does nothing if that is not a running renewal.
+    /// Takes the renewals for one request from the streams whose turn it is.
+    fn take_parts(&mut self, now: Instant) -> Vec<(CallKey, Range<usize>)> {
+        let mut parts = Vec::new();
+        let mut free = LeaseBatch::MAX_LEASES;
+        while free > 0
+            && let Some(next) = self.queue.first_entry()
+        {
+            let stream = self.streams.get_mut(next.get()).expect("a queued stream is open");
+            let is_alone = !stream.skipped.is_empty();
+            if is_alone && !parts.is_empty() {
+                break;
+            }
+            let key = next.remove();
+            stream.ticket = None;
+            let numbers = stream.take_waiting(free);
+            free = if is_alone { 0 } else { free - numbers.len() };
+            parts.push((key, numbers));
+            self.enqueue(key, now);
+        }
+        parts
+    }
+
+    /// Returns the request that renews `parts`, and the caller to make it for.
+    fn request_for(&self, parts: &[(CallKey, Range<usize>)]) -> (Requester, RequestBody) {
+        let group = |(key, numbers): &(CallKey, Range<usize>)| {
+            let Stream { head, renewals, first, .. } = &self.streams[key];
+            let ids = numbers.clone().map(|number| renewals[number - first].id).collect();
+            LeaseGroup { proof: Some(head.proof()), ids }
+        };
+        let groups: Vec<_> = parts.iter().map(group).collect();
+        if let [group] = &groups[..]
+            && let [id] = group.ids[..]
+        {
+            return (self.streams[&parts[0].0].head.requester(), RequestBody::RenewLease { id });
+        }
+        (Requester::default(), RequestBody::RenewLeases(LeaseBatch { groups }))
+    }
+
+    /// Handles the result of the driver's call `id`. Does nothing if that call has no renewals.
     pub(super) fn on_finished(&mut self, id: RequestId, result: CallResult, turn: &mut Turn) {
-        let Some(key) = self.running.remove(&id) else { return };
-        let stream = self.streams.get_mut(&key).expect("a stream with a running renewal is open");
-        self.lane.remove_started(stream.head.caller, 1, 0);
-        let (renewal, lease, started) = stream
-            .started
-            .iter_mut()
-            .find_map(|renewal| match *renewal {
-                Renewal::Running(lease, started) if started.id == id => {
-                    Some((renewal, lease, started))
-                }
-                _ => None,
-            })
-            .expect("`running` lists only running renewals");
-        let (revision, ttl) =
-            match result.inspect(|reply| turn.cluster.on_success(turn.now, started, reply)) {
-                Ok(Completion {
-                    value: ResponseBody::LeaseRenewed { ttl_ms }, revision, ..
-                }) => (revision, lease::ttl_seconds(ttl_ms)),
-                // An unknown lease is not an error, which would end the renewals of the stream's
-                // other leases.
-                Err(Error::Store(StoreError::LeaseNotFound(_))) => (turn.cluster.revision(), 0),
-                // Patroni does not log in again for a renewal: it demotes its primary. It retries
-                // only if the code is `Unavailable` and the text is not etcd's. Its watch gets a
-                // new token meanwhile.
-                Err(Error::Store(StoreError::Auth(error)))
-                    if error.needs_login() && stream.head.encoding == Encoding::Json =>
-                {
-                    return self.end(key, convert::LOG_IN_AGAIN, turn);
-                }
-                Ok(_) => return self.end(key, convert::unexpected_response(), turn),
-                Err(error) => return self.end(key, convert::status(&error), turn),
-            };
-        *renewal = Renewal::Done(LeaseResponse {
-            header: turn.cluster.header(revision),
-            id: lease.0,
-            ttl,
-        });
-        self.respond(key, turn.out);
+        let Some(Running { started, count, parts }) = self.running.remove(&id) else { return };
+        let result = result.inspect(|reply| turn.cluster.on_success(turn.now, started, reply));
+        let revision = result.as_ref().map_or(turn.cluster.revision(), |reply| reply.revision);
+        let results = match renewal_results(result.map(|reply| reply.value), count) {
+            Ok(results) => results,
+            Err(error) => return parts.iter().for_each(|(key, _)| self.fail(*key, &error, turn)),
+        };
+        let mut results = &results[..];
+        for (key, numbers) in parts {
+            let part = results.split_off(..numbers.len()).expect("each lease has a result");
+            let Some(stream) = self.streams.get_mut(&key) else { continue };
+            for (number, result) in numbers.zip(part) {
+                let ttl = match *result {
+                    RenewalResult::Renewed { ttl_ms } => lease::ttl_seconds(ttl_ms),
+                    // An unknown lease is not an error, which would end the renewals of the
+                    // stream's other leases.
+                    RenewalResult::NotFound => 0,
+                    RenewalResult::Skipped => {
+                        stream.skipped.push_back(number);
+                        continue;
+                    }
+                };
+                stream.renewals[number - stream.first].result = Some((revision, ttl));
+            }
+            self.enqueue(key, turn.now);
+            self.respond(key, turn);
+        }
+    }
+
+    /// Ends a stream because one of its renewals has failed, unless it has already ended.
+    fn fail(&mut self, key: CallKey, error: &Error, turn: &mut Turn) {
+        let Some(stream) = self.streams.get(&key) else { return };
+        let status = match error {
+            // Patroni does not log in again for a renewal: it demotes its primary. It retries only
+            // if the code is `Unavailable` and the text is not etcd's. Its watch gets a new token
+            // meanwhile.
+            Error::Store(StoreError::Auth(error))
+                if error.needs_login() && stream.head.encoding == Encoding::Json =>
+            {
+                convert::LOG_IN_AGAIN
+            }
+            _ => convert::status(error),
+        };
+        self.end(key, status, turn);
     }
 
     /// Sends the responses that are next in order. Then pauses, resumes or finishes the stream, as
     /// needed.
-    fn respond(&mut self, key: CallKey, out: &mut dyn Output) {
+    fn respond(&mut self, key: CallKey, turn: &mut Turn) {
         let stream = self.streams.get_mut(&key).expect("the stream is open");
-        while let Some(Renewal::Done(response)) =
-            stream.started.pop_front_if(|renewal| matches!(renewal, Renewal::Done(_)))
+        let caller = stream.head.caller;
+        while stream.unread < RESERVED_RENEWALS
+            && let Some(&Renewal { id, result: Some((revision, ttl)) }) = stream.renewals.front()
         {
-            out.send(key, response.into());
-            stream.unread = if out.has_capacity(key) { 0 } else { stream.unread + 1 };
+            stream.renewals.pop_front();
+            stream.first += 1;
+            self.unanswered.remove(caller, 1);
+            let header = turn.cluster.header(revision);
+            turn.out.send(key, LeaseResponse { header, id: id.0, ttl }.into());
+            stream.unread = if turn.out.has_capacity(key) { 0 } else { stream.unread + 1 };
         }
-        let unanswered = stream.started.len() + stream.waiting.len();
-        let is_full = unanswered + stream.unread >= MAX_OUTSTANDING;
-        if unanswered == 0 && !stream.has_more_requests {
+        let held = stream.renewals.len();
+        if stream.renewals.capacity() > 4 * held.max(RESERVED_RENEWALS) {
+            // No limit counts the capacity that a burst leaves behind.
+            stream.renewals.shrink_to_fit();
+        }
+        // A proxy puts many clients on one connection, so its streams divide its share too.
+        let free = self.unanswered.allowance(caller, SHARED_RENEWALS);
+        let has_its_share = caller.connection.allowance(held as u64, free) == 0;
+        let is_full =
+            held + stream.unread >= RESERVED_RENEWALS && (stream.unread > 0 || has_its_share);
+        if held == 0 && !stream.has_more_requests {
             self.streams.remove(&key);
-            out.finish(key, Ok(()));
+            turn.out.finish(key, Ok(()));
         } else if is_full != stream.is_paused {
             stream.is_paused = is_full;
-            out.pause_requests(key, is_full);
+            turn.out.pause_requests(key, is_full);
         }
     }
 
@@ -227,7 +310,7 @@ impl KeepAlives {
         let has_failed = |stream: &Stream| {
             stream.head.requires_leader && is_leaderless
                 || stream.head.is_overdue(turn.now)
-                || stream.waiting.front().is_some_and(|(_, deadline)| *deadline <= turn.now)
+                || stream.ticket.is_some_and(|(_, deadline)| deadline <= turn.now)
         };
         let failed =
             self.streams.iter().filter(|(_, stream)| has_failed(stream)).map(|(key, _)| *key);
@@ -248,20 +331,20 @@ impl KeepAlives {
         turn.out.finish(key, Err(status));
     }
 
-    /// Forgets a stream, and stops retrying its renewals.
+    /// Forgets a stream, and stops retrying the requests that no open stream is waiting for.
     fn remove(&mut self, key: CallKey, cluster: &mut Cluster) {
         let stream = self.streams.remove(&key).expect("the stream is open");
-        if let Some(ticket) = stream.ticket {
-            self.lane.remove_queued(stream.head.caller, ticket);
+        self.unanswered.remove(stream.head.caller, stream.renewals.len());
+        if let Some((ticket, _)) = stream.ticket {
+            self.queue.remove(&ticket);
         }
-        for renewal in stream.started {
-            if let Renewal::Running(_, started) = renewal {
-                // `on_finished` has already removed a renewal that failed.
-                if self.running.remove(&started.id).is_some() {
-                    self.lane.remove_started(stream.head.caller, 1, 0);
-                }
-                cluster.cancel(started.id);
+        self.running.retain(|id, Running { parts, .. }| {
+            // Results are matched to parts by position, so only the last ones can be dropped.
+            while parts.pop_if(|(key, _)| !self.streams.contains_key(key)).is_some() {}
+            if parts.is_empty() {
+                cluster.cancel(*id);
             }
-        }
+            !parts.is_empty()
+        });
     }
 }

@@ -4,18 +4,17 @@
 use kvstore_client::nonblocking::Operation;
 use kvstore_client::{LeaseId, LeaseInfo};
 use kvstore_core::types::account::Caller;
+use kvstore_protocol::client::MAX_LEASE_TTL_MS;
 
 use super::convert::{signed, unsigned};
 use crate::api::{LeaseGrantRequest, LeaseTimeToLiveResponse, ResponseHeader, Status};
 
 /// The shortest TTL, in seconds. As in etcd, a shorter one is raised without an error.
 const MIN_TTL: i64 = 2;
-/// The longest TTL, in seconds.
-const MAX_TTL: i64 = 9_000_000_000;
 
 /// Checks and translates a grant. The nodes count the lease towards the share of `caller`.
 pub fn grant(request: &LeaseGrantRequest, caller: Caller) -> Result<Operation, Status> {
-    if request.ttl > MAX_TTL {
+    if request.ttl > signed(MAX_LEASE_TTL_MS / 1000) {
         return Err(Status::LEASE_TTL_TOO_LARGE);
     }
     let ttl_ms = unsigned(request.ttl.max(MIN_TTL)) * 1000;

@@ -1,6 +1,7 @@
 //! Tests the service without processes, sockets or a clock. Each test plays both the callers and
 //! the node, so it can place any message between any two turns.
 
+mod keep_alives;
 mod member;
 mod node;
 mod warnings;
@@ -30,6 +31,8 @@ struct Callers {
     /// Whether other connections are said to hold all memory for responses, so that only small ones
     /// can be sent.
     are_others_full: bool,
+    /// The calls whose requests have been paused, once for each pause.
+    ever_paused: Vec<CallKey>,
 }
 
 impl Output for Callers {
@@ -61,7 +64,9 @@ impl Output for Callers {
         true
     }
 
-    fn pause_requests(&mut self, _: CallKey, _: bool) {}
+    fn pause_requests(&mut self, call: CallKey, is_paused: bool) {
+        self.ever_paused.extend(is_paused.then_some(call));
+    }
 }
 
 /// A service in front of one node, whose store starts at revision 10. After each input, the service

@@ -119,9 +119,9 @@ impl Node {
                     self.warnings.clone().map_or(unknown, ResponseBody::Warnings),
                 );
             }
-            RequestBody::Watch { .. } | RequestBody::RenewLease { .. } => {
-                self.requests.push(request)
-            }
+            RequestBody::Watch { .. }
+            | RequestBody::RenewLease { .. }
+            | RequestBody::RenewLeases(_) => self.requests.push(request),
             _ if let Some(body) = self.serve.and_then(|serve| serve(&request.body)) => {
                 self.respond(&request, body)
             }

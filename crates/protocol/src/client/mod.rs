@@ -12,6 +12,7 @@
 
 mod command;
 mod export;
+mod lease_batch;
 mod limits;
 mod members;
 mod move_record;
@@ -30,6 +31,7 @@ pub use command::{
     SESSION_WINDOW, StorageLimits, Write,
 };
 pub use export::{ETCD_CHECKSUM_BYTES, ExportId, ExportStep};
+pub use lease_batch::{LeaseBatch, LeaseGroup, RenewalResult};
 pub use limits::{
     DEFAULT_MAX_LEASES, MAX_LEASE_TTL_MS, MAX_TXN_DEPTH, MAX_TXN_ITEMS, MIN_LEASE_TTL_MS,
 };

@@ -6,7 +6,9 @@ use bytes::Bytes;
 use kvstore_core::types::LeaseId;
 
 use super::users::UserQuery;
-use super::{ExportStep, KeyRange, Operation, Range, RequestBody, ResponseBody, Txn, Write};
+use super::{
+    ExportStep, KeyRange, LeaseBatch, Operation, Range, RequestBody, ResponseBody, Txn, Write,
+};
 
 /// Which nodes can serve a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +77,8 @@ pub enum Subject<'a> {
     Leases,
     /// The renewal of a lease.
     Renewal(&'a LeaseId),
+    /// The renewals of several leases, each of which needs its own permission.
+    Renewals(&'a LeaseBatch),
     /// A read of the users and roles.
     Users(&'a UserQuery),
     /// The state of the cluster, or the watches that the connection was already permitted to
@@ -97,6 +101,7 @@ impl Subject<'_> {
             Self::Lease(_, None)
             | Self::Leases
             | Self::Renewal(_)
+            | Self::Renewals(_)
             | Self::Users(_)
             | Self::Status
             | Self::Admin => 0,
@@ -138,6 +143,7 @@ impl RequestBody {
             // A renewal is harmless to repeat, so its outcome does not matter to a caller that has
             // given up.
             R::RenewLease { id } => (Leader, Clock, &[], Renewal(id)),
+            R::RenewLeases(batch) => (Leader, Clock, &[], Renewals(batch)),
             // Only the leader's cluster clock is running, so only the leader knows a lease's
             // remaining time.
             R::LeaseInfo { id, keys_from: key } => (Leader, Read, &[Limitable], Lease(id, key)),
@@ -187,6 +193,9 @@ impl RequestBody {
             Self::WatchCredit { .. } | Self::CancelWatch { .. } => false,
             Self::WatchProgress => matches!(response, WatchProgress { .. }),
             Self::RenewLease { .. } => matches!(response, LeaseRenewed { .. }),
+            Self::RenewLeases(batch) => {
+                matches!(response, LeasesRenewed(results) if results.len() == batch.ids().count())
+            }
             Self::LeaseInfo { .. } => matches!(response, Lease(_)),
             Self::ListLeases => matches!(response, Leases(_)),
             Self::Status => matches!(response, Status(_)),

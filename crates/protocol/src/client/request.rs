@@ -11,7 +11,7 @@ use super::properties::{Flag, Route, Subject, Timing};
 use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
 use super::txn::{Op, Txn};
 use super::users::{Proof, Secret, UserQuery};
-use super::{ExportStep, MemberChange, SeenMembers};
+use super::{ExportStep, LeaseBatch, MemberChange, SeenMembers};
 use crate::limited_fields::Key;
 
 /// A request from a client to a node.
@@ -130,6 +130,9 @@ pub enum RequestBody {
         /// The lease to renew.
         id: LeaseId,
     },
+    /// Restarts the TTLs of several leases. Release 0.2.0 rejects it as malformed, and so does a
+    /// node that would have to relay it to that release. Renew each lease by itself then.
+    RenewLeases(LeaseBatch),
     /// Requests a lease's TTL and remaining time.
     LeaseInfo {
         /// The lease to describe.
@@ -317,6 +320,7 @@ impl RequestBody {
             | RequestBody::History
             | RequestBody::Hash { .. }
             | RequestBody::RenewLease { .. }
+            | RequestBody::RenewLeases(_)
             | RequestBody::ListLeases
             | RequestBody::WatchCredit { .. }
             | RequestBody::CancelWatch { .. }
@@ -325,10 +329,13 @@ impl RequestBody {
     }
 
     /// Estimates the request's size in memory: its keys and values, plus the items of a
-    /// transaction.
+    /// transaction or of a batch of renewals.
     #[must_use]
     pub fn payload_bytes(&self) -> usize {
         let subject = self.properties().subject;
+        if let Subject::Renewals(batch) = subject {
+            return batch.payload_bytes();
+        }
         if let Subject::Write(Write { operation: Operation::Txn(txn), .. }) | Subject::Txn(txn) =
             subject
         {
@@ -370,6 +377,7 @@ layout! {
         35 => LogIn { name, password, token, caller },
         36 => HashPassword { name, password, salt },
         37 => Users(query),
+        38 => RenewLeases(batch),
         39 => Local { after, body: LocalRead },
     }
 }

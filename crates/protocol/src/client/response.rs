@@ -8,6 +8,7 @@ use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
 
 use super::command::Outcome;
 use super::export::ExportId;
+use super::lease_batch::RenewalResult;
 use super::members::{MemberList, Roster};
 use super::move_record::MoveRecord;
 use super::range::{Event, ITEM_BYTES, RangeResult};
@@ -108,6 +109,8 @@ pub enum ResponseBody {
         /// The lease's TTL. The lease lives at least this long after the request was sent.
         ttl_ms: u64,
     },
+    /// The result for each lease of a batch, in order.
+    LeasesRenewed(Vec<RenewalResult>),
     /// The requested lease, or `None` if it does not exist.
     Lease(Option<LeaseInfo>),
     /// The ids of all leases.
@@ -276,6 +279,7 @@ impl ResponseBody {
                 .sum(),
             ResponseBody::Users(report) => ITEM_BYTES + to_bytes(report).len(),
             ResponseBody::Leases(ids) => ITEM_BYTES + size_of_val(ids.as_slice()),
+            ResponseBody::LeasesRenewed(results) => ITEM_BYTES + size_of_val(results.as_slice()),
             ResponseBody::Events { events, .. } => {
                 ITEM_BYTES + events.iter().map(Event::payload_bytes).sum::<usize>()
             }
@@ -312,6 +316,7 @@ layout! {
         27 => Hash { hash, compacted },
         29 => Roster(roster),
         30 => Users(report),
+        31 => LeasesRenewed(results),
     }
 }
 

@@ -152,6 +152,8 @@ impl Permissions<'_> {
             Subject::Range(range) | Subject::Page(range) => self.may_read(&range.keys),
             Subject::Watch(keys) => self.may_read(keys),
             Subject::Renewal(id) => self.may_use_lease(*id),
+            // The leader checks each lease of a batch as a renewal of its own.
+            Subject::Renewals(_) => false,
             Subject::Lease(id, Some(_)) => self.readable.covers_lease(self.leases, *id),
             Subject::Leases => {
                 self.leases.ids().all(|id| self.readable.covers_lease(self.leases, id))

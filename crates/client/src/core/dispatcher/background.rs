@@ -85,11 +85,11 @@ impl Dispatcher {
 
     /// Starts the renewals and the refresh that are due.
     pub(super) fn begin_background_calls(&mut self, now: Instant) {
-        while let Some((call, id)) = self.leases.next_call(now) {
+        while let Some((call, body, ttl)) = self.leases.next_call(now, || self.calls.take_id()) {
             // Slow disks can delay every renewal. One that takes half of the TTL still leaves time
             // for the next.
-            let deadline = now + (self.leases.ttl(call) / 2).clamp(CALL_TIMEOUT, DEFAULT_TIMEOUT);
-            self.begin_as(call, now, deadline, RequestBody::RenewLease { id });
+            let deadline = now + (ttl / 2).clamp(CALL_TIMEOUT, DEFAULT_TIMEOUT);
+            self.begin_as(call, now, deadline, body);
         }
         if self.member_refresh.next_due() <= now {
             self.member_refresh.last = Some(now);

@@ -130,7 +130,7 @@ use super::error::{Error, WriteId};
 pub use super::known_nodes::{GIVE_UP, LEADER_HEDGE_DELAY, LinkId, REPLACEMENT_DELAY};
 use super::known_nodes::{KnownNode, KnownNodes, LinkState, NO_CLUSTER};
 pub use super::last_error::{Absence, LastError};
-pub use super::leases::{LeaseStatus, Leases};
+pub use super::leases::{LeaseStatus, Leases, MAX_RENEWAL_REQUESTS, renewal_results};
 use super::reply::Reply;
 use super::send_queue::SendQueue;
 use super::watches::WatchOptions;
