@@ -20,7 +20,7 @@ mod reads;
 mod renewals;
 
 use kvstore_core::raft::{Priority, Raft};
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::{Duration, Instant, millis};
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_protocol::client::Command;
 pub(super) use reads::{lease_info, list_leases};
@@ -40,13 +40,12 @@ const MAX_TIMESTAMP_INTERVAL: Duration = Duration::from_secs(1);
 /// Between those limits, the interval is the leader's time in office divided by this number. An
 /// election then loses at most that fraction of the previous leader's time.
 const TENURE_DIVISOR: u32 = 10;
-/// The maximum number of `ExpireLeases` entries, one per lease, that are in the log but not yet
-/// applied.
-const MAX_PENDING_EXPIRIES: usize = 256;
-/// Replaces [`MAX_PENDING_EXPIRIES`] while commits are slow, unless disk space is low. Each batch
-/// of expiries waits for one commit, so small batches would keep thousands of abandoned leases
-/// alive long after their TTL.
-const MAX_SLOW_EXPIRIES: usize = 16_384;
+/// The `ExpireLeases` entries, one per lease, are proposed in batches that each wait for a commit.
+/// A batch has this many for each millisecond that a commit takes. Applying it then delays other
+/// writes by about as much as their own commit, and slow disks do not keep abandoned leases alive.
+const EXPIRIES_PER_MILLISECOND: usize = 256;
+/// The largest such batch, which limits the work of the turn that proposes it.
+const MAX_EXPIRIES: usize = 16_384;
 
 /// The grants and renewals that this node is handling as the leader, and its pending expiry entry.
 #[derive(Default)]
@@ -84,16 +83,20 @@ impl LeaseKeeper {
         let before = raft.log().uncommitted_bytes();
         self.renewals.propose(timestamp, raft);
         if self.next_expiry_entry(clock, raft, state, space).is_some_and(|due| due <= timestamp) {
-            let cutoff =
-                ClusterTime(timestamp.0.saturating_sub(clock.grace(timestamp).as_millis() as u64));
-            let is_slow = cutoff < timestamp;
-            let command =
-                if is_slow { Command::ExpireLeasesBefore(cutoff) } else { Command::ExpireLeases };
-            let limit = if is_slow && space.has_space_for_all(raft) {
-                MAX_SLOW_EXPIRIES
+            let grace = clock.grace(timestamp);
+            let cutoff = ClusterTime(timestamp.0.saturating_sub(millis(grace)));
+            let command = if cutoff < timestamp {
+                Command::ExpireLeasesBefore(cutoff)
             } else {
-                MAX_PENDING_EXPIRIES
+                Command::ExpireLeases
             };
+            // A disk that is low on space may hold only the smallest batch.
+            let commit_ms = if space.has_space_for_all(raft) {
+                millis(slowest_write(now, raft).max(grace)) as usize
+            } else {
+                0
+            };
+            let limit = (EXPIRIES_PER_MILLISECOND * commit_ms.max(1)).min(MAX_EXPIRIES);
             // Leases with many keys expire in small batches, so that other entries are applied in
             // between.
             let mut work_bytes = 0;
@@ -157,6 +160,13 @@ impl LeaseKeeper {
     pub(super) fn limit(&self) -> (&'static str, usize, usize) {
         ("waiting_renewals", self.renewals.len(), self.renewals.max_waiting)
     }
+}
+
+/// Returns how long this leader or the slowest other voter takes to store entries.
+fn slowest_write(now: Instant, raft: &Raft) -> Duration {
+    let followers = raft.log().voters().iter().filter_map(|voter| raft.status().progress_of(voter));
+    let local = raft.status().write_latency().latest(now);
+    followers.map(|progress| progress.latency.typical()).fold(local, Ord::max)
 }
 
 /// Returns whether there are leases and whether they can be renewed, which limits how the cluster

@@ -341,19 +341,22 @@ fn leader_that_shuts_down_first_completes_its_slow_writes() {
 
 #[test]
 fn many_abandoned_leases_end_within_a_few_slow_syncs() {
-    let mut world = World::with_syncs(&[0; 3]);
-    for number in 1..=2_000 {
-        let client = ClientId::Ephemeral { born: ClusterTime(0), nonce: number };
-        let operation = Operation::grant_lease(LeaseId(number as i64), 3_000);
-        let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
-        world.ask(0, number, RequestBody::Write(write));
-        if number % 100 == 0 {
-            world.settle();
+    for sync_ms in [60, 600] {
+        let mut world = World::with_syncs(&[0; 3]);
+        for number in 1..=2_000 {
+            let client = ClientId::Ephemeral { born: ClusterTime(0), nonce: number };
+            let operation = Operation::grant_lease(LeaseId(number as i64), 3_000);
+            let write =
+                Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
+            world.ask(0, number, RequestBody::Write(write));
+            if number % 100 == 0 {
+                world.settle();
+            }
         }
+        assert_eq!(world.node(0).state().leases().len(), 2_000);
+        world.set_syncs(&[sync_ms; 3]);
+        world.time_until(3_000 + 5 * sync_ms, |world| world.node(0).state().leases().is_empty());
     }
-    assert_eq!(world.node(0).state().leases().len(), 2_000);
-    world.set_syncs(&[600; 3]);
-    world.time_until(3_000 + 5 * 600, |world| world.node(0).state().leases().is_empty());
 }
 
 #[test]
