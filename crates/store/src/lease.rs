@@ -124,6 +124,11 @@ impl Leases {
         self.records.len()
     }
 
+    /// Returns the number of leases at which grants fail, unless the quota allows fewer.
+    pub fn limit(&self) -> u64 {
+        self.limit
+    }
+
     /// Returns whether there are no leases.
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -16,6 +16,7 @@
 //! - **Slow commits expire nothing.** The clock's grace period covers a client that waits for its
 //!   last renewal.
 
+mod limit;
 mod reads;
 mod renewals;
 
@@ -57,6 +58,8 @@ pub(super) struct LeaseKeeper {
     /// The index and term of the last `ExpireLeases` entry that this node proposed. It proposes no
     /// more until that one is applied, which limits the log space that expiry uses.
     last_expiry: Option<(LogIndex, Term)>,
+    /// The last term in which this node has proposed to raise the limit on leases.
+    limit_raised_in: Option<Term>,
 }
 
 impl LeaseKeeper {
@@ -82,6 +85,14 @@ impl LeaseKeeper {
         let timestamp = clock.read(now, state.cluster_time());
         let before = raft.log().uncommitted_bytes();
         self.renewals.propose(timestamp, raft);
+        if raft.is_leader()
+            && self.limit_raised_in != Some(raft.term())
+            && let Some(command) = limit::raise(state.leases(), timestamp, raft.term())
+            && space.has_space_for_all(raft)
+            && raft.propose(timestamp, command.to_bytes(), Priority::Normal).is_ok()
+        {
+            self.limit_raised_in = Some(raft.term());
+        }
         if self.next_expiry_entry(clock, raft, state, space).is_some_and(|due| due <= timestamp) {
             let grace = clock.grace(timestamp);
             let cutoff = ClusterTime(timestamp.0.saturating_sub(millis(grace)));

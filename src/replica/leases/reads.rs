@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LeaseId};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
-use kvstore_protocol::client::{LeaseInfo, RequestError, ResponseBody};
+use kvstore_protocol::client::{LeaseInfo, MAX_LISTED_LEASES, RequestError, ResponseBody};
 use kvstore_store::Leases;
 
 /// Describes a lease at the cluster time `now`, with one page of its keys if `keys_from` is set.
@@ -33,10 +33,10 @@ pub(crate) fn lease_info(
     ResponseBody::Lease(Some(info))
 }
 
-/// Lists the ids of all leases. They can exceed one response only if the limit on their number was
-/// raised.
+/// Lists the ids of all leases. They can exceed one response only if the operator has raised the
+/// limit on their number.
 pub(crate) fn list_leases(leases: &Leases) -> ResponseBody {
-    if leases.len() * size_of::<LeaseId>() > MAX_RESPONSE_BYTES {
+    if leases.len() as u64 > MAX_LISTED_LEASES {
         let message =
             format!("the ids of {} leases exceed {MAX_RESPONSE_BYTES} bytes", leases.len());
         return ResponseBody::Error(RequestError::TooLarge(message));

@@ -1,5 +1,8 @@
 //! The limits on transactions and leases.
 
+use kvstore_core::types::LeaseId;
+use kvstore_core::wire::MAX_RESPONSE_BYTES;
+
 /// The maximum number of levels of transactions, including the outermost.
 pub const MAX_TXN_DEPTH: usize = 16;
 /// The maximum total number of compares and operations in a transaction, at all levels and in all
@@ -9,6 +12,8 @@ pub const MAX_TXN_ITEMS: usize = 3 * 4096;
 pub const MIN_LEASE_TTL_MS: u64 = 500;
 /// The longest TTL of a lease, in milliseconds. It equals etcd's limit of 9,000,000,000 seconds.
 pub const MAX_LEASE_TTL_MS: u64 = 9_000_000_000_000;
-/// The maximum number of leases in a new cluster. It is low enough for the list of all their ids to
-/// fit in one response.
+/// The maximum number of leases in a new cluster. The leader raises it to [`MAX_LISTED_LEASES`]
+/// once half of it is used.
 pub const DEFAULT_MAX_LEASES: u64 = 1 << 18;
+/// The most leases whose ids fit in one response.
+pub const MAX_LISTED_LEASES: u64 = (MAX_RESPONSE_BYTES / size_of::<LeaseId>()) as u64;
