@@ -17,15 +17,15 @@ const MAX_REQUEST_BYTES: usize = 4 << 20;
 /// The calls of one class that are queued or at the nodes.
 ///
 /// Clients take turns, and so do the connections of each client. A connection starts the call with
-/// the lowest key `K`, unless it has its fair share of the places at the nodes. Calls that the
+/// the lowest key, unless it has its fair share of the places at the nodes. Calls that the
 /// nodes delay therefore cannot take all places.
 ///
 /// Invariant: `queued` has no empty entry at either level.
-pub(super) struct Lane<K = CallKey> {
+pub(super) struct Lane {
     max_started: usize,
     max_per_connection: usize,
     /// The queued calls, by client and then by connection.
-    queued: Rotation<Rotation<BTreeSet<K>>>,
+    queued: Rotation<Rotation<BTreeSet<CallKey>>>,
     started: Holdings,
     request_bytes: usize,
     /// The moving average of the size of a result.
@@ -47,7 +47,7 @@ impl<T> Rotation<T> {
     }
 }
 
-impl<K: Copy + Ord> Lane<K> {
+impl Lane {
     /// Creates a lane with these limits on the number of started calls: in total, and of one
     /// connection.
     pub(super) fn new(max_started: usize, max_per_connection: usize) -> Self {
@@ -73,7 +73,7 @@ impl<K: Copy + Ord> Lane<K> {
 
     /// Returns the queued call whose turn it is, if the limits allow it to start. The callers share
     /// the places that they have, and at most `free` more.
-    pub(super) fn next(&self, free: usize) -> Option<K> {
+    pub(super) fn next(&self, free: usize) -> Option<CallKey> {
         if self.queued.members.is_empty() || self.is_full_at(self.started()) {
             return None;
         }
@@ -116,12 +116,12 @@ impl<K: Copy + Ord> Lane<K> {
         }
     }
 
-    pub(super) fn add_queued(&mut self, caller: Caller, call: K) {
+    pub(super) fn add_queued(&mut self, caller: Caller, call: CallKey) {
         let connections = self.queued.members.entry(caller.client).or_default();
         connections.members.entry(caller.connection).or_default().insert(call);
     }
 
-    pub(super) fn remove_queued(&mut self, caller: Caller, call: K) {
+    pub(super) fn remove_queued(&mut self, caller: Caller, call: CallKey) {
         let connections =
             &mut self.queued.members.get_mut(&caller.client).expect("the call is queued").members;
         let calls = connections.get_mut(&caller.connection).expect("the call is queued");
