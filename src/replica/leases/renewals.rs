@@ -9,7 +9,7 @@ use kvstore_protocol::client::{
     Command, LeaseBatch, RenewalResult, RequestError, RequestResult, ResponseBody, StoreError,
 };
 
-use crate::replica::transport::{Responder, Waiter, busy};
+use crate::replica::transport::{Responder, Waiter, at_limit};
 
 /// A request counts as one more for each this many leases in it, whose ids take as much memory in
 /// the log and here as a waiting request does.
@@ -88,7 +88,7 @@ impl Renewals {
     /// Adds a renewal to the next entry, unless its identity has used its share of `max_waiting`.
     pub(crate) fn add(&mut self, waiter: Waiter, renewal: Renewal) -> RequestResult {
         if !self.usage.allows(waiter.account, renewal.weight(), self.max_waiting) {
-            return Err(busy("too many lease renewals are in progress"));
+            return Err(at_limit("waiting_renewals", "too many lease renewals are in progress"));
         }
         self.usage.add(waiter.account, renewal.weight());
         self.next.push((waiter, renewal));
