@@ -12,6 +12,8 @@ WORKDIR /source
 COPY . .
 RUN cargo build --locked --release --bins
 COPY --from=etcd-tools /etcd /etcd
+# The tools run with this stage's libc, which is older than their own. ldd succeeds even if it is too old.
+RUN /etcd/usr/bin/etcdctl version && /etcd/usr/bin/etcdutl version
 RUN deploy/container/assemble-root target/release /etcd/usr/bin /image \
     && install -D -m 644 -t /image/usr/share/doc/etcd-client /etcd/usr/share/doc/etcd-client/copyright \
     && install -D -m 644 -t /image/usr/share/doc/kvstore LICENSE-APACHE LICENSE-MIT \
