@@ -85,8 +85,10 @@ impl LeaseKeeper {
         let timestamp = clock.read(now, state.cluster_time());
         let before = raft.log().uncommitted_bytes();
         self.renewals.propose(timestamp, raft);
+        // A new leader first applies its inherited entries, which may set the operator's own limit.
         if raft.is_leader()
             && self.limit_raised_in != Some(raft.term())
+            && raft.log().term_at(raft.log().applied()) == Some(raft.term())
             && let Some(command) = limit::raise(state.leases(), timestamp, raft.term())
             && space.has_space_for_all(raft)
             && raft.propose(timestamp, command.to_bytes(), Priority::Normal).is_ok()
