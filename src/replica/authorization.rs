@@ -20,6 +20,7 @@
 
 use kvstore_core::raft::{Priority, ProposeError};
 use kvstore_core::time::Instant;
+use kvstore_core::types::LeaseId;
 use kvstore_core::types::account::Account;
 use kvstore_protocol::client::properties::{Flag, Subject, Timing};
 use kvstore_protocol::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
@@ -126,9 +127,13 @@ impl Replica {
         Ok(self.state.authorize(author, body)?)
     }
 
-    /// Returns for each lease of `batch` whether its user may renew it, and notes the tokens that
-    /// are used. `sender` is the user of the request.
-    pub(super) fn authorize_renewals(&mut self, sender: &Author, batch: &LeaseBatch) -> Vec<bool> {
+    /// Returns the leases of `batch`, with `None` for each that its user may not renew. Also notes
+    /// the tokens that are used. `sender` is the user of the request.
+    pub(super) fn authorize_renewals(
+        &mut self,
+        sender: &Author,
+        batch: &LeaseBatch,
+    ) -> Vec<Option<LeaseId>> {
         let mut permitted = Vec::new();
         for group in &batch.groups {
             let author = group.proof.as_ref().map_or_else(|| sender.clone(), author_of);
@@ -137,8 +142,8 @@ impl Replica {
             {
                 self.user_upkeep.on_token_used(token);
             }
-            let renewals = group.ids.iter().map(|&id| RequestBody::RenewLease { id });
-            permitted.extend(renewals.map(|body| self.state.authorize(&author, &body).is_ok()));
+            let may_renew = |id| self.state.authorize(&author, &RequestBody::RenewLease { id });
+            permitted.extend(group.ids.iter().map(|&id| may_renew(id).ok().map(|()| id)));
         }
         permitted
     }

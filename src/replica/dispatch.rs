@@ -140,23 +140,12 @@ impl Replica {
                 let page = self.state.range_counted(&range, max_bytes, work_bytes);
                 self.page_response(now, &range, page)
             }
-            R::ResultPage { range, .. } => {
-                let page = self.state.retained_range(&range, max_bytes, work_bytes);
-                if page.is_ok() {
-                    self.hold_revision_of(now, &range);
-                }
-                self.page_response(now, &range, page)
-            }
+            R::ResultPage { range, .. } => self.result_page(now, &range, max_bytes, work_bytes),
             R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
             R::Watch { keys, from, previous, credit, resumed } => {
                 let watch =
                     NewWatch { keys, author: pending.author, from, previous, credit, resumed };
-                self.watches.start(waiter, watch, self.state.changes())?;
-                // A local watch does not show that this node still receives commits.
-                if pending.local_after.is_none() {
-                    self.watches.leader_check.on_read_served();
-                }
-                ResponseBody::WatchCreated { oldest: self.state.oldest_revision() }
+                self.start_watch(waiter, watch, pending.local_after.is_some())?
             }
             R::WatchCredit { watch, bytes } => {
                 self.watches.add_credit(waiter.client, watch, bytes);
@@ -169,13 +158,11 @@ impl Replica {
             R::WatchProgress => return self.on_watch_progress(waiter),
             R::RenewLease { id } => return self.on_renewal(now, pending, Renewal::Single(id)),
             R::RenewLeases(ref batch) => {
-                let permitted = self.authorize_renewals(&pending.author, batch);
-                if permitted.contains(&true) {
-                    let ids = batch.ids().zip(permitted).map(|(id, may)| may.then_some(id));
-                    let renewal = Renewal::Batch(ids.collect());
-                    return self.on_renewal(now, pending, renewal);
+                let ids = self.authorize_renewals(&pending.author, batch);
+                if ids.iter().any(Option::is_some) {
+                    return self.on_renewal(now, pending, Renewal::Batch(ids));
                 }
-                ResponseBody::LeasesRenewed(vec![RenewalResult::Skipped; permitted.len()])
+                ResponseBody::LeasesRenewed(vec![RenewalResult::Skipped; ids.len()])
             }
             R::LeaseInfo { id, ref keys_from } => {
                 let time = self.cluster_time(now);
@@ -219,6 +206,37 @@ impl Replica {
             }
         };
         self.respond_within(waiter, body, max_bytes, work_bytes)
+    }
+
+    /// Returns a further page of a large result, and retains the changes that the next one needs.
+    fn result_page(
+        &mut self,
+        now: Instant,
+        range: &Range,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> ResponseBody {
+        let page = self.state.retained_range(range, max_bytes, work_bytes);
+        if page.is_ok() {
+            self.hold_revision_of(now, range);
+        }
+        self.page_response(now, range, page)
+    }
+
+    /// Starts `watch`, and returns its first response. `is_local` says that its request did not
+    /// need the leader.
+    fn start_watch(
+        &mut self,
+        waiter: Waiter,
+        watch: NewWatch,
+        is_local: bool,
+    ) -> RequestResult<ResponseBody> {
+        self.watches.start(waiter, watch, self.state.changes())?;
+        // A local watch does not show that this node still receives commits.
+        if !is_local {
+            self.watches.leader_check.on_read_served();
+        }
+        Ok(ResponseBody::WatchCreated { oldest: self.state.oldest_revision() })
     }
 
     /// Sends `body` unless its payload exceeds `max_bytes`, and adds its size to `work_bytes`.
