@@ -25,6 +25,10 @@ const SHARED_RENEWALS: usize = MAX_RENEWAL_REQUESTS * LeaseBatch::MAX_LEASES;
 /// The number of renewals that a stream may have unanswered or unread, whatever other callers do.
 const RESERVED_RENEWALS: usize = 128;
 
+/// A place in the queue: the number of unanswered renewals that the stream's connection had, and
+/// then the order of arrival. A connection with few renewals thus overtakes a flood.
+type Ticket = (usize, u64);
+
 /// A renewal whose response has not been sent.
 struct Renewal {
     id: LeaseId,
@@ -45,7 +49,7 @@ struct Stream {
     /// The renewals that a batch has skipped. Each waits for a request of its own.
     skipped: VecDeque<usize>,
     /// The stream's place in the queue, and the time by which its turn must come.
-    ticket: Option<(u64, Instant)>,
+    ticket: Option<(Ticket, Instant)>,
     /// The number of responses sent since the stream last had capacity. A few are sent regardless,
     /// because another caller may be the reason why it has none.
     unread: usize,
@@ -87,7 +91,7 @@ pub(super) struct KeepAlives {
     quota: Quota,
     streams: BTreeMap<CallKey, Stream>,
     unanswered: Holdings,
-    queue: BTreeMap<u64, CallKey>,
+    queue: BTreeMap<Ticket, CallKey>,
     last_ticket: u64,
     running: BTreeMap<RequestId, Running>,
 }
@@ -155,13 +159,14 @@ impl KeepAlives {
         self.streams.insert(key, stream);
     }
 
-    /// Queues the stream behind all others, if it has a waiting renewal and is not queued yet.
+    /// Queues the stream, if it has a waiting renewal and is not queued yet.
     fn enqueue(&mut self, key: CallKey, now: Instant) {
         let stream = self.streams.get_mut(&key).expect("the stream is open");
         if stream.ticket.is_none() && (stream.next < stream.end() || !stream.skipped.is_empty()) {
             self.last_ticket += 1;
-            stream.ticket = Some((self.last_ticket, now + DEFAULT_TIMEOUT));
-            self.queue.insert(self.last_ticket, key);
+            let ticket = (self.unanswered.held_by(stream.head.caller), self.last_ticket);
+            stream.ticket = Some((ticket, now + DEFAULT_TIMEOUT));
+            self.queue.insert(ticket, key);
         }
     }
 

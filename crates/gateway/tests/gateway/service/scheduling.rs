@@ -33,6 +33,8 @@ use crate::harness::{Gateway, MEMORY_BYTES};
 #[derive(Default)]
 struct Callers {
     responses: BTreeMap<CallKey, Vec<Response>>,
+    /// The call of each response, in the order in which they were sent.
+    responded: Vec<CallKey>,
     /// The calls that have ended, in that order.
     ended: Vec<(CallKey, Result<(), Status>)>,
     /// How many more times a call is said to have capacity. Other calls always have it.
@@ -52,6 +54,7 @@ struct Callers {
 
 impl Output for Callers {
     fn send(&mut self, call: CallKey, response: Response) {
+        self.responded.push(call);
         self.responses.entry(call).or_default().push(response);
     }
 
@@ -700,7 +703,7 @@ fn renewal_overtakes_the_streams_of_another_connection() -> Result<()> {
     fixture.connection = 1;
     let stream = fixture.call(LeaseKeepAliveRequest { id: 1 });
     fixture.run_until(|fixture| fixture.callers.responses.contains_key(&stream))?;
-    let renewed = fixture.callers.responses.len();
+    let renewed = fixture.callers.responded.iter().take_while(|call| **call != stream).count();
     assert!(renewed <= 512, "{renewed} streams were served first");
     fixture.run_until(|fixture| fixture.callers.responses.len() == 2_001)
 }
