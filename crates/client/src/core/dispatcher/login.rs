@@ -21,6 +21,11 @@ use crate::core::error::Error;
 /// After each wrong password in a row, the next login starts this much later. Lease renewals would
 /// otherwise repeat it many times per second.
 const FAILURE_PAUSE: Duration = Duration::from_millis(500);
+/// The number of failures from which the pause no longer grows.
+const MAX_FAILURES: u32 = 20;
+/// The shortest timeout of a login. It needs bcrypt and a write, so the timeout of a read may never
+/// be enough for it.
+const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The client's credentials, and the state of its login.
 ///
@@ -102,12 +107,11 @@ impl Dispatcher {
                     token: token.clone(),
                     caller: Caller::NONE,
                 };
-                // A call with the default timeout must still have time for its login.
-                let pause = (FAILURE_PAUSE * login.failures).min(DEFAULT_TIMEOUT / 2);
-                let start = now.max(login.last_start + pause);
+                let start = now.max(login.last_start + FAILURE_PAUSE * login.failures);
                 login.last_start = start;
-                // A login needs a commit, for which the timeout of a read may never be enough.
-                let call = self.begin(now, start + DEFAULT_TIMEOUT, body);
+                // A login whose response is lost must not hold up the calls that follow this one.
+                let timeout = pending.deadline.since(now).clamp(MIN_TIMEOUT, DEFAULT_TIMEOUT);
+                let call = self.begin(now, start + timeout, body);
                 self.calls.wake(call, |login| login.pause_until = Some(start));
                 self.login.running = Some((call, token));
             }
@@ -135,7 +139,7 @@ impl Dispatcher {
         };
         let error = error.filter(is_final);
         if error.is_some() {
-            self.login.failures = self.login.failures.saturating_add(1);
+            self.login.failures = MAX_FAILURES.min(self.login.failures + 1);
         }
         for call in std::mem::take(&mut self.login.waiting) {
             let Some(mut pending) = self.calls.take(call) else { continue };
