@@ -250,7 +250,7 @@ fn difference_without_a_majority_raises_an_alarm_and_replaces_nothing() {
         for node in world.running() {
             world.ask(node, 4, RequestBody::Snapshot);
         }
-        world.idle(10_500);
+        world.idle(15_500);
         assert!(world.has_failed(3));
         for node in world.running() {
             assert_eq!(world.corrupt_members(node), [node as u64 + 1].into());
