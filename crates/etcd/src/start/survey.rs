@@ -102,9 +102,8 @@ impl Surveyor {
         addresses.extend(report.note.history.left_out.iter().chain(yielded_to).cloned());
         // The log of a larger cluster lists every address that matters, unless it is old. That may
         // be why a running member has no links to a majority.
-        let voters = report.voters().len();
-        if voters <= 1
-            || report.note.is_running && 2 * (linked.len() + 1) <= voters
+        if report.voters().len() <= 1
+            || report.note.is_running && !local.is_linked_to_majority()
             || report.is_copy()
             || report.note.is_forcing
             || yielded_to.is_some()

@@ -60,6 +60,17 @@ impl Local {
             && self.defect.is_none()
             && self.plan.as_ref().is_none_or(Plan::is_empty)
     }
+
+    /// Returns whether this member and the members to which it has links include a majority of the
+    /// voters in its log.
+    pub(super) fn is_linked_to_majority(&self) -> bool {
+        let voters = self.report.voters();
+        let is_reached = |record: &&MemberRecord| {
+            record.id == self.report.id() || self.linked.contains(&record.address)
+        };
+        let reached = self.report.records().iter().filter(is_reached);
+        2 * reached.filter(|record| voters.contains(&record.id)).count() > voters.len()
+    }
 }
 
 /// What a member does next.

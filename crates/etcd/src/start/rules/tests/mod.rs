@@ -204,6 +204,18 @@ fn discarded_members_yield_even_if_they_serve_and_a_copy_only_exits() {
 }
 
 #[test]
+fn only_links_to_voters_count_towards_a_majority() {
+    let learner = MemberRecord { role: MemberRole::Joining, ..voter(4) };
+    let reports = cluster(1, &[voter(1), voter(2), voter(3), learner]);
+    let has_majority = |member: usize, linked: &[u64]| {
+        let linked = linked.iter().copied().map(address).collect();
+        Local { linked, ..local(&reports[member - 1]) }.is_linked_to_majority()
+    };
+    assert!(has_majority(1, &[2]) && !has_majority(1, &[4]));
+    assert!(has_majority(4, &[1, 2]) && !has_majority(4, &[1]));
+}
+
+#[test]
 fn claim_to_be_forced_needs_the_key_and_the_address_of_one_member() {
     let [m1, m2, _] = three([5; 3]);
     let script = Report { key: Some(key(9)), ..forced(3) };
