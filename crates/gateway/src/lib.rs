@@ -14,6 +14,7 @@
 pub mod api;
 pub mod call;
 pub mod config;
+mod queue;
 pub mod server;
 pub mod service;
 pub mod shares;

@@ -54,8 +54,6 @@ pub(super) struct Call {
     pub(super) is_paused: bool,
     /// Whether the service waits for `Input::Writable`.
     pub(super) awaits_capacity: bool,
-    /// The call's key in the connection's `stalled` queue, if it is there.
-    pub(super) stalled_key: Option<u64>,
 }
 
 impl Call {
@@ -77,7 +75,6 @@ impl Call {
             in_flight_bytes: 0,
             is_paused: false,
             awaits_capacity: false,
-            stalled_key: None,
         }
     }
 

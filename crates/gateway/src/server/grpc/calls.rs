@@ -19,6 +19,7 @@ use super::pipe::{CallSignal, ConnectionSignal, CountedBuffer};
 use super::reply::Reply;
 use crate::api::{Code, Method, Request, Status};
 use crate::call::{CallHead, Input};
+use crate::queue::Queue;
 use crate::server::json::SLOT_RETRY_INTERVAL;
 use crate::server::limits::{
     self, CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, PROGRESS_BYTES, READING_TIME, STALL_TIMEOUT,
@@ -55,8 +56,8 @@ pub(super) struct Calls {
     cancelled: Vec<u64>,
     /// The unary calls whose large request may not arrive yet.
     uploads: BTreeSet<u64>,
-    /// The calls that wait for the congestion to end, by increasing keys.
-    stalled: BTreeMap<u64, u64>,
+    /// The calls that wait for the congestion to end.
+    stalled: Queue<u64>,
     request_bytes: usize,
     upload_bytes: usize,
     /// The unsent bytes that wait for the windows of their own streams, as far as that is known.
@@ -83,7 +84,7 @@ impl Calls {
             ready: VecDeque::new(),
             cancelled: Vec::new(),
             uploads: BTreeSet::new(),
-            stalled: BTreeMap::new(),
+            stalled: Queue::default(),
             request_bytes: 0,
             upload_bytes: 0,
             unread_bytes: 0,
@@ -211,8 +212,8 @@ impl Calls {
         } else if self.is_congested() {
             None
         } else {
-            let (_, number) = self.stalled.pop_first()?;
-            self.call(number).stalled_key = None;
+            let number = self.stalled.front()?;
+            self.stalled.remove(number);
             Some(number)
         }
     }
@@ -370,7 +371,6 @@ impl Calls {
     /// Returns whether an open call may send more. If not, it is polled again once it may.
     fn check_capacity(&mut self, number: u64) -> bool {
         let is_congested = self.is_congested();
-        let key = self.stalled.last_key_value().map_or(0, |(last, _)| last + 1);
         let call = self.call(number);
         if !call.reply.signal.has_capacity() {
             return false;
@@ -379,10 +379,7 @@ impl Calls {
         if !is_congested || call.method == Method::LeaseKeepAlive {
             return true;
         }
-        if call.stalled_key.is_none() {
-            call.stalled_key = Some(key);
-            self.stalled.insert(key, number);
-        }
+        self.stalled.push_back(number);
         false
     }
 
@@ -429,9 +426,7 @@ impl Calls {
         self.request_bytes -= call.request_bytes();
         self.upload_bytes -= call.upload_bytes;
         self.uploads.remove(&number);
-        if let Some(key) = call.stalled_key {
-            self.stalled.remove(&key);
-        }
+        self.stalled.remove(number);
         debug_assert!(
             !self.open.is_empty() || self.request_bytes + self.upload_bytes == 0,
             "bytes are counted for calls that have ended"

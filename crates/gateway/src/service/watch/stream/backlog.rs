@@ -4,8 +4,8 @@
 use kvstore_client::nonblocking::WatchId;
 use kvstore_client::{Error, EventKind, StoreError};
 
-use super::queue::Queue;
 use super::{Context, Progress, Source, Stream, Watch};
+use crate::queue::Queue;
 use crate::service::watch::events::Batch;
 
 /// The most bytes of changes that one stream leaves in the driver, counted like credit.
@@ -27,7 +27,7 @@ const SMALL_BYTES: u64 = 16 << 10;
 #[derive(Default)]
 pub(super) struct Backlog {
     /// The watches whose changes wait for the transport, longest waiting first.
-    pub(super) waiting: Queue,
+    pub(super) waiting: Queue<i64>,
     pub(super) bytes: u64,
 }
 

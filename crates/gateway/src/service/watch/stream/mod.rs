@@ -11,7 +11,6 @@
 
 mod backlog;
 mod progress;
-mod queue;
 mod requests;
 mod suspended;
 

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use kvstore_client::Revision;
 
-use super::queue::Queue;
 use super::{Context, Source, Stream, Watch};
 use crate::call::SharedEvents;
+use crate::queue::Queue;
 use crate::service::watch::events::shared_responses;
 use crate::shares::Limit;
 
@@ -23,11 +23,11 @@ const MAX_REOPENING: usize = 16;
 #[derive(Default)]
 pub(super) struct Suspended {
     /// The watches whose next revision is large, longest suspended first.
-    pub(super) awaiting_large: Queue,
+    pub(super) awaiting_large: Queue<i64>,
     /// Whether the stream is in a queue of the large revisions.
     pub(super) is_queued: bool,
     /// The watches that wait only for the caller to read, longest suspended first.
-    pub(super) ready: Queue,
+    pub(super) ready: Queue<i64>,
     /// The watches that have been opened again, and that no node has created yet.
     pub(super) reopening: BTreeSet<i64>,
 }
