@@ -9,6 +9,7 @@ use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, message};
 use serde::Serialize;
 
+use super::json::response::to_json;
 use super::limits::{CALL_UNSENT_BYTES, CONNECTION_UNSENT_BYTES};
 use crate::api::{
     DeleteRangeResponse, Event, KeyValue, PutResponse, RangeResponse, Response, TxnResponse,
@@ -272,11 +273,11 @@ fn payload_bytes_of(pair: &KeyValue) -> usize {
 /// Returns the length of the JSON form of `event`, without encoding its values.
 pub(super) fn event_len(mut event: Event) -> usize {
     let pairs = [&mut event.kv, &mut event.prev_kv].into_iter().flatten();
-    pairs.map(shorten_value).sum::<usize>() + encoded_json_len(&event)
+    pairs.map(shorten_value).sum::<usize>() + to_json(&event).len()
 }
 
 fn pair_len(mut pair: KeyValue) -> usize {
-    shorten_value(&mut pair) + encoded_json_len(&pair)
+    shorten_value(&mut pair) + to_json(&pair).len()
 }
 
 /// Shortens the value of `pair`, and returns the number of characters that its JSON form has lost.
@@ -286,8 +287,4 @@ fn shorten_value(pair: &mut KeyValue) -> usize {
     let omitted = 4 * pair.value.len().div_ceil(3).saturating_sub(1);
     pair.value.truncate(3);
     omitted
-}
-
-fn encoded_json_len(message: &impl Serialize) -> usize {
-    serde_json::to_vec(message).expect("a message always serializes").len()
 }

@@ -1,6 +1,6 @@
 //! One call on an HTTP/2 stream, in gRPC or in JSON.
 
-use std::mem::{swap, take};
+use std::mem::take;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -45,7 +45,8 @@ pub(super) struct Call {
     /// While the gateway waits for the rest of a request, the time of its last progress and the
     /// size of `inbox` at that time.
     pub(super) arriving: Option<(Instant, usize)>,
-    /// Whether the call's large request has had its turn to arrive.
+    /// Whether the call's large request has had its turn to arrive. It stays set if a request that
+    /// stalls loses its `upload_bytes`, so that the request can still be completed.
     pub(super) may_upload: bool,
     /// The call's share of the connection's upload limit, in bytes.
     pub(super) upload_bytes: usize,
@@ -169,14 +170,11 @@ impl Call {
             return Err(routes::too_large(self.inbox.len() as u64, max_bytes));
         }
         let splitter = self.splitter.as_mut().expect("the call is in JSON");
-        swap(&mut splitter.content, &mut self.inbox);
-        let request = match (self.method.is_streaming(), &self.body) {
-            (true, _) => splitter.next_request(self.method),
-            (false, None) => splitter.only_request(self.method).map(Some),
+        match (self.method.is_streaming(), &self.body) {
+            (true, _) => splitter.next_request(&mut self.inbox, self.method),
+            (false, None) => splitter.only_request(&mut self.inbox, self.method).map(Some),
             (false, Some(_)) => Ok(None),
-        };
-        swap(&mut splitter.content, &mut self.inbox);
-        request
+        }
     }
 
     /// Returns the error for a request direction that has ended in the middle of a request.

@@ -49,6 +49,8 @@ struct Exchange {
     /// has an unrelated `Rc`.
     slot: Option<Rc<()>>,
     body: Body,
+    /// The part of the body that has arrived and has not been decoded.
+    content: BytesMut,
     splitter: Splitter,
     responder: Responder,
     /// Whether everything that the caller will send has been passed on.
@@ -150,6 +152,7 @@ impl JsonProtocol {
             timer: call.as_ref().map(|call| self.shared.metrics.begin(call.method, call.deadline)),
             slot: None,
             body: head.body,
+            content: BytesMut::new(),
             splitter: Splitter::default(),
             responder: head.responder,
             is_delivered: false,
@@ -198,16 +201,16 @@ impl JsonProtocol {
         {
             let number = exchange.number;
             let input = exchange.next_stream_input(method, &mut self.input)?;
-            if input.is_some() || exchange.splitter.content.is_empty() {
+            if input.is_some() || exchange.content.is_empty() {
                 self.deadline = Instant::MAX;
             } else {
                 self.await_rest(now)?;
             }
             return Ok(input.map(|input| Event::Call(number, input)));
         }
-        let steps = exchange.splitter.content.len() / PROGRESS_BYTES;
+        let steps = exchange.content.len() / PROGRESS_BYTES;
         if !exchange.read_whole_body(&mut self.input, self.shared.request_limit)? {
-            if exchange.splitter.content.len() / PROGRESS_BYTES > steps {
+            if exchange.content.len() / PROGRESS_BYTES > steps {
                 self.deadline = Instant::MAX;
             }
             return self.await_rest(now).map(|()| None);
@@ -305,7 +308,7 @@ impl Exchange {
     }
 
     fn read_body(&mut self, input: &mut BytesMut) -> Result<(), Status> {
-        let result = self.body.decode(input, &mut self.splitter.content);
+        let result = self.body.decode(input, &mut self.content);
         if input.is_empty() {
             *input = BytesMut::new();
         }
@@ -321,7 +324,7 @@ impl Exchange {
         self.read_body(input)?;
         let announced =
             if let Body::Length(left) | Body::Chunk(left) = self.body { left } else { 0 };
-        let length = announced.saturating_add(self.splitter.content.len() as u64);
+        let length = announced.saturating_add(self.content.len() as u64);
         let limit = match self.target {
             Target::Call(method) => max_body_bytes(method, limit),
             _ => MAX_HEAD_BYTES,
@@ -333,8 +336,10 @@ impl Exchange {
     }
 
     fn unary_input(&mut self, method: Method) -> Result<Input, Status> {
-        self.in_flight_bytes = self.splitter.content.len();
-        std::mem::take(&mut self.splitter).only_request(method).map(Input::Request)
+        self.in_flight_bytes = self.content.len();
+        self.splitter
+            .only_request(&mut std::mem::take(&mut self.content), method)
+            .map(Input::Request)
     }
 
     fn next_stream_input(
@@ -343,20 +348,16 @@ impl Exchange {
         input: &mut BytesMut,
     ) -> Result<Option<Input>, Status> {
         // The body is read only when no complete request is left, which limits the content.
-        let mut request = self.splitter.next_request(method)?;
+        let mut request = self.splitter.next_request(&mut self.content, method)?;
         if request.is_none() {
             self.read_body(input)?;
-            request = self.splitter.next_request(method)?;
+            request = self.splitter.next_request(&mut self.content, method)?;
         }
         if request.is_some() || self.body != Body::Complete {
             return Ok(request.map(Input::Request));
         }
         self.is_delivered = true;
-        if self.splitter.content.is_empty() {
-            Ok(Some(Input::RequestsEnded))
-        } else {
-            Err(truncated())
-        }
+        if self.content.is_empty() { Ok(Some(Input::RequestsEnded)) } else { Err(truncated()) }
     }
 }
 
@@ -595,7 +596,7 @@ impl Protocol for JsonProtocol {
 
     fn held_bytes(&self) -> usize {
         let held = |exchange: &Exchange| {
-            CALL_OVERHEAD_BYTES + exchange.splitter.content.len() + exchange.in_flight_bytes
+            CALL_OVERHEAD_BYTES + exchange.content.len() + exchange.in_flight_bytes
         };
         let pieces = self.rest.iter().map(|(_, pieces)| pieces).chain(&self.revision);
         let rest: usize = pieces.map(|pieces| pieces.held_bytes()).sum();

@@ -103,7 +103,7 @@ pub(in crate::server) fn failure(Status { code, message }: &Status) -> HttpRespo
     )
 }
 
-fn to_json(message: &impl Serialize) -> Vec<u8> {
+pub(in crate::server) fn to_json(message: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(message).expect("messages have no maps, so they always serialize")
 }
 

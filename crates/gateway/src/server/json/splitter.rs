@@ -8,11 +8,12 @@ use crate::server::routes;
 
 /// Finds the end of each object in a body that arrives in pieces. It looks at each byte once, and
 /// checks an object's size before anything is allocated for its contents.
+///
+/// Its owner keeps the *content*: the part of the body that has not been decoded. Between two
+/// calls, the owner may only append to it.
 #[derive(Default)]
 pub(in crate::server) struct Splitter {
-    /// The content of the body that has not been decoded.
-    pub(in crate::server) content: BytesMut,
-    /// The length of the prefix of `content` that the remaining fields describe.
+    /// The length of the prefix of the content that the remaining fields describe.
     scanned: usize,
     depth: usize,
     elements: usize,
@@ -25,11 +26,12 @@ impl Splitter {
     /// empty unless a request has begun.
     pub(in crate::server) fn next_request(
         &mut self,
+        content: &mut BytesMut,
         method: Method,
     ) -> Result<Option<Request>, Status> {
         if self.scanned == 0 {
-            self.content.advance(self.content.len() - self.content.trim_ascii_start().len());
-            if let Some(first) = self.content.first().filter(|first| **first != b'{') {
+            content.advance(content.len() - content.trim_ascii_start().len());
+            if let Some(first) = content.first().filter(|first| **first != b'{') {
                 let message = format!(
                     "invalid character '{}' looking for a JSON object",
                     first.escape_ascii()
@@ -37,7 +39,7 @@ impl Splitter {
                 return Err(Status::new(Code::INVALID_ARGUMENT, message));
             }
         }
-        let is_complete = self.scan();
+        let is_complete = self.scan(content);
         // The body of any other call has been checked as a whole.
         if method.is_streaming() && self.scanned > MAX_STREAM_MESSAGE_BYTES {
             return Err(routes::too_large(self.scanned as u64, MAX_STREAM_MESSAGE_BYTES));
@@ -49,13 +51,13 @@ impl Splitter {
                 Status::REQUEST_TOO_LARGE
             });
         }
-        if self.content.is_empty() {
-            self.content = BytesMut::new(); // An idle watch keeps no buffer.
+        if content.is_empty() {
+            *content = BytesMut::new(); // An idle watch keeps no buffer.
         }
         if !is_complete {
             return Ok(None);
         }
-        let object = self.content.split_to(self.scanned);
+        let object = content.split_to(self.scanned);
         self.scanned = 0;
         self.elements = 0;
         decode(method, &object).map(Some)
@@ -63,18 +65,22 @@ impl Splitter {
 
     /// Decodes the complete body of a unary call. As in etcd, an empty one means `{}`, and text
     /// after the object is ignored.
-    pub(in crate::server) fn only_request(&mut self, method: Method) -> Result<Request, Status> {
-        match self.next_request(method)? {
+    pub(in crate::server) fn only_request(
+        &mut self,
+        content: &mut BytesMut,
+        method: Method,
+    ) -> Result<Request, Status> {
+        match self.next_request(content, method)? {
             Some(request) => Ok(request),
-            None if self.content.is_empty() => decode(method, b"{}"),
+            None if content.is_empty() => decode(method, b"{}"),
             None => Err(super::truncated()),
         }
     }
 
     /// Scans to the end of the object or of the content, and returns whether the object is
     /// complete.
-    fn scan(&mut self) -> bool {
-        for byte in &self.content[self.scanned..] {
+    fn scan(&mut self, content: &[u8]) -> bool {
+        for byte in &content[self.scanned..] {
             self.scanned += 1;
             match byte {
                 _ if self.is_escaped => self.is_escaped = false,
