@@ -5,5 +5,6 @@
 
 pub use crate::blocking::{Admin, ExportChunk};
 pub use crate::core::dispatcher;
+pub use crate::core::leases::{MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
 pub use crate::driver::connection;
 pub use crate::operations::NodeView;

@@ -16,6 +16,7 @@ use clap::ValueEnum;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Usage};
 use kvstore_process::{Exposition, RateLimitedLog};
+use kvstore_protocol::client::KEY_BYTES_PER_WATCH;
 
 use crate::api::{Code, Status};
 
@@ -27,8 +28,6 @@ const MIN_MEMORY_BYTES: usize = 768 << 20;
 const MEMORY_BYTES_PER_CALL: usize = 96 << 10;
 /// The number of calls that every gateway allows, however little memory it has.
 const MIN_CALLS: usize = 16_384;
-/// The average size of the keys of one watch that [`Limit::WatchKeyBytes`] allows, as on a node.
-const KEY_BYTES_PER_WATCH: usize = 256;
 
 /// A limit that all callers share. Its name in `--limit` is that of the variant, in lower case with
 /// hyphens.

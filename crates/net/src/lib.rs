@@ -49,6 +49,12 @@ pub use tcp::{
     reserve_descriptors,
 };
 
+/// The most connections that an event loop accepts from one listener in one turn.
+pub const ACCEPTS_PER_TURN: usize = 64;
+/// How long an event loop stops accepting connections after the process has run out of file
+/// descriptors or memory for one.
+pub const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
 // A mio token must be able to hold a whole 64-bit connection id.
 const _: () = assert!(usize::BITS >= 64);
 

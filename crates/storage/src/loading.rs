@@ -14,8 +14,8 @@ use super::jobs::JobWork;
 use super::snapshot_file::{SnapshotCheck, snapshot_name};
 use super::{RecoveredSnapshot, Storage, WriteResult, salvage, wal};
 
-/// The number of bytes to read at a time.
-const SLICE_BYTES: u64 = 256 << 10;
+/// The number of bytes of a snapshot file to read at a time.
+pub(super) const SLICE_BYTES: u64 = 256 << 10;
 
 /// The verified slices of a serialized state, or the reason why the next one cannot be read.
 type Slices<'a> = &'a mut dyn Iterator<Item = Result<Bytes, String>>;

@@ -23,7 +23,7 @@ mod outbox;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::raft::Config;
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::Instant;
 use kvstore_core::types::BootNumber;
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::entry::Member;
@@ -34,10 +34,6 @@ use outbox::Outbox;
 use super::QueueLimit;
 use super::requests::PendingRequest;
 use super::transport::{ClientConnection, Responses, Transport, Waiter, at_limit};
-
-/// How long a follower awaits the leader's response. The client has sent other attempts long before
-/// that.
-const RESPONSE_TIMEOUT: Duration = Config::SLOWEST_COMMIT;
 
 /// A request that this node has relayed.
 struct Sent {
@@ -108,7 +104,9 @@ impl Relay {
         }
         self.usage.add(waiter.account, weight);
         self.of_clients.insert((waiter.client, id));
-        self.sent.insert(id, Sent { waiter, leader, expires_at: now + RESPONSE_TIMEOUT, weight });
+        // The client has sent other attempts long before this one expires.
+        let expires_at = now + Config::SLOWEST_COMMIT;
+        self.sent.insert(id, Sent { waiter, leader, expires_at, weight });
         Ok(())
     }
 

@@ -68,7 +68,9 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_core::types::account::Usage;
 use kvstore_protocol::client::users::{Author, TokenId};
-use kvstore_protocol::client::{KeyRange, RequestError, RequestResult, ResponseBody, StoreError};
+use kvstore_protocol::client::{
+    KEY_BYTES_PER_WATCH, KeyRange, RequestError, RequestResult, ResponseBody, StoreError,
+};
 use kvstore_store::{History, Span, StateMachine, check_not_empty};
 use leader_check::LeaderCheck;
 use output::{Output, STEP_WORK};
@@ -77,9 +79,6 @@ use subscriber::{Ending, Subscriber};
 
 use super::transport::{ClientConnection, Header, Transport, Waiter, at_limit};
 
-/// The keys that delimit the watched ranges may take this many bytes for each watch that the node
-/// allows.
-const KEY_BYTES_PER_WATCH: usize = 256;
 /// The interval between a connection's progress notices.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
 /// The work that one call to `deliver` spends on newly woken watches, and again on watches that are

@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::MAX_MEMBERS;
+use kvstore_net::ACCEPTS_PER_TURN;
 use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::DialBack;
 
@@ -40,9 +41,6 @@ const MAX_CLAIMS: u64 = DialBack::MAX_DIALS as u64;
 const MAX_HTTP: u64 = 64;
 /// The maximum number of viewers (HTTP connections that receive the event stream).
 const MAX_VIEWERS: u64 = 16;
-
-/// The maximum number of connections accepted in one turn of the event loop.
-const ACCEPTS_PER_TURN: usize = 64;
 
 /// A client connection is closed if it has more than this many bytes of unsent output. That allows
 /// the largest response and the largest event of a watch, each behind the output at which further

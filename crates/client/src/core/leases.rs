@@ -17,13 +17,13 @@ use super::error::{Error, Rejection, Result};
 
 /// A lease is renewed this many times per TTL, so that one renewal can fail or be late without
 /// harm.
-const RENEWALS_PER_TTL: u32 = 3;
+pub const RENEWALS_PER_TTL: u32 = 3;
 /// A lease's deadline is early by the TTL divided by this number, in case the local clock runs
 /// slower than the leader's.
 const CLOCK_MARGIN_DIVISOR: u32 = 20;
 /// The minimum time between two renewals of one lease, so that an immediate error causes no busy
 /// loop.
-const MIN_INTERVAL: Duration = Duration::from_millis(50);
+pub const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most requests with renewals that a client has in progress. Further renewals wait, and then
 /// share a batch. A node reads only a limited number of requests ahead on one connection, so this
 /// leaves capacity for other calls. It also limits the number of calls that retry during an outage.
@@ -194,7 +194,7 @@ impl Leases {
                 Duration::ZERO
             }
         };
-        lease.next_renewal = began + interval.max(MIN_INTERVAL);
+        lease.next_renewal = began + interval.max(MIN_RENEWAL_INTERVAL);
         self.due.insert((lease.next_renewal, call));
         self.updated.insert(call);
     }

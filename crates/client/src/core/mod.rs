@@ -14,7 +14,7 @@ mod ephemeral_sessions;
 mod error;
 mod known_nodes;
 mod last_error;
-mod leases;
+pub(crate) mod leases;
 mod pager;
 mod reply;
 mod send_queue;

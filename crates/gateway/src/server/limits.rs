@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
+use kvstore_protocol::client::MAX_TXN_ITEMS;
 
 /// The limit on the request of a unary call. It follows from this limit on the keys and values of a
 /// write, in bytes.
@@ -73,11 +74,9 @@ pub const MAX_HEADER_BLOCK_BYTES: usize = 4 * MAX_HEAD_BYTES;
 /// The largest request of a streaming call or a health check, in bytes. It can hold two keys in
 /// base64.
 pub const MAX_STREAM_MESSAGE_BYTES: usize = 16 << 10;
-/// The most comparisons and operations that are decoded for one transaction, including nested ones.
-/// An empty one takes 2 bytes on the wire, and about 100 in memory.
-pub const MAX_TXN_ELEMENTS: usize = kvstore_protocol::client::MAX_TXN_ITEMS;
-/// The most fields and array elements in one JSON request, for the same reason.
-pub const MAX_JSON_ELEMENTS: usize = 8 * MAX_TXN_ELEMENTS;
+/// The most fields and array elements in one JSON request, which is enough for the largest
+/// transaction. An empty one takes 2 bytes on the wire, and about 100 in memory.
+pub const MAX_JSON_ELEMENTS: usize = 8 * MAX_TXN_ITEMS;
 
 /// The unsent bytes at which a call stops taking requests and events.
 pub const CALL_UNSENT_BYTES: usize = 256 << 10;
@@ -93,9 +92,9 @@ pub const PROGRESS_BYTES: usize = 64 << 10;
 /// The time after its last progress for which a call or a connection counts as *reading*, and for
 /// which a large request keeps its turn to arrive.
 pub const READING_TIME: Duration = Duration::from_secs(5);
-/// The time without progress after which an incomplete request or a large response fails. Such a
-/// response does not count against the memory budget, but against limits that only its end can
-/// free.
+/// The time without progress after which an incomplete request fails. So does a large response, or
+/// a call that waits for its caller to read. Those do not count against the memory budget, but
+/// against limits that only their end can free.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The bytes that an open call counts against the budget, which also limits the total number of
 /// calls.

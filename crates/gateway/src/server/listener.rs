@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
 use anyhow::Context;
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::Instant;
 use kvstore_net::{self as net, ConnectionId, ListenerKind, Port, TcpDriver, TcpSocket};
 use kvstore_process::RateLimitedLog;
 use mio::net::{UnixListener, UnixStream};
@@ -16,13 +16,9 @@ use mio::{Interest, Registry};
 
 use super::limits::MAX_PROBE_CONNECTIONS;
 
-/// The most connections of callers that are accepted on one endpoint in one turn.
-const ACCEPTS_PER_TURN: usize = 64;
-/// The same for `--http`. During a flood, a connection therefore has eight turns before newer ones
-/// evict it.
+/// The most connections that are accepted on `--http` in one turn. During a flood, a connection
+/// therefore has eight turns before newer ones evict it.
 const PROBE_ACCEPTS_PER_TURN: usize = MAX_PROBE_CONNECTIONS / 8;
-/// The pause after the process has run out of file descriptors or memory for a new connection.
-const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// An address on which the gateway listens, and what it serves there.
 #[derive(Clone, Debug)]
@@ -156,7 +152,7 @@ impl Listener {
             return;
         }
         let limit = match self.endpoint.kind {
-            ListenerKind::Main => ACCEPTS_PER_TURN,
+            ListenerKind::Main => net::ACCEPTS_PER_TURN,
             ListenerKind::Http => PROBE_ACCEPTS_PER_TURN,
         };
         for id in ids.take(limit) {
@@ -165,7 +161,7 @@ impl Listener {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.due = Instant::MAX,
                 Err(error) if net::is_exhausted(&error) => {
                     self.log.warn(now, format!("cannot accept callers, will retry: {error}"));
-                    self.due = now + ACCEPT_RETRY;
+                    self.due = now + net::ACCEPT_PAUSE;
                 }
                 Err(error) => log::debug!("cannot accept a connection: {error}"),
             }

@@ -66,9 +66,10 @@ use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
 use crate::shares::{LimitLog, Limits};
 
-/// How often the open calls are checked for a deadline that has passed while they were waiting in
-/// the gateway.
-const EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How often to check the conditions that no event reports: that the deadline of a waiting call has
+/// passed, that there is no leader, that an idle watch has reached a revision, and that a large
+/// revision is unused.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of successive pairs of drivers that get different poll tokens, so that none sees a
 /// late event of another.
 const DRIVER_GENERATIONS: usize = 512;
@@ -250,7 +251,7 @@ impl Service {
             self.locks.advance(&mut self.unary, &mut self.watches, turn);
             self.keep_alives.expire(turn);
             self.snapshots.expire(turn);
-            self.next_expiry = now + EXPIRY_INTERVAL;
+            self.next_expiry = now + CHECK_INTERVAL;
         }
         turn.cluster.start_probes(now);
         if let Some(publication) = &mut self.publication

@@ -24,14 +24,14 @@
 //! until its caller has capacity. If the caller has none when a large result arrives, that is
 //! discarded, and read again later. A write cannot be repeated, so one that can return pairs does
 //! not start until its caller has capacity, and a connection has only as many of them at the nodes
-//! as the memory allows. No call waits for capacity for longer than [`BLOCKED_TIMEOUT`], unless its
+//! as the memory allows. No call waits for capacity for longer than [`STALL_TIMEOUT`], unless its
 //! caller is reading earlier responses.
 //!
 //! # Streamed ranges
 //!
 //! `RangeStream` is a large read that sends each page instead of keeping it. It holds nothing here
 //! while it waits for capacity, so only its caller's deadline limits the wait for its own last page
-//! to be read. A wait for the responses of other calls ends after [`BLOCKED_TIMEOUT`], because the
+//! to be read. A wait for the responses of other calls ends after [`STALL_TIMEOUT`], because the
 //! caller may never read those.
 //!
 //! # Serializable reads
@@ -55,6 +55,7 @@ use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout_status};
 use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input};
+use crate::server::limits::STALL_TIMEOUT;
 use crate::shares::{Limit, Permit, Quota};
 
 /// The most logins at the nodes. Wrong ones can wait there for long, so they must leave most of the
@@ -86,9 +87,6 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long a serializable read waits for a linearizable response before it tries a stale one, and
 /// vice versa.
 const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
-/// How long a call waits for its caller to read, however late its deadline is. Without this, a few
-/// frozen callers could hold all of [`Limit::Calls`] or [`Limit::ResultBytes`] indefinitely.
-const BLOCKED_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The calls that share a [`Lane`].
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -723,7 +721,8 @@ impl Call {
             _ if lacks_leader => Some(Status::NO_LEADER),
             // The driver ends a started request by its deadline, and knows what delayed it.
             Stage::Started(_) => None,
-            Stage::Blocked(since) if since + BLOCKED_TIMEOUT <= now => Some(Status::TIMED_OUT),
+            // However late its deadline is, a frozen caller must not keep its shares indefinitely.
+            Stage::Blocked(since) if since + STALL_TIMEOUT <= now => Some(Status::TIMED_OUT),
             Stage::Blocked(_) if self.handler.is_streamed() => {
                 self.head.is_overdue(now).then_some(Status::TIMED_OUT)
             }

@@ -1,4 +1,4 @@
-//! The limits on transactions and leases.
+//! The limits on transactions, leases and watches.
 
 use kvstore_core::types::LeaseId;
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
@@ -8,6 +8,9 @@ pub const MAX_TXN_DEPTH: usize = 16;
 /// The maximum total number of compares and operations in a transaction, at all levels and in all
 /// branches. It allows 4,096 compares and 4,096 operations in each of the two branches.
 pub const MAX_TXN_ITEMS: usize = 3 * 4096;
+/// The keys that delimit the watched ranges may take this many bytes for each watch that a node or
+/// a gateway allows.
+pub const KEY_BYTES_PER_WATCH: usize = 256;
 /// The shortest TTL of a lease, in milliseconds.
 pub const MIN_LEASE_TTL_MS: u64 = 500;
 /// The longest TTL of a lease, in milliseconds. It equals etcd's limit of 9,000,000,000 seconds.

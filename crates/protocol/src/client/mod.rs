@@ -33,8 +33,8 @@ pub use command::{
 pub use export::{ETCD_CHECKSUM_BYTES, ExportId, ExportStep};
 pub use lease_batch::{LeaseBatch, LeaseGroup, RenewalResult};
 pub use limits::{
-    DEFAULT_MAX_LEASES, MAX_LEASE_TTL_MS, MAX_LISTED_LEASES, MAX_TXN_DEPTH, MAX_TXN_ITEMS,
-    MIN_LEASE_TTL_MS,
+    DEFAULT_MAX_LEASES, KEY_BYTES_PER_WATCH, MAX_LEASE_TTL_MS, MAX_LISTED_LEASES, MAX_TXN_DEPTH,
+    MAX_TXN_ITEMS, MIN_LEASE_TTL_MS,
 };
 pub use members::{MemberChange, MemberInfo, MemberList, Roster, SeenMembers};
 pub use move_record::MoveRecord;

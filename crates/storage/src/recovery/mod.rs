@@ -31,6 +31,7 @@ use self::entries::ReplayedEntries;
 use super::disk::{self, Disk, FileHandle};
 use super::draft::UNFINISHED_SNAPSHOT;
 use super::entry_index::{EntryIndex, indexes_of};
+use super::loading::SLICE_BYTES;
 use super::restore::UNFINISHED_RESTORE;
 use super::segment::{
     HeaderError, PAGE_BYTES, Record, RecordKind, Scan, SegmentHeader, page_floor, record_bytes,
@@ -495,7 +496,6 @@ pub(super) fn read_snapshot(
     disk: &mut dyn Disk,
     name: &str,
 ) -> OpenResult<(RecoveredSnapshot, SnapshotId)> {
-    const SLICE_BYTES: u64 = 256 << 10;
     let (file, size_bytes) = open(disk, name)?;
     let mut check = SnapshotCheck::default();
     let mut state = Vec::new();

@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kvstore::client::unstable::Admin;
+use kvstore::client::unstable::{Admin, MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
 use kvstore::client::{Error, WatchOptions, WriteId};
 use kvstore_cli::ignore_broken_pipe;
 use kvstore_core::time::millis;
@@ -22,11 +22,6 @@ use crate::arguments::coordination::{
 };
 use crate::lock::{self, Claim};
 
-/// `lease keep-alive` renews this many times per TTL, so that one renewal can fail or be late
-/// without harm.
-const RENEWALS_PER_TTL: u32 = 3;
-/// The pause before `lease keep-alive` repeats a renewal that failed.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How often an idle `watch` checks whether a node is serving it.
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -177,9 +172,8 @@ impl Runner<'_> {
         self.client.on_retryable_error(|_| {});
         let mut contact = Contact::default();
         loop {
-            thread::sleep(
-                (reply.value / RENEWALS_PER_TTL).saturating_sub(sent.elapsed()).max(RETRY_PAUSE),
-            );
+            let due_in = (reply.value / RENEWALS_PER_TTL).saturating_sub(sent.elapsed());
+            thread::sleep(due_in.max(MIN_RENEWAL_INTERVAL));
             let now = Instant::now();
             match self.client.renew_lease(id) {
                 Ok(_) => {

@@ -20,8 +20,6 @@ use crate::server::conn::{
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a closing connection stays open so that the remote end can read the last frame.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long to stop accepting connections after running out of file descriptors.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// The maximum number of sockets closed per turn. Each close takes some microseconds, and tens of
 /// thousands of connections may end together.
 const CLOSES_PER_TURN: usize = 1024;
@@ -141,7 +139,7 @@ impl Connections {
                 // a socket is closed.
                 Err(error) => {
                     self.is_paused = true;
-                    self.timers.insert(self.now + ACCEPT_PAUSE, ConnectionTimer::Accept);
+                    self.timers.insert(self.now + net::ACCEPT_PAUSE, ConnectionTimer::Accept);
                     let hint = if net::is_exhausted(&error) {
                         " (raise the limit on open files)"
                     } else {

@@ -11,12 +11,13 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Certified};
 use kvstore_http::{Body, Head, Responder};
+use kvstore_protocol::client::MAX_TXN_ITEMS;
 use prost::Message;
 use prost::encoding::message;
 
 use crate::api::{Code, Method, Request, Response, Status};
 use crate::call::{CallHead, Encoding, SharedResponse};
-use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, MAX_TXN_ELEMENTS, RequestLimit};
+use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::pieces::Pieces;
 use crate::server::routes;
 use crate::shares::Permit;
@@ -281,7 +282,7 @@ fn count_txn_elements(mut txn: &[u8], depth: usize, count: &mut usize) -> Result
     while !txn.is_empty() {
         let (field @ COMPARE..=FAILURE, mut element) = next_field(&mut txn)? else { continue };
         *count += 1;
-        if *count > MAX_TXN_ELEMENTS || depth > MAX_TXN_DEPTH {
+        if *count > MAX_TXN_ITEMS || depth > MAX_TXN_DEPTH {
             return Err(Status::TOO_MANY_OPERATIONS);
         }
         while field != COMPARE && !element.is_empty() {

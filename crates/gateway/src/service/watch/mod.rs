@@ -44,14 +44,10 @@ use kvstore_client::nonblocking::{Instant, WatchId, WatchStatus};
 use self::large::LargeRevisions;
 use self::stream::Stream;
 use super::cluster::Cluster;
-use super::{ServiceConfig, Turn};
+use super::{CHECK_INTERVAL, ServiceConfig, Turn};
 use crate::api::{Request, Status, WatchResponse};
 use crate::call::{CallKey, Input, Output};
 use crate::shares::{Limit, Limits, Quota};
-
-/// How often to check the conditions that nothing reports: that there is no leader, that an idle
-/// watch has reached a revision, and that a large revision is unused.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// All watch streams. A turn visits only the streams for which something has happened.
 ///
