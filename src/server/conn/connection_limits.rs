@@ -99,11 +99,13 @@ impl Limits {
         }
     }
 
-    /// Returns these limits, adjusted to `budget`.
+    /// Returns these limits for a node with the memory of `budget`. The node has at most as many
+    /// clients as that allows, which is fewer if it `has_tls`.
     #[must_use]
     pub fn within(self, budget: Budget, has_tls: bool) -> Self {
         let clients = if has_tls { budget.tls_clients } else { budget.plain_clients };
-        // Small relayed messages enter the output of a link without waiting.
+        // A small relayed message does not wait for a link's output to drain, so that output needs
+        // space for a full queue of them.
         let peer_output_bytes =
             self.peer_output_bytes + budget.queue.requests * QueueLimit::SMALL_BYTES;
         Self { clients: self.clients.min(clients), peer_output_bytes, budget, ..self }

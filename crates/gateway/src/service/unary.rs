@@ -72,8 +72,9 @@ const MAX_STARTED: usize = 704;
 const MAX_STARTED_SCANS: usize = 128;
 /// The number of scans in etcd's lock recipe, which has one in each branch.
 const MAX_FEW_SCANS: usize = 2;
-/// The places that a call with more scans takes. A node runs such calls one at a time if they are
-/// expensive, so more of them would only make those of other callers wait there.
+/// A call with more than [`MAX_FEW_SCANS`] counts as this many calls in its lane, so few of them
+/// are at the nodes. A node runs expensive calls one at a time, and does not know their callers.
+/// A long queue of them would therefore delay the calls of other callers, and finish no sooner.
 const MANY_SCANS_PLACES: usize = 8;
 /// The most large reads at the nodes. A small read cannot overtake them, so they must be few: 8 at
 /// first, and more only while their results are smaller than a page.
