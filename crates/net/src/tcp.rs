@@ -25,8 +25,6 @@ pub const LISTENER: Token = Token(usize::MAX);
 /// The event token of the `--http` listener.
 pub const HTTP_LISTENER: Token = Token(usize::MAX - 3);
 
-/// The number of connections that the kernel queues until they are accepted.
-const BACKLOG: i32 = 1024;
 /// The minimum file descriptor numbers that `above_connections` tries for the listener, in order.
 /// It uses the first one that the open file limit allows.
 const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
@@ -69,7 +67,8 @@ impl Port {
         // Let a restarted node bind its port while old connections are still in TIME-WAIT.
         socket.set_reuse_address(true)?;
         socket.bind(&address.into())?;
-        socket.listen(BACKLOG)?;
+        // The kernel lowers the backlog to its own limit, `somaxconn`, which an operator can raise.
+        socket.listen(i32::MAX)?;
         Ok(Self(socket))
     }
 
