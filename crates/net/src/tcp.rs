@@ -30,13 +30,10 @@ pub const HTTP_LISTENER: Token = Token(usize::MAX - 3);
 const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
 /// The `TCP_NOTSENT_LOWAT` that `limit_unsent` sets, in bytes.
 const UNSENT_BYTES: u32 = 128 << 10;
-const KEEPALIVE_IDLE: Duration = Duration::from_secs(5);
+/// The idle time before the first keep-alive probe, and the time between two probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
+/// The number of unanswered probes after which the kernel closes a connection.
 const KEEPALIVE_PROBES: u32 = 3;
-/// The default `TCP_USER_TIMEOUT`. This option overrides the keep-alive probe count, so it equals
-/// the total keep-alive time: 5 s idle plus 3 probes 4 s apart.
-#[cfg(target_os = "linux")]
-const USER_TIMEOUT: Duration = Duration::from_secs(17);
 
 /// The number of descriptors that [`reserve_descriptors`] has reserved. It is global because all
 /// event loops of a process share one table of descriptors.
@@ -280,13 +277,12 @@ impl TcpSocket {
         let options = SockRef::from(&self.stream);
         ignore_if_reset(options.set_tcp_nodelay(true))?;
         let keepalive = TcpKeepalive::new()
-            .with_time(KEEPALIVE_IDLE)
+            .with_time(KEEPALIVE_INTERVAL)
             .with_interval(KEEPALIVE_INTERVAL)
             .with_retries(KEEPALIVE_PROBES);
         ignore_if_reset(options.set_tcp_keepalive(&keepalive))?;
-        #[cfg(target_os = "linux")]
-        options.set_tcp_user_timeout(Some(USER_TIMEOUT))?;
-        Ok(())
+        // This timeout overrides the number of probes, so it equals the time that they take.
+        self.set_user_timeout(KEEPALIVE_INTERVAL * (1 + KEEPALIVE_PROBES))
     }
 }
 
@@ -318,6 +314,9 @@ impl Socket for TcpSocket {
 
     #[cfg(target_os = "linux")]
     fn set_user_timeout(&self, timeout: Duration) -> io::Result<()> {
+        if self.is_unix {
+            return Ok(());
+        }
         SockRef::from(&self.stream).set_tcp_user_timeout(Some(timeout))
     }
 
@@ -542,7 +541,7 @@ mod tests {
             let options = SockRef::from(stream);
             assert!(options.tcp_nodelay().unwrap() && options.keepalive().unwrap());
             #[cfg(target_os = "linux")]
-            assert_eq!(options.tcp_user_timeout().unwrap(), Some(USER_TIMEOUT));
+            assert_eq!(options.tcp_user_timeout().unwrap(), Some(Duration::from_secs(16)));
         }
         #[cfg(target_os = "linux")]
         for socket in [&dialled, accepted] {
