@@ -101,6 +101,18 @@ func largeValues() {
 	})
 }
 
+// burst sends all its puts at the same time. On slow disks, its duration shows how many of them share a commit.
+func burst() {
+	waitForEndOfInput()
+	clients := newPool(connections)
+	value := strings.Repeat("v", smallValueBytes)
+	inParallel(*size, *size, func(number int) {
+		_, err := clients.pick(number).Put(background, key(number), value)
+		record("a put", err)
+	})
+	clients.expectKeys(*size)
+}
+
 // locks lets groups of sessions compete for one lock each, and checks that no lock has two holders.
 func locks() {
 	const sessionsPerLock, holdTime = 5, 10 * time.Millisecond

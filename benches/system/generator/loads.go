@@ -55,6 +55,7 @@ var loads = map[string]func(){
 	"unread-watches":         unreadWatches,
 	"streams":                func() { keysPuts(1, 1) },
 	"connections":            func() { keysPuts(*size, 1) },
+	"burst":                  burst,
 	"leases":                 leases,
 	"lists":                  lists,
 	"large-values":           largeValues,

@@ -76,7 +76,7 @@ pub(super) fn gateway(settings: &Settings, relay: Relay) -> Result<Config> {
             advertise: member.attributes.client_urls.clone(),
             member: Some(member),
             limits: Limits::for_memory(settings.memory_bytes, settings.tuning.max_write_bytes)
-                .within_watches(budget.watches),
+                .for_local_node(budget.watches, budget.waiting_writes),
             tuning: settings.tuning,
         },
         node: Some(Box::new(local_node::Node { relay, client_url, max_clients })),

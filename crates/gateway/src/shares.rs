@@ -15,6 +15,7 @@ use anyhow::Context;
 use clap::ValueEnum;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Usage};
+use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_process::{Exposition, RateLimitedLog};
 use kvstore_protocol::client::KEY_BYTES_PER_WATCH;
 
@@ -28,6 +29,10 @@ const MIN_MEMORY_BYTES: usize = 768 << 20;
 const MEMORY_BYTES_PER_CALL: usize = 96 << 10;
 /// The number of calls that every gateway allows, however little memory it has.
 const MIN_CALLS: usize = 16_384;
+/// The most requests of one kind that a gateway has at a node in another process. That node stops
+/// reading from a connection that has 1,024 unanswered requests, so this leaves space for renewals
+/// and watches.
+const MAX_STARTED_REMOTELY: usize = 704;
 
 /// A limit that all callers share. Its name in `--limit` is that of the variant, in lower case with
 /// hyphens.
@@ -100,6 +105,9 @@ impl fmt::Display for Limit {
 pub struct Limits {
     values: Vec<usize>,
     reached: Arc<[AtomicU64]>,
+    /// The most writes at the nodes, and separately the most small reads. Further calls wait for
+    /// their turn, so this is also the most writes that one commit can have from this gateway.
+    pub(crate) started_calls: usize,
 }
 
 impl Default for Limits {
@@ -118,6 +126,7 @@ impl Limits {
         Self {
             values: all().map(|limit| limit.for_memory(memory_bytes, max_write_bytes)).collect(),
             reached: all().map(|_| AtomicU64::new(0)).collect(),
+            started_calls: MAX_STARTED_REMOTELY,
         }
     }
 
@@ -144,11 +153,16 @@ impl Limits {
         Ok(self)
     }
 
-    /// Returns these limits for the only gateway of a node that allows `node_watches`. Those on
-    /// watches and their keys are just below the node's. The node sees the gateway as one client,
-    /// so only the gateway can share its watches among the callers.
+    /// Returns these limits for a gateway in the process of a node, which allows `node_watches` and
+    /// `node_writes` waiting writes.
+    ///
+    /// The limits on watches and their keys are just below the node's. The node sees the gateway as
+    /// one client, so only the gateway can share its watches among the callers.
     #[must_use]
-    pub fn within_watches(mut self, node_watches: usize) -> Self {
+    pub fn for_local_node(mut self, node_watches: usize, node_writes: usize) -> Self {
+        // The node reads any number of requests from this gateway. But if it leads, the writes of
+        // all members wait there.
+        self.started_calls = self.started_calls.max(node_writes / MAX_MEMBERS);
         // The rest is for the watches that the gateway opens for itself.
         let watches = node_watches / 16 * 15;
         self.values[Limit::Watches as usize] = watches;
@@ -347,7 +361,7 @@ mod tests {
         for &limit in Limit::value_variants() {
             assert_eq!(large.get(limit), 4 * small.get(limit), "{limit}");
         }
-        let member = large.within_watches(1_600_000);
+        let member = large.for_local_node(1_600_000, 0);
         assert_eq!(member.get(Limit::Watches), 1_500_000);
     }
 

@@ -4,10 +4,10 @@
 //! # Fairness
 //!
 //! A node sees the gateway as one client. It serves cheap requests first, but it cannot tell the
-//! callers apart, and stops reading from a connection that has 1,024 unanswered requests. So each
-//! [`Class`] of calls has its own [`Lane`], in which callers take turns, and which starts fewer
-//! calls while their results are large. Calls that have [scans](cost::scans) get few places, so
-//! that they cannot keep the others from reaching a node.
+//! callers apart, and takes only a limited number of requests. So each [`Class`] of calls has its
+//! own [`Lane`], in which callers take turns, and which starts fewer calls while their results are
+//! large. Calls that have [scans](cost::scans) get few places, so that they cannot keep the others
+//! from reaching a node.
 //!
 //! The size of a result is unknown until a node has computed it. So a read first asks only for a
 //! small result. If the node has a larger one, the read is repeated in a lane that has few calls at
@@ -56,7 +56,7 @@ use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout
 use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::server::limits::STALL_TIMEOUT;
-use crate::shares::{Limit, Permit, Quota};
+use crate::shares::{Limit, Limits, Permit, Quota};
 
 /// The most logins at the nodes. Wrong ones can wait there for long, so they must leave most of the
 /// places for writes free.
@@ -64,9 +64,6 @@ const MAX_STARTED_LOGINS: usize = 128;
 /// The largest small result, in bytes. It is sent even to a caller that has no capacity, because
 /// the number of reads at the nodes limits such results.
 const SMALL_RESULT_BYTES: u32 = 64 << 10;
-/// The most writes at the nodes, and separately the most small reads. A node stops reading from a
-/// connection that has 1,024 unanswered requests, so this leaves space for renewals and watches.
-const MAX_STARTED: usize = 704;
 /// The most writes with scans at the nodes, and separately the most such reads. A node rejects the
 /// expensive requests of one connection beyond this number.
 const MAX_STARTED_SCANS: usize = 128;
@@ -132,21 +129,22 @@ impl Class {
         matches!(self, Self::Read | Self::ReadWithScans)
     }
 
-    /// Returns whether this class shares the [`MAX_STARTED`] places for writes.
+    /// Returns whether this class shares the places for writes.
     fn is_write(self) -> bool {
         !self.is_small_read() && self != Self::LargeRead
     }
 
     /// Creates the lane of this class. A connection can stop reading at any time, so the results
-    /// that it may still get must fit in `buffer_bytes`, which is [`Limit::BufferBytes`].
-    fn new_lane(self, buffer_bytes: usize) -> Lane {
+    /// that it may still get must fit in [`Limit::BufferBytes`].
+    fn new_lane(self, limits: &Limits) -> Lane {
+        let buffer_bytes = limits.get(Limit::BufferBytes);
         let reads = (buffer_bytes / 2 / SMALL_RESULT_BYTES as usize).max(1);
         let writes_with_pairs = (buffer_bytes / MAX_RESPONSE_BYTES).max(MIN_WRITES_WITH_PAIRS);
         match self {
-            Self::Read => Lane::new(MAX_STARTED, reads),
+            Self::Read => Lane::new(limits.started_calls, reads),
             Self::LargeRead => Lane::new(MAX_STARTED_LARGE_READS, usize::MAX).expecting(1 << 20),
-            Self::Write => Lane::new(MAX_STARTED, usize::MAX),
-            Self::WriteWithPairs => Lane::new(MAX_STARTED, writes_with_pairs),
+            Self::Write => Lane::new(limits.started_calls, usize::MAX),
+            Self::WriteWithPairs => Lane::new(limits.started_calls, writes_with_pairs),
             Self::ReadWithScans => Lane::new(MAX_STARTED_SCANS, reads),
             Self::WriteWithScans => Lane::new(MAX_STARTED_SCANS, writes_with_pairs),
             // The leader decides whose password it checks next, so it must see most logins.
@@ -221,6 +219,8 @@ pub(super) struct UnaryCalls {
     opened: BTreeMap<CallKey, (CallHead, Instant)>,
     calls: BTreeMap<CallKey, Box<Call>>,
     lanes: [Lane; Class::ALL.len()],
+    /// The number of places that all lanes for writes share.
+    write_places: usize,
     started: BTreeMap<RequestId, CallKey>,
     abandoned: Vec<Abandoned>,
     call_quota: Quota,
@@ -235,7 +235,8 @@ impl UnaryCalls {
         Self {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
-            lanes: Class::ALL.map(|class| class.new_lane(limits.get(Limit::BufferBytes))),
+            lanes: Class::ALL.map(|class| class.new_lane(limits)),
+            write_places: limits.started_calls,
             started: BTreeMap::new(),
             abandoned: Vec::new(),
             call_quota: limits.quota(Limit::Calls),
@@ -368,7 +369,7 @@ impl UnaryCalls {
     fn next_to_start(&self) -> Option<CallKey> {
         let lanes = || Class::ALL.into_iter().zip(&self.lanes);
         let writes = lanes().filter(|(class, _)| class.is_write());
-        let free = MAX_STARTED.saturating_sub(writes.map(|(_, lane)| lane.started()).sum());
+        let free = self.write_places.saturating_sub(writes.map(|(_, lane)| lane.started()).sum());
         lanes().find_map(|(class, lane)| {
             // The classes of writes share their places by the same rule as callers do.
             let share = Account(1).allowance(lane.started() as u64, free as u64) as usize;

@@ -119,7 +119,12 @@ impl Fixture {
         Self::with(limits, Tuning::default())
     }
 
-    fn with(limits: &[&str], tuning: Tuning) -> Result<Self> {
+    fn with(settings: &[&str], tuning: Tuning) -> Result<Self> {
+        let limits = Limits::for_memory(MEMORY_BYTES, tuning.max_write_bytes);
+        Self::new(limits.with_settings(settings.iter().copied())?, tuning)
+    }
+
+    fn new(limits: Limits, tuning: Tuning) -> Result<Self> {
         let cluster = bootstrapped(1)?;
         let poll = Poll::new()?;
         let clock = Clock::start();
@@ -132,8 +137,7 @@ impl Fixture {
             tls: None,
             advertise: Vec::new(),
             member: None,
-            limits: Limits::for_memory(MEMORY_BYTES, tuning.max_write_bytes)
-                .with_settings(limits.iter().copied())?,
+            limits,
             tuning,
         };
         let service = Service::new(config, registration, rand::random(), clock.now())?;
@@ -542,6 +546,20 @@ fn one_connection_fills_most_of_a_commit_and_leaves_places_for_other_writes() ->
         fixture.connection = connection;
         assert!(pending_after(&mut fixture, put("k", ""), 10) <= 704);
     }
+    fixture.run_until(|fixture| fixture.service.is_idle())?;
+    assert!(fixture.callers.ended.iter().all(|(_, result)| result.is_ok()));
+    Ok(())
+}
+
+#[test]
+fn member_with_more_memory_has_more_writes_in_one_commit() -> Result<()> {
+    let limits = Limits::for_memory(MEMORY_BYTES, 0).for_local_node(1_000, 100_000);
+    let mut fixture = Fixture::new(limits, Tuning::default())?;
+    // No poll event reaches the service, so no write ends, as during a slow sync.
+    let now = fixture.clock.now();
+    (0..2_000).for_each(|_| _ = fixture.call(put("k", "")));
+    fixture.service.turn(now, &mut fixture.callers);
+    assert_eq!(fixture.gauge("etcd_server_proposals_pending"), 2_000);
     fixture.run_until(|fixture| fixture.service.is_idle())?;
     assert!(fixture.callers.ended.iter().all(|(_, result)| result.is_ok()));
     Ok(())
