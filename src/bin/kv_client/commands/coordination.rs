@@ -235,6 +235,8 @@ impl Runner<'_> {
             "age_ms": age_ms,
             "max_age_ms": max_age_ms,
         });
+        let max_age_ms =
+            if max_age_ms == u64::MAX { "unlimited".to_owned() } else { max_age_ms.to_string() };
         let words = format!(
             "oldest_revision={oldest} revision={} bytes={bytes} max_bytes={max_bytes} \
              age_ms={age_ms} max_age_ms={max_age_ms}",
