@@ -28,6 +28,7 @@ mod successor;
 mod survey;
 mod watchdog;
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
@@ -182,6 +183,7 @@ impl Start<'_> {
     fn prepare(&mut self, mut local: Local) -> Result<Local> {
         let began = Instant::now();
         let mut log_at = began + FIRST_LOG_DELAY;
+        let mut responded_at = BTreeMap::new();
         loop {
             local.waited = began.elapsed();
             self.surveyor.prepare(&local);
@@ -251,7 +253,9 @@ impl Start<'_> {
                 plan.update_digests(&survey.reports);
                 local.report.note.proposal = Some(plan.proposal(local.report.note.sender));
             }
-            local.earlier = survey.addresses();
+            responded_at.extend(survey.addresses().into_iter().map(|at| (at, Instant::now())));
+            responded_at.retain(|_, time| time.elapsed() < survey::TIMEOUT);
+            local.earlier = responded_at.keys().cloned().collect();
         }
         self.finish(local)
     }

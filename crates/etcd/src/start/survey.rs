@@ -24,8 +24,8 @@ use super::report::{Cluster, Report, newest_of};
 use super::rules::Local;
 use crate::peer_port::{self, receive};
 
-/// The time that one IP address has to respond.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// The time without a response after which a member counts as dead.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 /// The most addresses that are asked at a time, each on a thread of its own.
 const MAX_ADDRESSES: usize = 4 * MAX_MEMBERS;
 /// Follows each request. etcd's peer port waits for the end of a line, and then responds with an

@@ -126,7 +126,7 @@ fn decide_for_copy(local: &Local, cluster: &Cluster, survey: &Survey) -> Decisio
     }
     // A member that is loading may have a newer log, even if the older logs give it no vote. Do not
     // wait for a member that rejects surveys, because that may never end.
-    if let Some(wait) = wait_for_loading(survey) {
+    if let Some(wait) = wait_for_loading(local, survey) {
         return wait;
     }
     let is_outdated = is_outdated(ours, cluster);

@@ -37,7 +37,7 @@ pub(super) struct Local {
     pub(super) peers: Vec<String>,
     /// The addresses of the members to which the node has links.
     pub(super) linked: Vec<String>,
-    /// Further addresses to ask, because they have responded to the previous survey.
+    /// Further addresses to ask, because they have responded to a recent survey.
     pub(super) earlier: Vec<String>,
     /// The cluster that a member without a log forms if it finds none. With `None`, it only joins.
     pub(super) plan: Option<Plan>,
@@ -61,15 +61,13 @@ impl Local {
             && self.plan.as_ref().is_none_or(Plan::is_empty)
     }
 
-    /// Returns whether this member and the members to which it has links include a majority of the
-    /// voters in its log.
+    /// Returns whether this member and those to which it has links are a majority of the voters.
     pub(super) fn is_linked_to_majority(&self) -> bool {
-        let voters = self.report.voters();
-        let is_reached = |record: &&MemberRecord| {
-            record.id == self.report.id() || self.linked.contains(&record.address)
-        };
-        let reached = self.report.records().iter().filter(is_reached);
-        2 * reached.filter(|record| voters.contains(&record.id)).count() > voters.len()
+        let Self { report, linked, .. } = self;
+        let voters = report.voters();
+        let records = voters.iter().filter_map(|id| report.record(*id));
+        let reached = records.filter(|it| it.id == report.id() || linked.contains(&it.address));
+        2 * reached.count() > voters.len()
     }
 }
 
@@ -200,12 +198,14 @@ fn if_conclusive(
             "a member may be running at {address}, and asking it failed: {error}"
         ));
     }
-    wait_for_loading(survey).unwrap_or_else(|| after_dials(local, decision))
+    wait_for_loading(local, survey).unwrap_or_else(|| after_dials(local, decision))
 }
 
 /// Returns the decision to wait, if a member cannot report yet because it is loading its data.
-fn wait_for_loading(survey: &Survey) -> Option<Decision> {
-    let (address, _) = survey.find_failure(is_loading)?;
+/// So may one that has just stopped responding, because a member restarts itself to become a copy.
+fn wait_for_loading(local: &Local, survey: &Survey) -> Option<Decision> {
+    let mut failures = survey.failures.iter();
+    let (address, _) = failures.find(|(at, why)| is_loading(why) || local.earlier.contains(at))?;
     Some(Decision::Wait(format!("waiting until the member at {address} has loaded its data")))
 }
 

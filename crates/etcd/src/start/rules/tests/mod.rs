@@ -355,6 +355,15 @@ fn copies_wait_for_a_loading_member_that_their_logs_do_not_list_as_a_voter() {
 }
 
 #[test]
+fn copy_of_an_only_voter_waits_for_a_member_that_may_be_restarting() {
+    let ours = local(&copied(&cluster(1, &[voter(1)])[0]));
+    let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
+    let survey = Survey { failures: vec![(address(2), refused.into())], ..Survey::default() };
+    assert_eq!(name(decide(&ours, &survey)), "run");
+    assert_eq!(name(decide(&Local { earlier: vec![address(2)], ..ours }, &survey)), "wait");
+}
+
+#[test]
 fn copy_advises_a_force_if_the_only_quorum_needs_a_voter_that_was_rolled_back() {
     let [m1, m2, _] = three([5; 3]);
     let m4 = having_seen(&cluster(1, &[1, 2, 4].map(voter))[2], 2);
