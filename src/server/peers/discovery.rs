@@ -32,7 +32,8 @@ pub(super) struct Discovery {
     /// Whether this node has started a bootstrap. It starts at most one.
     has_bootstrapped: bool,
     veto: Option<Veto>,
-    /// The id for the new cluster, or `None` for a random one.
+    /// The id for the new cluster, if the caller has ruled out that one exists already. Otherwise
+    /// the id is random.
     pub(super) cluster: Option<ClusterId>,
 }
 
@@ -70,7 +71,9 @@ impl Discovery {
         view: &ClusterView,
         hello: &PeerHello,
     ) -> bool {
-        let Some(cluster) = hello.cluster else { return false };
+        // If the bootstrap is planned, the sender is from an unrelated cluster whose member had this
+        // address before.
+        let Some(cluster) = hello.cluster.filter(|_| self.cluster.is_none()) else { return false };
         // Ignore a sender with no durable log entry. It may still lose its cluster in a crash, and
         // the nodes must then be able to bootstrap again.
         if hello.last_index == LogIndex::ZERO {

@@ -470,10 +470,10 @@ impl Peers {
         self.discovery.forbid_bootstrap();
     }
 
-    /// Sets the id of the cluster that this node may bootstrap, and skips the wait for a dial from
-    /// an existing cluster.
-    pub fn plan_bootstrap(&mut self, cluster: Option<ClusterId>) {
-        self.discovery.cluster = cluster;
+    /// Sets the id of the cluster that this node may bootstrap. The caller must have ruled out that
+    /// the cluster exists already, so the node neither waits for a dial from it nor heeds one.
+    pub fn plan_bootstrap(&mut self, cluster: ClusterId) {
+        self.discovery.cluster = Some(cluster);
         while self.discovery.advance_delay() {}
     }
 

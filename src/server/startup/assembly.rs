@@ -145,8 +145,8 @@ fn create_node(
         &high_water_mark,
         random.random(),
     );
-    if config.new_cluster.is_some() {
-        peers.plan_bootstrap(config.new_cluster);
+    if let Some(cluster) = config.new_cluster {
+        peers.plan_bootstrap(cluster);
     }
     if config.join {
         peers.forbid_bootstrap();

@@ -46,6 +46,14 @@ fn node_that_a_cluster_has_dialled_never_bootstraps() {
 }
 
 #[test]
+fn dial_of_another_cluster_does_not_prevent_a_planned_bootstrap() {
+    let mut peers = second_of_two();
+    peers.plan_bootstrap(ClusterId(5));
+    dial_with(&mut peers, hello(7, 1));
+    assert!(agrees_to_bootstrap(&peers));
+}
+
+#[test]
 fn dial_of_a_node_without_a_durable_cluster_does_not_prevent_a_bootstrap() {
     for hello in
         [hello_before_bootstrap(7, &[]), PeerHello { last_index: LogIndex::ZERO, ..hello(7, 1) }]
