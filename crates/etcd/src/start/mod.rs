@@ -183,9 +183,16 @@ impl Start<'_> {
     fn prepare(&mut self, mut local: Local) -> Result<Local> {
         let began = Instant::now();
         let mut log_at = began + FIRST_LOG_DELAY;
-        let mut responded_at = BTreeMap::new();
+        let mut heard_at = BTreeMap::new();
         loop {
             local.waited = began.elapsed();
+            // A caller counts too, but only at first, so that an outsider cannot block the start.
+            if local.report.is_copy() && local.waited < 2 * survey::TIMEOUT {
+                let callers = self.surveyor.node.take_callers();
+                heard_at.extend(callers.into_iter().map(|at| (at, Instant::now())));
+            }
+            heard_at.retain(|_, time| time.elapsed() < survey::TIMEOUT);
+            local.earlier = heard_at.keys().cloned().collect();
             self.surveyor.prepare(&local);
             let Local { report, defect, .. } = &local;
             let is_restart = report.configuration.is_some()
@@ -253,9 +260,7 @@ impl Start<'_> {
                 plan.update_digests(&survey.reports);
                 local.report.note.proposal = Some(plan.proposal(local.report.note.sender));
             }
-            responded_at.extend(survey.addresses().into_iter().map(|at| (at, Instant::now())));
-            responded_at.retain(|_, time| time.elapsed() < survey::TIMEOUT);
-            local.earlier = responded_at.keys().cloned().collect();
+            heard_at.extend(survey.addresses().into_iter().map(|at| (at, Instant::now())));
         }
         self.finish(local)
     }

@@ -22,7 +22,7 @@ use kvstore_tls::Credential;
 
 use super::report::{Cluster, Report, newest_of};
 use super::rules::Local;
-use crate::peer_port::{self, receive};
+use crate::peer_port::{self, is_loading, receive};
 
 /// The time without a response after which a member counts as dead.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,9 +58,10 @@ impl Survey {
         Cluster { newest: newest_of(reports.clone()).unwrap_or(member), reports: reports.collect() }
     }
 
-    /// Returns the addresses that have responded.
+    /// Returns the addresses that have responded, even if only to say that they are loading.
     pub(super) fn addresses(&self) -> Vec<String> {
-        self.reports.iter().map(|report| report.address.clone()).collect()
+        let loading = self.failures.iter().filter(|(_, why)| is_loading(why)).map(|(at, _)| at);
+        self.reports.iter().map(|report| &report.address).chain(loading).cloned().collect()
     }
 }
 

@@ -37,7 +37,7 @@ pub(super) struct Local {
     pub(super) peers: Vec<String>,
     /// The addresses of the members to which the node has links.
     pub(super) linked: Vec<String>,
-    /// Further addresses to ask, because they have responded to a recent survey.
+    /// Further addresses to ask, because this member has recently heard from them.
     pub(super) earlier: Vec<String>,
     /// The cluster that a member without a log forms if it finds none. With `None`, it only joins.
     pub(super) plan: Option<Plan>,

@@ -351,6 +351,7 @@ fn copies_wait_for_a_loading_member_that_their_logs_do_not_list_as_a_voter() {
         assert_ne!(name(decide(&ours, &survey)), "wait");
         survey.failures.push((address(3), Reject::new(RejectReason::Loading, "").into()));
         assert_eq!(name(decide(&ours, &survey)), "wait");
+        assert!(survey.addresses().contains(&address(3)), "the next survey must ask it again");
     }
 }
 
