@@ -62,8 +62,8 @@ const FIRST_LOG_DELAY: Duration = Duration::from_millis(500);
 /// How often a member logs again why it cannot serve.
 const LOG_PERIOD: Duration = Duration::from_secs(5);
 /// How long a member that has rejected another's proposal keeps responding, so that the other
-/// reports the conflict too.
-const CONFLICT_LINGER: Duration = Duration::from_millis(200);
+/// reports the conflict too, even if it has only just started.
+const CONFLICT_LINGER: Duration = Duration::from_millis(500);
 
 /// The inputs of a start, and the node's settings as far as they are decided.
 struct Start<'a> {

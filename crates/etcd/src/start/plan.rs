@@ -217,12 +217,6 @@ impl Plan {
         self.data.is_none()
     }
 
-    /// Returns whether the plan has only one or two members. That is typical of the flags of a
-    /// cluster that has grown since, and whose other members the survey has not reached.
-    pub(super) fn may_have_grown(&self) -> bool {
-        self.members.len() < 3
-    }
-
     /// Returns the address of the local member.
     pub(super) fn address(&self) -> String {
         let record = self.members.iter().find(|record| record.id == self.local);

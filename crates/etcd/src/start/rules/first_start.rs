@@ -47,8 +47,8 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
              of that member"
         ));
     }
+    // The flags may be those of a cluster that has grown since.
     match plan.compare(local, survey) {
-        decision if !plan.may_have_grown() => decision,
         form @ Decision::Form(_) => if_conclusive(local, survey, form, |reason| {
             Decision::Fail(format!(
                 "cannot form a new cluster, because {reason}. Correct that error, or stop that \
