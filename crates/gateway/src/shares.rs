@@ -29,10 +29,11 @@ const MIN_MEMORY_BYTES: usize = 768 << 20;
 const MEMORY_BYTES_PER_CALL: usize = 96 << 10;
 /// The number of calls that every gateway allows, however little memory it has.
 const MIN_CALLS: usize = 16_384;
-/// The most requests of one kind that a gateway has at a node in another process. That node stops
-/// reading from a connection that has 1,024 unanswered requests, so this leaves space for renewals
-/// and watches.
-const MAX_STARTED_REMOTELY: usize = 704;
+/// The most small reads at the nodes, and separately the most writes at a node in another process.
+/// Such a node stops reading from a connection that has 1,024 unanswered requests, so this leaves
+/// space for renewals and watches. More small reads could exceed the memory that a node has for
+/// the results of one client.
+pub(crate) const MAX_STARTED: usize = 704;
 
 /// A limit that all callers share. Its name in `--limit` is that of the variant, in lower case with
 /// hyphens.
@@ -105,9 +106,9 @@ impl fmt::Display for Limit {
 pub struct Limits {
     values: Vec<usize>,
     reached: Arc<[AtomicU64]>,
-    /// The most writes at the nodes, and separately the most small reads. Further calls wait for
-    /// their turn, so this is also the most writes that one commit can have from this gateway.
-    pub(crate) started_calls: usize,
+    /// The most writes at the nodes. Further ones wait for their turn, so this is also the most
+    /// writes that one commit can have from this gateway.
+    pub(crate) started_writes: usize,
 }
 
 impl Default for Limits {
@@ -126,7 +127,7 @@ impl Limits {
         Self {
             values: all().map(|limit| limit.for_memory(memory_bytes, max_write_bytes)).collect(),
             reached: all().map(|_| AtomicU64::new(0)).collect(),
-            started_calls: MAX_STARTED_REMOTELY,
+            started_writes: MAX_STARTED,
         }
     }
 
@@ -162,7 +163,7 @@ impl Limits {
     pub fn for_local_node(mut self, node_watches: usize, node_writes: usize) -> Self {
         // The node reads any number of requests from this gateway. But if it leads, the writes of
         // all members wait there.
-        self.started_calls = self.started_calls.max(node_writes / MAX_MEMBERS);
+        self.started_writes = self.started_writes.max(node_writes / MAX_MEMBERS);
         // The rest is for the watches that the gateway opens for itself.
         let watches = node_watches / 16 * 15;
         self.values[Limit::Watches as usize] = watches;

@@ -56,7 +56,7 @@ use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout
 use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::server::limits::STALL_TIMEOUT;
-use crate::shares::{Limit, Limits, Permit, Quota};
+use crate::shares::{Limit, Limits, MAX_STARTED, Permit, Quota};
 
 /// The most logins at the nodes. Wrong ones can wait there for long, so they must leave most of the
 /// places for writes free.
@@ -141,10 +141,10 @@ impl Class {
         let reads = (buffer_bytes / 2 / SMALL_RESULT_BYTES as usize).max(1);
         let writes_with_pairs = (buffer_bytes / MAX_RESPONSE_BYTES).max(MIN_WRITES_WITH_PAIRS);
         match self {
-            Self::Read => Lane::new(limits.started_calls, reads),
+            Self::Read => Lane::new(MAX_STARTED, reads),
             Self::LargeRead => Lane::new(MAX_STARTED_LARGE_READS, usize::MAX).expecting(1 << 20),
-            Self::Write => Lane::new(limits.started_calls, usize::MAX),
-            Self::WriteWithPairs => Lane::new(limits.started_calls, writes_with_pairs),
+            Self::Write => Lane::new(limits.started_writes, usize::MAX),
+            Self::WriteWithPairs => Lane::new(limits.started_writes, writes_with_pairs),
             Self::ReadWithScans => Lane::new(MAX_STARTED_SCANS, reads),
             Self::WriteWithScans => Lane::new(MAX_STARTED_SCANS, writes_with_pairs),
             // The leader decides whose password it checks next, so it must see most logins.
@@ -236,7 +236,7 @@ impl UnaryCalls {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
             lanes: Class::ALL.map(|class| class.new_lane(limits)),
-            write_places: limits.started_calls,
+            write_places: limits.started_writes,
             started: BTreeMap::new(),
             abandoned: Vec::new(),
             call_quota: limits.quota(Limit::Calls),
