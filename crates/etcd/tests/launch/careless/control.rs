@@ -5,6 +5,9 @@
 //! that claim. etcd therefore runs only then, and only for the first such repair of a plan, because
 //! the advice that the operator follows from there on means nothing to etcd.
 
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -79,6 +82,11 @@ type Operation = Box<dyn Fn(&mut Fleet) -> Result<()>>;
 #[derive(Default)]
 pub(super) struct Control {
     operations: Vec<Operation>,
+    /// The keys that `kv_etcd` had acknowledged when writes were last recorded.
+    earlier_keys: BTreeSet<String>,
+    /// The keys that `kv_etcd` has acknowledged in steps in which a replay on etcd acknowledged
+    /// none. If a later step destroys them, etcd has lost less only because it was down.
+    pub(super) keys_during_outages: Rc<RefCell<BTreeSet<String>>>,
 }
 
 impl Control {
@@ -86,11 +94,19 @@ impl Control {
         self.operations.push(Box::new(operation));
     }
 
-    /// Records that clients have written through `machines`. The replay waits for the same
-    /// machines, because etcd would otherwise lose fewer writes merely by being slower.
-    pub(super) fn record_writes(&mut self, machines: Machines) {
+    /// Records that clients have written through `machines`, which have `acknowledged` these keys
+    /// so far. The replay waits for the same machines, because etcd would otherwise lose fewer
+    /// writes merely by being slower.
+    pub(super) fn record_writes(&mut self, machines: Machines, acknowledged: &BTreeSet<String>) {
+        let keys = acknowledged - &self.earlier_keys;
+        self.earlier_keys.clone_from(acknowledged);
+        let keys_during_outages = Rc::clone(&self.keys_during_outages);
         self.record(move |fleet| {
+            let before = fleet.acknowledged.len();
             write_through(fleet, &machines);
+            if fleet.acknowledged.len() == before {
+                keys_during_outages.borrow_mut().extend(keys.iter().cloned());
+            }
             Ok(())
         });
     }

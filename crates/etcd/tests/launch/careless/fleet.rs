@@ -28,7 +28,7 @@ pub(super) struct Fleet {
     /// The program that a start runs.
     pub(super) program: PathBuf,
     /// The keys that any machine of the first deployment has ever acknowledged.
-    acknowledged: BTreeSet<String>,
+    pub(super) acknowledged: BTreeSet<String>,
     key_count: usize,
     ca: Option<Ca>,
 }

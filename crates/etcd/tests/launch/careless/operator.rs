@@ -498,7 +498,7 @@ impl Operator {
             let running = self.running()?;
             let Err(error) = self.oracle.check_settled(&views, &running) else {
                 if let Some(control) = &mut self.control {
-                    control.record_writes(machines_of(&views));
+                    control.record_writes(machines_of(&views), &self.fleet.acknowledged);
                 }
                 return Ok(views);
             };
