@@ -583,6 +583,29 @@ fn large_revision_is_finished_without_credit_and_is_complete_only_in_its_last_fr
     }
 }
 
+/// A client holds an event back until its revision is complete, which it cannot afford for a million
+/// watches.
+#[test]
+fn watch_of_one_key_completes_a_large_revision_with_its_event_and_misses_no_later_one() {
+    let mut world = World::bootstrapped(1);
+    for batch in 0..32 {
+        let puts = (0..4_000).map(|key| Op::Put(Put::new(format!("k{batch:02}/{key}"), "")));
+        world.change(Operation::Txn(Txn::new(Vec::new(), puts.collect(), Vec::new())));
+    }
+    let single = |from| {
+        let (keys, from) = (KeyRange::key("k00/0"), Revision(from));
+        RequestBody::Watch { keys, from, previous: true, credit: u32::MAX, resumed: false }
+    };
+    world.open_watch(0, WATCH, single(0));
+    let deleted = world.change(delete_prefix("k"));
+    world.pass(50);
+    assert_eq!(world.received(WATCH).frames, [(1, deleted)]);
+
+    let put = world.change(put_of("k00/0", ""));
+    world.open_watch(0, OTHER_WATCH, single(deleted));
+    assert_eq!(world.received(OTHER_WATCH).revisions(), [deleted, put]);
+}
+
 /// kubernetes#110210.
 #[test]
 fn expiry_of_a_lease_with_1000_keys_is_one_revision_in_key_order() {
