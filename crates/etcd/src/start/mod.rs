@@ -186,7 +186,7 @@ impl Start<'_> {
         let mut heard_at = BTreeMap::new();
         loop {
             local.waited = began.elapsed();
-            // A caller counts too, but only at first, so that an outsider cannot block the start.
+            // A caller counts too, but only at first, because its address may be unreachable.
             if local.report.is_copy() && local.waited < 2 * survey::TIMEOUT {
                 let callers = self.surveyor.node.take_callers();
                 heard_at.extend(callers.into_iter().map(|at| (at, Instant::now())));

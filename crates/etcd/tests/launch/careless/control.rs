@@ -84,9 +84,9 @@ pub(super) struct Control {
     operations: Vec<Operation>,
     /// The keys that `kv_etcd` had acknowledged when writes were last recorded.
     earlier_keys: BTreeSet<String>,
-    /// The keys that `kv_etcd` has acknowledged in steps in which a replay on etcd acknowledged
-    /// none. If a later step destroys them, etcd has lost less only because it was down.
-    pub(super) keys_during_outages: Rc<RefCell<BTreeSet<String>>>,
+    /// The keys that `kv_etcd` has acknowledged in steps in which any replay on etcd acknowledged
+    /// a write too.
+    comparable_keys: Rc<RefCell<BTreeSet<String>>>,
 }
 
 impl Control {
@@ -100,15 +100,21 @@ impl Control {
     pub(super) fn record_writes(&mut self, machines: Machines, acknowledged: &BTreeSet<String>) {
         let keys = acknowledged - &self.earlier_keys;
         self.earlier_keys.clone_from(acknowledged);
-        let keys_during_outages = Rc::clone(&self.keys_during_outages);
+        let comparable_keys = Rc::clone(&self.comparable_keys);
         self.record(move |fleet| {
             let before = fleet.acknowledged.len();
             write_through(fleet, &machines);
-            if fleet.acknowledged.len() == before {
-                keys_during_outages.borrow_mut().extend(keys.iter().cloned());
+            if fleet.acknowledged.len() > before {
+                comparable_keys.borrow_mut().extend(keys.iter().cloned());
             }
             Ok(())
         });
+    }
+
+    /// Returns the keys that `kv_etcd` has acknowledged in steps during which etcd was down in every
+    /// replay. If a later step has destroyed them, etcd has lost less only because of its outage.
+    pub(super) fn keys_during_outages(&self) -> BTreeSet<String> {
+        &self.earlier_keys - &self.comparable_keys.borrow()
     }
 
     /// Replays the operations on etcd, and then keeps the `wanted` machines running. Returns those

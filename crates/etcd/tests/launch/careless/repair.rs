@@ -111,8 +111,7 @@ impl Operator {
         self.was_compared = true;
         let (better, outcome) = control.reliable(&self.wanted, worse.clone())?;
         self.note(format!("  {worse:?} need help or lack a write; etcd {outcome}"));
-        // The oracle still requires each of these that an intact member has.
-        let excused = control.keys_during_outages.take();
+        let excused = control.keys_during_outages();
         self.note(format!("  etcd was down while {} of the keys were written", excused.len()));
         self.fleet.acknowledged.retain(|key| !excused.contains(key));
         // The members may only have been slow.
