@@ -122,6 +122,8 @@ pub(super) struct Oracle {
     header: Option<Header>,
     /// Counts the events after which an earlier copy no longer describes the cluster.
     era: u32,
+    /// Whether a member has acknowledged a write after a force had discarded it.
+    pub(super) has_discarded_write: bool,
 }
 
 /// The operator's steps.
@@ -416,6 +418,7 @@ impl Oracle {
         for view in views {
             let machine = view.machine;
             let data = &mut self.directories[view.machine];
+            self.has_discarded_write |= data.role == Role::Discarded;
             data.writes.insert(view.written.clone());
             data.was_forced = view.is_forced;
             data.is_lone &= view.members.len() == 1;
