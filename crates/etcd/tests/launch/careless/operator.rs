@@ -188,6 +188,9 @@ impl Operator {
         self.end(machine, Signal::KILL)?;
         self.perform(move |fleet| fleet.add_member(through, machine))?;
         self.oracle.on_add(machine);
+        if self.fleet[machine].has_etcd_files() {
+            self.oracle.on_add_with_etcd_files(machine);
+        }
         if !is_second(machine) {
             self.wanted.insert(machine);
         }

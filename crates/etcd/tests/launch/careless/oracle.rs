@@ -214,6 +214,15 @@ impl Oracle {
         }
     }
 
+    /// Records that `machine` is about to join a cluster although it has etcd's files. It may set
+    /// them aside if they are not the cluster's, as after a force of another member.
+    pub(super) fn on_add_with_etcd_files(&mut self, machine: usize) {
+        let data = &mut self.directories[machine];
+        if !data.is_of_cluster() {
+            (data.writes, data.header) = (Writes::new(), None);
+        }
+    }
+
     /// Records that a member has another address, which earlier copies lack.
     pub(super) fn on_move(&mut self) {
         self.era += 1;
