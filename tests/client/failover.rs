@@ -23,6 +23,14 @@ fn write_of(request: Request) -> Write {
     }
 }
 
+/// Returns the writes that `node` has received so far. It leaves out the other requests, with which
+/// a client checks on a node whenever a response happens to be late.
+fn received_writes(node: &FakeNode) -> Vec<Write> {
+    let writes =
+        node.requests.try_iter().filter(|request| matches!(request.body, RequestBody::Write(_)));
+    writes.map(write_of).collect()
+}
+
 #[test]
 fn write_is_retried_with_the_same_id_when_the_leader_dies() {
     let nodes = FakeNode::cluster(vec![
@@ -81,15 +89,13 @@ fn dropped_client_closes_its_session_and_its_connection() {
     client.put("k", "v").unwrap();
     client.put("k", "w").unwrap();
     drop(client);
-    let first = write_of(node.requests.recv().unwrap());
-    let second = write_of(node.requests.recv().unwrap());
+    node.ends.recv_timeout(PATIENT).expect("the connection ends");
+    let [first, second, last] = received_writes(&node).try_into().unwrap();
     assert!(matches!(first.client, ClientId::Ephemeral { .. }));
     assert_eq!((first.sequence, first.acknowledged), (Sequence(1), Sequence(1)));
     assert_eq!((second.sequence, second.acknowledged), (Sequence(2), Sequence(2)));
-    let last = write_of(node.requests.recv().unwrap());
     assert_eq!((last.client, last.sequence), (first.client.clone(), Sequence(3)));
     assert_eq!(last.operation, Operation::CloseSession { client: first.client });
-    node.ends.recv_timeout(PATIENT).expect("the connection ends");
 }
 
 #[test]
@@ -103,9 +109,7 @@ fn client_dropped_after_an_unknown_outcome_leaves_its_session_open() {
     assert!(matches!(error, Error::Unknown { .. }), "{error}");
     drop(client);
     node.ends.recv_timeout(PATIENT).expect("the connection ends");
-    // The client also checks the overdue connection with a status request.
-    let requests = node.requests.try_iter().filter(|request| request.body != RequestBody::Status);
-    assert_eq!(requests.count(), 1, "the write alone, no close of its session");
+    assert_eq!(received_writes(&node).len(), 1, "the write alone, no close of its session");
 }
 
 #[test]
@@ -135,9 +139,7 @@ fn largest_value_reaches_a_slow_node_and_larger_ones_are_not_sent() {
             .all(|error| matches!(error, Error::Rejected { reason: Rejection::TooLarge, .. })),
         "{errors:?}"
     );
-    // While the large write is on its way, the client may also ask for the node's status.
-    let requests = node.requests.try_iter().filter(|request| request.body != RequestBody::Status);
-    assert_eq!(requests.count(), 1, "what is too large is not sent");
+    assert_eq!(received_writes(&node).len(), 1, "what is too large is not sent");
 }
 
 #[test]
@@ -150,18 +152,16 @@ fn clones_share_one_session_and_the_last_one_closes_it() {
     client.put("k", "w").unwrap();
     drop(client);
     node.ends.recv_timeout(PATIENT).expect("the connection ends");
-    let writes: Vec<Write> = node.requests.try_iter().map(write_of).collect();
+    let writes = received_writes(&node);
     assert!(writes.iter().map(|write| write.sequence.0).eq([1, 2, 3]), "{writes:?}");
     assert_eq!(writes[2].operation, Operation::CloseSession { client: writes[0].client.clone() });
 }
 
 #[test]
 fn call_without_a_response_does_not_block_other_threads() {
-    let is_delete =
-        |request: &Request| matches!(write_of(request.clone()).operation, Operation::Delete { .. });
-    let node = FakeNode::alone(Box::new(move |request| match is_delete(request) {
-        true => Reaction::Ignore,
-        false => written(11),
+    let node = FakeNode::alone(Box::new(|request| match request.body {
+        RequestBody::Write(Write { operation: Operation::Delete { .. }, .. }) => Reaction::Ignore,
+        _ => written(11),
     }));
     let client =
         Client::connect(Options::new([node.address.clone()]).with_timeout(PATIENT)).unwrap();
