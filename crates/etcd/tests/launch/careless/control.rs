@@ -24,7 +24,7 @@ const REPLAYS: usize = 5;
 const ETCD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The situations in which etcd may serve with every write, while `kv_etcd` needs the operator.
-/// `docs/reference/starting.md` has the same list.
+/// `docs/reference/starting.md` has the same list, and also [`Oracle::discarded_keys`].
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Exception {
     /// A member's directory was wiped, or replaced by `etcdutl snapshot restore`, and the other
@@ -42,10 +42,6 @@ pub(super) enum Exception {
     /// original has used up the flag. etcd always obeys, and so splits a cluster that works.
     /// `kv_etcd` may reject the flag, and the copy then exits.
     RejectedClone,
-    /// Members that a force has discarded still have a quorum, and serve until they have surveyed
-    /// the forced member. The flag orders the loss of those writes. etcd does the same, but its
-    /// members stop at their first message to the forced member, which can be 500 ms sooner.
-    DiscardedQuorum,
     /// A member still has to convert etcd's files. That needs all members and their complete files,
     /// whereas for etcd the same steps are an ordinary restart.
     Conversion,
@@ -65,9 +61,6 @@ impl Exception {
             Machines::from_iter(wanted.iter().copied().filter(|it| oracle.is_displaced(*it)));
         if is_converting {
             Some(Self::Conversion)
-        } else if oracle.has_discarded_write {
-            // The oracle still requires the forced member to serve with the cluster's writes.
-            Some(Self::DiscardedQuorum)
         } else if lone.contains(&machine) || !lone.is_empty() && oracle.is_intact(machine) {
             // The oracle still requires the intact members to serve with the cluster's writes.
             Some(Self::LoneMember)

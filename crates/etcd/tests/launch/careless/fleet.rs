@@ -29,6 +29,8 @@ pub(super) struct Fleet {
     pub(super) program: PathBuf,
     /// The keys that any machine of the first deployment has ever acknowledged.
     pub(super) acknowledged: BTreeSet<String>,
+    /// The key that each machine has acknowledged in the latest round, even if it then gave no view.
+    pub(super) latest_keys: Vec<(usize, String)>,
     key_count: usize,
     ca: Option<Ca>,
 }
@@ -37,7 +39,8 @@ impl Fleet {
     /// Creates the machines, and starts none.
     pub(super) fn new(program: PathBuf) -> Result<Self> {
         let machines = (0..MACHINES).map(Machine::new).collect::<Result<_>>()?;
-        Ok(Self { machines, program, acknowledged: BTreeSet::new(), key_count: 0, ca: None })
+        let (acknowledged, latest_keys) = Default::default();
+        Ok(Self { machines, program, acknowledged, latest_keys, key_count: 0, ca: None })
     }
 
     /// Kills all members, and returns their logs. All must exit before any port is released, or
@@ -160,6 +163,8 @@ impl Fleet {
                 writers.push((machine, client, written));
             }
         }
+        self.latest_keys =
+            writers.iter().map(|(machine, _, (_, key))| (*machine, key.clone())).collect();
         let views = writers.into_iter().filter_map(|(machine, mut client, written)| {
             let (writes, header) = machine::read(&mut client).ok()?;
             let members = self.member_ids(machine, &mut client).ok()?.into_keys().collect();

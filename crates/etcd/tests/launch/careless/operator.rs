@@ -514,6 +514,7 @@ impl Operator {
         let views = self.fleet.round(timeout);
         let serving = views.iter().map(|view| format!("m{} of {:?}", view.machine, view.members));
         self.note(format!("  serving: [{}]", Vec::from_iter(serving).join(", ")));
+        self.oracle.on_acknowledged(&self.fleet.latest_keys);
         self.oracle.check_round(&views)?;
         // Clients may still use etcd after the conversion has begun, but its directories remain to
         // be converted.

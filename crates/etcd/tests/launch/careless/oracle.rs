@@ -122,8 +122,10 @@ pub(super) struct Oracle {
     header: Option<Header>,
     /// Counts the events after which an earlier copy no longer describes the cluster.
     era: u32,
-    /// Whether a member has acknowledged a write after a force had discarded it.
-    pub(super) has_discarded_write: bool,
+    /// The keys that members have acknowledged after a force had discarded them. The flag orders
+    /// their loss. etcd loses such writes too, but its members stop at their first message to the
+    /// forced member, which can be 500 ms before ours survey it.
+    pub(super) discarded_keys: BTreeSet<String>,
 }
 
 /// The operator's steps.
@@ -419,6 +421,12 @@ impl Oracle {
         self.required.is_subset(&view.writes)
     }
 
+    /// Records which of the `keys` that machines have just acknowledged came from a discarded member.
+    pub(super) fn on_acknowledged(&mut self, keys: &[(usize, String)]) {
+        let discarded = keys.iter().filter(|(at, _)| self.directories[*at].role == Role::Discarded);
+        self.discarded_keys.extend(discarded.map(|(_, key)| key.clone()));
+    }
+
     /// Checks what must hold in every round, and records the round's writes.
     pub(super) fn check_round(&mut self, views: &[View]) -> Result<()> {
         let known = Vec::from_iter(views.iter().filter(|view| self.is_of_cluster(view.machine)));
@@ -427,7 +435,6 @@ impl Oracle {
         for view in views {
             let machine = view.machine;
             let data = &mut self.directories[view.machine];
-            self.has_discarded_write |= data.role == Role::Discarded;
             data.writes.insert(view.written.clone());
             data.was_forced = view.is_forced;
             data.is_lone &= view.members.len() == 1;

@@ -93,6 +93,7 @@ impl Operator {
     /// Fails if etcd does better than the members have done without help, as `views` show. Returns
     /// whether etcd has run, which takes long enough to outdate `views`.
     fn compare_with_etcd(&mut self, views: &[View]) -> Result<bool> {
+        self.fleet.acknowledged.retain(|key| !self.oracle.discarded_keys.contains(key));
         let mut worse = &self.wanted - &self.fleet.with_all_writes(views);
         let Some(control) = self.control.take_if(|_| !worse.is_empty()) else { return Ok(false) };
         let is_converting = self.has_used_etcd
