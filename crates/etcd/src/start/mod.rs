@@ -28,7 +28,6 @@ mod successor;
 mod survey;
 mod watchdog;
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
@@ -183,28 +182,22 @@ impl Start<'_> {
     fn prepare(&mut self, mut local: Local) -> Result<Local> {
         let began = Instant::now();
         let mut log_at = began + FIRST_LOG_DELAY;
-        let mut heard_at = BTreeMap::new();
         loop {
             local.waited = began.elapsed();
-            // A caller counts too, but only at first, because its address may be unreachable.
-            if local.report.is_copy() && local.waited < 2 * survey::TIMEOUT {
-                let callers = self.surveyor.node.take_callers();
-                heard_at.extend(callers.into_iter().map(|at| (at, Instant::now())));
-            }
-            heard_at.retain(|_, time| time.elapsed() < survey::TIMEOUT);
-            local.earlier = heard_at.keys().cloned().collect();
+            local.earlier.retain(|_, heard_at| heard_at.elapsed() < survey::TIMEOUT);
+            self.surveyor.add_callers(&mut local);
             self.surveyor.prepare(&local);
-            let Local { report, defect, .. } = &local;
-            let is_restart = report.configuration.is_some()
-                && !report.is_copy()
-                && !report.note.is_forcing
-                && defect.is_none();
-            let survey = self
-                .surveyor
-                .survey(&local, if is_restart { RESTART_SURVEY_TIMEOUT } else { Duration::MAX });
+            let is_restart = local.report.configuration.is_some()
+                && !local.report.is_copy()
+                && !local.report.note.is_forcing
+                && local.defect.is_none();
+            let timeout = if is_restart { RESTART_SURVEY_TIMEOUT } else { Duration::MAX };
+            let survey = self.surveyor.survey(&local, timeout);
+            // A member may have started during the survey, which can take seconds.
+            self.surveyor.add_callers(&mut local);
             match rules::decide(&local, &survey) {
                 Decision::Run | Decision::Alert(_) | Decision::Renew(..) => {
-                    if report.records().len() > 1 {
+                    if local.report.records().len() > 1 {
                         self.set_peers(self.listed_peers());
                     }
                     break;
@@ -214,11 +207,11 @@ impl Start<'_> {
                     break;
                 }
                 Decision::Force => {
-                    self.force(report)?;
+                    self.force(&local.report)?;
                     break;
                 }
                 Decision::Resume(records) => {
-                    self.resume(report, records)?;
+                    self.resume(&local.report, records)?;
                     break;
                 }
                 Decision::Join(record, cluster) => {
@@ -260,7 +253,7 @@ impl Start<'_> {
                 plan.update_digests(&survey.reports);
                 local.report.note.proposal = Some(plan.proposal(local.report.note.sender));
             }
-            heard_at.extend(survey.addresses().into_iter().map(|at| (at, Instant::now())));
+            local.earlier.extend(survey.heard_by(&local));
         }
         self.finish(local)
     }

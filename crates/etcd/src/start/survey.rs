@@ -4,7 +4,7 @@
 //! TLS. Each response is signed with its sender's key. An incoming survey or hello can only suggest
 //! a further address to ask.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ use kvstore_tls::Credential;
 
 use super::report::{Cluster, Report, newest_of};
 use super::rules::Local;
-use crate::peer_port::{self, is_loading, receive};
+use crate::peer_port::{self, is_inconclusive, is_loading, receive};
 
 /// The time without a response after which a member counts as dead.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
@@ -58,10 +58,13 @@ impl Survey {
         Cluster { newest: newest_of(reports.clone()).unwrap_or(member), reports: reports.collect() }
     }
 
-    /// Returns the addresses that have responded, even if only to say that they are loading.
-    pub(super) fn addresses(&self) -> Vec<String> {
-        let loading = self.failures.iter().filter(|(_, why)| is_loading(why)).map(|(at, _)| at);
-        self.reports.iter().map(|report| &report.address).chain(loading).cloned().collect()
+    /// Returns the addresses that have responded to `local`, each with the current time. A rejection
+    /// counts if its sender is loading, or if `local` has a plan, which it must prevent.
+    pub(super) fn heard_by(&self, local: &Local) -> BTreeMap<String, Instant> {
+        let counts = if local.plan.is_some() { is_inconclusive } else { is_loading };
+        let rejecting = self.failures.iter().filter(|(_, why)| counts(why)).map(|(at, _)| at);
+        let addresses = self.reports.iter().map(|report| &report.address).chain(rejecting);
+        addresses.map(|at| (at.clone(), Instant::now())).collect()
     }
 }
 
@@ -78,12 +81,8 @@ pub(super) struct Surveyor {
 impl Surveyor {
     pub(super) fn new(config: &ServerConfig) -> Self {
         let node = config.handle.clone().expect("the gateway has a handle of the node");
-        Self {
-            node,
-            process: rand::random(),
-            private_key: rand::random(),
-            tls: config.peer_tls.clone(),
-        }
+        let (process, private_key) = rand::random();
+        Self { node, process, private_key, tls: config.peer_tls.clone() }
     }
 
     /// Sets the response to surveys. A running node does that itself.
@@ -92,6 +91,14 @@ impl Surveyor {
         let response = (local.defect.is_none() && local.yielded_to.is_none())
             .then(|| local.report.to_response());
         self.node.set_survey_response(response.unwrap_or_default(), NodeKey::new(self.private_key));
+    }
+
+    /// Counts recent callers as heard from, but only at first, because they may be unreachable.
+    pub(super) fn add_callers(&self, local: &mut Local) {
+        if local.waited < 2 * TIMEOUT {
+            let callers = self.node.take_callers().into_iter();
+            local.earlier.extend(callers.map(|at| (at, Instant::now())));
+        }
     }
 
     /// Asks all addresses that concern `local` except the linked ones, and then the members that
@@ -110,7 +117,7 @@ impl Surveyor {
             || yielded_to.is_some()
         {
             addresses.extend(self.node.take_callers());
-            addresses.extend(peers.iter().chain(earlier).cloned());
+            addresses.extend(peers.iter().chain(earlier.keys()).cloned());
         }
         addresses.retain(|address| !linked.contains(address));
         let mut survey = Survey::default();

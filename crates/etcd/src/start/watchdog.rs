@@ -97,7 +97,7 @@ impl Watchdog {
         self.local.report.high_water_marks = before.high_water_marks;
         let decision = rules::decide(&self.local, &survey);
         if matches!(decision, Decision::Alert(_)) {
-            self.local.earlier = survey.addresses();
+            self.local.earlier = survey.heard_by(&self.local);
         }
         decision
     }

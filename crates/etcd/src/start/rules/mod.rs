@@ -9,7 +9,8 @@ mod first_start;
 #[cfg(test)]
 mod tests;
 
-use std::time::Duration;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use kvstore_core::types::Incarnation;
 use kvstore_core::wire::entry::{Member, MemberRecord};
@@ -37,8 +38,8 @@ pub(super) struct Local {
     pub(super) peers: Vec<String>,
     /// The addresses of the members to which the node has links.
     pub(super) linked: Vec<String>,
-    /// Further addresses to ask, because this member has recently heard from them.
-    pub(super) earlier: Vec<String>,
+    /// Further addresses to ask, with the time at which this member has last heard from each.
+    pub(super) earlier: BTreeMap<String, Instant>,
     /// The cluster that a member without a log forms if it finds none. With `None`, it only joins.
     pub(super) plan: Option<Plan>,
     /// Why the node cannot run on the store, if that is damaged or missing, or if the member was
@@ -202,10 +203,11 @@ fn if_conclusive(
 }
 
 /// Returns the decision to wait, if a member cannot report yet because it is loading its data.
-/// So may one that has just stopped responding, because a member restarts itself to become a copy.
+/// So may one that was just heard from but gave no report, because members restart themselves.
 fn wait_for_loading(local: &Local, survey: &Survey) -> Option<Decision> {
-    let mut failures = survey.failures.iter();
-    let (address, _) = failures.find(|(at, why)| is_loading(why) || local.earlier.contains(at))?;
+    let loading = survey.find_failure(is_loading).map(|(address, _)| address);
+    let is_missing = |at: &&String| survey.reports.iter().all(|other| other.address != **at);
+    let address = loading.or_else(|| local.earlier.keys().find(is_missing))?;
     Some(Decision::Wait(format!("waiting until the member at {address} has loaded its data")))
 }
 

@@ -193,6 +193,9 @@ fn empty_member_forms_a_cluster_only_if_no_earlier_one_has_dialled_it() {
     empty.plan = Some(Plan::without_data(VISIBLE_ID, NodeId(1), vec![voter(1)]));
     assert_eq!(decision(&empty, &[]), "form");
     assert_eq!(decision(&empty, &[&three([5; 3])[1]]), "yield");
+    empty.earlier.insert(address(2), Instant::now());
+    assert_eq!(decision(&empty, &[]), "wait", "the survey has yet to ask a new caller");
+    empty.earlier.clear();
     assert_eq!(decision(&Local { waited: Duration::ZERO, ..empty }, &[]), "wait");
 }
 
@@ -345,13 +348,17 @@ fn copies_resume_from_the_highest_term_and_index_once_all_voters_respond() {
 fn copies_wait_for_a_loading_member_that_their_logs_do_not_list_as_a_voter() {
     for voters in [&[voter(1)][..], &[voter(1), voter(2)]] {
         let mut reports = Vec::from_iter(cluster(1, voters).iter().map(copied));
-        let ours = local(&reports.pop().unwrap());
+        let mut ours = local(&reports.pop().unwrap());
         let mut survey = Survey { reports, ..Survey::default() };
         survey.failures.push((address(4), Reject::new(RejectReason::Certificate, "").into()));
+        ours.earlier = survey.heard_by(&ours);
         assert_ne!(name(decide(&ours, &survey)), "wait");
         survey.failures.push((address(3), Reject::new(RejectReason::Loading, "").into()));
         assert_eq!(name(decide(&ours, &survey)), "wait");
-        assert!(survey.addresses().contains(&address(3)), "the next survey must ask it again");
+        assert!(
+            survey.heard_by(&ours).contains_key(&address(3)),
+            "the next survey must ask it again"
+        );
     }
 }
 
@@ -361,7 +368,8 @@ fn copy_of_an_only_voter_waits_for_a_member_that_may_be_restarting() {
     let refused = std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
     let survey = Survey { failures: vec![(address(2), refused.into())], ..Survey::default() };
     assert_eq!(name(decide(&ours, &survey)), "run");
-    assert_eq!(name(decide(&Local { earlier: vec![address(2)], ..ours }, &survey)), "wait");
+    let earlier = [(address(2), Instant::now())].into();
+    assert_eq!(name(decide(&Local { earlier, ..ours }, &survey)), "wait");
 }
 
 #[test]
