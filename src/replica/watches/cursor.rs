@@ -96,21 +96,13 @@ impl Cursor {
         let mut bytes = 0;
         let mut examined = 0;
         let mut needs_credit = false;
-        let mut candidates = history.candidates(&self.keys, start.revision, start.offset);
-        while let Some(candidate) = candidates.next() {
+        for candidate in history.candidates(&self.keys, start.revision, start.offset) {
             let Candidate { change, nth, .. } = candidate;
             let position = Position { revision: change.revision(), offset: nth };
             let has_examined_enough = examined >= MAX_EXAMINED;
             examined += candidate.examined;
             if position >= end {
                 break;
-            }
-            // A revision changes a key at most once, so this watch need not search the rest of a
-            // large one. Skipping needs a search too, so it pays only in place of other searches.
-            let has_searched = candidate.examined > 1;
-            if has_searched && position.revision == self.last_sent && self.keys.is_single_key() {
-                candidates = history.candidates(&self.keys, position.revision.next(), 0);
-                continue;
             }
             let is_watched = self.keys.contains(change.key());
             needs_credit = is_watched && self.credit <= 0 && position.revision != self.last_sent;

@@ -60,6 +60,9 @@ pub(super) struct Mark {
 #[derive(Clone, Default)]
 pub(super) struct Chunk {
     pub(super) first: Position,
+    /// The start of the *run* of the last change: the longest sequence of changes with ascending
+    /// keys that ends there. It may lie in an earlier chunk.
+    pub(super) run_start: Position,
     /// What the changes have added to the store's digest, as a wrapping sum.
     pub(super) digest_change: u64,
     pairs: KeyValues,
@@ -147,6 +150,11 @@ impl Chunk {
             || self.changes.len() == MAX_CHANGES
             || self.pairs.packed_bytes() >= MAX_PACKED_BYTES
             || sums.bytes - self.marks[0].before.bytes >= MAX_BYTES
+    }
+
+    /// Returns the key of the last change.
+    pub(super) fn last_key(&self) -> &[u8] {
+        self.pairs.key(self.pairs.len() - 1)
     }
 
     /// Releases the unused capacity of a chunk that is full.

@@ -164,35 +164,62 @@ impl History {
     /// Changes that the history no longer [retains](History::retains) are missing from the result,
     /// so check that first.
     pub fn since(&self, revision: Revision, skip: usize) -> impl Iterator<Item = Change<'_>> {
-        self.retained_tails(revision, skip)
+        self.tails(self.retained_position(revision, skip))
             .flat_map(Tail::changes)
             .take_while(|change| change.revision() <= self.newest)
     }
 
     /// Like [`History::since`], but skips most changes outside `keys` by searching the index of
-    /// each chunk. The first change of every chunk is included, so that a reader can stop there
-    /// once it has done enough work.
+    /// each chunk. The first change of every searched chunk is included, so that a reader can stop
+    /// there once it has done enough work.
     pub fn candidates<'a>(
         &'a self,
         keys: &Span,
         revision: Revision,
         skip: usize,
     ) -> impl Iterator<Item = Candidate<'a>> {
-        self.retained_tails(revision, skip)
-            .flat_map(move |tail| tail.candidates(keys))
+        let position = self.retained_position(revision, skip);
+        let existing = |index: usize| (index < self.chunks.len()).then_some(index);
+        let next = move |index: &usize| existing(self.next_to_search(*index, keys));
+        std::iter::successors(existing(self.first_to_read(position)), next)
+            .flat_map(move |index| self.chunks[index].tail(position).candidates(keys))
             .take_while(|candidate| candidate.change.revision() <= self.newest)
     }
 
-    fn retained_tails(&self, revision: Revision, skip: usize) -> impl Iterator<Item = Tail<'_>> {
-        let position = (revision, u32::try_from(skip).unwrap_or(u32::MAX));
-        self.tails(position.max((self.retained.watchable, 0)))
+    /// Returns the index of the first chunk after `index` that may have a change to `keys`, or else
+    /// the number of chunks.
+    ///
+    /// A large delete is one run of ascending keys, in which a binary search finds any range.
+    /// Otherwise each of a million watches of the deleted keys would search every chunk of it.
+    fn next_to_search(&self, index: usize, keys: &Span) -> usize {
+        let current = &self.chunks[index];
+        let is_past_keys = !keys.end.is_after(current.last_key());
+        let is_skipped = |chunk: &Arc<Chunk>| {
+            chunk.run_start == current.run_start
+                && (is_past_keys || *chunk.last_key() < *keys.start)
+        };
+        if self.chunks.get(index + 1).is_some_and(is_skipped) {
+            self.chunks.partition_point(|chunk| chunk.first <= current.first || is_skipped(chunk))
+        } else {
+            index + 1
+        }
+    }
+
+    /// Returns the position after `skip` changes of `revision`, or the first retained one if that is
+    /// later.
+    fn retained_position(&self, revision: Revision, skip: usize) -> Position {
+        (revision, u32::try_from(skip).unwrap_or(u32::MAX)).max((self.retained.watchable, 0))
     }
 
     /// Returns the changes from `position` onwards, chunk by chunk.
     pub(super) fn tails(&self, position: Position) -> impl ExactSizeIterator<Item = Tail<'_>> {
-        let first =
-            if position.0 <= self.newest { self.chunk_with(position) } else { self.chunks.len() };
-        self.chunks.range(first..).map(move |chunk| chunk.tail(position))
+        self.chunks.range(self.first_to_read(position)..).map(move |chunk| chunk.tail(position))
+    }
+
+    /// Returns the index of the chunk in which a read from `position` starts, or the number of
+    /// chunks if that position is in the future.
+    fn first_to_read(&self, position: Position) -> usize {
+        if position.0 <= self.newest { self.chunk_with(position) } else { self.chunks.len() }
     }
 
     /// Returns the index of the last chunk that starts at or before `position`, or else 0.
@@ -327,6 +354,9 @@ impl History {
         let (revision, nth) = position;
         let before = self.appended;
         let [previous, new] = pairs.map(|pair| pair.map(|hashed| hashed.pair));
+        let key = previous.or(new).expect("a change has a pair").key;
+        let continued = self.chunks.back().filter(|last| last.last_key() < key);
+        let run_start = continued.map_or(position, |last| last.run_start);
         if self.chunks.back().is_none_or(|last| last.is_full(position, before)) {
             if let Some(full) = self.chunks.back_mut() {
                 Arc::make_mut(full).seal();
@@ -335,6 +365,7 @@ impl History {
         }
         let chunk = Arc::make_mut(self.chunks.back_mut().expect("a chunk was just added"));
         chunk.push((revision, timestamp), before, [previous, new]);
+        chunk.run_start = run_start;
         let sizes = previous
             .into_iter()
             .chain(new.map(Pair::unshared_part))

@@ -59,11 +59,6 @@ impl Span {
         &self.start[..] <= key && self.end.is_after(key)
     }
 
-    /// Returns whether the span contains only its first key.
-    pub fn is_single_key(&self) -> bool {
-        matches!(&self.end, End::Before(end) if end.strip_suffix(&[0]) == Some(&self.start[..]))
-    }
-
     /// Returns the size of the two keys that delimit the span.
     pub fn bytes(&self) -> usize {
         self.start.len() + if let End::Before(end) = &self.end { end.len() } else { 0 }

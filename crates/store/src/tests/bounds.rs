@@ -220,6 +220,23 @@ fn small_newest_revision_is_kept_whole_even_above_the_limit() {
 }
 
 #[test]
+fn candidates_of_a_narrow_range_skip_the_other_chunks_of_each_large_delete() {
+    let mut driver = filled();
+    let key = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
+    let delete = |first, end| DeleteRange::new(KeyRange::between(key(first), key(end)));
+    driver.txn(Txn::default().then(delete(100, KEYS)).then(delete(0, 100)));
+    let deleted = driver.state.revision();
+    for first in (0..KEYS - 3).step_by(97) {
+        let keys = Span::of(&KeyRange::between(key(first), key(first + 3)));
+        let candidates = Vec::from_iter(driver.state.changes().candidates(&keys, deleted, 0));
+        assert_eq!(candidates.iter().filter(|it| keys.contains(it.change.key())).count(), 3);
+        // The first chunk, the last chunk, and at most two that have the keys.
+        let searched = candidates.iter().filter(|candidate| candidate.examined > 1).count();
+        assert!(searched <= 4, "{searched} chunks searched for key {first}");
+    }
+}
+
+#[test]
 fn candidates_include_every_change_to_their_keys_with_its_position() {
     let mut driver = filled();
     let key = |number: u32| Bytes::copy_from_slice(&number.to_be_bytes());
