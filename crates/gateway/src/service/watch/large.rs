@@ -8,23 +8,26 @@
 //! A watch takes from a copy only the keys in its own range, which a node has allowed it to watch.
 //! So callers with different permissions can share a copy.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use kvstore_client::nonblocking::{Driver, Instant, Proof, WatchId};
 use kvstore_client::{Error, KeyRange, RangeEnd, Revision, WatchOptions};
 use kvstore_core::types::account::Caller;
 
 use super::events::{bytes_of, to_api};
 use crate::api::Event;
-use crate::call::{CallHead, CallKey, EventFilter};
+use crate::call::{CallHead, CallKey, EventFilter, SharedEvents};
+use crate::queue::Queue;
 use crate::shares::Holdings;
 
 /// A revision is large once one watch has received this many bytes of it.
 const LARGE_BYTES: u64 = 4 << 20;
 /// Every incomplete revision counts as large once all watches together have received this many
-/// bytes of incomplete revisions.
+/// bytes of incomplete revisions. A higher value would only let more watches of the same keys
+/// receive the same events before they share them.
 const LARGE_TOTAL_BYTES: u64 = 32 << 20;
 /// How long a copy is kept after its last response has been sent, for watches that are slightly
 /// behind.
@@ -42,6 +45,8 @@ struct Scope {
 struct Fetched {
     scope: Scope,
     events: Result<Rc<Vec<Event>>, Error>,
+    /// The indexes of the events, sorted by key.
+    by_key: Vec<usize>,
     bytes: usize,
     /// The caller that caused the fetch.
     caller: Caller,
@@ -57,17 +62,22 @@ struct Fetched {
 /// - `holdings` has the bytes of `fetched`, by caller.
 /// - A fetch starts only while its caller is below its share of `max_bytes`, so that is exceeded by
 ///   at most one revision.
-/// - A stream is in at most one of `ready` and `blocked`, and there once.
+/// - A stream is in at most one of `ready`, `fetching` and `blocked`.
 #[derive(Default)]
 pub(super) struct LargeRevisions {
     max_bytes: usize,
-    fetched: Vec<Fetched>,
+    /// The copies, by their revision and the start of their range. No list is empty.
+    fetched: BTreeMap<(Revision, Bytes), Vec<Fetched>>,
     holdings: Holdings,
     fetch: Option<(WatchId, Scope, Caller, Proof)>,
     /// The streams that may be able to take their revision.
-    pub(super) ready: VecDeque<CallKey>,
-    /// The streams that wait until the fetch ends or a copy is dropped.
-    pub(super) blocked: Vec<CallKey>,
+    pub(super) ready: Queue<CallKey>,
+    /// The streams that need a fetch, or wait for the one in flight.
+    fetching: Queue<CallKey>,
+    /// The streams that need a fetch, but whose callers have no share of the memory left.
+    blocked: Queue<CallKey>,
+    /// Whether a copy has been added or dropped since the streams in `blocked` last had a turn.
+    has_changed: bool,
 }
 
 impl LargeRevisions {
@@ -95,47 +105,66 @@ impl LargeRevisions {
         self.fetch.as_ref().is_some_and(|(fetch, ..)| *fetch == source)
     }
 
-    /// Returns whether the limit allows `caller` another copy.
-    pub(super) fn has_share(&self, caller: Caller) -> bool {
-        self.holdings.allowance(caller, self.max_bytes) > 0
+    /// Returns the stream whose turn it is. The streams in `fetching` have turns only until one of
+    /// them starts a fetch. Visiting all of them after each fetch would take quadratic time.
+    pub(super) fn next_ready(&self) -> Option<CallKey> {
+        self.fetching.front().filter(|_| self.fetch.is_none()).or(self.ready.front())
     }
 
-    /// Returns events of `revision` that include all that `filter` selects, or the reason why they
-    /// cannot be fetched. If they are not here yet, returns `None`, and starts to fetch them for
-    /// the call with `head` if that is possible.
+    /// Returns the events of `revision` that `filter` selects, the reason why they cannot be
+    /// fetched, or `None` if they must be fetched first. `head` is that of the watch's call.
     pub(super) fn get(
         &mut self,
         revision: Revision,
         filter: &EventFilter,
         head: &CallHead,
-        driver: &mut Driver,
-    ) -> Option<Result<Rc<Vec<Event>>, Error>> {
-        let scope =
-            Scope { revision, keys: filter.keys.clone(), with_previous: filter.with_previous };
+    ) -> Option<Result<SharedEvents, Error>> {
+        let scope = Scope::new(revision, filter);
+        // There can be a copy for each of a million ranges, so only those that start closest to the
+        // watch's range are examined. Missing a wider copy only costs another fetch.
+        let (_, closest) = self.fetched.range_mut(..=scope.start()).next_back()?;
         // A wider fetch may have failed only because it was too large, and another user's only
         // because it was denied.
-        let has_scope = |fetched: &&mut Fetched| {
+        let fetched = closest.iter_mut().find(|fetched| {
             fetched.scope == scope && fetched.proof == head.proof()
                 || fetched.events.is_ok() && fetched.scope.covers(&scope)
-        };
-        if let Some(fetched) = self.fetched.iter_mut().find(has_scope) {
-            if fetched.events.is_ok() {
-                fetched.unused_since = None;
-            }
-            return Some(fetched.events.clone());
+        })?;
+        if fetched.events.is_ok() {
+            fetched.unused_since = None;
         }
-        if self.fetch.is_none() && self.has_share(head.caller) {
-            let options =
-                WatchOptions::default().with_from(revision).with_previous(scope.with_previous);
-            let source = driver.watch(scope.keys.clone(), options, None);
-            let source = source.expect("`Selection` limits the keys");
-            driver.dispatcher.watches.set_caller(source, head.requester());
-            // The history may have dropped the revision, which the nodes then retain only for
-            // resumed watches.
-            driver.dispatcher.watches.mark_reopened(source);
-            self.fetch = Some((source, scope, head.caller, head.proof()));
+        Some(fetched.select(filter))
+    }
+
+    /// Queues the stream `call`, which has `head`, for the events of `revision` that `filter`
+    /// selects, and starts to fetch them unless a fetch is in flight. If its caller has no share of
+    /// the memory left, blocks the stream instead, and returns `false`.
+    pub(super) fn request(
+        &mut self,
+        revision: Revision,
+        filter: &EventFilter,
+        (call, head): (CallKey, &CallHead),
+        driver: &mut Driver,
+    ) -> bool {
+        if self.holdings.allowance(head.caller, self.max_bytes) == 0 {
+            self.remove(call);
+            self.blocked.push_back(call);
+            return false;
         }
-        None
+        self.ready.remove(call);
+        self.fetching.push_back(call);
+        if self.fetch.is_some() {
+            return true;
+        }
+        let options =
+            WatchOptions::default().with_from(revision).with_previous(filter.with_previous);
+        let source = driver.watch(filter.keys.clone(), options, None);
+        let source = source.expect("`Selection` limits the keys");
+        driver.dispatcher.watches.set_caller(source, head.requester());
+        // The history may have dropped the revision, which the nodes then retain only for resumed
+        // watches.
+        driver.dispatcher.watches.mark_reopened(source);
+        self.fetch = Some((source, Scope::new(revision, filter), head.caller, head.proof()));
+        true
     }
 
     /// Handles the driver's report that the fetch has something new.
@@ -145,16 +174,21 @@ impl LargeRevisions {
         let Some(changes) = driver.dispatcher.watches.take_changes(source).transpose() else {
             return;
         };
-        let bytes = changes
-            .as_ref()
-            .map_or(0, |changes| bytes_of(changes) + size_of_val(&changes.events[..]));
-        let events =
-            changes.map(|changes| Rc::new(changes.events.into_iter().map(to_api).collect()));
+        let bytes = changes.as_ref().map_or(0, |changes| {
+            bytes_of(changes) + changes.events.len() * size_of::<(Event, usize)>()
+        });
+        let events = changes.map(|changes| changes.events.into_iter().map(to_api).collect());
         let (_, scope, caller, proof) = self.fetch.take().expect("there is a fetch");
         driver.dispatcher.cancel_watch(source);
-        self.holdings.add(caller, bytes);
-        self.fetched.push(Fetched { scope, events, bytes, caller, proof, unused_since: None });
-        self.ready.extend(self.blocked.drain(..));
+        let bytes = bytes + size_of::<Fetched>() + scope.keys.payload_bytes();
+        self.insert(Fetched::new(scope, events, bytes, caller, proof));
+    }
+
+    fn insert(&mut self, fetched: Fetched) {
+        self.holdings.add(fetched.caller, fetched.bytes);
+        let copies = self.fetched.entry(fetched.scope.start());
+        copies.or_insert_with(|| Vec::with_capacity(1)).push(fetched);
+        self.has_changed = true;
     }
 
     pub(super) fn cancel_fetch(&mut self, driver: &mut Driver) {
@@ -164,17 +198,27 @@ impl LargeRevisions {
     }
 
     /// Drops the copies that have been unused for [`LINGER`], unless a stream is about to look for
-    /// one.
+    /// one and none needs their memory. Then gives the blocked streams another turn, if that may
+    /// help them.
     pub(super) fn drop_unused(&mut self, now: Instant) {
+        let keeps_all =
+            self.blocked.is_empty() && !(self.ready.is_empty() && self.fetching.is_empty());
         let is_needed = |fetched: &mut Fetched| {
             fetched.events.as_ref().is_ok_and(|events| Rc::strong_count(events) > 1)
                 || now.since(*fetched.unused_since.get_or_insert(now)) < LINGER
-                || !self.ready.is_empty()
+                || keeps_all
         };
-        let unused: Vec<_> = self.fetched.extract_if(.., |fetched| !is_needed(fetched)).collect();
-        for Fetched { caller, bytes, .. } in unused {
-            self.holdings.remove(caller, bytes);
-            self.ready.extend(self.blocked.drain(..));
+        self.fetched.retain(|_, copies| {
+            for Fetched { caller, bytes, .. } in copies.extract_if(.., |copy| !is_needed(copy)) {
+                self.holdings.remove(caller, bytes);
+                self.has_changed = true;
+            }
+            !copies.is_empty()
+        });
+        let has_changed = std::mem::take(&mut self.has_changed);
+        while has_changed && let Some(call) = self.blocked.front() {
+            self.blocked.remove(call);
+            self.ready.push_back(call);
         }
     }
 
@@ -183,13 +227,63 @@ impl LargeRevisions {
         self.fetched.is_empty()
     }
 
+    /// Removes a stream from its queue.
     pub(super) fn remove(&mut self, call: CallKey) {
-        self.ready.retain(|other| *other != call);
-        self.blocked.retain(|other| *other != call);
+        self.ready.remove(call);
+        self.fetching.remove(call);
+        self.blocked.remove(call);
     }
 }
 
+impl Fetched {
+    fn new(
+        scope: Scope,
+        events: Result<Vec<Event>, Error>,
+        bytes: usize,
+        caller: Caller,
+        proof: Proof,
+    ) -> Self {
+        let all = events.as_deref().unwrap_or_default();
+        let mut by_key = Vec::from_iter(0..all.len());
+        by_key.sort_by_key(|index| key_of(&all[*index]));
+        Self {
+            scope,
+            events: events.map(Rc::new),
+            by_key,
+            bytes,
+            caller,
+            proof,
+            unused_since: None,
+        }
+    }
+
+    /// Returns the events that `filter` selects. Their indexes reach only from the first to the
+    /// last of its keys, so that a narrow watch does not examine a whole wide copy.
+    fn select(&self, filter: &EventFilter) -> Result<SharedEvents, Error> {
+        let all = self.events.clone()?;
+        let key = |index: &usize| key_of(&all[*index]);
+        let rest = &self.by_key[self.by_key.partition_point(|it| *key(it) < *filter.keys.start)..];
+        let watched = &rest[..rest.partition_point(|it| filter.keys.contains(key(it)))];
+        let bounds = watched.iter().min().zip(watched.iter().max());
+        let indexes = bounds.map_or(0..0, |(first, last)| *first..last + 1);
+        Ok(SharedEvents { all, indexes, filter: filter.clone() })
+    }
+}
+
+fn key_of(event: &Event) -> &[u8] {
+    event.kv.as_ref().map_or(&[], |pair| &pair.key)
+}
+
 impl Scope {
+    fn new(revision: Revision, filter: &EventFilter) -> Self {
+        Self { revision, keys: filter.keys.clone(), with_previous: filter.with_previous }
+    }
+
+    /// Returns the revision and the first key.
+    fn start(&self) -> (Revision, Bytes) {
+        (self.revision, self.keys.start.clone())
+    }
+
     /// Returns whether the events of this scope include those of `inner`.
     fn covers(&self, inner: &Self) -> bool {
         let covers_end = match (&self.keys.end, &inner.keys.end) {
@@ -212,7 +306,7 @@ mod tests {
     use mio::{Poll, Token};
 
     use super::*;
-    use crate::api::Method;
+    use crate::api::{KeyValue, Method};
     use crate::call::Encoding;
 
     const CALLS: [CallKey; 2] =
@@ -222,19 +316,29 @@ mod tests {
         Scope { revision: Revision(9), keys, with_previous }
     }
 
+    fn filter(start: &'static str, end: &'static str) -> EventFilter {
+        let keys = KeyRange::between(start, end);
+        EventFilter { keys, with_previous: false, omits_puts: false, omits_deletes: false }
+    }
+
+    fn head() -> CallHead {
+        CallHead {
+            method: Method::Watch,
+            encoding: Encoding::Grpc,
+            common_name: None,
+            address: None,
+            token: None,
+            caller: Caller::NONE,
+            deadline: None,
+            requires_leader: false,
+        }
+    }
+
     /// Returns large revisions whose limit one fetch of the keys from `b` to `d` has used up.
-    fn fetched(events: Result<Rc<Vec<Event>>, Error>) -> LargeRevisions {
+    fn fetched(events: Result<Vec<Event>, Error>) -> LargeRevisions {
         let mut large = LargeRevisions::new(100);
         let scope = scope(KeyRange::between("b", "d"), false);
-        large.holdings.add(Caller::NONE, 100);
-        large.fetched.push(Fetched {
-            proof: Proof::Missing,
-            scope,
-            events,
-            bytes: 100,
-            caller: Caller::NONE,
-            unused_since: None,
-        });
+        large.insert(Fetched::new(scope, events, 100, Caller::NONE, Proof::Missing));
         large
     }
 
@@ -253,41 +357,60 @@ mod tests {
     }
 
     #[test]
-    fn error_is_reused_only_for_the_same_keys_and_a_fetch_needs_free_memory() {
+    fn narrow_watch_examines_only_the_events_from_its_first_key_to_its_last() {
+        let event = |key: &'static str| Event {
+            kv: Some(KeyValue { key: key.into(), ..KeyValue::default() }),
+            ..Event::default()
+        };
+        let mut large = fetched(Ok(["c1", "c2", "c3", "b1", "b2"].map(event).into()));
+        let mut indexes = |start, end| {
+            large.get(Revision(9), &filter(start, end), &head()).unwrap().unwrap().indexes
+        };
+        assert_eq!(
+            [indexes("c2", "c3"), indexes("b", "c"), indexes("b2", "c2")],
+            [1..2, 3..5, 0..5]
+        );
+        assert!(indexes("c4", "d").is_empty());
+    }
+
+    #[test]
+    fn error_is_reused_only_for_the_same_keys() {
+        let get = |large: &mut LargeRevisions, end| {
+            large.get(Revision(9), &filter("b", end), &head()).map(|events| events.is_ok())
+        };
+        assert_eq!(get(&mut fetched(Ok(Vec::new())), "c"), Some(true));
+        let mut large = fetched(Err(Error::TimedOut));
+        assert_eq!([get(&mut large, "d"), get(&mut large, "c")], [Some(false), None]);
+    }
+
+    #[test]
+    fn fetch_needs_free_memory_and_delays_only_the_streams_that_need_another() {
         let registry = Arc::new(Poll::new().unwrap().registry().try_clone().unwrap());
         let registration = Registration { registry, first_token: Token(0) };
         let mut driver =
             Driver::with_seed(&["127.0.0.1:1".to_owned()], None, registration, 1).unwrap();
-        let head = CallHead {
-            method: Method::Watch,
-            encoding: Encoding::Grpc,
-            common_name: None,
-            address: None,
-            token: None,
-            caller: Caller::NONE,
-            deadline: None,
-            requires_leader: false,
+        let mut request = |large: &mut LargeRevisions| {
+            let call = large.next_ready().unwrap();
+            large.request(Revision(9), &filter("x", "y"), (call, &head()), &mut driver)
         };
-        let mut get = |large: &mut LargeRevisions, end: &'static str| {
-            let keys = KeyRange::between("b", end);
-            let filter =
-                EventFilter { keys, with_previous: false, omits_puts: false, omits_deletes: false };
-            large.get(Revision(9), &filter, &head, &mut driver).map(|events| events.is_ok())
-        };
-        assert_eq!(get(&mut fetched(Ok(Rc::default())), "c"), Some(true));
-        let mut large = fetched(Err(Error::TimedOut));
-        assert_eq!([get(&mut large, "d"), get(&mut large, "c")], [Some(false), None]);
-        assert!(large.fetch.is_none());
+        let mut large = fetched(Ok(Vec::new()));
+        large.ready.push_back(CALLS[0]);
+        assert!(!request(&mut large) && large.next_ready().is_none());
         large.max_bytes = 1_000;
-        assert!(get(&mut large, "c").is_none() && large.fetch.is_some());
+        // The new copy may be the one that the blocked stream needs.
+        large.drop_unused(Instant::ZERO);
+        large.ready.push_back(CALLS[1]);
+        assert!(request(&mut large) && large.fetch.is_some());
+        assert_eq!(large.next_ready(), Some(CALLS[1]));
+        assert!(request(&mut large) && large.next_ready().is_none());
         large.cancel_fetch(&mut driver);
-        assert!(large.fetch.is_none());
+        assert_eq!(large.next_ready(), Some(CALLS[0]));
     }
 
     #[test]
     fn copy_is_dropped_once_it_has_lingered_and_no_stream_looks_for_it() {
-        let in_use = Rc::default();
-        let mut large = fetched(Ok(Rc::clone(&in_use)));
+        let mut large = fetched(Ok(Vec::new()));
+        let in_use = large.get(Revision(9), &filter("b", "d"), &head());
         let is_kept = |large: &mut LargeRevisions, millis| {
             large.drop_unused(Instant::from_millis(millis));
             !large.is_empty()
@@ -297,12 +420,10 @@ mod tests {
         assert!(is_kept(&mut large, 6_000) && is_kept(&mut large, 6_999));
         large.ready.push_back(CALLS[0]);
         assert!(!large.ready.is_empty() && is_kept(&mut large, 7_000));
+        // A stream that needs the memory does not wait for the others.
+        large.blocked.push_back(CALLS[1]);
+        assert!(!is_kept(&mut large, 7_000));
         large.remove(CALLS[0]);
-        for call in CALLS {
-            large.blocked.push(call);
-        }
-        large.remove(CALLS[0]);
-        assert!(large.ready.is_empty() && !is_kept(&mut large, 7_000));
-        assert_eq!([large.ready.pop_front(), large.ready.pop_front()], [Some(CALLS[1]), None]);
+        assert_eq!([large.next_ready(), large.blocked.front()], [Some(CALLS[1]), None]);
     }
 }

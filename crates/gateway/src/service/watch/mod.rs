@@ -176,7 +176,7 @@ impl Watches {
             }
         }
         // Measuring a response visits all of its events, so a turn does that for only one stream.
-        if let Some(call) = self.shared.large.ready.pop_front() {
+        if let Some(call) = self.shared.large.next_ready() {
             self.serve(call, turn, Stream::take_large_revision);
         }
         if self.next_check <= now {
@@ -199,7 +199,7 @@ impl Watches {
                 stream.notify_idle_watches(context);
             }
         }
-        if self.shared.has_opened || !self.shared.large.ready.is_empty() {
+        if self.shared.has_opened || self.shared.large.next_ready().is_some() {
             now
         } else if self.requiring_leader.is_empty()
             && self.shared.awaiting_progress.is_empty()

@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use kvstore_client::Revision;
 
 use super::{Context, Source, Stream, Watch};
-use crate::call::SharedEvents;
 use crate::queue::Queue;
+use crate::service::watch::Shared;
 use crate::service::watch::events::shared_responses;
 use crate::shares::Limit;
 
@@ -93,36 +93,32 @@ impl Stream {
         }
     }
 
-    /// Sends its large revision to the watch that has waited longest, after the stream has left its
-    /// queue. That watch is reopened once the caller has read the revision.
+    /// Takes the stream's turn among the large revisions: sends its revision to the watch that has
+    /// waited longest, or requests it. That watch is reopened once the caller has read the
+    /// revision.
     pub(in crate::service::watch) fn take_large_revision(&mut self, context: &mut Context) {
-        self.suspended.is_queued = false;
-        let Some(id) = self.suspended.awaiting_large.front() else { return };
-        if !self.is_drained(context) {
-            return;
-        }
-        let watch = self.watches.get_mut(&id).expect("a suspended watch exists");
+        let next = self.suspended.awaiting_large.front().filter(|_| self.is_drained(context));
+        let Some(id) = next else { return self.end_turn(context) };
+        let watch = &self.watches[&id];
         let revision = watch.position(context).next();
         let mut filter = watch.selection.filter.clone();
         filter.with_previous &= revision != watch.compacted;
-        let all = match context.shared.large.get(
-            revision,
-            &filter,
-            &self.head,
-            &mut context.cluster.driver,
-        ) {
-            Some(Ok(all)) => all,
-            Some(Err(error)) => return self.fail(id, &error, context),
-            None => {
-                if !context.shared.large.has_share(self.head.caller) {
-                    context.shared.limits.record_reached(Limit::EventBytes);
-                }
-                self.suspended.is_queued = true;
-                context.shared.has_opened = true;
-                return context.shared.large.blocked.push(self.call);
+        let Shared { large, limits, has_opened, .. } = &mut *context.shared;
+        let Some(result) = large.get(revision, &filter, &self.head) else {
+            let driver = &mut context.cluster.driver;
+            if large.request(revision, &filter, (self.call, &self.head), driver) {
+                *has_opened = true;
+            } else {
+                limits.record_reached(Limit::EventBytes);
             }
+            return;
         };
-        let events = SharedEvents { indexes: 0..all.len(), all, filter };
+        self.end_turn(context);
+        let events = match result {
+            Ok(events) => events,
+            Err(error) => return self.fail(id, &error, context),
+        };
+        let watch = self.watches.get_mut(&id).expect("a suspended watch exists");
         let responses = shared_responses(
             id,
             context.cluster.header(revision),
@@ -136,6 +132,11 @@ impl Stream {
         watch.source = Source::Suspended(revision.next());
         self.suspended.awaiting_large.remove(id);
         self.suspended.ready.push_back(id);
+    }
+
+    fn end_turn(&mut self, context: &mut Context) {
+        self.suspended.is_queued = false;
+        context.shared.large.remove(self.call);
     }
 
     pub(super) fn reopen_suspended(&mut self, context: &mut Context) {

@@ -306,6 +306,30 @@ fn revision_counts_as_large_only_if_many_watches_receive_it_and_follows_unread_c
 }
 
 #[test]
+fn watches_of_different_ranges_each_get_their_part_of_a_large_revision() -> Result<()> {
+    const WATCHES: i64 = 24;
+    let mut fixture = Fixture::start()?;
+    for (id, key) in (1..=WATCHES).flat_map(|id| [(id, "a"), (id, "b"), (id, "c")]) {
+        fixture.native.put(format!("k/{id}/{key}"), vec![0; LARGE])?;
+    }
+    let range = |id| WatchCreateRequest {
+        key: format!("k/{id}/").into(),
+        range_end: format!("k/{id}0").into(),
+        ..with_previous(id)
+    };
+    let groups = [1..=WATCHES / 2, WATCHES / 2 + 1..=WATCHES];
+    let streams = groups.clone().map(|ids| fixture.watch(ids.map(range)));
+    fixture.delete_large()?;
+    for (stream, ids) in streams.into_iter().zip(groups) {
+        let mut responses = fixture.drain(stream?)?;
+        responses.sort_unstable();
+        assert_eq!(responses, Vec::from_iter(ids.map(|id| (id, 3))));
+    }
+    assert!(fixture.callers.shared > 0);
+    fixture.shut_down()
+}
+
+#[test]
 fn progress_is_sent_after_an_idle_interval_unless_the_caller_does_not_read() -> Result<()> {
     let interval = Duration::from_secs(3_600);
     let mut fixture =
