@@ -496,7 +496,7 @@ fn connect(
         driver.dispatcher.become_proxy(successor.cloned());
         if config.member.is_some() {
             driver.dispatcher.rely_on_relay();
-            driver.dispatcher.keep_watches_on_slow_node();
+            driver.dispatcher.stay_on_slow_node();
         }
         Ok(driver)
     };

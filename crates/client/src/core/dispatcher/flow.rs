@@ -4,7 +4,7 @@ use kvstore_core::time::Instant;
 use kvstore_protocol::client::RequestBody;
 
 use super::call::{CallId, Pending};
-use super::{Action, Dispatcher, GIVE_UP, LinkId};
+use super::{Action, Dispatcher, LinkId};
 use crate::core::error::Error;
 use crate::core::send_queue::{QUEUE_DELAY, SendQueue};
 
@@ -112,7 +112,8 @@ impl Dispatcher {
             let progress_at = self.known.nodes[self.known.by_link(link)?].progress_at;
             Some((
                 link,
-                queue.abandoned_timeout.max(progress_at + GIVE_UP) + queue.drain_time() * 2,
+                queue.abandoned_timeout.max(progress_at + self.stall_timeout())
+                    + queue.drain_time() * 2,
             ))
         })
     }

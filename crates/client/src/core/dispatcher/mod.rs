@@ -39,7 +39,7 @@
 //! | no node is listening for a status request | the same |
 //! | every node has been tried | pause for [`PAUSE_MIN`] to [`PAUSE_MAX`], then start a new round |
 //! | a request for the leader is overdue by half of [`GIVE_UP`] | ask for the node's status, whose response is progress |
-//! | a connection makes no progress for [`GIVE_UP`] after the hedge delay | close it and redial |
+//! | a connection makes no progress for [`GIVE_UP`] after the hedge delay | close it and redial; [`Dispatcher::stay_on_slow_node`] waits longer |
 //!
 //! The hedge delay for the leader is short because hedging is cheap: followers hold the attempt,
 //! and drop it if the leader turns out to be healthy. It is longer for a follower, which may

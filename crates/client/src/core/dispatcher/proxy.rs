@@ -3,11 +3,11 @@
 
 use std::collections::BTreeMap;
 
-use kvstore_core::time::Instant;
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, LogIndex};
 use kvstore_protocol::hello::MemberAddress;
 
-use super::{Absence, Dispatcher};
+use super::{Absence, DEFAULT_TIMEOUT, Dispatcher, GIVE_UP};
 
 impl Dispatcher {
     /// Changes four rules of a dispatcher that has not connected yet:
@@ -37,11 +37,17 @@ impl Dispatcher {
         self.known.relies_on_relay = true;
     }
 
-    /// Keeps the watches on their connection while its node sends nothing. This suits only a node
-    /// in the same process, whose connection cannot fail unnoticed. Creating thousands of watches
-    /// again on that node would delay every other request.
-    pub fn keep_watches_on_slow_node(&mut self) {
+    /// Keeps the watches on their connection while its node sends nothing, and lets calls wait for
+    /// [`DEFAULT_TIMEOUT`] before they close it. This suits only an owner that itself closes the
+    /// connection to a dead node, such as one in the node's process. Creating thousands of watches
+    /// again on the same node would delay every other request.
+    pub fn stay_on_slow_node(&mut self) {
         self.watches.stays_on_slow_node = true;
+    }
+
+    /// Returns how long a connection with an overdue attempt may make no progress.
+    pub(super) fn stall_timeout(&self) -> Duration {
+        if self.watches.stays_on_slow_node { DEFAULT_TIMEOUT } else { GIVE_UP }
     }
 
     /// Makes all further stale reads and new watches reflect the log up to `index`, or a higher one

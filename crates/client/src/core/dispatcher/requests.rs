@@ -427,8 +427,8 @@ impl Dispatcher {
                     self.known.avoid(index, now);
                 }
             }
-            attempt.give_up_at =
-                attempt.give_up_at.max(attempt.hedge_at.max(progress_at) + GIVE_UP + delivery * 2);
+            let stalls_at = attempt.hedge_at.max(progress_at) + self.stall_timeout();
+            attempt.give_up_at = attempt.give_up_at.max(stalls_at + delivery * 2);
             if attempt.give_up_at <= now {
                 stalled = Some(attempt.link);
             } else if route == Route::Leader || self.known.relies_on_relay {

@@ -55,3 +55,20 @@ fn read_keeps_its_connection_while_a_lagging_node_responds_to_checks() {
         script.rejected(B, RequestError::Busy(String::new()));
     }
 }
+
+/// A new connection would lead to the same node, which would have to create every watch again.
+#[test]
+fn local_node_keeps_its_connection_while_it_pauses() {
+    for (is_local, is_closed) in [(false, true), (true, false)] {
+        let mut script = with_put_at_follower();
+        if is_local {
+            script.dispatcher.stay_on_slow_node();
+        }
+        // The put reaches its deadline meanwhile, and abandons its attempt.
+        let mut steps = (0..30).map(|_| {
+            script.advance(500);
+            script.pull()
+        });
+        assert_eq!(steps.any(|actions| actions.contains("close b")), is_closed);
+    }
+}
