@@ -11,7 +11,8 @@ use crate::shares::Holdings;
 /// No call starts while the results that a lane is waiting for are expected to exceed this many
 /// bytes.
 const MAX_EXPECTED_BYTES: usize = 8 << 20;
-/// No call starts while a lane's requests at the nodes exceed this many bytes.
+/// No call starts while a lane's requests at the nodes exceed this many bytes. It does not grow
+/// with the memory, because the small writes of other callers wait behind these bytes in the log.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 
 /// The calls of one class that are queued or at the nodes.
@@ -30,6 +31,8 @@ pub(super) struct Lane {
     request_bytes: usize,
     /// The moving average of the size of a result.
     result_bytes: usize,
+    /// Whether a result has arrived since the last [`take_progress`](Self::take_progress).
+    has_progress: bool,
 }
 
 /// Accounts that take turns.
@@ -58,6 +61,7 @@ impl Lane {
             started: Holdings::default(),
             request_bytes: 0,
             result_bytes: 0,
+            has_progress: false,
         }
     }
 
@@ -147,6 +151,12 @@ impl Lane {
     /// Records the size of a result. The larger the recent ones, the fewer calls start.
     pub(super) fn on_result(&mut self, bytes: usize) {
         self.result_bytes = (7 * self.result_bytes + bytes) / 8;
+        self.has_progress = true;
+    }
+
+    /// Returns whether a result has arrived since the last call.
+    pub(super) fn take_progress(&mut self) -> bool {
+        std::mem::take(&mut self.has_progress)
     }
 }
 

@@ -176,8 +176,8 @@ struct Call {
     places: usize,
     /// The class to which the call returns, while it has borrowed a place of [`Class::LargeRead`].
     own_class: Option<Class>,
-    /// When the call fails. If the caller gave no deadline, each page of a result moves it, and so
-    /// does the end of a wait for capacity.
+    /// When the call fails. If the caller gave no deadline, each page of a result moves it. So do
+    /// the end of a wait for capacity, and the progress of the lane in which it waits for its turn.
     deadline: Instant,
     /// Whether the next request is served from one node's local state.
     is_stale: bool,
@@ -528,7 +528,15 @@ impl UnaryCalls {
         for (key, _) in self.opened.extract_if(.., |_, (_, deadline)| *deadline <= turn.now) {
             turn.out.finish(key, Err(Status::TIMED_OUT));
         }
+        let has_progress = self.lanes.each_mut().map(Lane::take_progress);
         for (key, call) in &mut self.calls {
+            // A large read has had a first attempt in another lane. Any other call that is queued
+            // again is retrying or polling, which must not last forever.
+            let awaits_turn = matches!(call.stage, Stage::Queued)
+                && (call.at_nodes.is_zero() || call.class == Class::LargeRead);
+            if awaits_turn && has_progress[call.class as usize] {
+                call.deadline = deadline(&call.head, turn.now);
+            }
             if matches!(call.stage, Stage::Paused) {
                 call.stage = Stage::Queued;
                 self.lanes[call.class as usize].add_queued(call.lane_caller, *key);

@@ -1,11 +1,11 @@
 //! Tests a service whose only node runs in its process, and lags or is cut off.
 
-use kv_gateway::api::{RangeRequest, RequestOp, TxnRequest};
+use kv_gateway::api::{PutRequest, RangeRequest, RequestOp, TxnRequest};
 use kv_gateway::service::Attributes;
 use kvstore_core::types::{LogIndex, Term};
 use kvstore_protocol::client::properties::Timing;
 use kvstore_protocol::client::{
-    HistoryInfo, MemberList, QuotaStatus, RangeResult, RequestBody, SeenMembers,
+    HistoryInfo, MemberList, Outcome, QuotaStatus, RangeResult, RequestBody, SeenMembers,
 };
 
 use super::*;
@@ -57,6 +57,27 @@ fn serializable_read_meets_a_short_deadline_at_the_start_of_an_outage() {
         script.open_with(Method::Range, Some(script.now + Duration::from_millis(100)), false);
     script.request(call, serializable_read());
     assert_eq!(script.callers.ended[&call], Ok(()));
+}
+
+#[test]
+fn queued_calls_without_a_deadline_wait_for_as_long_as_earlier_ones_complete() {
+    let mut script = member_that_becomes(healthy);
+    script.node.lock().records_writes = true;
+    let put =
+        PutRequest { key: "key".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
+    let calls = [(); 32].map(|()| script.open(Method::Put));
+    calls.iter().for_each(|call| script.request(*call, put.clone()));
+    let began = script.now;
+    while !calls.iter().all(|call| script.callers.ended.contains_key(call)) {
+        let committed_at = script.now + Duration::from_secs(5);
+        script.wait_until(|script| script.now >= committed_at);
+        let writes = std::mem::take(&mut script.node.lock().requests);
+        for write in writes {
+            script.respond(&write, ResponseBody::Written { outcome: Outcome::Done, cached: false });
+        }
+    }
+    assert!(script.now.since(began) > Duration::from_secs(30));
+    assert!(script.callers.ended.values().all(Result::is_ok), "{:?}", script.callers.ended);
 }
 
 #[test]

@@ -45,6 +45,8 @@ pub(crate) struct Node {
     connections: Vec<Connection>,
     /// The requests for watches, renewals and local reads that the test has not taken yet.
     pub(crate) requests: Vec<Received>,
+    /// Whether `requests` also gets the writes.
+    pub(crate) records_writes: bool,
     pub(crate) revision: Revision,
     /// The node's warnings, or `None` to reject the request for them.
     pub(crate) warnings: Option<Vec<Warning>>,
@@ -122,6 +124,7 @@ impl Node {
             RequestBody::Watch { .. }
             | RequestBody::RenewLease { .. }
             | RequestBody::RenewLeases(_) => self.requests.push(request),
+            RequestBody::Write(_) if self.records_writes => self.requests.push(request),
             _ if let Some(body) = self.serve.and_then(|serve| serve(&request.body)) => {
                 self.respond(&request, body)
             }
