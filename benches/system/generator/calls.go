@@ -85,11 +85,11 @@ func list(client *clientv3.Client, limit int64, valueBytes int) error {
 
 // largeValues writes values of 1 MB, and reads each of them through the next client.
 func largeValues() {
-	const valueBytes, inFlight = 1_000_000, 16
+	const inFlight = 16
 	waitForEndOfInput()
 	clients := newPool(connections)
 	inParallel(*size, inFlight, func(number int) {
-		value := strings.Repeat(key(number), valueBytes/len(key(number)))
+		value := strings.Repeat(key(number), largeValueBytes/len(key(number)))
 		if _, err := clients.pick(number).Put(background, key(number), value); !record("a put", err) {
 			return
 		}
@@ -102,14 +102,10 @@ func largeValues() {
 }
 
 // burst sends all its puts at the same time. On slow disks, its duration shows how many of them share a commit.
-func burst() {
+func burst(valueBytes int) {
 	waitForEndOfInput()
 	clients := newPool(connections)
-	value := strings.Repeat("v", smallValueBytes)
-	inParallel(*size, *size, func(number int) {
-		_, err := clients.pick(number).Put(background, key(number), value)
-		record("a put", err)
-	})
+	clients.putEach(*size, valueBytes, *size)
 	clients.expectKeys(*size)
 }
 

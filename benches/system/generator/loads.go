@@ -52,13 +52,15 @@ var loads = map[string]func(){
 	"keys-puts":              func() { keysPuts(connections, watchesPerStream) },
 	"keys-large-revisions":   keysLargeRevisions,
 	"keys-catch-up":          keysCatchUp,
+	"ranges-large-revisions": rangesLargeRevisions,
 	"unread-watches":         unreadWatches,
 	"streams":                func() { keysPuts(1, 1) },
 	"connections":            func() { keysPuts(*size, 1) },
-	"burst":                  burst,
+	"burst":                  func() { burst(smallValueBytes) },
 	"leases":                 leases,
 	"lists":                  lists,
 	"large-values":           largeValues,
+	"large-burst":            func() { burst(largeValueBytes) },
 	"locks":                  locks,
 	"idle":                   idle,
 }
@@ -198,10 +200,10 @@ func (clients pool) store(count, valueBytes int, options func(number int) []clie
 	})
 }
 
-// putEach writes each of the first count keys with a put of its own.
-func (clients pool) putEach(count, valueBytes int) {
+// putEach writes each of the first count keys with a put of its own, and has at most inFlight of them in flight.
+func (clients pool) putEach(count, valueBytes, inFlight int) {
 	value := strings.Repeat("v", valueBytes)
-	inParallel(count, callers, func(number int) {
+	inParallel(count, inFlight, func(number int) {
 		_, err := clients.pick(number).Put(background, key(number), value)
 		record("a put", err)
 	})

@@ -19,6 +19,7 @@ import (
 const (
 	watchesPerStream = 100
 	smallValueBytes  = 64
+	largeValueBytes  = 1_000_000
 )
 
 // watch is a watch that expects exactly one event for each of count consecutive keys, in any order of the keys.
@@ -56,11 +57,11 @@ func (watch *watch) add(response *pb.WatchResponse) error {
 	return nil
 }
 
-// request returns the request that creates the watch. A watch of several keys watches the whole prefix.
+// request returns the request that creates the watch.
 func (watch *watch) request(id int) *pb.WatchRequest {
 	create := &pb.WatchCreateRequest{Key: []byte(key(watch.first)), WatchId: int64(id), StartRevision: watch.start}
 	if watch.count > 1 {
-		create.Key, create.RangeEnd = []byte(prefix), []byte(clientv3.GetPrefixRangeEnd(prefix))
+		create.RangeEnd = []byte(key(watch.first + watch.count))
 	}
 	create.PrevKv = true
 	return &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: create}}
@@ -169,7 +170,7 @@ func prefixPuts() {
 	waitForEndOfInput()
 	clients := newPool(connections)
 	describe := func(int) watch { return watch{count: puts} }
-	clients.watchDuring(*size, watchesPerStream, describe, func() { clients.putEach(puts, smallValueBytes) })
+	clients.watchDuring(*size, watchesPerStream, describe, func() { clients.putEach(puts, smallValueBytes, callers) })
 }
 
 // prefixLargeRevisions deletes 5 MB in one revision.
@@ -193,13 +194,22 @@ func singleKey(number int) watch { return watch{first: number, count: 1} }
 func keysPuts(clientCount, perStream int) {
 	waitForEndOfInput()
 	clients := newPool(clientCount)
-	clients.watchDuring(*size, perStream, singleKey, func() { clients.putEach(*size, smallValueBytes) })
+	clients.watchDuring(*size, perStream, singleKey, func() { clients.putEach(*size, smallValueBytes, callers) })
 }
 
 func keysLargeRevisions() {
 	clients := newPool(connections)
 	prepare(clients, *size, smallValueBytes)
 	clients.watchDuring(*size, watchesPerStream, singleKey, clients.deleteAll)
+}
+
+// rangesLargeRevisions gives each watcher more events of one revision than a node sends in a watch's first frame.
+func rangesLargeRevisions() {
+	const keysPerWatch, valueBytes = 20, 1000
+	clients := newPool(connections)
+	prepare(clients, *size*keysPerWatch, valueBytes)
+	describe := func(number int) watch { return watch{first: number * keysPerWatch, count: keysPerWatch} }
+	clients.watchDuring(*size, watchesPerStream, describe, clients.deleteAll)
 }
 
 // keysCatchUp lets the history grow with the watchers, which exposes a server that reads all of it for each of them.
@@ -220,9 +230,9 @@ func unreadWatches() {
 	clients := pool{newClient(endpoints[:1], 0, grpc.WithInitialWindowSize(64<<10))}
 	all := watch{count: puts}
 	inParallel(*size, callers, func(int) { record("an unread watch", abandon(clients[0], all.request(1))) })
-	clients.watchDuring(1, 1, func(int) watch { return all }, func() { clients.putEach(puts, valueBytes) })
+	clients.watchDuring(1, 1, func(int) watch { return all }, func() { clients.putEach(puts, valueBytes, callers) })
 	clients.expectKeys(puts)
-	clients.watchDuring(puts, watchesPerStream, singleKey, func() { clients.putEach(puts, smallValueBytes) })
+	clients.watchDuring(puts, watchesPerStream, singleKey, func() { clients.putEach(puts, smallValueBytes, callers) })
 }
 
 // abandon creates a watch on a new stream, and reads nothing but the confirmation.

@@ -36,13 +36,14 @@ const HANG: Duration = Duration::from_secs(20);
 const HANG_SYNCS: u32 = 10;
 
 /// The name of each load in `generator/loads.go`, its first size, and what the size counts.
-const LOADS: [(&str, u64, &str); 15] = [
+const LOADS: [(&str, u64, &str); 17] = [
     ("prefix-puts", 2_500, "watchers of one prefix, which gets 10 puts"),
     ("prefix-large-revisions", 10, "watchers of one prefix, from which one call deletes 5 MB"),
     ("prefix-catch-up", 100, "watchers of one prefix that start 1,000 changes back"),
     ("keys-puts", 1_500, "watchers of single keys, each of which gets a put"),
     ("keys-large-revisions", 5_000, "watchers of single keys, which one call deletes"),
     ("keys-catch-up", 1_000, "watchers of single keys, with 10 past changes for each watcher"),
+    ("ranges-large-revisions", 2_000, "watchers of 20 kB each, all of which one call deletes"),
     ("unread-watches", 10, "watch streams that are not read, on a connection with other calls"),
     ("streams", 750, "watch streams on one connection, each of which gets a put"),
     ("connections", 400, "clients that connect together, each with a watch and a put"),
@@ -50,6 +51,7 @@ const LOADS: [(&str, u64, &str); 15] = [
     ("leases", 1_500, "leases that are renewed for longer than their TTL"),
     ("lists", 10_000, "keys that 12 clients list, in one call or in pages"),
     ("large-values", 16, "values of 1 MB that are written and read"),
+    ("large-burst", 32, "puts of 1 MB that are sent at the same time"),
     ("locks", 250, "sessions, of which five compete for each lock"),
     ("idle", 5_000, "keys in a cluster that gets no calls"),
 ];
