@@ -104,7 +104,7 @@ impl Relay {
         }
         self.usage.add(waiter.account, weight);
         self.of_clients.insert((waiter.client, id));
-        // The client has sent other attempts long before this one expires.
+        // The leader responds within the slowest commit, unless a message is lost.
         let expires_at = now + Config::SLOWEST_COMMIT;
         self.sent.insert(id, Sent { waiter, leader, expires_at, weight });
         Ok(())

@@ -71,8 +71,8 @@ impl Discovery {
         view: &ClusterView,
         hello: &PeerHello,
     ) -> bool {
-        // If the bootstrap is planned, the sender is from an unrelated cluster whose member had this
-        // address before.
+        // A node that was given its cluster's id, as that of `kv_etcd` is, has already looked for an
+        // existing cluster. The sender belongs to an unrelated one, whose member had this address.
         let Some(cluster) = hello.cluster.filter(|_| self.cluster.is_none()) else { return false };
         // Ignore a sender with no durable log entry. It may still lose its cluster in a crash, and
         // the nodes must then be able to bootstrap again.

@@ -93,8 +93,8 @@ pub const PROGRESS_BYTES: usize = 64 << 10;
 /// which a large request keeps its turn to arrive.
 pub const READING_TIME: Duration = Duration::from_secs(5);
 /// The time without progress after which an incomplete request fails. So does a large response, or
-/// a call that waits for its caller to read. Those do not count against the memory budget, but
-/// against limits that only their end can free.
+/// a call that waits for its caller to read. The memory budget cannot end such responses and calls,
+/// because they count against other limits, whose shares they hold until they end.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The bytes that an open call counts against the budget, which also limits the total number of
 /// calls.
