@@ -18,18 +18,26 @@ use crate::options::free_lock;
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Runs `call`, and checks that it overruns `timeout` by at most 10 %, plus any time that the
-/// machine stalled.
+/// machine stalled or the calling thread waited for a core.
 fn in_time<T>(timeout: Duration, call: impl FnOnce() -> T) -> T {
     let stalls = StallWatch::start();
-    let began = Instant::now();
+    let (began, waited_before) = (Instant::now(), wait_for_core());
     let result = call();
     let took = began.elapsed();
-    let stalled = stalls.stop();
+    let stalled = stalls.stop().max(wait_for_core() - waited_before);
     assert!(
         took <= timeout.mul_f64(1.1) + stalled,
         "it took {took:?}; the machine stood still for {stalled:?}"
     );
     result
+}
+
+/// Returns how long this thread has been ready to run but without a core since it started, or zero
+/// if the system does not report that.
+fn wait_for_core() -> Duration {
+    let statistics = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
+    let nanos = statistics.split(' ').nth(1).and_then(|field| field.parse().ok());
+    Duration::from_nanos(nanos.unwrap_or(0))
 }
 
 /// Makes a put that must fail, checks that it fails at its deadline, and returns the error.
