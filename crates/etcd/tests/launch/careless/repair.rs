@@ -193,6 +193,9 @@ impl Operator {
         if !has_cluster && waited > STUCK_AFTER && self.oracle.needs_rebuild(&self.wanted) {
             return Some(Next::Rebuild);
         }
+        // A member that runs but does not serve may have been the leader of another cluster until a
+        // moment ago. An error from before the latest restart may then be about that cluster.
+        let are_errors_current = self.ready(failing) == 0 || waited > RESTART_PAUSE;
         let mut ways = Vec::new();
         for &machine in failing {
             let has_exited = !self.fleet[machine].member.is_running();
@@ -210,7 +213,8 @@ impl Operator {
                 };
                 // An error says how to join a cluster that serves. All other advice is for a
                 // problem that persists.
-                if (has_exited && advice.needs_cluster()) || waited > rank * rank * STUCK_AFTER {
+                let is_due = has_exited && advice.needs_cluster() && are_errors_current;
+                if is_due || waited > rank * rank * STUCK_AFTER {
                     ways.push((rank, Next::Follow(machine, advice)));
                 }
             }
