@@ -42,6 +42,10 @@ pub(super) enum Exception {
     /// original has used up the flag. etcd always obeys, and so splits a cluster that works.
     /// `kv_etcd` may reject the flag, and the copy then exits.
     RejectedClone,
+    /// Copies from before a removal have no leader, and wait for the removed voter, which may have
+    /// writes that they have forgotten. In etcd, the copies vote without it, and keep those writes
+    /// only if the removed member happens to lead once more.
+    RemovedVoter,
     /// A member still has to convert etcd's files. That needs all members and their complete files,
     /// whereas for etcd the same steps are an ordinary restart.
     Conversion,
@@ -56,7 +60,8 @@ impl Exception {
         is_converting: bool,
     ) -> Option<Self> {
         let lost = oracle.lost_directories(wanted);
-        let has_lost_majority = !lost.is_empty() && oracle.quorum(wanted).is_empty();
+        let lacks_quorum = oracle.quorum(wanted).is_empty();
+        let has_lost_majority = !lost.is_empty() && lacks_quorum;
         let lone =
             Machines::from_iter(wanted.iter().copied().filter(|it| oracle.is_displaced(*it)));
         if is_converting {
@@ -64,8 +69,11 @@ impl Exception {
         } else if lone.contains(&machine) || !lone.is_empty() && oracle.is_intact(machine) {
             // The oracle still requires the intact members to serve with the cluster's writes.
             Some(Self::LoneMember)
+        } else if lost.contains(&machine) || has_lost_majority {
+            Some(Self::LostDirectory)
         } else {
-            (lost.contains(&machine) || has_lost_majority).then_some(Self::LostDirectory)
+            let lists_removed = !oracle.listed_by(wanted).is_subset(wanted);
+            (lacks_quorum && lists_removed).then_some(Self::RemovedVoter)
         }
     }
 
