@@ -325,18 +325,7 @@ impl UnaryCalls {
         let may_fall_back =
             handler.has_stale_fallback(cluster.local.is_some()) && !head.requires_leader;
         let is_stale = (is_leaderless || is_cut_off) && may_fall_back;
-        let (lane_caller, places) = if scans > MAX_FEW_SCANS {
-            // These calls count as those of another client, so that a lock overtakes a flood of
-            // them, even on the same connection.
-            let client = Account::named(&format!("scans/{}", head.caller.client.0));
-            (head.caller.with_client(client), MANY_SCANS_PLACES)
-        } else if let Some((name, _)) = handler.login() {
-            // Behind a proxy, guesses for one user must not hold up the others on that connection.
-            let connection = head.caller.with_client(Account::of_user(name)).connection;
-            (Caller { connection, ..head.caller }, 1)
-        } else {
-            (head.caller, 1)
-        };
+        let (lane_caller, places) = lane_caller(head.caller, &handler, scans);
         let call = Call {
             class: Class::of(&handler, scans),
             lane_caller,
@@ -738,6 +727,25 @@ impl Call {
             }
             _ => (self.deadline <= now).then(|| timeout_status(is_leaderless)),
         }
+    }
+}
+
+/// Returns the caller whose turns a call of `caller` with this many `scans` takes in its lane, and
+/// the number of its places there.
+fn lane_caller(caller: Caller, handler: &Handler, scans: usize) -> (Caller, usize) {
+    // Behind a proxy, all programs share a connection. The calls that could hold up the others
+    // there take turns with them, as if they had a connection of their own.
+    let apart = |group| Caller { connection: caller.with_client(group).connection, ..caller };
+    if scans > MAX_FEW_SCANS {
+        // These calls count as those of another client, so that a lock overtakes a flood of them.
+        let client = Account::named(&format!("scans/{}", caller.client.0));
+        (caller.with_client(client), MANY_SCANS_PLACES)
+    } else if let Some((name, _)) = handler.login() {
+        (apart(Account::of_user(name)), 1)
+    } else if handler.request_bytes() > SMALL_RESULT_BYTES as usize {
+        (apart(Account::named("large requests")), 1)
+    } else {
+        (caller, 1)
     }
 }
 

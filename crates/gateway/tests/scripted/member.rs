@@ -59,22 +59,44 @@ fn serializable_read_meets_a_short_deadline_at_the_start_of_an_outage() {
     assert_eq!(script.callers.ended[&call], Ok(()));
 }
 
-#[test]
-fn queued_calls_without_a_deadline_wait_for_as_long_as_earlier_ones_complete() {
+/// Returns a member that has received 32 puts of 1 MiB on one connection, and their calls.
+fn member_with_large_puts() -> (Script, [CallKey; 32]) {
     let mut script = member_that_becomes(healthy);
     script.node.lock().records_writes = true;
     let put =
         PutRequest { key: "key".into(), value: vec![0; 1 << 20].into(), ..Default::default() };
     let calls = [(); 32].map(|()| script.open(Method::Put));
     calls.iter().for_each(|call| script.request(*call, put.clone()));
+    (script, calls)
+}
+
+/// Waits for 5 s, and then responds to all writes that the node has received.
+fn commit_slowly(script: &mut Script) {
+    let committed_at = script.now + Duration::from_secs(5);
+    script.wait_until(|script| script.now >= committed_at);
+    let writes = std::mem::take(&mut script.node.lock().requests);
+    for write in writes {
+        script.respond(&write, ResponseBody::Written { outcome: Outcome::Done, cached: false });
+    }
+}
+
+#[test]
+fn small_write_overtakes_a_burst_of_large_ones_on_its_connection() {
+    let (mut script, _) = member_with_large_puts();
+    let small = script.open(Method::Put);
+    script.request(small, PutRequest { key: "key".into(), ..Default::default() });
+    commit_slowly(&mut script);
+    commit_slowly(&mut script);
+    assert_eq!(script.callers.ended.get(&small), Some(&Ok(())));
+    assert!(script.callers.ended.len() < 16);
+}
+
+#[test]
+fn queued_calls_without_a_deadline_wait_for_as_long_as_earlier_ones_complete() {
+    let (mut script, calls) = member_with_large_puts();
     let began = script.now;
     while !calls.iter().all(|call| script.callers.ended.contains_key(call)) {
-        let committed_at = script.now + Duration::from_secs(5);
-        script.wait_until(|script| script.now >= committed_at);
-        let writes = std::mem::take(&mut script.node.lock().requests);
-        for write in writes {
-            script.respond(&write, ResponseBody::Written { outcome: Outcome::Done, cached: false });
-        }
+        commit_slowly(&mut script);
     }
     assert!(script.now.since(began) > Duration::from_secs(30));
     assert!(script.callers.ended.values().all(Result::is_ok), "{:?}", script.callers.ended);
