@@ -142,8 +142,10 @@ fn waiter_whose_lease_ended_joins_the_queue_again() -> Result<()> {
 #[test]
 fn signals_reach_the_locked_command() -> Result<()> {
     let cluster = bootstrapped(1)?;
+    // The shell must not block. If it gets a signal just before `read`, it runs the trap only when
+    // that returns.
     let script = "for name in HUP INT QUIT USR1 USR2; do trap \"echo $name\" $name; done; trap \
-         'exit 7' TERM; echo ready; while :; do read line; done";
+         'exit 7' TERM; echo ready; while :; do :; done";
     // `env` undoes any signals that the test runner ignores.
     let lock = locked(&cluster, 0, "1h", script);
     let mut command = Command::new("env");
@@ -153,12 +155,9 @@ fn signals_reach_the_locked_command() -> Result<()> {
     let signals = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::USR1, Signal::USR2];
     for (signal, name) in signals.into_iter().zip(["HUP", "INT", "QUIT", "USR1", "USR2"]) {
         holder.signal(signal)?;
-        // A shell that gets the signal just before `read` runs its trap only afterwards.
-        holder.write("\n")?;
         holder.expect(name)?;
     }
     holder.signal(Signal::TERM)?;
-    _ = holder.write("\n");
     holder.expect_exit(7)?;
     wait_for_contenders(&cluster, 0)
 }
