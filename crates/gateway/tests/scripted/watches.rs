@@ -236,6 +236,19 @@ fn large_revision_does_not_skip_the_unread_changes_before_it() {
 }
 
 #[test]
+fn watches_of_different_keys_keep_their_parts_until_those_fill_their_share_of_the_memory() {
+    // The share is 256 MiB, which 72 of these watches do not fill.
+    let mut script = Script::start();
+    let (_, watches) = script.watch::<73>();
+    for (index, watch) in watches.iter().enumerate() {
+        script.received::<0>();
+        (0..4).for_each(|key| script.send_event(watch, 4 * index + key, 11, 10));
+    }
+    let [fetch] = script.received();
+    assert_eq!(start_of(&fetch), 11);
+}
+
+#[test]
 fn at_most_16_suspended_watches_are_reopened_at_a_time() {
     let mut script = Script::start();
     // The first four are not suspended.

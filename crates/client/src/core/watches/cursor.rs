@@ -128,8 +128,8 @@ impl Cursor {
     }
 
     /// Returns the last revision in the buffer, if that is not known to be whole.
-    pub(super) fn partial_revision(&self) -> Option<Revision> {
-        self.buffer.back().map(|last| last.revision).filter(|last| Some(*last) > self.complete)
+    pub(super) fn partial(&self) -> Option<&Changes> {
+        self.buffer.back().filter(|last| Some(last.revision) > self.complete)
     }
 
     pub(super) fn has_credit(&self) -> bool {

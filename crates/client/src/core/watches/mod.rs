@@ -88,9 +88,10 @@ struct LinkStreams {
     by_request: BTreeMap<u64, WatchId>,
     heard_at: Instant,
     notices: Notices,
-    /// The watches that hold part of a revision. A notice visits only these, since it may complete
-    /// that revision. The other watches look up the notices when they need their position.
-    partial: BTreeSet<WatchId>,
+    /// The watches that hold part of a revision, with the bytes that they buffer. A notice visits
+    /// only these, since it may complete that revision. The other watches look up the notices when
+    /// they need their position.
+    partial: BTreeMap<WatchId, u64>,
 }
 
 /// All watches of a dispatcher.
@@ -184,6 +185,9 @@ impl Watches {
         if let (None, Source::Failed(error)) = (&changes, &watch.source) {
             return Err(error.clone());
         }
+        if watch.cursor.partial().is_some() {
+            self.update_partial(id);
+        }
         self.grant(id);
         Ok(changes)
     }
@@ -221,14 +225,18 @@ impl Watches {
         }
     }
 
-    /// Returns each watch that has received only a part of a revision, with that revision and the
-    /// bytes of all events that the watch buffers. A consumer with many watches can use it to avoid
-    /// receiving a large revision many times.
-    pub fn partial_revisions(&self) -> impl Iterator<Item = (WatchId, Revision, u64)> {
-        self.links.values().flat_map(|streams| &streams.partial).filter_map(|id| {
-            let cursor = &self.all[id].cursor;
-            Some((*id, cursor.partial_revision()?, cursor.buffered_bytes))
-        })
+    /// Returns each watch that has received only a part of a revision, with the bytes of all events
+    /// that it buffers. A consumer with many watches can use it to avoid receiving a large revision
+    /// many times.
+    pub fn partial_bytes(&self) -> impl Iterator<Item = (WatchId, u64)> {
+        self.links.values().flat_map(|streams| &streams.partial).map(|(id, bytes)| (*id, *bytes))
+    }
+
+    /// Returns the part of a revision that a watch has received, or `None` if it has only whole
+    /// ones.
+    #[must_use]
+    pub fn partial_changes(&self, id: WatchId) -> Option<&Changes> {
+        self.all[&id].cursor.partial()
     }
 
     /// Returns a watch that has been created, has failed, has had its progress request answered, or
@@ -452,7 +460,7 @@ impl Watches {
         let requester = self.progress_requests.remove(&(stream.link, stream.request));
         let Some(streams) = self.links.get_mut(&stream.link) else { return };
         streams.notices.push(complete);
-        for id in Vec::from_iter(streams.partial.iter().copied()) {
+        for id in Vec::from_iter(streams.partial.keys().copied()) {
             self.advance(id, complete);
         }
         if let Some(id) = requester.filter(|id| self.link_of(*id) == Some(stream.link)) {
@@ -477,14 +485,19 @@ impl Watches {
     fn advance(&mut self, id: WatchId, complete: Revision) {
         let cursor = &mut self.get_mut(id).cursor;
         cursor.on_complete(complete);
-        let is_partial = cursor.partial_revision().is_some();
         if cursor.peek().is_some() {
             self.updated.insert(id);
         }
-        let streams = self.link_of(id).and_then(|link| self.links.get_mut(&link));
+        self.update_partial(id);
+    }
+
+    /// Records whether the watch holds part of a revision from its current stream, if it has one.
+    fn update_partial(&mut self, id: WatchId) {
+        let Watch { cursor, source: Source::Stream(stream), .. } = &self.all[&id] else { return };
+        let streams = self.links.get_mut(&stream.link);
         let partial = &mut streams.expect("every stream is listed under its link").partial;
-        if is_partial {
-            partial.insert(id);
+        if cursor.partial().is_some() {
+            partial.insert(id, cursor.buffered_bytes);
         } else {
             partial.remove(&id);
         }

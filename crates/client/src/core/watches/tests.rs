@@ -303,16 +303,13 @@ fn status_follows_the_buffer_the_credit_and_a_partial_revision() {
     let mut script = Script::streaming(0);
     let bytes = event(11, 1).payload_bytes() as u64;
     script.events(A, &[11, 12], 1, 11);
-    assert_eq!(
-        Vec::from_iter(script.watches.partial_revisions()),
-        [(WATCH, Revision(12), 2 * bytes)]
-    );
+    assert_eq!(Vec::from_iter(script.watches.partial_bytes()), [(WATCH, 2 * bytes)]);
+    assert_eq!(script.watches.partial_changes(WATCH).unwrap().revision, Revision(12));
     let rest = u32::try_from(u64::from(WINDOW_BYTES) - 3 * bytes + 1).unwrap();
     assert!(script.watches.status(WATCH).has_credit);
     script.events(A, &[12], rest, 12);
     assert!(
-        !script.watches.status(WATCH).has_credit
-            && script.watches.partial_revisions().next().is_none()
+        !script.watches.status(WATCH).has_credit && script.watches.partial_bytes().next().is_none()
     );
     assert!(!script.watches.has_requests());
     script.take();

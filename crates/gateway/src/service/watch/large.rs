@@ -25,10 +25,10 @@ use crate::shares::Holdings;
 
 /// A revision is large once one watch has received this many bytes of it.
 const LARGE_BYTES: u64 = 4 << 20;
-/// Every incomplete revision counts as large once all watches together have received this many
-/// bytes of incomplete revisions. A higher value would only let more watches of the same keys
-/// receive the same events before they share them.
-const LARGE_TOTAL_BYTES: u64 = 32 << 20;
+/// Each time that all watches together have received this many more bytes of incomplete revisions,
+/// those that receive the same events begin to share them. A higher value would only let them
+/// receive more duplicates.
+const SEARCH_BYTES: u64 = 32 << 20;
 /// How long a copy is kept after its last response has been sent, for watches that are slightly
 /// behind.
 const LINGER: Duration = Duration::from_secs(1);
@@ -78,6 +78,9 @@ pub(super) struct LargeRevisions {
     blocked: Queue<CallKey>,
     /// Whether a copy has been added or dropped since the streams in `blocked` last had a turn.
     has_changed: bool,
+    /// The fewest bytes of incomplete revisions that all watches have held since the last search
+    /// for duplicates.
+    searched_bytes: u64,
 }
 
 impl LargeRevisions {
@@ -87,18 +90,37 @@ impl LargeRevisions {
 
     /// Returns the driver's watches that are receiving a large revision, other than the fetch, with
     /// that revision.
-    pub(super) fn find_receivers(&self, driver: &Driver) -> Vec<(WatchId, Revision)> {
-        let partial = || {
-            driver
-                .dispatcher
-                .watches
-                .partial_revisions()
-                .filter(|(source, ..)| !self.is_fetch(*source))
+    ///
+    /// Fetching the events of a single watch saves nothing, so that watch keeps its part unless the
+    /// memory requires otherwise.
+    pub(super) fn find_receivers(&mut self, driver: &Driver) -> Vec<(WatchId, Revision)> {
+        let watches = &driver.dispatcher.watches;
+        let fetch = self.fetch.as_ref().map(|(source, ..)| *source);
+        let partial = || watches.partial_bytes().filter(|(source, _)| Some(*source) != fetch);
+        let first_event = |source| {
+            let changes = watches.partial_changes(source).expect("the watch is listed as partial");
+            (changes.revision, &changes.events[0].pair.key)
         };
-        let total: u64 = partial().map(|(.., bytes)| bytes).sum();
-        let large =
-            partial().filter(|(.., bytes)| *bytes > LARGE_BYTES || total > LARGE_TOTAL_BYTES);
-        large.map(|(source, revision, _)| (source, revision)).collect()
+        let total: u64 = partial().map(|(_, bytes)| bytes).sum();
+        let is_memory_used = total > SEARCH_BYTES.max(self.max_bytes as u64 / 2);
+        let mut receivers = BTreeMap::<_, usize>::new();
+        if total > self.searched_bytes + SEARCH_BYTES {
+            self.searched_bytes = total;
+            for (source, _) in partial() {
+                *receivers.entry(first_event(source)).or_default() += 1;
+            }
+        }
+        let is_duplicate = |source| !receivers.is_empty() && receivers[&first_event(source)] > 1;
+        let mut remaining = total;
+        let mut found = Vec::new();
+        for (source, bytes) in partial() {
+            if bytes > LARGE_BYTES || is_memory_used || is_duplicate(source) {
+                found.push((source, first_event(source).0));
+                remaining -= bytes;
+            }
+        }
+        self.searched_bytes = self.searched_bytes.min(remaining);
+        found
     }
 
     pub(super) fn is_fetch(&self, source: WatchId) -> bool {
@@ -227,7 +249,7 @@ impl LargeRevisions {
         self.fetched.is_empty()
     }
 
-    /// Removes a stream from its queue.
+    /// Removes a stream from whichever of the three queues it is in.
     pub(super) fn remove(&mut self, call: CallKey) {
         self.ready.remove(call);
         self.fetching.remove(call);

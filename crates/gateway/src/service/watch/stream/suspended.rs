@@ -134,6 +134,7 @@ impl Stream {
         self.suspended.ready.push_back(id);
     }
 
+    /// Takes the stream out of the queues of the large revisions.
     fn end_turn(&mut self, context: &mut Context) {
         self.suspended.is_queued = false;
         context.shared.large.remove(self.call);

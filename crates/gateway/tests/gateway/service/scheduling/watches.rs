@@ -308,7 +308,8 @@ fn revision_counts_as_large_only_if_many_watches_receive_it_and_follows_unread_c
 #[test]
 fn watches_of_different_ranges_each_get_their_part_of_a_large_revision() -> Result<()> {
     const WATCHES: i64 = 24;
-    let mut fixture = Fixture::start()?;
+    // With more memory, the watches would keep their parts instead of fetching them.
+    let mut fixture = Fixture::with_limits(&["event-bytes=67108864"])?;
     for (id, key) in (1..=WATCHES).flat_map(|id| [(id, "a"), (id, "b"), (id, "c")]) {
         fixture.native.put(format!("k/{id}/{key}"), vec![0; LARGE])?;
     }
