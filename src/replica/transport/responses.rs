@@ -2,6 +2,7 @@
 
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, Revision, Term};
+use kvstore_protocol::client::users::AuthError;
 use kvstore_protocol::client::{Outcome, RequestError, Response, ResponseBody, StoreError};
 
 use super::{ClientConnection, Trace, Transport};
@@ -149,6 +150,7 @@ fn reached_limit(body: &ResponseBody) -> Option<&str> {
             StoreError::TooManyWatches { .. } => Some("watches"),
             StoreError::TooManyLeases { .. } => Some("leases"),
             StoreError::TooExpensive => Some("examined_keys"),
+            StoreError::Auth(AuthError::TableFull) => Some("users"),
             _ => None,
         },
         _ => None,

@@ -54,22 +54,47 @@ impl Code {
     }
 }
 
-/// The error with which a call ends.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+/// The error with which a call ends. Two errors are equal if their callers cannot tell them apart.
+#[derive(Clone, Debug, Eq, Error)]
 #[error("{message} (gRPC status {})", code.0)]
 pub struct Status {
     /// The class of the error.
     pub code: Code,
     /// The text of the error.
     pub message: Cow<'static, str>,
+    /// The limit on the size of a call that has caused the error, if any. It is not sent.
+    pub excess: Option<Box<Excess>>,
+}
+
+impl PartialEq for Status {
+    fn eq(&self, other: &Self) -> bool {
+        self.code == other.code && self.message == other.message
+    }
+}
+
+/// Tells the operator which limit a call has exceeded, because etcd's texts do not.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Excess {
+    /// The kind of limit, for the metrics.
+    pub limit: SizeLimit,
+    /// The limit and its value, for the log.
+    pub description: String,
+}
+
+/// A kind of limit on the size of one call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SizeLimit {
+    /// The bytes of a key, a request or a result.
+    Bytes,
+    /// The operations or levels of a transaction, or the elements of a JSON request.
+    Items,
 }
 
 /// Declares one constant for each of etcd's errors.
 macro_rules! etcd_errors {
     ($($name:ident = $code:ident, $text:literal;)*) => {$(
         #[doc = concat!("`etcdserver: ", $text, "`")]
-        pub const $name: Self =
-            Self { code: Code::$code, message: Cow::Borrowed(concat!("etcdserver: ", $text)) };
+        pub const $name: Self = Self::fixed(Code::$code, concat!("etcdserver: ", $text));
     )*};
 }
 
@@ -124,7 +149,18 @@ impl Status {
 
     /// Creates an error that etcd does not have.
     pub fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), excess: None }
+    }
+
+    /// Like [`new`](Self::new), for a constant.
+    pub(crate) const fn fixed(code: Code, message: &'static str) -> Self {
+        Self { code, message: Cow::Borrowed(message), excess: None }
+    }
+
+    /// Returns this error with the `limit` that has caused it, which the server logs and counts.
+    pub(crate) fn exceeding(self, limit: SizeLimit, description: impl ToString) -> Self {
+        let excess = Excess { limit, description: description.to_string() };
+        Self { excess: Some(Box::new(excess)), ..self }
     }
 
     /// Returns whether the call was rejected because of who its caller is.

@@ -3,7 +3,7 @@
 use kvstore_protocol::client::users::Secret;
 
 use super::limits::{PROGRESS_BYTES, STALL_TIMEOUT};
-use crate::api::{Code, Method, Status};
+use crate::api::{Code, Method, SizeLimit, Status};
 
 const JSON_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
@@ -70,6 +70,7 @@ pub(super) fn from_browser() -> Status {
 pub(super) fn too_large(length: u64, limit: usize) -> Status {
     let message = format!("grpc: received message larger than max ({length} vs. {limit})");
     Status::new(Code::RESOURCE_EXHAUSTED, message)
+        .exceeding(SizeLimit::Bytes, format_args!("the request has more than {limit} bytes"))
 }
 
 /// Returns the error for a request that began to arrive, and then stalled.

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use bytes::Bytes;
 use kvstore_client::{self as client, AuthError, Error, Rejection, StoreError, UnknownReason};
 
-use crate::api::{Code, KeyValue, Status};
+use crate::api::{Code, KeyValue, SizeLimit, Status};
 
 /// Copies a field out of its request. A slice would keep the whole message in memory, including
 /// unknown fields that no limit counts.
@@ -55,7 +55,9 @@ pub(super) fn status(error: &Error) -> Status {
         Error::Rejected { reason: Rejection::Invalid | Rejection::Malformed, .. } => {
             with_text(Code::INVALID_ARGUMENT, error)
         }
-        Error::Rejected { reason: Rejection::TooLarge, .. } => Status::REQUEST_TOO_LARGE,
+        Error::Rejected { reason: Rejection::TooLarge, .. } => {
+            Status::REQUEST_TOO_LARGE.exceeding(SizeLimit::Bytes, error)
+        }
         // The client's text would suggest a retry under the write's id, which etcd's API cannot
         // express.
         Error::Unknown { reason, .. } => {
@@ -89,19 +91,13 @@ pub(super) fn unexpected_response() -> Status {
 }
 
 /// The status with which all calls end when another cluster has taken the place of the gateway's.
-pub(super) const CLUSTER_REPLACED: Status = Status {
-    code: Code::UNAVAILABLE,
-    message: std::borrow::Cow::Borrowed(
-        "kvstore: the cluster was replaced, for example by a restore",
-    ),
-};
+pub(super) const CLUSTER_REPLACED: Status =
+    Status::fixed(Code::UNAVAILABLE, "kvstore: the cluster was replaced, for example by a restore");
 
 /// The status that ends a stream whose token has ended. After its code, clients log in again and
 /// resume the stream.
-pub(super) const LOG_IN_AGAIN: Status = Status {
-    code: Code::UNAVAILABLE,
-    message: std::borrow::Cow::Borrowed("kvstore: invalid auth token; log in again"),
-};
+pub(super) const LOG_IN_AGAIN: Status =
+    Status::fixed(Code::UNAVAILABLE, "kvstore: invalid auth token; log in again");
 
 fn with_text(code: Code, error: impl Display) -> Status {
     Status::new(code, format!("kvstore: {error}"))
@@ -116,7 +112,9 @@ fn store_status(error: StoreError) -> Status {
         StoreError::KeyNotFound => Status::KEY_NOT_FOUND,
         StoreError::EmptyKey => Status::EMPTY_KEY,
         StoreError::DuplicateKey => Status::DUPLICATE_KEY,
-        StoreError::TooManyOperations | StoreError::TooDeep => Status::TOO_MANY_OPERATIONS,
+        StoreError::TooManyOperations | StoreError::TooDeep => {
+            Status::TOO_MANY_OPERATIONS.exceeding(SizeLimit::Items, error)
+        }
         StoreError::TtlOutOfRange => Status::LEASE_TTL_TOO_LARGE,
         StoreError::Auth(error) => auth_status(error),
         StoreError::LeaseForbidden(_) => Status::PERMISSION_DENIED,

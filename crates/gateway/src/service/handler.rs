@@ -15,7 +15,7 @@ use super::{convert, kv, lease, members};
 use crate::api::{
     AlarmAction, AlarmResponse, Code, Confirmation, EmptyResponse, LeaseLeasesResponse,
     LeaseResponse, LeaseStatus, MemberListResponse, Method, RangeResponse, RangeStreamRequest,
-    RangeStreamResponse, Request, Response, ResponseHeader, Status,
+    RangeStreamResponse, Request, Response, ResponseHeader, SizeLimit, Status,
 };
 
 /// The maximum size of the pairs in one response, in bytes. gRPC's libraries keep the length of a
@@ -298,10 +298,10 @@ impl Handler {
             if self.assembled_bytes() <= MAX_RESULT_BYTES {
                 return Ok(None);
             }
-            let message = format!(
-                "kvstore: the result exceeds {MAX_RESULT_BYTES} bytes; read it with a limit"
-            );
-            return Err(self.failure(Status::new(Code::RESOURCE_EXHAUSTED, message)));
+            let excess = format!("the result exceeds {MAX_RESULT_BYTES} bytes");
+            let message = format!("kvstore: {excess}; read it with a limit");
+            let status = self.failure(Status::new(Code::RESOURCE_EXHAUSTED, message));
+            return Err(status.exceeding(SizeLimit::Bytes, excess));
         };
         match self {
             Self::Auth(call) => call.on_result(cluster.header(whole.revision), whole.value),

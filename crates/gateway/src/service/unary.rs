@@ -53,7 +53,7 @@ use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::handler::Handler;
 use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout_status};
-use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
+use crate::api::{RangeStreamRequest, Request, RequestOp, SizeLimit, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::server::limits::STALL_TIMEOUT;
 use crate::shares::{Limit, Limits, MAX_STARTED, Permit, Quota};
@@ -61,9 +61,9 @@ use crate::shares::{Limit, Limits, MAX_STARTED, Permit, Quota};
 /// The most logins at the nodes. Wrong ones can wait there for long, so they must leave most of the
 /// places for writes free.
 const MAX_STARTED_LOGINS: usize = 128;
-/// The largest small result, in bytes. It is sent even to a caller that has no capacity, because
-/// the number of reads at the nodes limits such results.
-const SMALL_RESULT_BYTES: u32 = 64 << 10;
+/// The largest small request or result, in bytes. Such a result is sent even to a caller that has no
+/// capacity, because the number of reads at the nodes limits those results.
+const SMALL_BYTES: u32 = 64 << 10;
 /// The most writes with scans at the nodes, and separately the most such reads. A node rejects the
 /// expensive requests of one connection beyond this number.
 const MAX_STARTED_SCANS: usize = 128;
@@ -89,7 +89,7 @@ const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
 /// The calls that share a [`Lane`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Class {
-    /// A read whose result is limited to [`SMALL_RESULT_BYTES`].
+    /// A read whose result is limited to [`SMALL_BYTES`].
     Read,
     /// A read that has had a larger result, or has borrowed a place.
     LargeRead,
@@ -138,7 +138,7 @@ impl Class {
     /// that it may still get must fit in [`Limit::BufferBytes`].
     fn new_lane(self, limits: &Limits) -> Lane {
         let buffer_bytes = limits.get(Limit::BufferBytes);
-        let reads = (buffer_bytes / 2 / SMALL_RESULT_BYTES as usize).max(1);
+        let reads = (buffer_bytes / 2 / SMALL_BYTES as usize).max(1);
         let writes_with_pairs = (buffer_bytes / MAX_RESPONSE_BYTES).max(MIN_WRITES_WITH_PAIRS);
         match self {
             Self::Read => Lane::new(MAX_STARTED, reads),
@@ -305,7 +305,9 @@ impl UnaryCalls {
         if let Handler::Write { operation, .. } = &handler
             && operation.payload_bytes() > self.tuning.max_write_bytes
         {
-            return Err(Status::REQUEST_TOO_LARGE);
+            let max = self.tuning.max_write_bytes;
+            let description = format_args!("the write exceeds --max-request-bytes={max}");
+            return Err(Status::REQUEST_TOO_LARGE.exceeding(SizeLimit::Bytes, description));
         }
         let request_bytes = handler.request_bytes();
         let is_leaderless = cluster.is_leaderless(now);
@@ -464,7 +466,7 @@ impl UnaryCalls {
     /// with a large result, and if so moves it to the lane for those.
     fn measure_result(&mut self, call: &mut Call, bytes: usize) -> bool {
         call.result_bytes += bytes;
-        let is_large_read = call.handler.assembled_bytes() + bytes > SMALL_RESULT_BYTES as usize
+        let is_large_read = call.handler.assembled_bytes() + bytes > SMALL_BYTES as usize
             && !call.handler.has_effect();
         if is_large_read {
             call.class = Class::LargeRead;
@@ -679,7 +681,7 @@ impl Call {
     /// Returns the next request to the nodes.
     fn request(&self, cluster: &Cluster) -> NodeRequest {
         let request = self.handler.request(self.is_stale, cluster.local.is_some());
-        if self.class.is_small_read() { request.limited_to(SMALL_RESULT_BYTES) } else { request }
+        if self.class.is_small_read() { request.limited_to(SMALL_BYTES) } else { request }
     }
 
     /// Returns the deadline for a request that starts at `now`.
@@ -742,7 +744,7 @@ fn lane_caller(caller: Caller, handler: &Handler, scans: usize) -> (Caller, usiz
         (caller.with_client(client), MANY_SCANS_PLACES)
     } else if let Some((name, _)) = handler.login() {
         (apart(Account::of_user(name)), 1)
-    } else if handler.request_bytes() > SMALL_RESULT_BYTES as usize {
+    } else if handler.request_bytes() > SMALL_BYTES as usize {
         (apart(Account::named("large requests")), 1)
     } else {
         (caller, 1)

@@ -11,11 +11,11 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Certified};
 use kvstore_http::{Body, Head, Responder};
-use kvstore_protocol::client::MAX_TXN_ITEMS;
+use kvstore_protocol::client::{MAX_TXN_ITEMS, StoreError};
 use prost::Message;
 use prost::encoding::message;
 
-use crate::api::{Code, Method, Request, Response, Status};
+use crate::api::{Code, Method, Request, Response, SizeLimit, Status};
 use crate::call::{CallHead, Encoding, SharedResponse};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::pieces::Pieces;
@@ -123,7 +123,7 @@ pub(super) fn truncated() -> Status {
 /// Returns the trailers of a call that ends with `error`, or successfully.
 pub(super) fn trailers(error: Option<&Status>) -> HeaderMap {
     let mut trailers = HeaderMap::with_capacity(3);
-    let Some(Status { code, message }) = error else {
+    let Some(Status { code, message, .. }) = error else {
         trailers.insert(&GRPC_STATUS, HeaderValue::from_static("0"));
         return trailers;
     };
@@ -279,11 +279,15 @@ fn count_txn_elements(mut txn: &[u8], depth: usize, count: &mut usize) -> Result
     const FAILURE: usize = 3;
     const REQUEST_TXN: usize = 4;
 
+    let too_many = |error| Status::TOO_MANY_OPERATIONS.exceeding(SizeLimit::Items, error);
     while !txn.is_empty() {
         let (field @ COMPARE..=FAILURE, mut element) = next_field(&mut txn)? else { continue };
         *count += 1;
-        if *count > MAX_TXN_ITEMS || depth > MAX_TXN_DEPTH {
-            return Err(Status::TOO_MANY_OPERATIONS);
+        if *count > MAX_TXN_ITEMS {
+            return Err(too_many(StoreError::TooManyOperations));
+        }
+        if depth > MAX_TXN_DEPTH {
+            return Err(too_many(StoreError::TooDeep));
         }
         while field != COMPARE && !element.is_empty() {
             if let (REQUEST_TXN, nested) = next_field(&mut element)? {

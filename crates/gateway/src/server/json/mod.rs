@@ -246,6 +246,9 @@ impl JsonProtocol {
         if let Some(timer) = timer {
             self.shared.metrics.end(timer, error.map(|error| error.code));
         }
+        if let Some(excess) = error.and_then(|status| status.excess.as_ref()) {
+            self.rejection = Some(self.shared.metrics.count_excess(excess));
+        }
         let is_stream = |method: Method| {
             error.map_or(method.is_streaming(), |error| {
                 response::ends_as_stream(method, responder.is_streaming, error)

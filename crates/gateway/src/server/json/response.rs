@@ -71,7 +71,7 @@ pub(in crate::server) fn end_stream(
 ) {
     let status = error.map_or(200, |error| error.code.http_status());
     begin_stream(&mut responder, status, out);
-    if let Some(Status { code, message }) = error {
+    if let Some(Status { code, message, .. }) = error {
         let message = quote(message);
         let reason = kvstore_http::reason(status);
         let codes = format!(r#""grpc_code":{},"http_code":{status}"#, code.0);
@@ -95,7 +95,7 @@ pub(in crate::server) fn success(response: &Response) -> HttpResponse {
 
 /// Returns the reply to a call that failed. Patroni 3.0 reads `error`, and newer clients read
 /// `message`.
-pub(in crate::server) fn failure(Status { code, message }: &Status) -> HttpResponse {
+pub(in crate::server) fn failure(Status { code, message, .. }: &Status) -> HttpResponse {
     let message = quote(message);
     HttpResponse::json(
         code.http_status(),

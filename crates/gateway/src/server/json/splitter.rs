@@ -2,7 +2,7 @@
 
 use bytes::{Buf, BytesMut};
 
-use crate::api::{Code, Method, Request, Status};
+use crate::api::{Code, Method, Request, SizeLimit, Status};
 use crate::server::limits::{MAX_JSON_ELEMENTS, MAX_STREAM_MESSAGE_BYTES};
 use crate::server::routes;
 
@@ -45,11 +45,13 @@ impl Splitter {
             return Err(routes::too_large(self.scanned as u64, MAX_STREAM_MESSAGE_BYTES));
         }
         if self.elements > MAX_JSON_ELEMENTS {
-            return Err(if method == Method::Txn {
-                Status::TOO_MANY_OPERATIONS
-            } else {
-                Status::REQUEST_TOO_LARGE
-            });
+            let status = match method {
+                Method::Txn => Status::TOO_MANY_OPERATIONS,
+                _ => Status::REQUEST_TOO_LARGE,
+            };
+            let description =
+                format!("the request has more than {MAX_JSON_ELEMENTS} JSON elements");
+            return Err(status.exceeding(SizeLimit::Items, description));
         }
         if content.is_empty() {
             *content = BytesMut::new(); // An idle watch keeps no buffer.

@@ -5,14 +5,14 @@ use kvstore_client::{KeyRange, Revision};
 use kvstore_core::wire::MAX_KEY_BYTES;
 use kvstore_protocol::client::MAX_BOUND_BYTES;
 
-use crate::api::{FilterType, Status, WatchCreateRequest, WatchRequest};
+use crate::api::{Code, FilterType, SizeLimit, Status, WatchCreateRequest, WatchRequest};
 use crate::call::EventFilter;
 
 /// A valid request, or the reason why a create request is not.
 pub(super) enum Command {
     /// Creates a watch with this id, or with the next free one.
     Create(Option<i64>, Selection),
-    Reject(String),
+    Reject(Status),
     Cancel(i64),
     Progress,
 }
@@ -47,19 +47,21 @@ impl Command {
 }
 
 impl Selection {
-    fn new(request: &WatchCreateRequest) -> Result<Self, String> {
+    fn new(request: &WatchCreateRequest) -> Result<Self, Status> {
         let longest = request.key.len().max(request.range_end.len());
         let limit = if request.range_end.is_empty() { MAX_KEY_BYTES } else { MAX_BOUND_BYTES };
         if longest > limit {
-            return Err(format!("the watched key has {longest} bytes, but the limit is {limit}"));
+            let message = format!("the watched key has {longest} bytes, but the limit is {limit}");
+            let status = Status::new(Code::INVALID_ARGUMENT, message.clone());
+            return Err(status.exceeding(SizeLimit::Bytes, message));
         }
         let key =
             if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };
         let keys = KeyRange::from_etcd(&key, &request.range_end);
         if keys.is_empty() {
-            return Err("mvcc: watcher range is empty".to_owned());
+            return Err(Status::new(Code::INVALID_ARGUMENT, "mvcc: watcher range is empty"));
         }
-        let start = u64::try_from(request.start_revision).map_err(|_| Status::COMPACTED.message)?;
+        let start = u64::try_from(request.start_revision).map_err(|_| Status::COMPACTED)?;
         Ok(Self {
             start: Revision(start),
             with_progress: request.progress_notify,

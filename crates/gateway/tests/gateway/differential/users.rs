@@ -275,7 +275,7 @@ impl Run {
             outcome.map(|response| if method.is_auth() { response } else { Value::Null })
         };
         let ours = send(0, call);
-        if let Err(Status { code, message }) = &ours
+        if let Err(Status { code, message, .. }) = &ours
             && rules::REJECTIONS
                 .iter()
                 .any(|rule| (rule.applies)(&request, &json!({"error": message, "code": code.0})))

@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use anyhow::{Error, Result};
 use kv_gateway::api::{
-    Code, LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest, Status,
+    Code, Compare, LeaseGrantRequest, LeaseKeepAliveRequest, Method, PutRequest, RangeRequest,
+    Status, TxnRequest, WatchCreateRequest, WatchRequest,
 };
 use kv_gateway::server::limits::{
     CONNECTION_UNSENT_BYTES, OVER_BUDGET_GRACE, PROGRESS_BYTES, READING_TIME,
@@ -228,6 +229,35 @@ fn caller_that_takes_leases_until_it_fails_leaves_some_for_others() -> Result<()
     set_limit(128)?;
     greedy.call(&grant)?;
     Ok(())
+}
+
+#[test]
+fn each_limit_on_the_size_of_a_call_is_logged_and_counted() -> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let mut gateway = Gateway::start_with(&cluster, &["--max-txn-ops", "13000"])?;
+    let mut client = gateway.client()?;
+    let mut http = Http::connect(&gateway)?;
+    let long_key = || vec![b'k'; 5_000].into();
+
+    client.call(&PutRequest { key: long_key(), ..put("", 0) }).unwrap_err();
+    gateway.wait_for_log("key of 5000 bytes exceeds the limit of 4096")?;
+    client.call(&put("a", 1_600_000)).unwrap_err();
+    gateway.wait_for_log("the write exceeds --max-request-bytes=1572864")?;
+    client.call(&put("a", 2_100_000)).unwrap_err();
+    gateway.wait_for_log("the request has more than 2097152 bytes")?;
+    let mut watches = client.open()?;
+    let create_request = Some(WatchCreateRequest { key: long_key(), ..Default::default() });
+    client.send(&mut watches, &WatchRequest { create_request, ..Default::default() })?;
+    gateway.wait_for_log("the watched key has 5000 bytes, but the limit is 4096")?;
+    http.await_metric(r#"kv_gateway_oversized_calls_total{limit="bytes"}"#, |count| count == 4)?;
+
+    let compare = |count| vec![Compare { key: "a".into(), ..Compare::default() }; count];
+    client.call(&TxnRequest { compare: compare(12_289), ..TxnRequest::default() }).unwrap_err();
+    gateway.wait_for_log("the limit is 12288, including compares")?;
+    let compares = vec![r#"{"key":"YQ=="}"#; 13_001].join(",");
+    http.request("POST /v3/kv/txn", &format!(r#"{{"compare":[{compares}]}}"#))?;
+    gateway.wait_for_log("more operations than --max-txn-ops allows")?;
+    http.await_metric(r#"kv_gateway_oversized_calls_total{limit="items"}"#, |count| count == 2)
 }
 
 #[test]

@@ -740,7 +740,7 @@ fn unread_pages_do_not_fail_a_write_that_has_been_applied() -> Result<()> {
     assert_eq!(fixture.result(read), Some(rejection("result-bytes", 6_000_000)));
 
     let too_large = fixture.call(write_and_read(3));
-    let Status { code, message } = fixture.wait_for(too_large)?.unwrap_err();
+    let Status { code, message, .. } = fixture.wait_for(too_large)?.unwrap_err();
     assert_eq!(code, Code::UNAVAILABLE);
     assert!(
         message.contains("was applied") && message.contains("the limit result-bytes="),

@@ -20,7 +20,6 @@ use super::{
 use crate::api::{Code, Status, WatchResponse};
 use crate::call::Encoding;
 use crate::service::convert;
-use crate::shares::Quota;
 
 /// How many watches of a stream are created at a time. Each can buffer 1 MiB in the driver until
 /// its turn comes.
@@ -88,16 +87,15 @@ impl Stream {
         id: Option<i64>,
         selection: &Selection,
         context: &Context,
-    ) -> Result<Permits, String> {
+    ) -> Result<Permits, Status> {
         if id.is_some_and(|id| self.is_in_use(id)) {
-            return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
+            let message = "mvcc: duplicate watch ID provided on the WatchStream";
+            return Err(Status::new(Code::INVALID_ARGUMENT, message));
         }
-        let take = |quota: &Quota, amount| {
-            quota.take(self.head.caller, amount).map_err(|status| status.message)
-        };
+        let caller = self.head.caller;
         Ok([
-            take(&context.shared.watches, 1)?,
-            take(&context.shared.key_bytes, selection.filter.keys.payload_bytes())?,
+            context.shared.watches.take(caller, 1)?,
+            context.shared.key_bytes.take(caller, selection.filter.keys.payload_bytes())?,
         ])
     }
 
@@ -148,7 +146,7 @@ impl Stream {
                     status if matches!(error, Error::Store(StoreError::Auth(_))) => {
                         self.deny(status, context)
                     }
-                    status => self.reject(status.message.into_owned(), context),
+                    status => self.reject(status, context),
                 }
                 return true;
             }
@@ -181,23 +179,32 @@ impl Stream {
             Code::INVALID_ARGUMENT => "InvalidArgument",
             _ => "PermissionDenied",
         };
-        self.reject(format!("rpc error: code = {code} desc = {}", status.message), context);
+        let message = format!("rpc error: code = {code} desc = {}", status.message);
+        self.reject(Status::new(status.code, message), context);
         if self.head.encoding == Encoding::Json {
             self.ending = Some(Err(status));
         }
     }
 
     /// Responds to a create request that has created no watch.
-    fn reject(&mut self, cancel_reason: String, context: &mut Context) {
+    fn reject(&mut self, reason: Status, context: &mut Context) {
         let response = WatchResponse {
             watch_id: NO_WATCH,
             created: true,
             canceled: true,
-            cancel_reason,
-            ..Default::default()
+            ..self.cancellation(reason, context)
         };
         context.send(self.call, context.cluster.revision(), response);
         self.end_if_json();
+    }
+
+    /// Returns a response that gives `reason` for the end of a watch, and reports any limit that
+    /// has caused it.
+    fn cancellation(&self, reason: Status, context: &mut Context) -> WatchResponse {
+        if let Some(excess) = &reason.excess {
+            context.out.report_excess(self.call, excess);
+        }
+        WatchResponse { cancel_reason: reason.message.into_owned(), ..WatchResponse::default() }
     }
 
     /// Ends a watch that the driver cannot continue.
@@ -218,9 +225,7 @@ impl Stream {
                 self.ending = Some(Err(status));
                 return;
             }
-            (_, status) => {
-                WatchResponse { cancel_reason: status.message.into_owned(), ..Default::default() }
-            }
+            (_, status) => self.cancellation(status, context),
         };
         self.cancel(id, response, context);
         self.end_if_json();
