@@ -6,13 +6,17 @@
 //! The longest call is not the length of the election. etcd loses the puts that a follower has
 //! forwarded to the dead leader, and their callers wait until [`DEADLINE`] although a new leader
 //! exists earlier.
+//!
+//! Two threads watch for stalls of the machine and of its disk. A trial of kvstore with a slow call
+//! prints what they have noticed during that call.
 
 use std::sync::mpsc;
 use std::thread;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
 use rustix::process::{Signal, kill_process};
+use testkit::stalls::StallWatch;
 
 use super::Plan;
 use super::go::{CALLERS, Call, DEADLINE, GoClient, PAUSE};
@@ -26,6 +30,10 @@ const MARGINS: [Duration; 2] = [Duration::from_millis(100), Duration::from_milli
 /// A frozen leader continues after this time, or earlier if all callers have recovered. Without the
 /// limit, etcd's client would keep sending every third call to it.
 const LONGEST_FREEZE: Duration = Duration::from_secs(3);
+/// A longer call during the kill of a leader is reported with its circumstances.
+const SLOW_CALL: Duration = Duration::from_millis(100);
+/// The number of trials between two lines about the progress.
+const TRIALS_PER_LINE: usize = 20;
 
 /// What happens in a trial.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -91,6 +99,26 @@ impl Trial {
     pub(super) fn longest_ms(&self) -> f64 {
         millis(self.calls.iter().map(|call| call.latency).max().unwrap_or_default())
     }
+
+    /// Describes the longest call and the stalls of the machine and of the disk during it, or
+    /// returns `None` if no call was slow.
+    fn explain_slow_call(&self, stalls: &mut [StallWatch; 2]) -> Option<String> {
+        let longest = self.calls.iter().max_by_key(|call| call.latency);
+        let call = longest.filter(|call| call.latency > SLOW_CALL)?;
+        let instant = |time: SystemTime| Instant::now() - time.elapsed().unwrap_or_default();
+        let began = instant(call.began);
+        let [machine, disk] =
+            stalls.each_mut().map(|watch| millis(watch.longest(began, began + call.latency)));
+        let offset = match call.began.duration_since(self.fault_time) {
+            Ok(after) => format!("{:.0} ms after", millis(after)),
+            Err(before) => format!("{:.0} ms before", millis(before.duration())),
+        };
+        Some(format!(
+            "a call that began {offset} the kill took {:.0} ms; meanwhile the machine stalled for \
+             {machine:.0} ms, and a sync for {disk:.0} ms",
+            millis(call.latency)
+        ))
+    }
 }
 
 /// Describes the load of a trial.
@@ -106,18 +134,32 @@ pub(super) fn load_description() -> String {
 pub(super) fn measure(plan: &Plan, fault: Fault) -> Result<Vec<Row>> {
     println!("  {}", load_description());
     let (mut sides, counts): (Vec<Box<dyn Servers>>, [usize; 2]) = match fault {
-        Fault::LeaderKill => (plan.start_all_sides()?, [100, plan.options.etcd_kills.into()]),
+        Fault::LeaderKill => {
+            (plan.start_all_sides()?, [plan.options.kills.into(), plan.options.etcd_kills.into()])
+        }
         Fault::LeaderFreeze => (plan.start_all_sides()?, [10, 1]),
         Fault::GatewayKill => (vec![Box::new(Kvstore::start(2)?)], [10, 0]),
     };
     let [rounds, etcd_count] = plan.size(counts, [2, 1]);
     let mut trials: Vec<Vec<Trial>> = sides.iter().map(|_| Vec::new()).collect();
+    let mut stalls = [StallWatch::start(), StallWatch::syncing(tempfile::tempfile()?)];
     for round in 1..=rounds {
         for (servers, trials) in sides.iter_mut().zip(&mut trials) {
-            let count = if servers.name() == Program::Etcd.name() { etcd_count } else { rounds };
-            if trials.len() < round * count / rounds {
-                trials.push(Trial::run(&plan.client, servers.as_mut(), fault, MARGINS)?);
+            let is_etcd = servers.name() == Program::Etcd.name();
+            if is_etcd && trials.len() >= round * etcd_count / rounds {
+                continue;
             }
+            let trial = Trial::run(&plan.client, servers.as_mut(), fault, MARGINS)?;
+            if fault == Fault::LeaderKill
+                && !is_etcd
+                && let Some(explanation) = trial.explain_slow_call(&mut stalls)
+            {
+                println!("  trial {round}, {}: {explanation}", servers.name());
+            }
+            trials.push(trial);
+        }
+        if round % TRIALS_PER_LINE == 0 {
+            println!("  {round} of {rounds} trials");
         }
     }
     let mut rows = Vec::new();

@@ -14,6 +14,7 @@
 //! same flags as etcd's members, and the client treats both systems alike. The parts `throughput`,
 //! `leader-kill` and `leader-freeze` then also measure three more members behind a gateway.
 
+mod cpu;
 mod faults;
 mod go;
 mod restarts;
@@ -38,6 +39,8 @@ enum Part {
     /// Throughput, latency and CPU time of puts, linearizable gets and Kubernetes-style
     /// transactions
     Throughput,
+    /// The servers' CPU time for calls from h2load, for a watch event, and for an idle second
+    Cpu,
     /// The throughput of callers with tokens in a cluster with 1,000 users, and without
     /// authentication
     Users,
@@ -62,7 +65,7 @@ impl Part {
     fn applies(self, kv_etcd: bool) -> bool {
         match self {
             Part::GatewayKill | Part::Timeline => !kv_etcd,
-            Part::RollingRestart | Part::Start => kv_etcd,
+            Part::Cpu | Part::RollingRestart | Part::Start => kv_etcd,
             Part::Throughput
             | Part::Users
             | Part::LeaderKill
@@ -85,13 +88,16 @@ struct Options {
     /// Kubernetes [default: each has a connection to etcd's leader, or to the gateway]
     #[arg(long)]
     shared_connections: bool,
-    /// The number of rounds of each load in the part `throughput`. The part `users` has four times
-    /// as many
+    /// The number of rounds of each load in the parts `throughput` and `cpu`. The part `users` has
+    /// four times as many
     #[arg(long, value_name = "N", default_value_t = 2)]
     #[arg(value_parser = clap::value_parser!(u8).range(1..))]
     rounds: u8,
-    /// How often etcd's leader is killed. Each kill takes seconds, so the default is less than
-    /// kvstore's 100
+    /// How often kvstore's leader is killed
+    #[arg(long, value_name = "N", default_value_t = 100)]
+    #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+    kills: u16,
+    /// How often etcd's leader is killed, up to --kills. Each kill takes seconds
     #[arg(long, value_name = "N", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u8).range(1..=100))]
     etcd_kills: u8,
@@ -168,6 +174,7 @@ impl Plan {
         let inject = |fault| faults::measure(self, fault);
         match part {
             Part::Throughput => throughput::measure(self),
+            Part::Cpu => cpu::measure(self),
             Part::Users => users::measure(self),
             Part::LeaderKill => inject(Fault::LeaderKill),
             Part::LeaderFreeze => inject(Fault::LeaderFreeze),
@@ -186,8 +193,8 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     let applies = |part: &Part| part.applies(options.kv_etcd);
     ensure!(
         options.parts.iter().all(applies),
-        "rolling-restart and start run only with --kv-etcd, and gateway-kill and timeline only \
-         without it"
+        "cpu, rolling-restart and start run only with --kv-etcd, and gateway-kill and timeline \
+         only without it"
     );
     if options.parts.is_empty() {
         options.parts = Part::value_variants().iter().copied().filter(applies).collect();

@@ -1,5 +1,7 @@
 //! Detects pauses of the whole machine, so that tests do not blame them on the program.
 
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -24,9 +26,22 @@ struct Stall {
 }
 
 impl StallWatch {
+    /// Starts a thread that only sleeps.
     pub fn start() -> Self {
+        Self::repeating(|| {})
+    }
+
+    /// Starts a thread that also writes and syncs `file` after each sleep, so that it notices the
+    /// stalls of that disk too.
+    pub fn syncing(file: File) -> Self {
+        Self::repeating(move || {
+            file.write_all_at(&[0], 0).and_then(|()| file.sync_data()).expect("the disk works");
+        })
+    }
+
+    fn repeating(work: impl Fn() + Send + 'static) -> Self {
         let ((stop, stopped), (report, found)) = (channel(), channel());
-        thread::spawn(move || watch(&stopped, &report));
+        thread::spawn(move || watch(&stopped, &report, work));
         Self { stop, found, stalls: Vec::new() }
     }
 
@@ -47,10 +62,11 @@ impl StallWatch {
     }
 }
 
-fn watch(stopped: &Receiver<()>, report: &Sender<Stall>) {
+fn watch(stopped: &Receiver<()>, report: &Sender<Stall>, work: impl Fn()) {
     loop {
         let before = Instant::now();
         let is_over = stopped.recv_timeout(NAP) == Err(RecvTimeoutError::Disconnected);
+        work();
         let ended = Instant::now();
         let length = before.elapsed();
         // The receiver may have been dropped.
