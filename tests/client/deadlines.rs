@@ -150,9 +150,7 @@ fn unsolicited_responses_neither_fill_memory_nor_delay_calls() {
         thread::sleep(Duration::from_millis(200));
     }
     // This request gets no response, and the flood of other responses must not extend its deadline.
-    let began = Instant::now();
-    assert_eq!(client.get("k"), Err(Error::TimedOut));
-    assert!(began.elapsed() <= TIMEOUT.mul_f64(1.1), "it took {:?}", began.elapsed());
+    assert_eq!(in_time(TIMEOUT, || client.get("k")), Err(Error::TimedOut));
 }
 
 #[test]
@@ -163,12 +161,12 @@ fn try_lock_times_out_and_leaves_the_queue_if_its_lease_cannot_be_renewed() {
     let ttl = Duration::from_nanos(1);
     let (finished, result) = mpsc::channel();
     thread::spawn(move || {
-        let error = client.try_lock("job", ttl).err();
+        let error = in_time(TIMEOUT, || client.try_lock("job", ttl).err());
         // A revocation that arrives later could leave the key in the way of the caller's next
         // attempt.
         finished.send((error, Vec::from_iter(node.requests.try_iter()))).unwrap();
     });
-    let (error, requests) = in_time(TIMEOUT, || result.recv_timeout(10 * TIMEOUT)).unwrap();
+    let (error, requests) = result.recv_timeout(10 * TIMEOUT).unwrap();
     assert_eq!(error, Some(Error::TimedOut));
     assert!(requests.iter().any(|request| {
         matches!(

@@ -31,20 +31,27 @@ fn received_writes(node: &FakeNode) -> Vec<Write> {
     writes.map(write_of).collect()
 }
 
+fn is_put(request: &Request) -> bool {
+    matches!(request.body, RequestBody::Write(Write { operation: Operation::Put { .. }, .. }))
+}
+
 #[test]
 fn write_is_retried_with_the_same_id_when_the_leader_dies() {
     let nodes = FakeNode::cluster(vec![
-        Box::new(|_| Reaction::Die),
-        Box::new(|_| written(11)),
+        Box::new(|request: &Request| if is_put(request) { Reaction::Die } else { written(10) }),
+        Box::new(|request: &Request| if is_put(request) { written(11) } else { Reaction::Ignore }),
         Box::new(|_| Reaction::Ignore),
     ]);
     let client =
         Client::connect(Options::new([nodes[2].address.clone()]).with_timeout(PATIENT)).unwrap();
+    // Connect to the leader first. After a slow dial, the client would send the put to all nodes,
+    // and node 2 could respond before the leader has received it.
+    client.delete("k").unwrap();
     let reply = client.put("k", "v").unwrap();
     assert_eq!(reply.node, NodeId(2), "the client learns of node 2 from node 3's server hello");
     assert!(2 <= reply.attempts);
-    let at_leader = nodes[0].requests.recv().unwrap();
-    let at_other = nodes[1].requests.recv().unwrap();
+    let at_leader = nodes[0].requests.iter().find(is_put).unwrap();
+    let at_other = nodes[1].requests.iter().find(is_put).unwrap();
     assert_eq!(at_leader.unresponsive_leader, None);
     assert_eq!(
         at_other.unresponsive_leader,

@@ -66,11 +66,12 @@ fn snapshot_on_demand_is_durable_on_each_named_node() -> Result<()> {
 fn repeated_snapshot_request_returns_the_existing_snapshot() -> Result<()> {
     let cluster = bootstrapped(1)?;
     kv(&cluster, 0, "put k v")?;
-    // Retry until the snapshot also covers the write that closes the client's session.
+    // Retry until the snapshot also covers the write that closes the client's session. The
+    // client exits before that write is applied.
     let first = eventually("a snapshot of all there is", || {
         let taken = kv(&cluster, 0, "snapshot --json").ok()?.json();
         let status = cluster.status(0).ok()?;
-        (taken["index"].as_u64() == Some(status.applied.0)).then_some(taken)
+        (taken["index"].as_u64() == Some(status.last_index.0)).then_some(taken)
     })?;
     let again = kv(&cluster, 0, "snapshot --json")?.json();
     ensure!(

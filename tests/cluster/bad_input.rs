@@ -14,6 +14,8 @@ use testkit::setup::{
     CALM, ProcessOutput, bootstrapped, kv, prepared, prepared_with, program, run, with_options,
 };
 
+use crate::members::wait_until_durable;
+
 /// Runs `command`, and checks that it exits with `status` and prints exactly one line, which
 /// contains all of `words`.
 fn rejected(command: Command, status: i32, words: &[&str]) -> Result<ProcessOutput> {
@@ -189,6 +191,7 @@ fn data_directory_that_is_a_file_is_rejected() -> Result<()> {
 #[test]
 fn peers_list_that_contradicts_the_log_is_logged_and_harmless() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
+    wait_until_durable(&cluster)?;
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
     let peers = format!("9={}", cluster.endpoint(0));
@@ -331,6 +334,7 @@ fn emptied_directory_under_its_old_id_is_rejected() -> Result<()> {
 fn directory_of_another_cluster_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = three_and_a_place()?;
     let mut other = bootstrapped(3)?;
+    wait_until_durable(&other)?;
     other.signal(2, Signal::KILL)?;
     other.wait_for_exit(2)?;
     let port = &free_ports(1)?[0];

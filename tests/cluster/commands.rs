@@ -267,7 +267,9 @@ fn node_without_a_leader_serves_only_stale_reads() -> Result<()> {
     // The write cannot be in any log. But on a busy machine the responses may miss the deadline,
     // which makes the outcome unknown, so retry.
     eventually("a definite no", || (short("put k w").ok()?.status == 4).then_some(()))?;
-    ensure!(short("status")?.status == 1);
+    // `status` waits for no leader, and gives each node only half of its timeout.
+    let status = kv(&cluster, 2, "status")?;
+    ensure!(status.status == 1, "{status:?}");
     Ok(())
 }
 

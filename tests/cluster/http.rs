@@ -186,9 +186,13 @@ fn metrics_match_the_docs_and_counters_never_decrease() -> Result<()> {
 
     kv(&cluster, 0, "put k w")?;
     kv(&cluster, 0, "get nothing")?;
-    let later = eventually("updated metrics", || {
+    // Nodes 1 and 3 are a majority, so node 2 may not have responded yet.
+    let received = "kvstore_peer_received_bytes_total{member=\"2\"}";
+    let later = eventually("updated metrics, and a message from node 2", || {
         let later = Scrape::of(&cluster, 0).ok()?;
-        (later.samples["kvstore_responses_total{result=\"no\"}"] == 1.0).then_some(later)
+        let is_updated = later.samples["kvstore_responses_total{result=\"no\"}"] == 1.0
+            && later.samples[received] > first.samples[received];
+        is_updated.then_some(later)
     })?;
     for (name, before) in &first.samples {
         let family = name.split('{').next().unwrap_or_default();
@@ -202,7 +206,6 @@ fn metrics_match_the_docs_and_counters_never_decrease() -> Result<()> {
         "kvstore_requests_total{kind=\"write\"}",
         "kvstore_commit_index",
         "kvstore_peer_sent_bytes_total{member=\"2\"}",
-        "kvstore_peer_received_bytes_total{member=\"2\"}",
     ] {
         ensure!(rose(name), "{name} has not risen by a put");
     }

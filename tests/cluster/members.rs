@@ -48,6 +48,16 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     Ok(())
 }
 
+/// Waits until every member has all committed entries on its disk. `wait_until_whole` does not show
+/// that, because a follower can apply an entry before it has written it.
+pub(crate) fn wait_until_durable(cluster: &Cluster) -> Result<()> {
+    let client = cluster.client()?;
+    eventually("the whole log on all disks", || {
+        let members = client.members().ok()?.value.members;
+        members.iter().all(|member| member.lag == Some(0)).then_some(())
+    })
+}
+
 /// Runs `kv_client member` with `words`, and checks that it succeeds.
 fn change(cluster: &Cluster, node: usize, words: &str) -> Result<ProcessOutput> {
     let done = kv(cluster, node, &format!("member {words}"))?;

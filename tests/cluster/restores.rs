@@ -18,6 +18,7 @@ use crate::background::Background;
 use crate::backups::{backup, fill};
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
+use crate::members::wait_until_durable;
 
 /// Runs `kvstore restore` with the command-line options of `node`.
 pub(crate) fn restore(cluster: &Cluster, node: usize, file: &Path) -> Result<ProcessOutput> {
@@ -130,6 +131,7 @@ fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {
     let named = "put named once --client-id job --seq 7";
     ensure!(kv(&cluster, 0, named)?.status == 0);
     cluster.wait_until_whole()?;
+    wait_until_durable(&cluster)?;
     // The survivor dies first, because a failover between two kills would add another term to its
     // log.
     for node in (0..3).rev() {

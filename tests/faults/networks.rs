@@ -120,7 +120,7 @@ fn links_reset_all_the_time_cause_no_election() -> Result<()> {
 
 /// With the default timeouts, the nodes must reconnect after each reset before the follower's
 /// election timer fires. An election is tolerated, and printed, only after a stall of the machine
-/// or a disk.
+/// or a node.
 #[test]
 fn link_of_the_leader_reset_every_50_ms_causes_no_election() -> Result<()> {
     ScenarioConfig { links: true, ..ScenarioConfig::new("reset-leader") }.play(|scenario| {
@@ -153,15 +153,17 @@ const EXCUSE: Duration = Duration::from_millis(75);
 /// second.
 const EXCUSE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Checks that each election since `since` was preceded by a machine stall or by a node's warning
-/// about a slow disk.
+/// Checks that each election since `since` was preceded by a machine stall, or by a long turn or a
+/// stall of a node.
 fn check_no_unexcused_election(scenario: &mut Scenario, since: Instant) -> Result<()> {
     for line in scenario.cluster.lines_since(since, |line| line.contains("election started")) {
         let window = (line.at - EXCUSE_WINDOW, line.at);
         let stall = scenario.longest_stall(window.0, window.1);
-        let slow =
-            scenario.cluster.lines_since(window.0, |line| line.contains("check for a slow disk"));
-        let slow = slow.into_iter().find(|slow| slow.at <= window.1);
+        // A node logs its stall only when it runs again, which may be after the election.
+        let slow = scenario.cluster.lines_since(window.0, |_| true).into_iter().find(|slow| {
+            slow.text.contains("an event loop turn took") && slow.at <= window.1
+                || slow.text.contains("its process stalled") && slow.at <= window.1 + EXCUSE_WINDOW
+        });
         ensure!(stall > EXCUSE || slow.is_some(), "{line:?}");
         println!("{stall:?} of stall before {}; {slow:?}", line.text);
     }

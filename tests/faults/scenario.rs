@@ -108,11 +108,12 @@ impl Scenario {
         let recorder = Recorder::create(&cluster.directory().join(HISTORY))?;
         let endpoints = (0..config.nodes).map(|node| cluster.endpoint(node)).collect();
         let mut load = Load::new(recorder, endpoints, seed);
+        // Watch from the first call on, because the deadline of every call is checked.
+        let stalls = Some(StallWatch::start());
         load.add_clients(config.clients, REST);
         load.wait_for(20)?;
         let until = Instant::now() + Duration::from_secs(seconds);
         let rng = StdRng::seed_from_u64(seed);
-        let stalls = Some(StallWatch::start());
         Ok(Self { cluster, load, rng, config, mesh, disks, began, until, stalls, proven: 0 })
     }
 

@@ -133,8 +133,10 @@ fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<
 
 #[test]
 fn each_release_catches_up_from_a_snapshot_of_the_other_under_load() -> Result<()> {
+    // The chosen leader must send the snapshot, so a stall must not cause an election.
+    const OPTIONS: [&str; 6] = [SHORT_LOG[0], SHORT_LOG[1], CALM[0], CALM[1], CALM[2], CALM[3]];
     let since = Instant::now();
-    let config = ScenarioConfig { options: &SHORT_LOG, ..on_previous_release("upgrade-snapshots") };
+    let config = ScenarioConfig { options: &OPTIONS, ..on_previous_release("upgrade-snapshots") };
     config.play(|scenario| {
         for (leader, node, program) in [(0, 1, program()), (1, 2, previous_release())] {
             transfer_to(&scenario.cluster, leader)?;

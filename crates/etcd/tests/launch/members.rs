@@ -17,6 +17,7 @@ use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, eventually, run};
 
 use crate::harness::{Ca, Member, initial_cluster, leader, new_cluster, running, start_all};
+use crate::start::wait_until_stored;
 use crate::users::{add_user, set_root_password};
 
 /// A peer URL at which nothing listens.
@@ -426,6 +427,8 @@ fn every_member_logs_each_change_once_even_across_a_restart() -> Result<()> {
         assert_eq!(changes(&member.log()), expected, "{}", member.name);
     }
 
+    // A restarted member logs a change again if it had not stored that change.
+    wait_until_stored(&members[0], &members[2])?;
     members[2].kill()?;
     let missed = add(&members[0], UNUSED_URL, false)?;
     members[2].start()?;

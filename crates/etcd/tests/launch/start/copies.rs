@@ -9,10 +9,14 @@ fn newest_of_the_restored_volumes_leads() -> Result<()> {
     for leaves_trace in [true, false] {
         let mut members = running(3)?;
         let mut backups = Vec::new();
-        for member in &members {
+        for member in &members[..2] {
             member.put("key", &member.name)?;
             backups.push(back_up(member)?);
         }
+        members[2].put("key", "m2")?;
+        all_have(&members[2..], "key", "m2")?;
+        wait_until_stored(&members[0], &members[2])?;
+        backups.push(back_up(&members[2])?);
         let lost = members[0].put("key", "lost")?;
         members.iter_mut().try_for_each(Member::kill)?;
         backups.into_iter().try_for_each(|copy_back| copy_back())?;

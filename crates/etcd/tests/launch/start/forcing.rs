@@ -66,6 +66,8 @@ fn old_members_yield_to_a_forced_member_in_either_order() -> Result<()> {
     for old_start_first in [false, true] {
         let mut members = running(3)?;
         members[0].put("key", "kept")?;
+        all_have(&members[..1], "key", "kept")?;
+        wait_until_stored(&members[1], &members[0])?;
         members.iter_mut().try_for_each(Member::kill)?;
         members[0].add_options(&["--force-new-cluster"]).start()?;
         if old_start_first {

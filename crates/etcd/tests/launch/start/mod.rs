@@ -80,13 +80,20 @@ fn hide_copy(member: &Member) -> Result<()> {
     Ok(fs::remove_file(file(member, "kvstore/origin"))?)
 }
 
-/// Waits until `observer` knows that `member` has stored its whole log, and has stored that too.
-fn wait_until_witnessed(observer: &Member, member: &Member) -> Result<()> {
+/// Waits until `observer` knows that `member` has stored its whole log. A member applies an entry
+/// once a majority has stored it, which may be before its local write has finished.
+pub(crate) fn wait_until_stored(observer: &Member, member: &Member) -> Result<()> {
     let (id, (_, stored)) = (member.id()?, survey(member)?.last_entry);
     eventually("a member knows how much another has stored", || {
         let marks = survey(observer).ok()?.high_water_marks;
         marks.into_iter().find(|(member, mark)| member.id.0 == id && mark.index >= stored)
     })?;
+    Ok(())
+}
+
+/// Waits until `observer` knows that `member` has stored its whole log, and has stored that too.
+fn wait_until_witnessed(observer: &Member, member: &Member) -> Result<()> {
+    wait_until_stored(observer, member)?;
     // A member writes what it knows about the others to disk only together with a log entry.
     observer.put("witness", "").map(drop)
 }

@@ -279,6 +279,8 @@ fn mistaken_restore_is_rejected_even_if_it_was_stopped_before_the_old_cluster_la
     cluster.start(2)?;
     gateway.wait_for_log("ran while the old one still served")?;
     (0..2).try_for_each(|node| cluster.start(node))?;
+    // The election takes 4 to 8 s, but a call that arrives during an outage waits only 7 s.
+    gateway.wait_for_log("the cluster is available")?;
     assert_eq!(client.call(&get("k"))?.kvs[0].value, "new");
     Ok(())
 }
