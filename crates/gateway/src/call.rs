@@ -14,7 +14,7 @@ use kvstore_client::nonblocking::Instant;
 use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::users::{Proof, Requester, Secret, is_valid_name};
 
-use crate::api::{Event, EventType, Excess, Method, Request, Response, Status, WatchResponse};
+use crate::api::{Event, EventType, Method, Request, Response, Status, WatchResponse};
 use crate::shares::Permit;
 
 /// Identifies a call. A key is never reused.
@@ -126,10 +126,6 @@ pub trait Output {
     /// Ends the call after its queued responses. A unary call that succeeds must have had one
     /// response.
     fn finish(&mut self, call: CallKey, result: Result<(), Status>);
-
-    /// Logs and counts a limit that has ended one watch, but not its stream.
-    /// [`finish`](Self::finish) does so for an error that ends a call.
-    fn report_excess(&mut self, _call: CallKey, _excess: &Excess) {}
 
     /// Returns whether the call, its connection and the gateway are all below their limits for
     /// unsent bytes. If not, [`Input::Writable`] follows once they are.

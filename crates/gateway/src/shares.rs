@@ -2,7 +2,8 @@
 //!
 //! Every such limit is a `Quota`, which applies the nodes' [rule](kvstore_core::types::account) to
 //! [`Caller`]s. Its value follows from the process's memory, unless `--limit NAME=N` sets it. The
-//! error at the limit names it, and so do the log and the metrics.
+//! error at the limit names it, and so do the log and the metrics. They also name each
+//! [`FixedLimit`] that a caller reaches.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -15,9 +16,9 @@ use anyhow::Context;
 use clap::ValueEnum;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Usage};
-use kvstore_core::wire::MAX_MEMBERS;
+use kvstore_core::wire::{MAX_KEY_BYTES, MAX_MEMBERS};
 use kvstore_process::{Exposition, RateLimitedLog};
-use kvstore_protocol::client::KEY_BYTES_PER_WATCH;
+use kvstore_protocol::client::{KEY_BYTES_PER_WATCH, MAX_TXN_DEPTH, MAX_TXN_ITEMS};
 
 use crate::api::{Code, Status};
 
@@ -99,13 +100,62 @@ impl fmt::Display for Limit {
     }
 }
 
-/// The value of every [`Limit`], and how often callers have reached it. Clones share those counts.
+/// A limit that `--limit` does not set. Its name in the log and the metrics is that of the variant,
+/// in lower case with hyphens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum FixedLimit {
+    /// The bytes of a key, of an end of a range, or of a name.
+    KeySize,
+    /// The bytes of one request.
+    RequestSize,
+    /// The bytes of one result, or of the events of one watch in one revision.
+    ResultSize,
+    /// The operations in one branch of a transaction.
+    TxnOps,
+    /// The compares and operations in a whole transaction, and its levels.
+    TxnItems,
+    /// The time for which a caller may stop sending a request or reading a result.
+    StalledCall,
+    /// The connections that the node in this process serves.
+    NativeConnections,
+    /// The connections to the listener for probes.
+    ProbeConnections,
+}
+
+impl FixedLimit {
+    /// Explains the limit to an operator.
+    fn explanation(self) -> String {
+        match self {
+            Self::KeySize => format!("a key may have {MAX_KEY_BYTES} bytes"),
+            Self::RequestSize => "--max-request-bytes sets it for unary calls".to_owned(),
+            Self::ResultSize => "it must read or watch fewer keys".to_owned(),
+            Self::TxnOps => "--max-txn-ops sets it".to_owned(),
+            Self::TxnItems => format!(
+                "a transaction may have {MAX_TXN_ITEMS} compares and operations, on \
+                 {MAX_TXN_DEPTH} levels"
+            ),
+            Self::StalledCall => "it has stopped sending a request or reading a result".to_owned(),
+            Self::NativeConnections => "give this process more memory or open files".to_owned(),
+            Self::ProbeConnections => "closing the oldest connection for probes".to_owned(),
+        }
+    }
+}
+
+impl fmt::Display for FixedLimit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().expect("no variant is skipped").get_name())
+    }
+}
+
+/// The value of every [`Limit`], and how often callers have reached it and each [`FixedLimit`].
+/// Clones share those counts.
 ///
-/// Invariant: both lists have one item for each limit, in the order of their declaration.
+/// Invariant: each list has one item for each limit of its kind, in the order of their declaration.
 #[derive(Clone, Debug)]
 pub struct Limits {
     values: Vec<usize>,
     reached: Arc<[AtomicU64]>,
+    reached_fixed: Arc<[AtomicU64]>,
     /// The most writes at the nodes. Further ones wait for their turn, so this is also the most
     /// writes that one commit can have from this gateway.
     pub(crate) started_writes: usize,
@@ -127,6 +177,7 @@ impl Limits {
         Self {
             values: all().map(|limit| limit.for_memory(memory_bytes, max_write_bytes)).collect(),
             reached: all().map(|_| AtomicU64::new(0)).collect(),
+            reached_fixed: FixedLimit::value_variants().iter().map(|_| AtomicU64::new(0)).collect(),
             started_writes: MAX_STARTED,
         }
     }
@@ -192,10 +243,16 @@ impl Limits {
         self.reached[limit as usize].fetch_add(1, Relaxed);
     }
 
-    /// Returns each limit, and how often callers have reached it.
-    fn counts(&self) -> impl Iterator<Item = (Limit, u64)> {
-        let counts = self.reached.iter().map(|count| count.load(Relaxed));
-        Limit::value_variants().iter().copied().zip(counts)
+    /// Like [`record_reached`](Self::record_reached), for a fixed limit.
+    pub(crate) fn record_fixed(&self, limit: FixedLimit) {
+        self.reached_fixed[limit as usize].fetch_add(1, Relaxed);
+    }
+
+    /// Records the limit that has caused the `error` of a call or a watch, if there is one.
+    pub(crate) fn record_error(&self, error: Option<&Status>) {
+        if let Some(limit) = error.and_then(|status| status.limit) {
+            self.record_fixed(limit);
+        }
     }
 
     /// Adds the value and the count of each limit to `out`.
@@ -204,29 +261,42 @@ impl Limits {
         for &limit in Limit::value_variants() {
             out.sample_of("limit", limit, self.get(limit));
         }
-        let help = "Times that a caller has reached its share of each limit.";
+        let help = "Times that a caller has reached each limit, or its share of it.";
         out.family("counter", "kv_gateway_limit_reached_total", help);
-        for (limit, count) in self.counts() {
+        for (limit, count) in counts::<Limit>(&self.reached) {
+            out.sample_of("limit", limit, count);
+        }
+        for (limit, count) in counts::<FixedLimit>(&self.reached_fixed) {
             out.sample_of("limit", limit, count);
         }
     }
+}
+
+/// Returns each limit of one kind, with its count in `reached`.
+fn counts<L: ValueEnum + 'static>(reached: &[AtomicU64]) -> impl Iterator<Item = (L, u64)> {
+    L::value_variants().iter().cloned().zip(reached.iter().map(|count| count.load(Relaxed)))
 }
 
 /// Logs the limits that callers reach.
 pub(crate) struct LimitLog {
     /// The counts of [`Limits`] at the last check.
     seen: Vec<u64>,
+    seen_fixed: Vec<u64>,
     log: RateLimitedLog,
 }
 
 impl LimitLog {
     pub(crate) fn new() -> Self {
-        Self { seen: vec![0; Limit::value_variants().len()], log: RateLimitedLog::default() }
+        Self {
+            seen: vec![0; Limit::value_variants().len()],
+            seen_fixed: vec![0; FixedLimit::value_variants().len()],
+            log: RateLimitedLog::default(),
+        }
     }
 
     /// Warns of each limit that a caller has reached since the last check.
     pub(crate) fn check(&mut self, now: Instant, limits: &Limits) {
-        for ((limit, count), seen) in limits.counts().zip(&mut self.seen) {
+        for ((limit, count), seen) in counts(&limits.reached).zip(&mut self.seen) {
             if std::mem::replace(seen, count) != count {
                 let max = limits.get(limit);
                 let line = format!(
@@ -234,6 +304,14 @@ impl LimitLog {
                      intended, give this process more memory or raise the limit"
                 );
                 self.log.warn(now, line);
+            }
+        }
+        let fixed = counts::<FixedLimit>(&limits.reached_fixed);
+        for ((limit, count), seen) in fixed.zip(&mut self.seen_fixed) {
+            if std::mem::replace(seen, count) != count {
+                let explanation = limit.explanation();
+                self.log
+                    .warn(now, format!("a caller has reached the limit {limit}: {explanation}"));
             }
         }
     }

@@ -8,7 +8,7 @@ use kvstore_core::wire::entry::{Member, MemberRecord, MemberRole};
 use kvstore_protocol::client::{RequestError, RequestResult, ResponseBody};
 
 use super::Membership;
-use crate::replica::transport::{ClientConnection, Responder, Waiter, busy};
+use crate::replica::transport::{ClientConnection, Responder, Waiter, at_limit};
 
 /// The maximum number of clients that can wait for a leadership transfer. Further requests are
 /// rejected as busy.
@@ -118,7 +118,10 @@ impl LeadershipTransfers {
         let to = record.and_then(MemberRecord::member).unwrap_or_default();
         if !waiter.account.may_join(self.asked.iter().map(|asked| asked.waiter.account), MAX_ASKED)
         {
-            return Err(busy("too many requests are waiting for a leadership transfer"));
+            return Err(at_limit(
+                "waiting_transfers",
+                "too many requests are waiting for a leadership transfer",
+            ));
         }
         raft.transfer_leadership(now, to).map_err(|error| match error {
             TransferError::NotLeader => membership.not_leader(raft),

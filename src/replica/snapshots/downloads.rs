@@ -174,9 +174,9 @@ impl Downloads {
             ));
         }
         if self.open().any(|other| other.is_short_of_memory && other.pause(now) < IDLE) {
-            return Err(busy(
-                "this node has no memory for another download: try another node, or try again \
-                 later",
+            return Err(at_limit(
+                "exports",
+                "this node has no memory for another download, so try another node",
             ));
         }
         Ok(())

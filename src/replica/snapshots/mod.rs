@@ -34,7 +34,7 @@ use sending::Sender;
 pub(super) use verification::{Parts, Verification};
 
 use super::space::{Space, timeout};
-use super::transport::{ClientConnection, Responder, Transport, Waiter, busy};
+use super::transport::{ClientConnection, Responder, Transport, Waiter, at_limit, busy};
 use kvstore_store::{SessionLimits, StateMachine};
 
 /// The maximum number of clients that can wait for a snapshot. Further requests are rejected as
@@ -532,7 +532,10 @@ impl Snapshots {
             .account
             .may_join(self.waiters.iter().map(|(waiter, _)| waiter.account), MAX_WAITERS)
         {
-            return Err(busy("too many requests are waiting for a snapshot"));
+            return Err(at_limit(
+                "waiting_snapshots",
+                "too many requests are waiting for a snapshot",
+            ));
         }
         self.waiters.push((waiter, self.being_written().unwrap_or(applied)));
         Ok(())

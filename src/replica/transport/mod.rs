@@ -7,6 +7,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_protocol::peer::PeerMessage;
+pub(crate) use responses::reached_limit;
 pub(super) use responses::{FinishedCall, Header, Responder, Responses, Waiter, at_limit, busy};
 pub(super) use trace::{Progress, Trace};
 

@@ -140,15 +140,17 @@ pub(crate) fn at_limit(name: &'static str, cause: &str) -> RequestError {
 }
 
 /// Returns the name of the limit because of which `body` reports a failure, if there is one.
-fn reached_limit(body: &ResponseBody) -> Option<&str> {
+pub(crate) fn reached_limit(body: &ResponseBody) -> Option<&str> {
     match body {
         ResponseBody::Error(RequestError::Busy(message)) => {
             Some(message.strip_prefix(LIMIT_PREFIX)?.split_once(':')?.0)
         }
+        ResponseBody::Error(RequestError::TooLarge(_)) => Some("sizes"),
         ResponseBody::Error(RequestError::Store(error))
         | ResponseBody::Written { outcome: Outcome::Failed(error), .. } => match error {
             StoreError::TooManyWatches { .. } => Some("watches"),
             StoreError::TooManyLeases { .. } => Some("leases"),
+            StoreError::TooManyOperations | StoreError::TooDeep => Some("sizes"),
             StoreError::TooExpensive => Some("examined_keys"),
             StoreError::Auth(AuthError::TableFull) => Some("users"),
             _ => None,

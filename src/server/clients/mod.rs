@@ -60,7 +60,7 @@ use super::conn::{
 };
 use super::inbound::{Inbound, Inbox};
 use super::metrics::RequestCounts;
-use crate::replica::{Budget, ClientConnection};
+use crate::replica::{Budget, ClientConnection, reached_limit};
 
 /// A client without watches that sends no request for this long is disconnected. The client library
 /// reconnects for its next request.
@@ -454,6 +454,9 @@ impl Clients {
             term: Term::ZERO,
             body: ResponseBody::Error(rejected),
         };
+        if let Some(name) = reached_limit(&response.body) {
+            connections.on_limit_reached(name);
+        }
         self.respond(connections, id, &response);
         Ok(())
     }

@@ -29,7 +29,7 @@ pub use kv::*;
 pub use lease::*;
 pub use lock::*;
 pub use method::{Method, Request, Response, Rpc};
-pub use status::{Code, Excess, SizeLimit, Status};
+pub use status::{Code, Status};
 pub use watch::*;
 
 /// The version of etcd's API that the gateway reports. Clients enable features by it, so it has no

@@ -7,6 +7,8 @@ use std::borrow::Cow;
 
 use thiserror::Error;
 
+use crate::shares::FixedLimit;
+
 /// A gRPC status code other than OK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Code(pub u32);
@@ -62,32 +64,15 @@ pub struct Status {
     pub code: Code,
     /// The text of the error.
     pub message: Cow<'static, str>,
-    /// The limit on the size of a call that has caused the error, if any. It is not sent.
-    pub excess: Option<Box<Excess>>,
+    /// The limit that has caused the error, if any. It is not sent. The server logs and counts it,
+    /// because etcd's error messages do not name a limit.
+    pub limit: Option<FixedLimit>,
 }
 
 impl PartialEq for Status {
     fn eq(&self, other: &Self) -> bool {
         self.code == other.code && self.message == other.message
     }
-}
-
-/// Tells the operator which limit a call has exceeded, because etcd's texts do not.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Excess {
-    /// The kind of limit, for the metrics.
-    pub limit: SizeLimit,
-    /// The limit and its value, for the log.
-    pub description: String,
-}
-
-/// A kind of limit on the size of one call.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SizeLimit {
-    /// The bytes of a key, a request or a result.
-    Bytes,
-    /// The operations or levels of a transaction, or the elements of a JSON request.
-    Items,
 }
 
 /// Declares one constant for each of etcd's errors.
@@ -149,18 +134,17 @@ impl Status {
 
     /// Creates an error that etcd does not have.
     pub fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Self {
-        Self { code, message: message.into(), excess: None }
+        Self { code, message: message.into(), limit: None }
     }
 
     /// Like [`new`](Self::new), for a constant.
     pub(crate) const fn fixed(code: Code, message: &'static str) -> Self {
-        Self { code, message: Cow::Borrowed(message), excess: None }
+        Self { code, message: Cow::Borrowed(message), limit: None }
     }
 
-    /// Returns this error with the `limit` that has caused it, which the server logs and counts.
-    pub(crate) fn exceeding(self, limit: SizeLimit, description: impl ToString) -> Self {
-        let excess = Excess { limit, description: description.to_string() };
-        Self { excess: Some(Box::new(excess)), ..self }
+    /// Returns this error with the `limit` that has caused it.
+    pub(crate) fn at(self, limit: FixedLimit) -> Self {
+        Self { limit: Some(limit), ..self }
     }
 
     /// Returns whether the call was rejected because of who its caller is.

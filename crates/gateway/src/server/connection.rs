@@ -375,6 +375,7 @@ mod tests {
     use mio::net::UnixListener;
 
     use super::*;
+    use crate::shares::Limits;
 
     #[test]
     fn second_read_in_a_turn_keeps_the_hello_for_the_node() -> io::Result<()> {
@@ -385,7 +386,7 @@ mod tests {
         let poll = Poll::new()?;
         let socket = TcpSocket::accept_unix(&listener, poll.registry(), ConnectionId::from_u64(1))?;
         let mut connection = Connection::new(Instant::ZERO, 1, Stream::connected(socket), false);
-        let node = NodeConnections::new(100, 100);
+        let node = NodeConnections::new(&Limits::default(), 100);
         node.is_node_running.set(true);
         let shared = Rc::new(Shared { node_connections: Some(node), ..Shared::default() });
 

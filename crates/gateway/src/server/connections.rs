@@ -20,7 +20,7 @@ use super::metrics::Traffic;
 use super::node_connections::NodeConnections;
 use super::protocol::{Protocol, Shared, Victims};
 use super::{routes, tls};
-use crate::api::{Excess, Method, Response, Status};
+use crate::api::{Method, Response, Status};
 use crate::call::{CallKey, Input, Output, SharedResponse};
 use crate::shares::{Limit, Permit, Quota};
 
@@ -688,11 +688,6 @@ impl Output for TurnOutput<'_> {
         }
         self.connections
             .with_protocol(call.connection, |protocol| protocol.finish(call.number, result));
-    }
-
-    fn report_excess(&mut self, call: CallKey, excess: &Excess) {
-        let reason = self.connections.shared.metrics.count_excess(excess);
-        self.connections.log_rejection(self.now, call.connection, &reason);
     }
 
     fn has_capacity(&mut self, call: CallKey) -> bool {

@@ -9,7 +9,7 @@ use kvstore_core::time::Instant;
 use kvstore_process::Exposition;
 use kvstore_process::histogram::Histogram;
 
-use crate::api::{Code, Excess, Method, SizeLimit};
+use crate::api::{Code, Method};
 
 /// The code of a call that its caller abandoned. It is counted, but never sent.
 pub(super) const CANCELLED: Code = Code(1);
@@ -69,8 +69,6 @@ struct MethodMetrics {
 pub struct CallMetrics {
     /// The metrics of each of [`Method::ALL`].
     methods: RefCell<Vec<MethodMetrics>>,
-    /// The number of calls and watches that have exceeded each [`SizeLimit`].
-    oversized: [Cell<u64>; 2],
     now: Cell<Instant>,
 }
 
@@ -90,11 +88,7 @@ impl Default for CallMetrics {
             handled: [0; _],
             latency: Histogram::with_bounds(&LATENCY_BOUNDS),
         };
-        Self {
-            methods: RefCell::new(vec![unused; Method::ALL.len()]),
-            oversized: Default::default(),
-            now: Cell::default(),
-        }
+        Self { methods: RefCell::new(vec![unused; Method::ALL.len()]), now: Cell::default() }
     }
 }
 
@@ -145,19 +139,7 @@ impl CallMetrics {
         }
     }
 
-    /// Counts a call or a watch that has exceeded a limit on its size. Returns the reason for the
-    /// log.
-    pub(super) fn count_excess(&self, excess: &Excess) -> String {
-        self.oversized[excess.limit as usize].update(|count| count + 1);
-        excess.description.clone()
-    }
-
     pub(super) fn write(&self, out: &mut Exposition) {
-        let help = "Calls and watches that have exceeded a limit on their size.";
-        out.family("counter", "kv_gateway_oversized_calls_total", help);
-        for (limit, name) in [(SizeLimit::Bytes, "bytes"), (SizeLimit::Items, "items")] {
-            out.sample_of("limit", name, self.oversized[limit as usize].get());
-        }
         let methods = self.methods.borrow();
         let labelled: Vec<_> =
             Method::ALL.iter().copied().map(labels).zip(methods.iter()).collect();

@@ -142,7 +142,6 @@ impl Server {
 
         config.service.limits.lower(Limit::Connections, for_callers as usize);
         let quota = config.service.limits.quota(Limit::Connections);
-        let max_connections = quota.max;
         let shared = Rc::new(Shared {
             tls: config.listen_tls,
             hosts: config.hosts,
@@ -152,7 +151,7 @@ impl Server {
             node_connections: config
                 .node
                 .as_ref()
-                .map(|node| NodeConnections::new(max_connections, node.max_clients())),
+                .map(|node| NodeConnections::new(&config.service.limits, node.max_clients())),
             limits: config.service.limits.clone(),
             ..Shared::default()
         });
@@ -337,7 +336,7 @@ impl Server {
                 }
                 match kind {
                     ListenerKind::Main => self.connections.add(now, id, stream, security),
-                    ListenerKind::Http => self.probes.add(now, id, stream),
+                    ListenerKind::Http => self.probes.add(now, id, stream, &self.shared.limits),
                 }
             });
         }

@@ -11,6 +11,8 @@ use kvstore_core::wire::frame::{self, FrameError};
 use kvstore_http::Head;
 use kvstore_protocol::hello::{Reject, RejectReason};
 
+use crate::shares::{FixedLimit, Limit, Limits};
+
 /// The longest first frame, in bytes. A client's hello is empty so far.
 const MAX_HELLO_BYTES: u32 = 1 << 10;
 
@@ -21,6 +23,7 @@ pub struct NodeConnections {
     pub(super) is_node_running: Cell<bool>,
     open: OpenConnections,
     max_open: usize,
+    limits: Limits,
 }
 
 /// The number of such connections of each caller. The node's thread lowers it.
@@ -47,11 +50,16 @@ impl Drop for Slot {
 
 impl NodeConnections {
     /// Allows the node up to `max_clients` connections, but at most half of the gateway's
-    /// `max_connections`. The gateway cannot close them to make space, so callers without a login
+    /// [`Limit::Connections`]. The gateway cannot close them to make space, so callers without a login
     /// could otherwise lock out all of etcd's clients.
-    pub(super) fn new(max_connections: usize, max_clients: usize) -> Self {
-        let max_open = max_clients.min(max_connections / 2);
-        Self { is_node_running: Cell::new(false), open: OpenConnections::default(), max_open }
+    pub(super) fn new(limits: &Limits, max_clients: usize) -> Self {
+        let max_open = max_clients.min(limits.get(Limit::Connections) / 2);
+        Self {
+            is_node_running: Cell::new(false),
+            open: OpenConnections::default(),
+            max_open,
+            limits: limits.clone(),
+        }
     }
 
     pub(super) fn open(&self) -> usize {
@@ -64,6 +72,7 @@ impl NodeConnections {
             return Err(Reject::new(RejectReason::Loading, "the member is starting"));
         }
         if !self.open.lock().allows(account, 1, self.max_open) {
+            self.limits.record_fixed(FixedLimit::NativeConnections);
             let message = format!(
                 "this caller's share of the member's {} native connections is in use",
                 self.max_open
@@ -102,7 +111,7 @@ mod tests {
 
     #[test]
     fn one_caller_cannot_take_the_last_of_the_nodes_connections() {
-        let node_connections = NodeConnections::new(1_000, 32);
+        let node_connections = NodeConnections::new(&Limits::default(), 32);
         node_connections.is_node_running.set(true);
         let mut slots = Vec::new();
         while node_connections.check(Account(1)).is_ok() {

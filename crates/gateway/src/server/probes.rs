@@ -12,6 +12,7 @@ use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 
 use super::limits::{MAX_PROBE_CONNECTIONS, PROBE_TIMEOUT};
 use super::pages::Page;
+use crate::shares::{FixedLimit, Limits};
 
 struct Probe {
     stream: Stream<TcpSocket>,
@@ -67,11 +68,18 @@ pub(super) struct Probes(BTreeMap<u64, Probe>);
 
 impl Probes {
     /// Adds a connection. At the limit, closes the oldest one, because a real probe needs only a
-    /// turn or two.
-    pub(super) fn add(&mut self, now: Instant, id: u64, stream: Stream<TcpSocket>) {
+    /// turn or two, and records that in `limits`.
+    pub(super) fn add(
+        &mut self,
+        now: Instant,
+        id: u64,
+        stream: Stream<TcpSocket>,
+        limits: &Limits,
+    ) {
         assert!(self.0.last_key_value().is_none_or(|(newest, _)| *newest < id), "ids increase");
         if self.0.len() == MAX_PROBE_CONNECTIONS {
             self.0.pop_first();
+            limits.record_fixed(FixedLimit::ProbeConnections);
         }
         self.0.insert(id, Probe { stream, closes_at: now + PROBE_TIMEOUT, has_responded: false });
     }

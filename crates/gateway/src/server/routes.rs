@@ -3,7 +3,8 @@
 use kvstore_protocol::client::users::Secret;
 
 use super::limits::{PROGRESS_BYTES, STALL_TIMEOUT};
-use crate::api::{Code, Method, SizeLimit, Status};
+use crate::api::{Code, Method, Status};
+use crate::shares::FixedLimit;
 
 const JSON_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
@@ -69,8 +70,7 @@ pub(super) fn from_browser() -> Status {
 /// Returns etcd's error for a request of `length` bytes where `limit` are allowed.
 pub(super) fn too_large(length: u64, limit: usize) -> Status {
     let message = format!("grpc: received message larger than max ({length} vs. {limit})");
-    Status::new(Code::RESOURCE_EXHAUSTED, message)
-        .exceeding(SizeLimit::Bytes, format_args!("the request has more than {limit} bytes"))
+    Status::new(Code::RESOURCE_EXHAUSTED, message).at(FixedLimit::RequestSize)
 }
 
 /// Returns the error for a request that began to arrive, and then stalled.
@@ -80,6 +80,7 @@ pub(super) fn incomplete() -> Status {
         Code::DEADLINE_EXCEEDED,
         format!("the request is incomplete, and has made no progress for {seconds} s"),
     )
+    .at(FixedLimit::StalledCall)
 }
 
 /// Explains for the log why a large response has been abandoned.

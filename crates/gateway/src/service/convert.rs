@@ -5,7 +5,8 @@ use std::fmt::Display;
 use bytes::Bytes;
 use kvstore_client::{self as client, AuthError, Error, Rejection, StoreError, UnknownReason};
 
-use crate::api::{Code, KeyValue, SizeLimit, Status};
+use crate::api::{Code, KeyValue, Status};
+use crate::shares::FixedLimit;
 
 /// Copies a field out of its request. A slice would keep the whole message in memory, including
 /// unknown fields that no limit counts.
@@ -56,7 +57,7 @@ pub(super) fn status(error: &Error) -> Status {
             with_text(Code::INVALID_ARGUMENT, error)
         }
         Error::Rejected { reason: Rejection::TooLarge, .. } => {
-            Status::REQUEST_TOO_LARGE.exceeding(SizeLimit::Bytes, error)
+            Status::REQUEST_TOO_LARGE.at(FixedLimit::ResultSize)
         }
         // The client's text would suggest a retry under the write's id, which etcd's API cannot
         // express.
@@ -82,6 +83,17 @@ pub(super) fn status(error: &Error) -> Status {
         }
         // The gateway makes no call that can fail in any other way.
         _ => with_text(Code::INTERNAL, error),
+    }
+}
+
+/// Returns the status for a request that the client has rejected without sending it.
+pub(super) fn unsent_status(error: &Error) -> Status {
+    match error {
+        // The gateway has already checked the size of the whole request.
+        Error::Rejected { reason: Rejection::TooLarge, .. } => {
+            Status::REQUEST_TOO_LARGE.at(FixedLimit::KeySize)
+        }
+        _ => status(error),
     }
 }
 
@@ -113,7 +125,7 @@ fn store_status(error: StoreError) -> Status {
         StoreError::EmptyKey => Status::EMPTY_KEY,
         StoreError::DuplicateKey => Status::DUPLICATE_KEY,
         StoreError::TooManyOperations | StoreError::TooDeep => {
-            Status::TOO_MANY_OPERATIONS.exceeding(SizeLimit::Items, error)
+            Status::TOO_MANY_OPERATIONS.at(FixedLimit::TxnItems)
         }
         StoreError::TtlOutOfRange => Status::LEASE_TTL_TOO_LARGE,
         StoreError::Auth(error) => auth_status(error),

@@ -15,8 +15,9 @@ use super::{convert, kv, lease, members};
 use crate::api::{
     AlarmAction, AlarmResponse, Code, Confirmation, EmptyResponse, LeaseLeasesResponse,
     LeaseResponse, LeaseStatus, MemberListResponse, Method, RangeResponse, RangeStreamRequest,
-    RangeStreamResponse, Request, Response, ResponseHeader, SizeLimit, Status,
+    RangeStreamResponse, Request, Response, ResponseHeader, Status,
 };
+use crate::shares::FixedLimit;
 
 /// The maximum size of the pairs in one response, in bytes. gRPC's libraries keep the length of a
 /// message in a signed integer of 32 bits.
@@ -298,10 +299,11 @@ impl Handler {
             if self.assembled_bytes() <= MAX_RESULT_BYTES {
                 return Ok(None);
             }
-            let excess = format!("the result exceeds {MAX_RESULT_BYTES} bytes");
-            let message = format!("kvstore: {excess}; read it with a limit");
+            let message = format!(
+                "kvstore: the result exceeds {MAX_RESULT_BYTES} bytes; read it with a limit"
+            );
             let status = self.failure(Status::new(Code::RESOURCE_EXHAUSTED, message));
-            return Err(status.exceeding(SizeLimit::Bytes, excess));
+            return Err(status.at(FixedLimit::ResultSize));
         };
         match self {
             Self::Auth(call) => call.on_result(cluster.header(whole.revision), whole.value),

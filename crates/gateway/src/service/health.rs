@@ -5,11 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::api::{Code, HealthCheckResponse, Request, Response, ServingStatus, Status};
 use crate::call::{CallKey, Input, Output};
 
-/// The most open health calls on one connection. They need no authentication, so they must not be
-/// able to fill the memory budget.
-const MAX_CALLS_PER_CONNECTION: usize = 16;
-
-/// The open health calls.
+/// The open health calls. The transport limits their number, like that of all calls.
 ///
 /// Invariant: `watchers` holds only calls in `open`. Each has been sent the status for `is_ready`,
 /// or waits for [`Input::Writable`].
@@ -29,14 +25,7 @@ impl Health {
 
     pub(super) fn on_input(&mut self, call: CallKey, input: Input, out: &mut dyn Output) {
         match input {
-            Input::Opened(_) => {
-                if self.open.range(CallKey { number: 0, ..call }..call).count()
-                    == MAX_CALLS_PER_CONNECTION
-                {
-                    return out.finish(call, Err(Status::TOO_MANY_REQUESTS));
-                }
-                self.open.insert(call, false);
-            }
+            Input::Opened(_) => _ = self.open.insert(call, false),
             Input::Request(request) if self.open.get(&call) == Some(&false) => {
                 self.on_request(call, request, out)
             }

@@ -12,9 +12,10 @@ use kvstore_client::{
 use super::convert::{detached, key_value, signed, unsigned};
 use crate::api::{
     self, Code, CompareResult, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, SizeLimit, SortOrder,
-    Status, TxnRequest, TxnResponse,
+    RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, SortOrder, Status,
+    TxnRequest, TxnResponse,
 };
+use crate::shares::FixedLimit;
 
 /// Checks and translates a range.
 pub(super) fn range(request: RangeRequest) -> Result<Range, Status> {
@@ -123,10 +124,8 @@ fn bounds(min: i64, max: i64) -> RevisionBounds {
 /// nested transaction may use only what the longest list of its parent leaves.
 pub fn txn(request: TxnRequest, max_ops: usize) -> Result<Txn, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
-    let ops_left = max_ops.checked_sub(longest).ok_or_else(|| {
-        let description = "the transaction has more operations than --max-txn-ops allows";
-        Status::TOO_MANY_OPERATIONS.exceeding(SizeLimit::Items, description)
-    })?;
+    let ops_left =
+        max_ops.checked_sub(longest).ok_or(Status::TOO_MANY_OPERATIONS.at(FixedLimit::TxnOps))?;
     let branch = |ops: Vec<RequestOp>| {
         ops.into_iter().map(|each| op(each, ops_left)).collect::<Result<_, _>>()
     };

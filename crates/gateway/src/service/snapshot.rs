@@ -21,7 +21,7 @@ use super::cluster::{NodeRequest, RequestId};
 use super::{DEFAULT_TIMEOUT, Turn, convert, timeout_status};
 use crate::api::{Code, SnapshotResponse, Status};
 use crate::call::{CallHead, CallKey, Input};
-use crate::shares::{Limit, Limits, Permit, Quota};
+use crate::shares::{FixedLimit, Limit, Limits, Permit, Quota};
 
 /// How long a node may take for one chunk. Before the first, it reads all pairs.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -238,7 +238,7 @@ impl Snapshots {
             Waiting::Caller(since) if since + MAX_STALL <= turn.now => {
                 let message =
                     format!("kvstore: the snapshot was not read for {} s", MAX_STALL.as_secs());
-                Some(Status::new(Code::DEADLINE_EXCEEDED, message))
+                Some(Status::new(Code::DEADLINE_EXCEEDED, message).at(FixedLimit::StalledCall))
             }
             Waiting::Turn(since)
                 if !turn.cluster.is_identified() && since + DEFAULT_TIMEOUT <= turn.now =>

@@ -53,10 +53,10 @@ use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::handler::Handler;
 use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout_status};
-use crate::api::{RangeStreamRequest, Request, RequestOp, SizeLimit, Status};
+use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::server::limits::STALL_TIMEOUT;
-use crate::shares::{Limit, Limits, MAX_STARTED, Permit, Quota};
+use crate::shares::{FixedLimit, Limit, Limits, MAX_STARTED, Permit, Quota};
 
 /// The most logins at the nodes. Wrong ones can wait there for long, so they must leave most of the
 /// places for writes free.
@@ -305,9 +305,7 @@ impl UnaryCalls {
         if let Handler::Write { operation, .. } = &handler
             && operation.payload_bytes() > self.tuning.max_write_bytes
         {
-            let max = self.tuning.max_write_bytes;
-            let description = format_args!("the write exceeds --max-request-bytes={max}");
-            return Err(Status::REQUEST_TOO_LARGE.exceeding(SizeLimit::Bytes, description));
+            return Err(Status::REQUEST_TOO_LARGE.at(FixedLimit::RequestSize));
         }
         let request_bytes = handler.request_bytes();
         let is_leaderless = cluster.is_leaderless(now);
@@ -407,7 +405,9 @@ impl UnaryCalls {
                     call.started_at = now;
                     self.put(key, call, Stage::Started(started));
                 }
-                Err(error) => out.finish(key, Err(call.handler.failure(convert::status(&error)))),
+                Err(error) => {
+                    out.finish(key, Err(call.handler.failure(convert::unsent_status(&error))))
+                }
             }
         }
     }
@@ -723,7 +723,9 @@ impl Call {
             // The driver ends a started request by its deadline, and knows what delayed it.
             Stage::Started(_) => None,
             // However late its deadline is, a frozen caller must not keep its shares indefinitely.
-            Stage::Blocked(since) if since + STALL_TIMEOUT <= now => Some(Status::TIMED_OUT),
+            Stage::Blocked(since) if since + STALL_TIMEOUT <= now => {
+                Some(Status::TIMED_OUT.at(FixedLimit::StalledCall))
+            }
             Stage::Blocked(_) if self.handler.is_streamed() => {
                 self.head.is_overdue(now).then_some(Status::TIMED_OUT)
             }

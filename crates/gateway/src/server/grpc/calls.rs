@@ -69,8 +69,6 @@ pub(super) struct Calls {
     pub(super) deadline: Instant,
     /// The number of calls that ended while the output was full. `h2` still holds their trailers.
     pub(super) unsent_trailers: usize,
-    /// See [`Protocol::take_rejection`](crate::server::protocol::Protocol::take_rejection).
-    pub(super) rejection: Option<String>,
 }
 
 impl Calls {
@@ -93,7 +91,6 @@ impl Calls {
             blocked_since: None,
             deadline: Instant::MAX,
             unsent_trailers: 0,
-            rejection: None,
         }
     }
 
@@ -418,9 +415,7 @@ impl Calls {
 
     pub(super) fn finish(&mut self, number: u64, error: Option<&Status>) {
         if let Some(mut call) = self.remove(number, error.map(|status| status.code)) {
-            if let Some(excess) = error.and_then(|status| status.excess.as_ref()) {
-                self.rejection = Some(self.shared.metrics.count_excess(excess));
-            }
+            self.shared.limits.record_error(error);
             call.finish(error);
             self.retire(call.reply);
         }

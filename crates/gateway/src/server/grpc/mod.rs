@@ -70,6 +70,7 @@ pub(super) struct GrpcProtocol {
     state: State,
     /// During a shutdown, the next time at which to close the connection if it is idle.
     close_at: Instant,
+    rejection: Option<String>,
 }
 
 impl GrpcProtocol {
@@ -104,13 +105,14 @@ impl GrpcProtocol {
             calls,
             state,
             close_at: Instant::MAX,
+            rejection: None,
         }
     }
 
     /// Lets `h2` read and write as much as it can, and accepts the new calls.
     fn drive(&mut self, now: Instant) {
         if let Some(violation) = violations::observe(|| self.poll(now)) {
-            self.calls.rejection = Some(format!("invalid HTTP/2: {}", routes::shorten(&violation)));
+            self.rejection = Some(format!("invalid HTTP/2: {}", routes::shorten(&violation)));
         }
     }
 
@@ -138,7 +140,7 @@ impl GrpcProtocol {
 
     fn on_error(&mut self, error: &h2::Error) {
         if error.is_library() {
-            self.calls.rejection.get_or_insert_with(|| format!("invalid HTTP/2: {error}"));
+            self.rejection.get_or_insert_with(|| format!("invalid HTTP/2: {error}"));
         }
         self.state = State::Closed;
     }
@@ -203,7 +205,7 @@ impl GrpcProtocol {
 
     fn on_rejected(&mut self, method: Option<Method>, error: Status) {
         self.shared.metrics.reject(method, error.code);
-        self.calls.rejection = Some(error.message.into_owned());
+        self.rejection = Some(error.message.into_owned());
     }
 
     /// Sends a final GOAWAY frame, and then closes.
@@ -230,7 +232,7 @@ impl Protocol for GrpcProtocol {
         self.drive(now);
         if let Err((reason, description)) = result {
             self.filter = None;
-            self.calls.rejection = Some(format!("invalid HTTP/2: {description}"));
+            self.rejection = Some(format!("invalid HTTP/2: {description}"));
             self.close(reason);
         }
         // The connection may have been accepted before the shutdown, but have sent its preface
@@ -316,7 +318,7 @@ impl Protocol for GrpcProtocol {
 
     fn on_deadline(&mut self, now: Instant) {
         if self.calls.on_deadline(now) {
-            self.calls.rejection = Some(routes::unread_response());
+            self.rejection = Some(routes::unread_response());
         }
         self.ping.on_deadline(now);
         if now >= self.close_at {
@@ -335,7 +337,7 @@ impl Protocol for GrpcProtocol {
     }
 
     fn take_rejection(&mut self) -> Option<String> {
-        self.calls.rejection.take()
+        self.rejection.take()
     }
 
     fn is_closed(&self) -> bool {

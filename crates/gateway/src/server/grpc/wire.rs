@@ -11,16 +11,16 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Certified};
 use kvstore_http::{Body, Head, Responder};
-use kvstore_protocol::client::{MAX_TXN_ITEMS, StoreError};
+use kvstore_protocol::client::MAX_TXN_ITEMS;
 use prost::Message;
 use prost::encoding::message;
 
-use crate::api::{Code, Method, Request, Response, SizeLimit, Status};
+use crate::api::{Code, Method, Request, Response, Status};
 use crate::call::{CallHead, Encoding, SharedResponse};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::pieces::Pieces;
 use crate::server::routes;
-use crate::shares::Permit;
+use crate::shares::{FixedLimit, Permit};
 
 pub(super) const GRPC_CONTENT_TYPE: &str = "application/grpc";
 /// The length of a message's prefix: one byte that says whether it is compressed, and four for its
@@ -279,15 +279,11 @@ fn count_txn_elements(mut txn: &[u8], depth: usize, count: &mut usize) -> Result
     const FAILURE: usize = 3;
     const REQUEST_TXN: usize = 4;
 
-    let too_many = |error| Status::TOO_MANY_OPERATIONS.exceeding(SizeLimit::Items, error);
     while !txn.is_empty() {
         let (field @ COMPARE..=FAILURE, mut element) = next_field(&mut txn)? else { continue };
         *count += 1;
-        if *count > MAX_TXN_ITEMS {
-            return Err(too_many(StoreError::TooManyOperations));
-        }
-        if depth > MAX_TXN_DEPTH {
-            return Err(too_many(StoreError::TooDeep));
+        if *count > MAX_TXN_ITEMS || depth > MAX_TXN_DEPTH {
+            return Err(Status::TOO_MANY_OPERATIONS.at(FixedLimit::TxnItems));
         }
         while field != COMPARE && !element.is_empty() {
             if let (REQUEST_TXN, nested) = next_field(&mut element)? {

@@ -245,9 +245,7 @@ impl JsonProtocol {
         responder.closes |= body != Body::Complete || self.shared.is_stopping.get();
         if let Some(timer) = timer {
             self.shared.metrics.end(timer, error.map(|error| error.code));
-        }
-        if let Some(excess) = error.and_then(|status| status.excess.as_ref()) {
-            self.rejection = Some(self.shared.metrics.count_excess(excess));
+            self.shared.limits.record_error(error);
         }
         let is_stream = |method: Method| {
             error.map_or(method.is_streaming(), |error| {

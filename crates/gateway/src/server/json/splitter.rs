@@ -2,9 +2,10 @@
 
 use bytes::{Buf, BytesMut};
 
-use crate::api::{Code, Method, Request, SizeLimit, Status};
+use crate::api::{Code, Method, Request, Status};
 use crate::server::limits::{MAX_JSON_ELEMENTS, MAX_STREAM_MESSAGE_BYTES};
 use crate::server::routes;
+use crate::shares::FixedLimit;
 
 /// Finds the end of each object in a body that arrives in pieces. It looks at each byte once, and
 /// checks an object's size before anything is allocated for its contents.
@@ -45,13 +46,11 @@ impl Splitter {
             return Err(routes::too_large(self.scanned as u64, MAX_STREAM_MESSAGE_BYTES));
         }
         if self.elements > MAX_JSON_ELEMENTS {
-            let status = match method {
-                Method::Txn => Status::TOO_MANY_OPERATIONS,
-                _ => Status::REQUEST_TOO_LARGE,
-            };
-            let description =
-                format!("the request has more than {MAX_JSON_ELEMENTS} JSON elements");
-            return Err(status.exceeding(SizeLimit::Items, description));
+            return Err(if method == Method::Txn {
+                Status::TOO_MANY_OPERATIONS.at(FixedLimit::TxnItems)
+            } else {
+                Status::REQUEST_TOO_LARGE.at(FixedLimit::RequestSize)
+            });
         }
         if content.is_empty() {
             *content = BytesMut::new(); // An idle watch keeps no buffer.

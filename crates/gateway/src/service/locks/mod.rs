@@ -21,7 +21,7 @@ use self::recipe::{Next, Recipe};
 use super::Turn;
 use super::unary::UnaryCalls;
 use super::watch::Watches;
-use crate::api::{Code, Excess, Method, ObserveRequest, Request, Response, Status};
+use crate::api::{Code, Method, ObserveRequest, Request, Response, Status};
 use crate::call::{CallHead, CallKey, Input, Output, SharedResponse};
 use crate::shares::{Limit, Limits, Permit, Quota};
 
@@ -383,10 +383,6 @@ impl Output for Intercept<'_> {
         } else if let Err(status) = result {
             self.deliver(key, |recipe, _| recipe.on_error(status));
         }
-    }
-
-    fn report_excess(&mut self, key: CallKey, excess: &Excess) {
-        self.out.report_excess(key, excess);
     }
 
     fn has_capacity(&mut self, key: CallKey) -> bool {

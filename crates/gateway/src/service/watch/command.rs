@@ -5,8 +5,9 @@ use kvstore_client::{KeyRange, Revision};
 use kvstore_core::wire::MAX_KEY_BYTES;
 use kvstore_protocol::client::MAX_BOUND_BYTES;
 
-use crate::api::{Code, FilterType, SizeLimit, Status, WatchCreateRequest, WatchRequest};
+use crate::api::{Code, FilterType, Status, WatchCreateRequest, WatchRequest};
 use crate::call::EventFilter;
+use crate::shares::FixedLimit;
 
 /// A valid request, or the reason why a create request is not.
 pub(super) enum Command {
@@ -52,8 +53,7 @@ impl Selection {
         let limit = if request.range_end.is_empty() { MAX_KEY_BYTES } else { MAX_BOUND_BYTES };
         if longest > limit {
             let message = format!("the watched key has {longest} bytes, but the limit is {limit}");
-            let status = Status::new(Code::INVALID_ARGUMENT, message.clone());
-            return Err(status.exceeding(SizeLimit::Bytes, message));
+            return Err(Status::new(Code::INVALID_ARGUMENT, message).at(FixedLimit::KeySize));
         }
         let key =
             if request.key.is_empty() { Bytes::from_static(b"\0") } else { request.key.clone() };

@@ -21,12 +21,12 @@ use super::events::{bytes_of, to_api};
 use crate::api::Event;
 use crate::call::{CallHead, CallKey, EventFilter, SharedEvents};
 use crate::queue::Queue;
-use crate::shares::Holdings;
+use crate::shares::{Holdings, Limit, Limits};
 
 /// A revision is large once one watch has received this many bytes of it.
 const LARGE_BYTES: u64 = 4 << 20;
-/// Each time that all watches together have received this many more bytes of incomplete revisions,
-/// those that receive the same events begin to share them. A higher value would only let them
+/// The gateway searches for watches that receive the same events each time that the incomplete
+/// revisions of all watches have grown by this many bytes. A higher value would only let them
 /// receive more duplicates.
 const SEARCH_BYTES: u64 = 32 << 20;
 /// How long a copy is kept after its last response has been sent, for watches that are slightly
@@ -80,7 +80,7 @@ pub(super) struct LargeRevisions {
     has_changed: bool,
     /// The fewest bytes of incomplete revisions that all watches have held since the last search
     /// for duplicates.
-    searched_bytes: u64,
+    low_water_bytes: u64,
 }
 
 impl LargeRevisions {
@@ -91,9 +91,13 @@ impl LargeRevisions {
     /// Returns the driver's watches that are receiving a large revision, other than the fetch, with
     /// that revision.
     ///
-    /// Fetching the events of a single watch saves nothing, so that watch keeps its part unless the
-    /// memory requires otherwise.
-    pub(super) fn find_receivers(&mut self, driver: &Driver) -> Vec<(WatchId, Revision)> {
+    /// A fetch that only one watch needs saves no work. So a watch without a duplicate keeps up to
+    /// [`LARGE_BYTES`], unless the incomplete revisions of all watches exceed half of `max_bytes`.
+    pub(super) fn find_receivers(
+        &mut self,
+        driver: &Driver,
+        limits: &Limits,
+    ) -> Vec<(WatchId, Revision)> {
         let watches = &driver.dispatcher.watches;
         let fetch = self.fetch.as_ref().map(|(source, ..)| *source);
         let partial = || watches.partial_bytes().filter(|(source, _)| Some(*source) != fetch);
@@ -102,10 +106,13 @@ impl LargeRevisions {
             (changes.revision, &changes.events[0].pair.key)
         };
         let total: u64 = partial().map(|(_, bytes)| bytes).sum();
-        let is_memory_used = total > SEARCH_BYTES.max(self.max_bytes as u64 / 2);
+        let is_over_limit = total > SEARCH_BYTES.max(self.max_bytes as u64 / 2);
+        if is_over_limit {
+            limits.record_reached(Limit::EventBytes);
+        }
         let mut receivers = BTreeMap::<_, usize>::new();
-        if total > self.searched_bytes + SEARCH_BYTES {
-            self.searched_bytes = total;
+        if total > self.low_water_bytes + SEARCH_BYTES {
+            self.low_water_bytes = total;
             for (source, _) in partial() {
                 *receivers.entry(first_event(source)).or_default() += 1;
             }
@@ -114,12 +121,12 @@ impl LargeRevisions {
         let mut remaining = total;
         let mut found = Vec::new();
         for (source, bytes) in partial() {
-            if bytes > LARGE_BYTES || is_memory_used || is_duplicate(source) {
+            if bytes > LARGE_BYTES || is_over_limit || is_duplicate(source) {
                 found.push((source, first_event(source).0));
                 remaining -= bytes;
             }
         }
-        self.searched_bytes = self.searched_bytes.min(remaining);
+        self.low_water_bytes = self.low_water_bytes.min(remaining);
         found
     }
 

@@ -168,7 +168,9 @@ impl Watches {
             let (call, id) = self.shared.owners[&source];
             self.serve(call, turn, |stream, context| stream.on_updated(id, context));
         }
-        for (source, revision) in self.shared.large.find_receivers(&turn.cluster.driver) {
+        for (source, revision) in
+            self.shared.large.find_receivers(&turn.cluster.driver, &self.shared.limits)
+        {
             if let Some(&(call, Some(id))) = self.shared.owners.get(&source) {
                 self.serve(call, turn, |stream, context| {
                     stream.on_large_revision(id, revision, context)

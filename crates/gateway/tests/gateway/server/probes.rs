@@ -99,7 +99,7 @@ fn readiness_follows_the_cluster_and_the_shutdown_and_liveness_does_not() -> Res
 }
 
 #[test]
-fn health_calls_report_unknown_services_and_are_limited() -> Result<()> {
+fn health_calls_report_unknown_services_and_many_may_share_a_connection() -> Result<()> {
     let (cluster, _) = setup::running(1)?;
     let gateway = Gateway::start(&cluster)?;
     let mut client = gateway.client()?;
@@ -109,15 +109,14 @@ fn health_calls_report_unknown_services_and_are_limited() -> Result<()> {
     assert_eq!(check("etcdserverpb.KV".into()), Err(Code::NOT_FOUND));
     assert_eq!(check("x".repeat(20_000)), Err(Code::RESOURCE_EXHAUSTED));
     let mut watches = Vec::new();
-    for _ in 0..16 {
+    for _ in 0..100 {
         let mut watch = client.open::<HealthWatchRequest>()?;
         client.send(&mut watch, &HealthWatchRequest { service: "other".into() })?;
         let status = client.receive(&mut watch)?.map(|response| response.status);
         assert_eq!(status, Some(ServingStatus::ServiceUnknown as i32));
         watches.push(watch);
     }
-    assert_eq!(client.call(&HealthCheckRequest::default()), Err(Status::TOO_MANY_REQUESTS));
-    gateway.client()?.call(&HealthCheckRequest::default())?;
+    client.call(&HealthCheckRequest::default())?;
     Ok(())
 }
 

@@ -240,24 +240,32 @@ fn each_limit_on_the_size_of_a_call_is_logged_and_counted() -> Result<()> {
     let long_key = || vec![b'k'; 5_000].into();
 
     client.call(&PutRequest { key: long_key(), ..put("", 0) }).unwrap_err();
-    gateway.wait_for_log("key of 5000 bytes exceeds the limit of 4096")?;
-    client.call(&put("a", 1_600_000)).unwrap_err();
-    gateway.wait_for_log("the write exceeds --max-request-bytes=1572864")?;
-    client.call(&put("a", 2_100_000)).unwrap_err();
-    gateway.wait_for_log("the request has more than 2097152 bytes")?;
+    gateway.wait_for_log("the limit key-size: a key may have 4096 bytes")?;
     let mut watches = client.open()?;
     let create_request = Some(WatchCreateRequest { key: long_key(), ..Default::default() });
     client.send(&mut watches, &WatchRequest { create_request, ..Default::default() })?;
-    gateway.wait_for_log("the watched key has 5000 bytes, but the limit is 4096")?;
-    http.await_metric(r#"kv_gateway_oversized_calls_total{limit="bytes"}"#, |count| count == 4)?;
+    assert!(client.receive(&mut watches)?.is_some_and(|response| response.canceled));
 
-    let compare = |count| vec![Compare { key: "a".into(), ..Compare::default() }; count];
-    client.call(&TxnRequest { compare: compare(12_289), ..TxnRequest::default() }).unwrap_err();
-    gateway.wait_for_log("the limit is 12288, including compares")?;
-    let compares = vec![r#"{"key":"YQ=="}"#; 13_001].join(",");
-    http.request("POST /v3/kv/txn", &format!(r#"{{"compare":[{compares}]}}"#))?;
-    gateway.wait_for_log("more operations than --max-txn-ops allows")?;
-    http.await_metric(r#"kv_gateway_oversized_calls_total{limit="items"}"#, |count| count == 2)
+    // The transport rejects the second request, before the service sees it.
+    client.call(&put("a", 1_600_000)).unwrap_err();
+    client.call(&put("a", 2_100_000)).unwrap_err();
+    gateway.wait_for_log("the limit request-size: --max-request-bytes")?;
+
+    let compare = vec![Compare { key: "a".into(), ..Compare::default() }; 12_289];
+    client.call(&TxnRequest { compare, ..TxnRequest::default() }).unwrap_err();
+    gateway.wait_for_log("the limit txn-items: a transaction may have 12288")?;
+    for count in [12_289, 13_001] {
+        let compares = vec![r#"{"key":"YQ=="}"#; count].join(",");
+        http.request("POST /v3/kv/txn", &format!(r#"{{"compare":[{compares}]}}"#))?;
+    }
+    gateway.wait_for_log("the limit txn-ops: --max-txn-ops")?;
+
+    for (name, expected) in [("key-size", 2), ("request-size", 2), ("txn-items", 2), ("txn-ops", 1)]
+    {
+        let series = format!(r#"kv_gateway_limit_reached_total{{limit="{name}"}}"#);
+        http.await_metric(&series, |count| count == expected)?;
+    }
+    Ok(())
 }
 
 #[test]

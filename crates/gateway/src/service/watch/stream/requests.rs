@@ -192,19 +192,10 @@ impl Stream {
             watch_id: NO_WATCH,
             created: true,
             canceled: true,
-            ..self.cancellation(reason, context)
+            ..cancellation(reason, context)
         };
         context.send(self.call, context.cluster.revision(), response);
         self.end_if_json();
-    }
-
-    /// Returns a response that gives `reason` for the end of a watch, and reports any limit that
-    /// has caused it.
-    fn cancellation(&self, reason: Status, context: &mut Context) -> WatchResponse {
-        if let Some(excess) = &reason.excess {
-            context.out.report_excess(self.call, excess);
-        }
-        WatchResponse { cancel_reason: reason.message.into_owned(), ..WatchResponse::default() }
     }
 
     /// Ends a watch that the driver cannot continue.
@@ -225,7 +216,7 @@ impl Stream {
                 self.ending = Some(Err(status));
                 return;
             }
-            (_, status) => self.cancellation(status, context),
+            (_, status) => cancellation(status, context),
         };
         self.cancel(id, response, context);
         self.end_if_json();
@@ -256,4 +247,11 @@ impl Stream {
             self.ending.get_or_insert(Ok(()));
         }
     }
+}
+
+/// Returns a response that gives `reason` for the rejection or the end of a watch, and records any
+/// limit that has caused it.
+fn cancellation(reason: Status, context: &Context) -> WatchResponse {
+    context.shared.limits.record_error(Some(&reason));
+    WatchResponse { cancel_reason: reason.message.into_owned(), ..WatchResponse::default() }
 }
