@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
 
-.PHONY: all book deb dist test test-all planted mutants demo soak careless fuzz partitions compare capacity conversion slow churn loads conformance machines ci clean
+.PHONY: all book deb dist test test-all test-loops planted mutants demo soak careless fuzz partitions compare capacity conversion slow churn loads conformance machines ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see
 # docs/internals/testing.md).
@@ -34,6 +34,10 @@ test:
 # tests with that in their name.
 test-all:
 	tests/run $(NAME)
+
+# Runs the tests of both gateways with three event loops. `kv_etcd` would choose one on two cores.
+test-loops:
+	KVSTORE_GATEWAY_LOOPS=3 ETCD_GATEWAY_LOOPS=3 tests/run -E 'binary(/^(gateway|etcdctl|launch)$$/)' $(NAME)
 
 # Applies each patch in tests/planted to a temporary tree, and checks that its test fails.
 # `make planted NAME=figure_8` runs only one.
@@ -74,11 +78,11 @@ partitions:
 	cargo bench --bench system -- partitions $(OPTIONS)
 
 # Runs etcd's Go client against etcd, kvstore behind kv_gateway, and kv_etcd, and plots a leader
-# kill. Needs the Debian packages golang-go, golang-etcd-server-dev and python3-matplotlib, and
-# downloads etcd. Naming the bench in the first command gives both commands the same features, so
-# that nothing is compiled twice.
+# kill. Needs the Debian packages golang-go, golang-etcd-server-dev, nghttp2-client,
+# nghttp2-server and python3-matplotlib, and downloads etcd. Naming the bench in the first command
+# gives both commands the same features, so that nothing is compiled twice.
 compare:
-	cargo build --release --bin kv_gateway --bin kv_etcd --bench system
+	cargo build --release --bin kv_client --bin kv_gateway --bin kv_etcd --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --etcd-kills 10 --rounds 8
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --kv-etcd --etcd-kills 10 --rounds 8
 	python3 benches/system/plot.py docs/plots/leader-kill.jsonl

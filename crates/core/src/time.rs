@@ -79,7 +79,7 @@ impl fmt::Display for Instant {
 ///
 /// Invariant: `now` never goes backwards, even if the system clock does, as on some virtual
 /// machines.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Clock {
     origin: std::time::Instant,
     unix_origin: Duration,

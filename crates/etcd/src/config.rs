@@ -1,6 +1,7 @@
 //! Turns the settings into the configurations of the node and the gateway.
 
 use std::net::UdpSocket;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -76,10 +77,11 @@ pub(super) fn gateway(settings: &Settings, relay: Relay) -> Result<Config> {
             advertise: member.attributes.client_urls.clone(),
             member: Some(member),
             limits: Limits::for_memory(settings.memory_bytes, settings.tuning.max_write_bytes)
+                .for_loops(settings.gateway_loops)
                 .for_local_node(budget.watches, budget.waiting_writes),
             tuning: settings.tuning,
         },
-        node: Some(Box::new(local_node::Node { relay, client_url, max_clients })),
+        node: Some(Arc::new(local_node::Node { relay, client_url, max_clients })),
     })
 }
 

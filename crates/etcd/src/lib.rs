@@ -1,9 +1,9 @@
 //! Runs a node and a gateway in one process, which starts wherever etcd starts.
 //!
-//! The main thread runs the gateway and handles the signals. It serves probes from the beginning,
-//! while a second thread prepares the data directory, which may take long, and then runs the node.
-//! If either fails, the process exits. A shutdown stops the gateway first, because its calls in
-//! flight need the node.
+//! The main thread runs the gateway's first loop and handles the signals. It serves probes from the
+//! beginning, while another thread prepares the data directory, which may take long, and then runs
+//! the node. Each further loop of the gateway has a thread too. If any of them fails, the process
+//! exits. A shutdown stops the gateway first, because its calls in flight need the node.
 //!
 //! | module | responsibility |
 //! |---|---|
@@ -148,6 +148,7 @@ fn serve(settings: Settings) -> Result<()> {
     for endpoint in gateway.endpoints() {
         log::info!("{}: listening on {}", endpoint.option, endpoint.address);
     }
+    log::info!("serving etcd's API with --gateway-loops={}", settings.gateway_loops);
     let events = spawn_node(settings, node_config, relay, gateway.waker())?;
     supervise(gateway, &node, &events)
 }

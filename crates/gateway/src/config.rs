@@ -2,6 +2,7 @@
 
 use std::env;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,7 +18,7 @@ use kvstore_protocol::address;
 use kvstore_tls::{Credential, CredentialError, Role};
 use thiserror::Error;
 
-use crate::server::{Endpoint, ListenAddress, LocalNode, Security};
+use crate::server::{Endpoint, ListenAddress, LocalNode, MAX_LOOPS, Security};
 use crate::service::{ServiceConfig, Tuning};
 use crate::shares::Limits;
 
@@ -75,6 +76,10 @@ pub struct Flags {
     #[arg(long, value_name = "BYTES")]
     #[arg(default_value_t = memory_limit_bytes(), hide_default_value = true)]
     max_memory_bytes: u64,
+    /// The number of event loops, each of which can use one core, up to 64
+    #[arg(long, value_name = "N", default_value_t = 1)]
+    #[arg(value_parser = value_parser!(u8).range(1..=MAX_LOOPS as i64))]
+    loops: u8,
     /// Change limits that all callers share: connections, calls, request-bytes, result-bytes,
     /// watches, watch-key-bytes, event-bytes, keep-alive-streams, waiters, snapshots or
     /// buffer-bytes
@@ -99,7 +104,7 @@ pub struct Config {
     /// How to reach the cluster.
     pub service: ServiceConfig,
     /// The node in this process, which is then the only one that the gateway uses.
-    pub node: Option<Box<dyn LocalNode>>,
+    pub node: Option<Arc<dyn LocalNode>>,
 }
 
 impl Config {
@@ -172,6 +177,7 @@ impl Flags {
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };
         let limits = Limits::for_memory(self.max_memory_bytes, tuning.max_write_bytes)
+            .for_loops(self.loops.into())
             .with_settings(self.limit.iter().flat_map(|list| address::split_list(list)))
             .context("--limit")?;
         let unavailable = |error: CredentialError| Unavailable(error.to_string());

@@ -5,12 +5,10 @@
 //! error at the limit names it, and so do the log and the metrics. They also name each
 //! [`FixedLimit`] that a caller reaches.
 
-use std::cell::RefCell;
 use std::fmt;
-use std::rc::Rc;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
 
 use anyhow::Context;
 use clap::ValueEnum;
@@ -21,6 +19,7 @@ use kvstore_process::{Exposition, RateLimitedLog};
 use kvstore_protocol::client::{KEY_BYTES_PER_WATCH, MAX_TXN_DEPTH, MAX_TXN_ITEMS};
 
 use crate::api::{Code, Status};
+use crate::pool::{Pools, lock};
 
 /// A process with less memory gets the limits for this many bytes, because smaller ones would
 /// reject ordinary lists and bursts.
@@ -148,17 +147,20 @@ impl fmt::Display for FixedLimit {
 }
 
 /// The value of every [`Limit`], and how often callers have reached it and each [`FixedLimit`].
-/// Clones share those counts.
+/// Clones share those counts, and what the callers hold, so the limits apply to all loops together.
 ///
 /// Invariant: each list has one item for each limit of its kind, in the order of their declaration.
 #[derive(Clone, Debug)]
 pub struct Limits {
     values: Vec<usize>,
+    holdings: Vec<Arc<Mutex<Holdings>>>,
     reached: Arc<[AtomicU64]>,
     reached_fixed: Arc<[AtomicU64]>,
     /// The most writes at the nodes. Further ones wait for their turn, so this is also the most
     /// writes that one commit can have from this gateway.
     pub(crate) started_writes: usize,
+    /// The amounts that belong to no caller, or for which callers wait instead of failing.
+    pub(crate) pools: Pools,
 }
 
 impl Default for Limits {
@@ -176,9 +178,11 @@ impl Limits {
         let all = || Limit::value_variants().iter();
         Self {
             values: all().map(|limit| limit.for_memory(memory_bytes, max_write_bytes)).collect(),
+            holdings: all().map(|_| Arc::default()).collect(),
             reached: all().map(|_| AtomicU64::new(0)).collect(),
             reached_fixed: FixedLimit::value_variants().iter().map(|_| AtomicU64::new(0)).collect(),
             started_writes: MAX_STARTED,
+            pools: Pools::new(1),
         }
     }
 
@@ -222,6 +226,17 @@ impl Limits {
         self
     }
 
+    /// Returns these limits for a gateway with this many event loops, which must be at least 1.
+    #[must_use]
+    pub fn for_loops(self, loops: usize) -> Self {
+        Self { pools: Pools::new(loops), ..self }
+    }
+
+    /// Returns the number of event loops that share these limits.
+    pub fn loops(&self) -> usize {
+        self.pools.loops
+    }
+
     /// Lowers `limit` to `max`, if it is higher.
     pub(crate) fn lower(&mut self, limit: Limit, max: usize) {
         self.values[limit as usize] = self.get(limit).min(max);
@@ -232,9 +247,10 @@ impl Limits {
         self.values[limit as usize]
     }
 
-    /// Creates an unused quota for `limit`.
+    /// Returns the quota for `limit`.
     pub(crate) fn quota(&self, limit: Limit) -> Quota {
-        Quota { limit, max: self.get(limit), holdings: Rc::default(), limits: self.clone() }
+        let holdings = Arc::clone(&self.holdings[limit as usize]);
+        Quota { limit, max: self.get(limit), holdings, limits: self.clone() }
     }
 
     /// Records that a caller has reached `limit`, for the log and the metrics. A [`Quota`] does so
@@ -319,7 +335,7 @@ impl LimitLog {
 
 /// How much of a resource each client and each connection holds. Invariant: both have the same
 /// total.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(crate) struct Holdings {
     clients: Usage,
     connections: Usage,
@@ -363,14 +379,15 @@ impl Holdings {
 pub(crate) struct Quota {
     limit: Limit,
     pub(crate) max: usize,
-    holdings: Rc<RefCell<Holdings>>,
+    holdings: Arc<Mutex<Holdings>>,
     limits: Limits,
 }
 
 /// An amount of a [`Limit`], which is released on drop.
 #[must_use]
 pub struct Permit {
-    holdings: Rc<RefCell<Holdings>>,
+    /// `None` only if the amount is 0.
+    holdings: Option<Arc<Mutex<Holdings>>>,
     caller: Caller,
     amount: usize,
 }
@@ -378,7 +395,7 @@ pub struct Permit {
 impl Quota {
     /// Returns the amount that all callers hold.
     pub(crate) fn used(&self) -> usize {
-        self.holdings.borrow().total()
+        lock(&self.holdings).total()
     }
 
     /// Takes `amount` for `caller`.
@@ -388,14 +405,19 @@ impl Quota {
     /// code.
     pub(crate) fn take(&self, caller: Caller, amount: usize) -> Result<Permit, Status> {
         let Self { limit, max, holdings, limits } = self;
-        if amount as u64 > holdings.borrow().allowance(caller, *max) {
+        // Most calls take no bytes for their result, and then need not touch the shared state.
+        if amount == 0 {
+            return Ok(Permit { holdings: None, caller, amount });
+        }
+        let mut held = lock(holdings);
+        if amount as u64 > held.allowance(caller, *max) {
             limits.record_reached(*limit);
             let message =
                 format!("kvstore: this caller has used its share of the limit {limit}={max}");
             return Err(Status::new(Code::RESOURCE_EXHAUSTED, message));
         }
-        holdings.borrow_mut().add(caller, amount);
-        Ok(Permit { holdings: Rc::clone(holdings), caller, amount })
+        held.add(caller, amount);
+        Ok(Permit { holdings: Some(Arc::clone(holdings)), caller, amount })
     }
 
     /// Changes the amount of `permit`, which must come from this quota.
@@ -405,6 +427,8 @@ impl Quota {
     /// then unchanged.
     pub(crate) fn resize(&self, permit: &mut Permit, amount: usize) -> Result<(), Status> {
         let mut difference = self.take(permit.caller, amount.saturating_sub(permit.amount))?;
+        permit.holdings.get_or_insert_with(|| Arc::clone(&self.holdings));
+        difference.holdings.clone_from(&permit.holdings);
         // Dropping it releases what the permit no longer needs.
         difference.amount = permit.amount.saturating_sub(amount);
         permit.amount = amount;
@@ -420,7 +444,9 @@ impl Permit {
 
 impl Drop for Permit {
     fn drop(&mut self) {
-        self.holdings.borrow_mut().remove(self.caller, self.amount);
+        if let Some(holdings) = &self.holdings {
+            lock(holdings).remove(self.caller, self.amount);
+        }
     }
 }
 

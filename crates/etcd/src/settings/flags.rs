@@ -53,6 +53,7 @@ const TABLE: &[(&str, Treatment, &str)] = &[
          auto-compaction-mode=periodic|revision auto-compaction-retention=HOURS|DURATION
          ?watch-progress-notify-interval=DURATION ?warning-unary-request-duration=DURATION",
     ),
+    ("Threads (etcd has no such flag)", Used, "gateway-loops=N"),
     (
         "Client security",
         Security,

@@ -104,6 +104,8 @@ pub struct Settings {
     pub fsync: bool,
     /// The gateway's limits and intervals.
     pub tuning: Tuning,
+    /// The number of the gateway's event loops. It is at least 1.
+    pub gateway_loops: usize,
     /// The least severe level to log.
     pub log_level: LevelFilter,
     /// The form of a log line.
@@ -234,6 +236,7 @@ impl Settings {
             history_age_ms: tuning::history_age_ms(&mut values)?,
             fsync: !values.is_on("unsafe-no-fsync"),
             tuning: tuning::gateway(&mut values)?,
+            gateway_loops: tuning::gateway_loops(&mut values)?,
             log_level: tuning::log_level(&values)?,
             log_format: log_format.unwrap_or(Format::Json),
             log_outputs: tuning::log_outputs(&values),

@@ -1,9 +1,11 @@
 //! The settings for timeouts, limits and the log.
 
 use std::collections::BTreeSet;
+use std::thread::available_parallelism;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use kv_gateway::server::MAX_LOOPS;
 use kv_gateway::service::Tuning;
 use kvstore::server::config::{Timing, default_max_data_bytes};
 use kvstore_core::time::millis;
@@ -19,6 +21,9 @@ const HEARTBEAT_MS: u64 = 100;
 const ELECTION_MS: u64 = 1_000;
 /// etcd's limit on `--election-timeout`.
 const MAX_ELECTION_MS: u64 = 50_000;
+/// The most gateway loops without `--gateway-loops`. A get takes about six times as long in a loop
+/// as on the node's thread, so that thread could not keep more loops busy.
+const MAX_DEFAULT_LOOPS: usize = 8;
 /// The unit of a duration that a Go program has written to the YAML file as a number.
 const NANOSECOND: Duration = Duration::from_nanos(1);
 
@@ -82,6 +87,14 @@ pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
             .duration("warning-unary-request-duration", NANOSECOND)?
             .unwrap_or(default.slow_call),
     })
+}
+
+/// Returns the number of the gateway's event loops. By default, there is one for each available
+/// core except the node's. The standard library counts a container's CPU limit too.
+pub(super) fn gateway_loops(values: &mut Values) -> Result<usize> {
+    let cores = available_parallelism().map_or(1, usize::from);
+    let given = values.limit("gateway-loops", MAX_LOOPS as u64, "which is kvstore's limit")?;
+    Ok(given.map_or(Ok((cores - 1).clamp(1, MAX_DEFAULT_LOOPS)), usize::try_from)?)
 }
 
 /// Returns how long to keep the history, in milliseconds. Without a retention in time, that is

@@ -193,7 +193,7 @@ impl Connection {
             self.phase = Phase::Open(protocol);
         }
         let bytes = std::mem::take(&mut self.stream.input);
-        self.traffic.received += bytes.len() as u64;
+        self.traffic.received += bytes.len();
         match &mut self.phase {
             Phase::Open(protocol) => protocol.receive(now, bytes),
             Phase::Closing { quiet_since: Some(since), .. } => *since = now,
@@ -270,7 +270,7 @@ impl Connection {
                 break;
             }
             written += output.len();
-            self.traffic.sent += output.len() as u64;
+            self.traffic.sent += output.len();
             self.stream.output().put(&output);
             self.stream.flush()?;
         }

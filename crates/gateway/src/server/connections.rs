@@ -12,16 +12,17 @@ use kvstore_process::{Exposition, RateLimitedLog};
 
 use super::connection::Connection;
 use super::limits::{
-    HANDSHAKE_STEPS_PER_TURN, MAX_WAITING_HANDSHAKES, OVER_BUDGET_GRACE, PROGRESS_BYTES,
-    READING_TIME, STALL_TIMEOUT, max_unauthenticated,
+    HANDSHAKE_STEPS_PER_TURN, OVER_BUDGET_GRACE, PROGRESS_BYTES, READING_TIME, STALL_TIMEOUT,
+    max_unauthenticated,
 };
 use super::listener::Security;
+use super::loops::Occupancy;
 use super::metrics::Traffic;
-use super::node_connections::NodeConnections;
 use super::protocol::{Protocol, Shared, Victims};
 use super::{routes, tls};
 use crate::api::{Method, Response, Status};
 use crate::call::{CallKey, Input, Output, SharedResponse};
+use crate::pool::{Pool, Sums};
 use crate::shares::{Limit, Permit, Quota};
 
 /// The most bytes that one connection reads in a turn.
@@ -59,7 +60,7 @@ impl Entry {
     }
 }
 
-/// All connections, by an id that is never reused. The id is also the connection's poll token.
+/// The connections of one loop, by an id that is never reused. The id is also the connection's poll token.
 ///
 /// Invariants: `held_bytes` is the sum of the entries' shares. A connection with anything to do is
 /// in `scheduled`, so a turn costs nothing for the others.
@@ -67,8 +68,14 @@ pub(super) struct Connections {
     shared: Rc<Shared>,
     entries: BTreeMap<u64, Box<Entry>>,
     quota: Quota,
-    /// The memory budget, which limits `held_bytes`.
+    /// The memory budget of all loops.
     budget_bytes: usize,
+    /// The `held_bytes` of all loops, each rounded down to a multiple of [`READ_BYTES`]. Small calls
+    /// therefore seldom write to memory that the loops share.
+    held_pool: Pool,
+    /// The `unauthenticated` connections of all loops.
+    unauthenticated_pool: Pool,
+    sums: Sums<6>,
     /// The connections that read and write in the next step. It may name closed ones.
     scheduled: Vec<u64>,
     /// The connections without a permit, longest idle first.
@@ -80,7 +87,8 @@ pub(super) struct Connections {
     unauthenticated: BTreeSet<u64>,
     timers: TimerWheel<u64>,
     held_bytes: usize,
-    over_budget_since: Option<Instant>,
+    /// When to end calls, while the loop is above its budget.
+    eviction_at: Option<Instant>,
     /// The clients that keep the table above its budget with connections that are reading.
     spared: BTreeSet<Account>,
     /// The time since which every eviction has left 1.5 times the budget in use, at which all
@@ -90,26 +98,30 @@ pub(super) struct Connections {
     starved: BTreeSet<CallKey>,
     /// The calls of closed connections, which have not been reported to the service yet.
     cancelled: VecDeque<CallKey>,
-    evicted: u64,
+    evicted: usize,
     traffic: Traffic,
     log: RateLimitedLog,
     read_buffer: Vec<u8>,
 }
 
 impl Connections {
-    pub(super) fn new(now: Instant, shared: Rc<Shared>, quota: Quota) -> Self {
+    pub(super) fn new(now: Instant, shared: Rc<Shared>) -> Self {
+        let pools = &shared.limits.pools;
         Self {
+            quota: shared.limits.quota(Limit::Connections),
+            held_pool: pools.join("held bytes"),
+            unauthenticated_pool: pools.join("unauthenticated connections"),
+            sums: Sums::new(pools, "connections"),
             budget_bytes: shared.budget_bytes(),
             shared,
             entries: BTreeMap::new(),
-            quota,
             scheduled: Vec::new(),
             idle: BTreeSet::new(),
             handshakes: VecDeque::new(),
             unauthenticated: BTreeSet::new(),
             timers: TimerWheel::new(now),
             held_bytes: 0,
-            over_budget_since: None,
+            eviction_at: None,
             spared: BTreeSet::new(),
             all_waiting_since: None,
             starved: BTreeSet::new(),
@@ -121,8 +133,21 @@ impl Connections {
         }
     }
 
-    /// Adds a connection. At the limit, closes the one that has been idle longest, or else the new
-    /// one.
+    /// Closes the connection that has been idle longest, because a new one exceeds the limit.
+    /// Returns `false` if none is idle, so that the new one must be closed.
+    pub(super) fn make_space(&mut self, now: Instant) -> bool {
+        self.evicted += 1;
+        let limit = self.quota.max;
+        let line = format!(
+            "at the limit connections={limit} or the limit on open files: closing an idle or a new \
+             one"
+        );
+        self.log.warn(now, line);
+        let oldest = self.idle.first().copied();
+        oldest.and_then(|(_, id)| self.remove(now, id)).is_some()
+    }
+
+    /// Adds a connection.
     pub(super) fn add(
         &mut self,
         now: Instant,
@@ -130,7 +155,9 @@ impl Connections {
         stream: Stream<TcpSocket>,
         security: Security,
     ) {
-        if self.unauthenticated.len() >= max_unauthenticated(self.budget_bytes, self.quota.max)
+        let max_unauthenticated = max_unauthenticated(self.budget_bytes, self.quota.max);
+        self.unauthenticated_pool.set(self.unauthenticated.len());
+        if self.unauthenticated.len() >= self.unauthenticated_pool.limit(max_unauthenticated)
             && let Some(&oldest) = self.unauthenticated.first()
         {
             self.log_rejection(
@@ -139,20 +166,6 @@ impl Connections {
                 "it is the oldest of too many connections that have not completed a TLS handshake",
             );
             self.evict(now, oldest);
-        }
-        let passed = self.shared.node_connections.as_ref().map_or(0, NodeConnections::open);
-        if self.entries.len() + passed >= self.quota.max {
-            self.evicted += 1;
-            let limit = self.quota.max;
-            self.log.warn(
-                now,
-                format!(
-                    "at the limit connections={limit} or the limit on open files: closing an idle \
-                     or a new one"
-                ),
-            );
-            let Some(&(_, oldest)) = self.idle.first() else { return };
-            self.remove(now, oldest);
         }
         // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to
         // read nothing.
@@ -217,9 +230,13 @@ impl Connections {
         self.scheduled.clone()
     }
 
-    /// Returns whether the handshakes of more connections could begin soon.
-    pub(super) fn may_accept(&self) -> bool {
-        self.handshakes.len() < MAX_WAITING_HANDSHAKES
+    pub(super) fn occupancy(&self) -> Occupancy {
+        Occupancy {
+            open: self.entries.len(),
+            idle: self.idle.len(),
+            idle_since: self.idle.first().map(|(since, _)| *since),
+            handshakes: self.handshakes.len(),
+        }
     }
 
     /// Runs a few of the waiting handshake steps. Anyone who can connect can cause them, so they
@@ -273,6 +290,7 @@ impl Connections {
         let entry = self.entries.get_mut(&id)?;
         let result = action(entry.connection.protocol()?);
         entry.recount(&mut self.held_bytes);
+        self.publish_held_bytes();
         Some(result)
     }
 
@@ -305,17 +323,28 @@ impl Connections {
 
     /// Returns the bytes that the table may hold before the large responses of every client wait.
     fn max_held_bytes(&self) -> usize {
-        self.budget_bytes.saturating_add(if self.spared.is_empty() {
-            0
-        } else {
-            self.budget_bytes / 2
-        })
+        self.budget(if self.spared.is_empty() { 100 } else { 150 })
+    }
+
+    /// Returns the bytes that this loop may hold, if all loops together may hold `percent` of the
+    /// memory budget.
+    fn budget(&self, percent: u128) -> usize {
+        let bytes = self.budget_bytes as u128 * percent / 100;
+        self.held_pool.limit(bytes.try_into().unwrap_or(usize::MAX))
+    }
+
+    fn publish_held_bytes(&mut self) {
+        self.held_pool.set(self.held_bytes / READ_BYTES * READ_BYTES);
+    }
+
+    pub(super) fn is_over_budget(&self) -> bool {
+        self.held_bytes >= self.budget(100)
     }
 
     /// Returns whether the large responses of a connection must wait for memory.
     fn must_wait(&self, id: u64) -> bool {
         self.held_bytes >= self.max_held_bytes()
-            || self.held_bytes >= self.budget_bytes
+            || self.is_over_budget()
                 && self
                     .entries
                     .get(&id)
@@ -357,16 +386,25 @@ impl Connections {
             self.close_after_error(now, id, result);
             self.update(now, id);
         }
-        if self.held_bytes < self.budget_bytes {
-            self.over_budget_since = None;
+        if self.is_over_budget() {
+            let due = self.next_eviction(now);
+            if now >= *self.eviction_at.get_or_insert(due) || self.is_far_over_budget() {
+                self.evict_largest(now);
+            }
+        } else {
+            self.eviction_at = None;
             self.all_waiting_since = None;
             self.spared.clear();
-            return;
         }
-        let since = *self.over_budget_since.get_or_insert(now);
-        if now >= since + OVER_BUDGET_GRACE || self.is_far_over_budget() {
-            self.evict_largest(now);
-        }
+        self.publish_held_bytes();
+        self.unauthenticated_pool.set(self.unauthenticated.len());
+        self.sums.publish(self.metrics());
+    }
+
+    /// Returns when to end calls if the loop stays above its budget from `now` on. A loop that holds
+    /// less than the others waits longer, because their calls should end first.
+    fn next_eviction(&self, now: Instant) -> Instant {
+        now + OVER_BUDGET_GRACE * if self.held_bytes >= self.held_pool.others() { 1 } else { 2 }
     }
 
     /// Brings the table's records of a connection up to date.
@@ -422,7 +460,7 @@ impl Connections {
     }
 
     fn is_far_over_budget(&self) -> bool {
-        self.held_bytes / 2 >= self.budget_bytes
+        self.held_bytes >= self.budget(200)
     }
 
     /// Ends calls on the largest connection of the client that holds the most, until a quarter of
@@ -444,7 +482,7 @@ impl Connections {
             *bytes = *total;
         }
         let mut holders = BinaryHeap::from(holders);
-        let goal = self.budget_bytes / 4 * 3;
+        let goal = self.budget(75);
         let bytes_before = self.held_bytes;
         let calls_before = self.shared.evicted_calls.get();
         let connections_before = self.evicted;
@@ -471,7 +509,7 @@ impl Connections {
         self.all_waiting_since = (self.held_bytes >= self.max_held_bytes())
             .then(|| self.all_waiting_since.unwrap_or(now));
         let max_bytes = match self.all_waiting_since {
-            Some(since) if now >= since + READING_TIME => self.budget_bytes,
+            Some(since) if now >= since + READING_TIME => self.budget(100),
             _ if self.is_far_over_budget() => self.max_held_bytes(),
             _ => usize::MAX,
         };
@@ -480,7 +518,7 @@ impl Connections {
                 && self.free_memory(now, id, self.held_bytes - max_bytes + 1)
             {}
         }
-        self.over_budget_since = (self.held_bytes >= self.budget_bytes).then_some(now);
+        self.eviction_at = self.is_over_budget().then(|| self.next_eviction(now));
         let calls = self.shared.evicted_calls.get() - calls_before;
         let connections = self.evicted - connections_before;
         if calls + connections == 0 {
@@ -600,27 +638,34 @@ impl Connections {
         {
             return Instant::ZERO;
         }
-        let eviction =
-            self.over_budget_since.map_or(Instant::MAX, |since| since + OVER_BUDGET_GRACE);
-        self.timers.next_wake().unwrap_or(Instant::MAX).min(eviction)
+        self.timers.next_wake().into_iter().chain(self.eviction_at).min().unwrap_or(Instant::MAX)
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
+    /// Returns this loop's part of each metric.
+    fn metrics(&self) -> [usize; 6] {
+        let Traffic { received, sent } = self.traffic;
+        let evicted_calls = self.shared.evicted_calls.get();
+        [self.entries.len(), self.held_bytes, self.evicted, evicted_calls, received, sent]
+    }
+
+    /// Adds the metrics of the connections of all loops to `out`.
     pub(super) fn write_metrics(&self, out: &mut Exposition) {
-        out.gauge("kv_gateway_connections", "Open connections from callers.", self.entries.len());
+        let [open, held_bytes, evicted, evicted_calls, received, sent] =
+            self.sums.with(self.metrics());
+        out.gauge("kv_gateway_connections", "Open connections from callers.", open);
         out.gauge(
             "kv_gateway_held_bytes",
             "Memory held by requests and unsent responses.",
-            self.held_bytes,
+            held_bytes,
         );
         let help = "Connections closed to stay within a limit.";
-        out.counter("kv_gateway_evicted_connections_total", help, self.evicted);
+        out.counter("kv_gateway_evicted_connections_total", help, evicted);
         let help = "Calls ended to free the memory of their requests and unread responses.";
-        out.counter("kv_gateway_evicted_calls_total", help, self.shared.evicted_calls.get());
-        let Traffic { received, sent } = self.traffic;
+        out.counter("kv_gateway_evicted_calls_total", help, evicted_calls);
         out.counter(
             "etcd_network_client_grpc_received_bytes_total",
             "Bytes received from callers.",

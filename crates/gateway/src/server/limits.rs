@@ -59,8 +59,8 @@ pub fn upload_bytes(budget_bytes: usize) -> usize {
 /// The most steps of TLS handshakes in one turn. A handshake has two, and each takes a fraction of
 /// a millisecond, or a few with a large RSA key.
 pub const HANDSHAKE_STEPS_PER_TURN: usize = 4;
-/// The number of handshakes that wait for a step, at which new connections are left in the
-/// listener's backlog.
+/// The number of connections that wait for a step of their handshake or for their loop's next turn.
+/// If every loop has this many, new connections are left in the listener's backlog.
 pub const MAX_WAITING_HANDSHAKES: usize = 64;
 /// The most open connections to the `--http` listener. They do not count against the limit on
 /// connections.

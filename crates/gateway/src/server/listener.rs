@@ -146,7 +146,7 @@ impl Listener {
         &mut self,
         now: Instant,
         ids: &mut RangeFrom<u64>,
-        mut add: impl FnMut(u64, TcpSocket),
+        mut add: impl FnMut(u64, TcpSocket) -> io::Result<()>,
     ) {
         if now < self.due {
             return;
@@ -156,8 +156,9 @@ impl Listener {
             ListenerKind::Http => PROBE_ACCEPTS_PER_TURN,
         };
         for id in ids.take(limit) {
-            match self.source.accept(ConnectionId::from_u64(id)) {
-                Ok(socket) => add(id, socket),
+            let socket = self.source.accept(ConnectionId::from_u64(id));
+            match socket.and_then(|socket| add(id, socket)) {
+                Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.due = Instant::MAX,
                 Err(error) if net::is_exhausted(&error) => {
                     self.log.warn(now, format!("cannot accept callers, will retry: {error}"));

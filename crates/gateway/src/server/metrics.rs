@@ -3,13 +3,15 @@
 //! A fact that etcd also reports has etcd's name, labels and buckets, so that alerts written for
 //! etcd apply.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
+use std::sync::{Arc, Mutex};
 
 use kvstore_core::time::Instant;
 use kvstore_process::Exposition;
 use kvstore_process::histogram::Histogram;
 
 use crate::api::{Code, Method};
+use crate::pool::lock;
 
 /// The code of a call that its caller abandoned. It is counted, but never sent.
 pub(super) const CANCELLED: Code = Code(1);
@@ -64,11 +66,12 @@ struct MethodMetrics {
 ///
 /// Every series exists from the start, because Prometheus's `rate` misses the increment that
 /// creates one. A call lasts from the start of the turn in which it began to the start of the turn
-/// in which it ended, so timing it reads no clock.
-#[derive(Debug)]
+/// in which it ended, so timing it reads no clock. A clone counts the calls of another loop in the same
+/// series.
+#[derive(Clone, Debug)]
 pub struct CallMetrics {
     /// The metrics of each of [`Method::ALL`].
-    methods: RefCell<Vec<MethodMetrics>>,
+    methods: Arc<Mutex<Vec<MethodMetrics>>>,
     now: Cell<Instant>,
 }
 
@@ -88,7 +91,10 @@ impl Default for CallMetrics {
             handled: [0; _],
             latency: Histogram::with_bounds(&LATENCY_BOUNDS),
         };
-        Self { methods: RefCell::new(vec![unused; Method::ALL.len()]), now: Cell::default() }
+        Self {
+            methods: Arc::new(Mutex::new(vec![unused; Method::ALL.len()])),
+            now: Cell::default(),
+        }
     }
 }
 
@@ -99,7 +105,7 @@ impl CallMetrics {
 
     /// Counts the start of a call whose caller gives up at `deadline`.
     pub(super) fn begin(&self, method: Method, deadline: Option<Instant>) -> CallTimer {
-        self.methods.borrow_mut()[method as usize].started += 1;
+        lock(&self.methods)[method as usize].started += 1;
         let began = self.now.get();
         // A client cancels a call when its deadline passes, which is slightly earlier than it does
         // here. If that counted as a cancellation, an outage would cause no failures. Streams and
@@ -116,7 +122,7 @@ impl CallMetrics {
     /// Counts the end of a call, which has succeeded unless there is an `error`.
     pub(super) fn end(&self, call: CallTimer, error: Option<Code>) {
         let now = self.now.get();
-        let metrics = &mut self.methods.borrow_mut()[call.method as usize];
+        let metrics = &mut lock(&self.methods)[call.method as usize];
         let code = match error {
             None => 0,
             Some(CANCELLED) if now >= call.overdue_at => Code::DEADLINE_EXCEEDED.0,
@@ -140,7 +146,7 @@ impl CallMetrics {
     }
 
     pub(super) fn write(&self, out: &mut Exposition) {
-        let methods = self.methods.borrow();
+        let methods = lock(&self.methods).clone();
         let labelled: Vec<_> =
             Method::ALL.iter().copied().map(labels).zip(methods.iter()).collect();
         out.family("counter", "grpc_server_started_total", "Calls that have begun.");
@@ -182,8 +188,8 @@ fn labels(method: Method) -> String {
 /// The bytes exchanged with callers, including HTTP's framing but not that of TLS.
 #[derive(Default)]
 pub(super) struct Traffic {
-    pub(super) received: u64,
-    pub(super) sent: u64,
+    pub(super) received: usize,
+    pub(super) sent: usize,
 }
 
 #[cfg(test)]

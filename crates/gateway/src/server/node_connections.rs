@@ -3,7 +3,7 @@
 //! node takes over their TLS sessions.
 
 use std::cell::Cell;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::BytesMut;
 use kvstore_core::types::account::{Account, Usage};
@@ -11,13 +11,14 @@ use kvstore_core::wire::frame::{self, FrameError};
 use kvstore_http::Head;
 use kvstore_protocol::hello::{Reject, RejectReason};
 
+use crate::pool::lock;
 use crate::shares::{FixedLimit, Limit, Limits};
 
 /// The longest first frame, in bytes. A client's hello is empty so far.
 const MAX_HELLO_BYTES: u32 = 1 << 10;
 
 /// The connections that the node has taken over.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct NodeConnections {
     /// Whether the node's event loop has started.
     pub(super) is_node_running: Cell<bool>,
@@ -32,7 +33,7 @@ struct OpenConnections(Arc<Mutex<Usage>>);
 
 impl OpenConnections {
     fn lock(&self) -> MutexGuard<'_, Usage> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

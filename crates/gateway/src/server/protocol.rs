@@ -3,6 +3,7 @@
 
 use std::cell::Cell;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
@@ -22,8 +23,9 @@ use crate::shares::{Limit, Limits, Permit};
 /// The bytes with which every HTTP/2 connection begins.
 pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The state that all connections share.
-#[derive(Debug, Default)]
+/// The state that the connections of one loop share. Each further loop has a clone, which shares
+/// the JSON slots, the node's connections, the metrics of calls and the limits.
+#[derive(Clone, Debug, Default)]
 pub struct Shared {
     /// The listener's certificate, or `None` if it serves plain text.
     pub tls: Option<Credential>,
@@ -36,7 +38,7 @@ pub struct Shared {
     pub request_limit: RequestLimit,
     /// Each JSON call that counts against `max_streams` holds a clone, so the reference count gives
     /// their number.
-    pub json_slots: Rc<()>,
+    pub json_slots: Arc<()>,
     /// Whether the node in this process cannot serve yet. HTTP/2 connections then get no `SETTINGS`
     /// frame, without which a gRPC client keeps using its other endpoints, or waits. Closing them
     /// would make it back off for a second.
@@ -51,7 +53,7 @@ pub struct Shared {
     /// The limits that all callers share.
     pub limits: Limits,
     /// The number of calls that were reset to free the memory that they held.
-    pub evicted_calls: Cell<u64>,
+    pub evicted_calls: Cell<usize>,
 }
 
 impl Shared {
@@ -60,16 +62,22 @@ impl Shared {
         self.limits.get(Limit::BufferBytes)
     }
 
+    /// Returns the most connections that all loops may have now.
+    pub(super) fn max_connections(&self) -> usize {
+        let at_node = self.node_connections.as_ref().map_or(0, NodeConnections::open);
+        self.limits.get(Limit::Connections).saturating_sub(at_node)
+    }
+
     /// Returns what a JSON call of `method` must hold until it ends, or `None` if it must wait
     /// because of `max_streams`.
-    pub(super) fn take_json_slot(&self, method: Method) -> Option<Rc<()>> {
+    pub(super) fn take_json_slot(&self, method: Method) -> Option<Arc<()>> {
         // Public methods are exempt, so that a caller without credentials cannot occupy the slots.
         if method.is_public() {
-            return Some(Rc::default());
+            return Some(Arc::default());
         }
         let is_free =
-            self.max_streams.is_none_or(|max| Rc::strong_count(&self.json_slots) <= max as usize);
-        is_free.then(|| Rc::clone(&self.json_slots))
+            self.max_streams.is_none_or(|max| Arc::strong_count(&self.json_slots) <= max as usize);
+        is_free.then(|| Arc::clone(&self.json_slots))
     }
 }
 

@@ -1,24 +1,27 @@
-//! The gateway's client of the cluster, and what it has learned about the cluster.
+//! A loop's client of the cluster, and the probes with which the first loop observes the cluster.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
     CallId, CallResult, Completion, Driver, Instant, Operation, RequestBody, Requester,
     ResponseBody,
 };
-use kvstore_client::{Error, NodeId, Rejection, Revision, Term};
-use kvstore_core::types::ClusterId;
+use kvstore_client::{Error, NodeId, Rejection, Revision};
+use kvstore_core::types::{ClusterId, Term};
 use kvstore_core::wire::entry::MemberRole;
 use kvstore_net::Readiness;
 use kvstore_process::Exposition;
-use kvstore_protocol::client::{MemberList, QuotaStatus, Warning, WarningKind};
+use kvstore_protocol::client::{MemberList, NodeStatus, QuotaStatus, WarningKind};
 use kvstore_protocol::hello::MemberAddress;
 use mio::Token;
 
-use super::succession::{Succession, Successor};
+use super::knowledge::{Knowledge, LEADERLESS_AFTER, PROBE_TIMEOUT, SharedKnowledge};
+use super::succession::Succession;
 use super::{DEFAULT_TIMEOUT, LocalMember, ServiceConfig, convert};
 use crate::api::ResponseHeader;
+use crate::pool::lock;
 
 /// The pause between the end of one probe and the start of the next.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
@@ -27,11 +30,6 @@ const PROBE_PAUSE: Duration = Duration::from_millis(250);
 const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
 /// The pause between two requests for the warnings of a node.
 const WARNINGS_PAUSE: Duration = Duration::from_secs(1);
-/// How long a probe waits for its response.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again
-/// after that error, so an ordinary election must not cause it.
-const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
 
 /// A request in the nodes' own protocol.
 #[derive(Clone)]
@@ -99,102 +97,79 @@ const AVAILABILITY: usize = 0;
 /// other probe is stuck.
 const WARNINGS: usize = 1;
 
-/// One cluster, as seen through two drivers. After a restore, the service creates a new `Cluster`.
-///
-/// Invariants: `id` is set once, and `term` and `revision` never fall. Patroni abandons an endpoint
-/// that reports a lower term under the same cluster id. With a local member, serializable reads and
-/// new watches reflect every response that has counted towards `revision`.
+/// One cluster, as one loop sees it through two drivers. After a restore, the service creates a new
+/// `Cluster`.
 pub(super) struct Cluster {
     /// The driver for writes, renewals, watches and probes.
     pub(super) driver: Driver,
     /// The driver for reads. The size of a result is unknown until it arrives, so on shared
     /// connections a burst of large ones would delay everything else.
     reader: Driver,
-    id: Option<u64>,
+    pub(super) knowledge: SharedKnowledge,
+    /// The members that the drivers have last learned.
+    members: Arc<[MemberAddress]>,
     /// The member whose node runs in this process, if any. The drivers then use no other node.
     pub(super) local: Option<LocalMember>,
-    /// The member that the gateway claims to be: the local node, or else the last known leader.
-    /// `etcdctl move-leader` needs an endpoint that is the leader.
-    pub(super) member: NodeId,
-    term: Term,
-    revision: Revision,
-    /// The size of the data and the quota at the last successful probe. Both are 0 before the
-    /// first.
-    pub(super) quota: QuotaStatus,
-    /// The last term in which a leader has responded.
-    leader_term: Term,
-    /// The number of terms in which a leader has responded. As in etcd, the first leader counts.
-    leader_changes: u64,
     /// The writes that `driver` is working on.
     writes: BTreeSet<CallId>,
-    /// The number of writes that the cluster did not confirm before their deadline or their
-    /// cancellation.
-    failed_writes: u64,
+    /// The probes. Those of every loop except the first are never due.
     probes: [Probe; 2],
     /// The URLs that a standalone gateway reports as those of the members.
     pub(super) advertised: Vec<String>,
-    /// The leader's warnings or, if it does not respond, those of one of the configured nodes.
-    warnings: Vec<Warning>,
-    /// When the leader was last known to be reachable and to have a majority.
-    last_success: Option<Instant>,
-    /// When the first probe after `last_success` failed. Only a failed probe starts the wait for
-    /// [`LEADERLESS_AFTER`], so that a pause of this process is not mistaken for an outage.
-    failing_since: Option<Instant>,
-    /// Whether a local node has not served a linearizable read yet.
-    pub(super) is_catching_up: bool,
-    /// When callers stop waiting for such a node: [`LEADERLESS_AFTER`] after the last successful
-    /// probe. They therefore keep waiting while it reaches the leader.
-    pub(super) wait_until: Instant,
     /// The addresses of the voters or, until a leader has responded, of all members.
     voters: Vec<String>,
     succession: Succession,
-    /// The cluster that the service must use instead of this one.
-    pub(super) successor: Option<Successor>,
 }
 
 impl Cluster {
+    /// Creates a loop's view of the cluster. Only the loop that `is_first` probes it.
     pub(super) fn new(
-        mut driver: Driver,
-        reader: Driver,
+        [mut driver, reader]: [Driver; 2],
         config: &ServiceConfig,
-        now: Instant,
+        knowledge: SharedKnowledge,
+        is_first: bool,
     ) -> Self {
         // etcd's API has no way to retry a write under its id.
         driver.dispatcher.discard_unknown_writes();
+        let probe_at = if is_first { Instant::ZERO } else { Instant::MAX };
         Self {
             driver,
             reader,
-            id: None,
+            knowledge,
+            members: Arc::default(),
             local: config.member.clone(),
-            member: NodeId::MIN,
-            term: Term::ZERO,
-            revision: Revision::FIRST,
-            quota: QuotaStatus::default(),
-            leader_term: Term::ZERO,
-            leader_changes: 0,
             writes: BTreeSet::new(),
-            failed_writes: 0,
-            probes: [Probe::Due(now, RequestBody::Status), Probe::Due(now, RequestBody::Warnings)],
+            probes: [RequestBody::Status, RequestBody::Warnings].map(|it| Probe::Due(probe_at, it)),
             advertised: config.advertise.clone(),
-            warnings: Vec::new(),
-            last_success: None,
-            failing_since: None,
-            is_catching_up: config.member.is_some(),
-            wait_until: Instant::MAX,
             voters: Vec::new(),
             succession: Succession::default(),
-            successor: None,
         }
+    }
+
+    /// Locks the shared knowledge. The other methods do so too, so the result must not be kept.
+    pub(super) fn known(&self) -> MutexGuard<'_, Knowledge> {
+        lock(&self.knowledge)
+    }
+
+    /// Returns the member that the gateway claims to be.
+    pub(super) fn member(&self) -> NodeId {
+        self.known().member
+    }
+
+    /// Returns the size of the data and the quota at the last successful probe.
+    pub(super) fn quota(&self) -> QuotaStatus {
+        self.known().quota.clone()
     }
 
     /// Returns the header of a response at `revision`. It is always `Some`, which is the type of
     /// the field.
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
+        let known = self.known();
         Some(ResponseHeader {
-            cluster_id: self.id.unwrap_or_default(),
-            member_id: self.member.0,
+            cluster_id: known.id.unwrap_or_default(),
+            member_id: known.member.0,
             revision: convert::signed(revision.0),
-            raft_term: self.term.0,
+            raft_term: known.term.0,
         })
     }
 
@@ -202,14 +177,16 @@ impl Cluster {
     /// the gateway has started during the current outage. A node that has restarted too knows only
     /// the revision of its last snapshot.
     pub(super) fn revision(&self) -> Revision {
+        let known = self.known();
         // The first probe takes a second to fail, so assume an outage until a leader has responded.
-        let may_be_outage = self.is_failing() || self.leader_term == Term::ZERO;
-        if self.last_success.is_none() && may_be_outage { Revision(0) } else { self.revision }
+        let may_be_outage = known.failing_since.is_some() || known.leader_term == Term::ZERO;
+        if known.last_success.is_none() && may_be_outage { Revision(0) } else { known.revision }
     }
 
     /// Returns the members that have a warning of this `kind`.
     pub(super) fn members_with(&self, kind: WarningKind) -> BTreeSet<NodeId> {
-        self.warnings
+        self.known()
+            .warnings
             .iter()
             .filter(|warning| warning.kind == kind)
             .map(|warning| warning.member)
@@ -218,19 +195,19 @@ impl Cluster {
 
     /// Returns the current warnings as the end of a log line, each after a semicolon.
     pub(super) fn diagnosis(&self) -> String {
-        if self.warnings.is_empty() { String::new() } else { format!("; {}", self.warnings_text()) }
+        let text = self.warnings_text();
+        if text.is_empty() { text } else { format!("; {text}") }
     }
 
     /// Returns the current warnings on one line.
     fn warnings_text(&self) -> String {
-        let messages: Vec<_> = self.warnings.iter().map(|warning| &*warning.message).collect();
+        let known = self.known();
+        let messages: Vec<_> = known.warnings.iter().map(|warning| &*warning.message).collect();
         messages.join("; ").replace(char::is_control, " ")
     }
 
     /// Adds the metrics about the cluster to `out`.
     pub(super) fn write_metrics(&self, now: Instant, out: &mut Exposition) {
-        let help = "Requests that wait to be written to the nodes.";
-        out.gauge("kv_gateway_unsent_bytes", help, self.unsent_bytes());
         let help = "1 if the cluster has a reachable leader.";
         out.gauge("etcd_server_has_leader", help, usize::from(self.is_ready(now)));
         out.family(
@@ -242,22 +219,19 @@ impl Cluster {
             out.sample_of("member", member, 1);
         }
         let help = "Terms in which a leader has responded.";
-        out.counter("etcd_server_leader_changes_seen_total", help, self.leader_changes);
+        out.counter("etcd_server_leader_changes_seen_total", help, self.known().leader_changes);
         let help = "Writes that were not confirmed in time.";
-        out.counter("etcd_server_proposals_failed_total", help, self.failed_writes);
-        out.gauge(
-            "etcd_server_proposals_pending",
-            "Writes that wait for the cluster.",
-            self.writes.len(),
-        );
-        out.gauge(
-            "etcd_server_quota_backend_bytes",
-            "The cluster's quota.",
-            self.quota.quota_bytes,
-        );
+        out.counter("etcd_server_proposals_failed_total", help, self.known().failed_writes);
+        let quota = self.quota();
+        out.gauge("etcd_server_quota_backend_bytes", "The cluster's quota.", quota.quota_bytes);
         let help = "The data that counts towards the quota.";
-        out.gauge("etcd_mvcc_db_total_size_in_bytes", help, self.quota.live_bytes);
-        out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, self.quota.live_bytes);
+        out.gauge("etcd_mvcc_db_total_size_in_bytes", help, quota.live_bytes);
+        out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, quota.live_bytes);
+    }
+
+    /// Returns the number of this loop's writes that wait for the cluster.
+    pub(super) fn pending_writes(&self) -> usize {
+        self.writes.len()
     }
 
     /// Returns the number of bytes of requests that wait to be written to the nodes.
@@ -268,23 +242,22 @@ impl Cluster {
     /// Returns whether the cluster id is known. No call starts before that, because every header
     /// contains it.
     pub(super) fn is_identified(&self) -> bool {
-        self.id.is_some()
+        self.known().id.is_some()
     }
 
     /// Returns whether a leader with a majority was reachable within [`LEADERLESS_AFTER`].
     pub(super) fn is_ready(&self, now: Instant) -> bool {
-        self.last_success.is_some_and(|success| now.since(success) < LEADERLESS_AFTER)
+        self.known().is_ready(now)
     }
 
     /// Returns whether a probe has failed since the leader was last reached.
     pub(super) fn is_failing(&self) -> bool {
-        self.failing_since.is_some()
+        self.known().failing_since.is_some()
     }
 
     /// Returns whether no leader has been reachable for about [`LEADERLESS_AFTER`].
     pub(super) fn is_leaderless(&self, now: Instant) -> bool {
-        self.failing_since
-            .is_some_and(|failure| now.since(failure) + PROBE_TIMEOUT >= LEADERLESS_AFTER)
+        self.known().is_leaderless(now)
     }
 
     /// Starts a request that the nodes limit to the permissions of `caller`. Pass its response to
@@ -344,7 +317,27 @@ impl Cluster {
     }
 
     /// Gives both drivers a turn, and returns when the next is due.
+    ///
+    /// They build their requests only now. A serializable read therefore reflects every response
+    /// that any loop had sent when the call arrived.
     pub(super) fn turn(&mut self, now: Instant) -> Instant {
+        let known = lock(&self.knowledge);
+        let has_new_members = !Arc::ptr_eq(&self.members, &known.members);
+        self.members = Arc::clone(&known.members);
+        for Driver { dispatcher, .. } in [&mut self.driver, &mut self.reader] {
+            if let Some(cluster) = &known.cluster {
+                dispatcher.use_cluster(cluster);
+            }
+            // An idle driver would otherwise lose the cluster if all members were replaced between
+            // two of its refreshes.
+            if has_new_members && !self.members.is_empty() {
+                dispatcher.learn_members(&self.members);
+            }
+            if let Some(index) = known.index {
+                dispatcher.read_locally_after(index);
+            }
+        }
+        drop(known);
         self.driver.turn(now).min(self.reader.turn(now))
     }
 
@@ -360,7 +353,9 @@ impl Cluster {
     /// Counts a write as failed unless the cluster has applied or rejected it.
     fn on_ended(&mut self, route: Route, call: CallId, is_decided: bool) {
         let is_write = route == Route::Main && self.writes.remove(&call);
-        self.failed_writes += u64::from(is_write && !is_decided);
+        if is_write && !is_decided {
+            self.known().failed_writes += 1;
+        }
     }
 
     fn driver_for(&mut self, route: Route) -> &mut Driver {
@@ -372,48 +367,7 @@ impl Cluster {
 
     /// Records what the response to a request says about the cluster.
     pub(super) fn on_success(&mut self, now: Instant, request: Started, reply: &Completion) {
-        self.term = self.term.max(reply.term);
-        // A member requests the list only as a probe. If that moved the headers ahead of a node
-        // that lags, the node would need a leader for serializable reads.
-        let is_member_probe = self.local.is_some()
-            && !self.is_catching_up
-            && matches!(reply.value, ResponseBody::Members(_));
-        if !is_member_probe {
-            self.revision = self.revision.max(reply.revision);
-            if self.local.is_some() {
-                self.driver.dispatcher.read_locally_after(reply.index);
-                self.reader.dispatcher.read_locally_after(reply.index);
-            }
-        }
-        match &reply.value {
-            ResponseBody::Written { .. } | ResponseBody::Members(_) => self.member = reply.node,
-            ResponseBody::History(_, quota, _) => self.quota.clone_from(quota),
-            ResponseBody::Status(status) => {
-                self.id = self.id.or(status.cluster.as_ref().ok().copied().map(short_id));
-                self.member = if self.local.is_some() {
-                    // The status is that of another member while the calls are relayed.
-                    reply.node
-                } else {
-                    status.leader.unwrap_or(status.id)
-                };
-            }
-            _ => {}
-        }
-        if request.is_for_leader && reply.term > self.leader_term {
-            self.leader_term = reply.term;
-            self.leader_changes += 1;
-        }
-        // A leader lists the members even if it can commit nothing.
-        if request.is_for_leader && !matches!(reply.value, ResponseBody::Members(_)) {
-            self.on_available(now);
-        }
-    }
-
-    fn on_available(&mut self, now: Instant) {
-        self.last_success = Some(now);
-        if self.failing_since.take().is_some() {
-            log::info!("the cluster is available");
-        }
+        self.known().on_success(now, request.is_for_leader, reply);
     }
 
     /// Starts the probes that are due.
@@ -458,13 +412,15 @@ impl Cluster {
             self.probes[WARNINGS] = Probe::Due(now, RequestBody::Warnings);
             return;
         }
-        let known: Vec<_> =
-            self.warnings.drain(..).map(|warning| (warning.kind, warning.member)).collect();
-        // An error says nothing about the cluster's health.
-        if let Ok(Completion { value: ResponseBody::Warnings(warnings), .. }) = result {
-            self.warnings.clone_from(warnings);
-        }
-        if self.warnings.iter().any(|warning| !known.contains(&(warning.kind, warning.member))) {
+        let warnings = match result {
+            Ok(Completion { value: ResponseBody::Warnings(warnings), .. }) => &warnings[..],
+            // An error says nothing about the cluster's health.
+            _ => &[],
+        };
+        let earlier = std::mem::replace(&mut self.known().warnings, warnings.to_vec());
+        let earlier: Vec<_> =
+            earlier.iter().map(|warning| (warning.kind, warning.member)).collect();
+        if warnings.iter().any(|warning| !earlier.contains(&(warning.kind, warning.member))) {
             log::warn!("the cluster reports: {}", self.warnings_text());
         }
         let next =
@@ -481,33 +437,28 @@ impl Cluster {
         let was_identified = self.is_identified();
         // A lag counts as an outage once it makes ordinary calls time out.
         let may_lag = self.local.is_some()
-            && self.last_success.is_some_and(|at| now.since(at) < DEFAULT_TIMEOUT);
+            && self.known().last_success.is_some_and(|at| now.since(at) < DEFAULT_TIMEOUT);
         match result {
             Ok(reply) => {
-                self.on_success(now, probe, reply);
-                self.wait_until = now + LEADERLESS_AFTER;
+                self.known().wait_until = now + LEADERLESS_AFTER;
                 match &reply.value {
-                    ResponseBody::History(..) => self.is_catching_up = false,
                     ResponseBody::Members(list) => self.on_members(list),
-                    ResponseBody::Status(status) => {
-                        self.voters =
-                            status.members.iter().map(|member| member.address.clone()).collect()
-                    }
+                    ResponseBody::Status(status) => self.on_status(status),
                     _ => {}
                 }
+                // This comes last, because the other loops start calls once the id is known.
+                self.on_success(now, probe, reply);
+                self.known().is_catching_up &= !matches!(reply.value, ResponseBody::History(..));
             }
             // The leader has just responded, and a node that lost it would reject the read. So the
             // node only lags.
             Err(Error::TimedOut) if may_lag && !probe.is_for_leader => {}
             Err(error) => {
                 self.on_probe_failed(now, error);
-                self.successor = self.succession.check(
-                    now,
-                    error,
-                    &self.driver.dispatcher,
-                    &self.voters,
-                    self.revision,
-                );
+                let (dispatcher, seen) = (&self.driver.dispatcher, self.known().revision);
+                let successor = self.succession.check(now, error, dispatcher, &self.voters, seen);
+                self.known().successor =
+                    successor.map(|it| (it, Knowledge::shared(self.local.is_some())));
             }
         }
         self.probes[AVAILABILITY] = match (was_identified, self.is_identified()) {
@@ -516,15 +467,12 @@ impl Cluster {
             }
             (true, _) => {
                 if result.is_ok() {
-                    self.on_available(now);
+                    self.known().on_available(now);
                     self.succession.on_available(&self.driver.dispatcher);
                 }
                 Probe::Due(now + PROBE_PAUSE, RequestBody::Members)
             }
-            (false, true) => {
-                self.driver.dispatcher.use_cluster_of(&self.reader.dispatcher);
-                Probe::Due(now, RequestBody::Members)
-            }
+            (false, true) => Probe::Due(now, RequestBody::Members),
             (false, false) => {
                 self.on_probe_failed(
                     now,
@@ -535,27 +483,32 @@ impl Cluster {
         };
     }
 
-    /// Records the voters, and passes the members to both drivers. An idle driver would otherwise
-    /// lose the cluster if all members were replaced between two of its refreshes.
+    /// Records the members in a node's status, and makes all drivers use that node's cluster.
+    fn on_status(&mut self, status: &NodeStatus) {
+        self.voters = status.members.iter().map(|member| member.address.clone()).collect();
+        if status.cluster.is_ok() {
+            self.known().cluster = self.reader.dispatcher.cluster_and_address();
+        }
+    }
+
+    /// Records the voters, and the members for all drivers.
     fn on_members(&mut self, list: &MemberList) {
         let voters = list.records().filter(|record| record.role == MemberRole::Voter);
         self.voters = voters.map(|record| record.address.clone()).collect();
-        let members: Vec<_> = list
+        self.known().members = list
             .records()
             .map(|record| MemberAddress { id: record.id, address: record.address.clone() })
             .collect();
-        self.driver.dispatcher.learn_members(&members);
-        self.reader.dispatcher.learn_members(&members);
     }
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
-        if self.failing_since.is_none() {
+        if !self.is_failing() {
             // A local node that is still starting logs itself what it is waiting for.
             if self.is_identified() || self.local.is_none() {
                 // A warning outlasts its cause, so it must not replace the error.
                 log::warn!("the cluster is unavailable: {error}{}", self.diagnosis());
             }
-            self.failing_since = Some(now);
+            self.known().failing_since = Some(now);
         }
     }
 }

@@ -17,6 +17,7 @@ use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::{DEFAULT_TIMEOUT, Turn, convert, lease, timeout_status};
 use crate::api::{LeaseResponse, Request, Status};
 use crate::call::{CallHead, CallKey, Encoding, Input, Output};
+use crate::pool::Pool;
 use crate::shares::{Holdings, Limit, Limits, Permit, Quota};
 
 /// The number of unanswered renewals that the streams share: as many as can be at the nodes. A
@@ -94,6 +95,10 @@ pub(super) struct KeepAlives {
     queue: BTreeMap<Ticket, CallKey>,
     last_ticket: u64,
     running: BTreeMap<RequestId, Running>,
+    /// The `running` requests of all loops.
+    running_pool: Pool,
+    /// The `unanswered` renewals of all loops.
+    unanswered_pool: Pool,
 }
 
 impl KeepAlives {
@@ -105,6 +110,8 @@ impl KeepAlives {
             queue: BTreeMap::new(),
             last_ticket: 0,
             running: BTreeMap::new(),
+            running_pool: limits.pools.join("renewal requests"),
+            unanswered_pool: limits.pools.join("renewals"),
         }
     }
 
@@ -172,7 +179,7 @@ impl KeepAlives {
 
     /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
     pub(super) fn can_start(&self) -> bool {
-        !self.queue.is_empty() && self.running.len() < MAX_RENEWAL_REQUESTS
+        !self.queue.is_empty() && self.running.len() < self.running_pool.limit(MAX_RENEWAL_REQUESTS)
     }
 
     /// Starts waiting renewals, as far as the limit allows.
@@ -186,6 +193,12 @@ impl KeepAlives {
             let started = started.expect("the driver accepts a renewal of any lease");
             self.running.insert(started.id, Running { started, count, parts });
         }
+    }
+
+    /// Shows the other loops what this one holds. Call it in every turn.
+    pub(super) fn publish(&mut self) {
+        self.running_pool.set(self.running.len());
+        self.unanswered_pool.set(self.unanswered.total());
     }
 
     /// Takes the renewals for one request from the streams whose turn it is.
@@ -295,7 +308,7 @@ impl KeepAlives {
             stream.renewals.shrink_to_fit();
         }
         // A proxy puts many clients on one connection, so its streams divide its share too.
-        let free = self.unanswered.allowance(caller, SHARED_RENEWALS);
+        let free = self.unanswered.allowance(caller, self.unanswered_pool.limit(SHARED_RENEWALS));
         let has_its_share = caller.connection.allowance(held as u64, free) == 0;
         let is_full =
             held + stream.unread >= RESERVED_RENEWALS && (stream.unread > 0 || has_its_share);

@@ -6,6 +6,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use kvstore_core::types::account::{Account, Caller};
 
 use crate::call::CallKey;
+use crate::pool::{Pool, Pools};
 use crate::shares::Holdings;
 
 /// No call starts while the results that a lane is waiting for are expected to exceed this many
@@ -33,6 +34,9 @@ pub(super) struct Lane {
     result_bytes: usize,
     /// Whether a result has arrived since the last [`take_progress`](Self::take_progress).
     has_progress: bool,
+    /// The places, the request bytes and the expected bytes of this class in all loops. The limits
+    /// protect the nodes, so they apply to those totals.
+    pools: [Pool; 3],
 }
 
 /// Accounts that take turns.
@@ -51,9 +55,14 @@ impl<T> Rotation<T> {
 }
 
 impl Lane {
-    /// Creates a lane with these limits on the number of started calls: in total, and of one
-    /// connection.
-    pub(super) fn new(max_started: usize, max_per_connection: usize) -> Self {
+    /// Creates one loop's lane for the class `name`, with these limits on the number of started
+    /// calls: in all loops, and of one connection.
+    pub(super) fn new(
+        pools: &Pools,
+        name: &str,
+        max_started: usize,
+        max_per_connection: usize,
+    ) -> Self {
         Self {
             max_started,
             max_per_connection,
@@ -62,6 +71,7 @@ impl Lane {
             request_bytes: 0,
             result_bytes: 0,
             has_progress: false,
+            pools: ["places", "requests", "results"].map(|it| pools.join(&format!("{name} {it}"))),
         }
     }
 
@@ -81,7 +91,7 @@ impl Lane {
         if self.queued.members.is_empty() || self.is_full_at(self.started()) {
             return None;
         }
-        let places = self.max_started.min(self.started().saturating_add(free));
+        let places = self.places().min(self.started().saturating_add(free));
         // Only clients and connections with started calls are skipped, so the search is short.
         self.queued.iter().find_map(|(&client, connections)| {
             let (_, calls) = connections
@@ -98,13 +108,27 @@ impl Lane {
     pub(super) fn has_spare_place(&self, caller: Caller) -> bool {
         self.queued.members.is_empty()
             && !self.is_full_at(self.started() + 1)
-            && self.is_below_share(caller, self.max_started)
+            && self.is_below_share(caller, self.places())
+    }
+
+    /// Returns the number of places that this loop may use.
+    fn places(&self) -> usize {
+        self.pools[0].limit(self.max_started)
     }
 
     fn is_full_at(&self, started: usize) -> bool {
-        started >= self.max_started
-            || self.request_bytes >= MAX_REQUEST_BYTES
-            || started * self.result_bytes >= MAX_EXPECTED_BYTES
+        let [_, requests, results] = &self.pools;
+        started >= self.places()
+            || self.request_bytes >= requests.limit(MAX_REQUEST_BYTES)
+            || started * self.result_bytes >= results.limit(MAX_EXPECTED_BYTES)
+    }
+
+    /// Shows the other loops what this one has at the nodes.
+    fn publish(&mut self) {
+        let amounts = [self.started(), self.request_bytes, self.started() * self.result_bytes];
+        for (pool, amount) in self.pools.iter_mut().zip(amounts) {
+            pool.set(amount);
+        }
     }
 
     fn is_below_share(&self, caller: Caller, places: usize) -> bool {
@@ -141,11 +165,13 @@ impl Lane {
     pub(super) fn add_started(&mut self, caller: Caller, places: usize, request_bytes: usize) {
         self.started.add(caller, places);
         self.request_bytes += request_bytes;
+        self.publish();
     }
 
     pub(super) fn remove_started(&mut self, caller: Caller, places: usize, request_bytes: usize) {
         self.started.remove(caller, places);
         self.request_bytes -= request_bytes;
+        self.publish();
     }
 
     /// Records the size of a result. The larger the recent ones, the fewer calls start.
@@ -193,7 +219,7 @@ mod tests {
 
     #[test]
     fn clients_take_turns_and_so_do_their_connections() {
-        let mut lane = Lane::new(32, 32);
+        let mut lane = Lane::new(&Pools::new(1), "test", 32, 32);
         queue(&mut lane, 1, 1..4, 2);
         queue(&mut lane, 2, 100..101, 3);
         assert_eq!(start_all(&mut lane), [1, 100, 2, 100, 3, 100, 1, 2, 3]);
@@ -201,7 +227,7 @@ mod tests {
 
     #[test]
     fn place_is_spare_only_if_no_call_is_queued_and_another_remains() {
-        let mut lane = Lane::new(32, 32).expecting(1 << 20);
+        let mut lane = Lane::new(&Pools::new(1), "test", 32, 32).expecting(1 << 20);
         queue(&mut lane, 1, 1..2, 6);
         assert!(!lane.has_spare_place(caller(1, 1)));
         assert_eq!(start_all(&mut lane).len(), 6);
@@ -213,8 +239,19 @@ mod tests {
     }
 
     #[test]
+    fn loop_whose_places_another_has_taken_still_starts_calls() {
+        let pools = Pools::new(4);
+        let mut lanes = [(); 2].map(|()| Lane::new(&pools, "test", 32, 32));
+        let started = lanes.each_mut().map(|lane| {
+            queue(lane, 1, 1..100, 1);
+            start_all(lane).len()
+        });
+        assert_eq!(started, [30, 7]);
+    }
+
+    #[test]
     fn calls_that_stay_at_the_nodes_leave_a_place_for_another_client() {
-        let mut lane = Lane::new(32, 32);
+        let mut lane = Lane::new(&Pools::new(1), "test", 32, 32);
         queue(&mut lane, 1, 1..100, 1);
         assert_eq!(start_all(&mut lane).len(), 30);
         queue(&mut lane, 2, 100..101, 1);

@@ -85,7 +85,7 @@ pub(super) fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
     let alarm =
         |member: NodeId, kind: AlarmType| AlarmMember { member_id: member.0, alarm: kind as i32 };
     let no_space =
-        (!cluster.quota.alarm.is_empty()).then(|| alarm(cluster.member, AlarmType::NoSpace));
+        (!cluster.quota().alarm.is_empty()).then(|| alarm(cluster.member(), AlarmType::NoSpace));
     let corrupt = cluster
         .members_with(WarningKind::Corrupt)
         .into_iter()
@@ -105,16 +105,18 @@ pub(super) fn status_response(
     let (leader, raft_index, is_learner) = match body {
         // A local member reports the end of its log. Operators compare this index to find the most
         // complete member, which may have restarted without a leader.
-        ResponseBody::Roster(roster) => {
-            (roster.leader, roster.last_index, has_role(roster, cluster.member, MemberRole::Reader))
-        }
+        ResponseBody::Roster(roster) => (
+            roster.leader,
+            roster.last_index,
+            has_role(roster, cluster.member(), MemberRole::Reader),
+        ),
         ResponseBody::Members(_) => (Some(node), applied, false),
         ResponseBody::Status(status) => (status.leader, applied, false),
         _ => return None,
     };
     // The history is left out: it fills what the live data leaves of the quota, so the store would
     // always look full.
-    let db_size = signed(cluster.quota.live_bytes).max(1);
+    let db_size = signed(cluster.quota().live_bytes).max(1);
     let no_leader = leader.is_none().then(|| Status::NO_LEADER.message.into_owned());
     // A slow member is not listed, because tools take any error here to mean that the endpoint is
     // unhealthy.
@@ -133,7 +135,7 @@ pub(super) fn status_response(
         errors: no_leader.into_iter().chain(alarms).collect(),
         db_size_in_use: db_size,
         is_learner,
-        db_size_quota: signed(cluster.quota.quota_bytes),
+        db_size_quota: signed(cluster.quota().quota_bytes),
     })
 }
 

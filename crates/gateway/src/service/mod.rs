@@ -9,7 +9,8 @@
 //! | `snapshot` | relays a snapshot in etcd's format from a node |
 //! | `callers` | finds out which user a caller is, for the shares of the limits |
 //! | `health` | gRPC's standard health checks |
-//! | `cluster` | the client of the cluster, the response header, and whether there is a leader |
+//! | `cluster` | the client of the cluster, and the probes |
+//! | `knowledge` | the response header and whether there is a leader, for all loops |
 //! | `local_member` | names and changes the members, if a node runs in this process |
 //! | `succession` | decides whether to serve a restored cluster |
 //!
@@ -24,6 +25,7 @@ mod cost;
 mod handler;
 mod health;
 mod keep_alive;
+mod knowledge;
 pub mod kv;
 mod lane;
 pub mod lease;
@@ -35,6 +37,9 @@ mod succession;
 mod unary;
 mod watch;
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
@@ -55,15 +60,17 @@ use self::callers::Callers;
 use self::cluster::Cluster;
 use self::health::Health;
 use self::keep_alive::KeepAlives;
+use self::knowledge::{Knowledge, SharedKnowledge};
 use self::local_member::Publication;
 pub use self::local_member::{Attributes, LocalMember};
-use self::locks::Locks;
+use self::locks::{Leaving, Locks};
 use self::snapshot::Snapshots;
 use self::succession::Successor;
 use self::unary::UnaryCalls;
 use self::watch::Watches;
 use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, CallKey, Input, Output};
+use crate::pool::Sums;
 use crate::shares::{LimitLog, Limits};
 
 /// How often to check the conditions that no event reports: that the deadline of a waiting call has
@@ -117,7 +124,34 @@ impl Default for Tuning {
     }
 }
 
-/// The handlers of all methods, and the client on which they run.
+/// What the services in all loops of a gateway share. It starts the service of a further loop.
+#[derive(Clone)]
+pub struct Sibling {
+    config: ServiceConfig,
+    knowledge: SharedKnowledge,
+    leaving: Leaving,
+    is_published: Arc<AtomicBool>,
+}
+
+impl Sibling {
+    /// Creates the service for a further loop. The arguments are those of [`Service::new`].
+    pub fn start(self, registration: Registration, seed: u64, now: Instant) -> Service {
+        Service::create(self, false, registration, seed, now)
+            .expect("the first loop's drivers accepted these endpoints")
+    }
+}
+
+/// The state on which a service must act even if none of its calls has an input. If one loop
+/// notices that it changes, the others need a turn.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct ServiceConditions {
+    generation: usize,
+    is_identified: bool,
+    has_started: bool,
+    is_ready: bool,
+}
+
+/// The handlers of all methods in one loop, and the client on which they run.
 ///
 /// In each iteration of its loop, the owner passes poll events to [`on_event`](Self::on_event) and
 /// the inputs of calls to [`on_input`](Self::on_input), and then calls [`turn`](Self::turn).
@@ -136,8 +170,13 @@ pub struct Service {
     watches: Watches,
     locks: Locks,
     snapshots: Snapshots,
+    /// Whether this is the service of the first loop, which probes the cluster, publishes the local
+    /// member, and logs the limits.
+    is_first: bool,
     limit_log: LimitLog,
     publication: Option<Publication>,
+    is_published: Arc<AtomicBool>,
+    sums: Sums<4>,
     /// Whether another member serves the calls. The local member may then be a clone, whose URLs
     /// must not replace those of the original, so the publication waits.
     is_relaying: bool,
@@ -146,7 +185,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Creates the service, which connects in its first turn. It uses 1,024 times
+    /// Creates the service of the first loop, which connects in its first turn. It uses 1,024 times
     /// [`TOKENS_PER_DRIVER`] poll tokens, starting at `registration.first_token`. `seed` must be
     /// random, because the client ids follow from it.
     ///
@@ -159,18 +198,49 @@ impl Service {
         seed: u64,
         now: Instant,
     ) -> Result<Self, Error> {
+        let shared = Sibling {
+            knowledge: Knowledge::shared(config.member.is_some()),
+            leaving: Leaving::default(),
+            is_published: Arc::new(config.member.is_none().into()),
+            config,
+        };
+        Self::create(shared, true, registration, seed, now)
+    }
+
+    /// Returns what another thread needs to start the service of a further loop.
+    pub fn sibling(&self) -> Sibling {
+        Sibling {
+            config: self.config.clone(),
+            knowledge: Arc::clone(&self.cluster.knowledge),
+            leaving: Arc::clone(&self.locks.leaving),
+            is_published: Arc::clone(&self.is_published),
+        }
+    }
+
+    fn create(
+        Sibling { config, knowledge, leaving, is_published }: Sibling,
+        is_first: bool,
+        registration: Registration,
+        seed: u64,
+        now: Instant,
+    ) -> Result<Self, Error> {
         let mut rng = StdRng::seed_from_u64(seed);
+        let drivers = connect(&config, &registration, 0, None, &mut rng)?;
+        let member = config.member.clone().filter(|_| is_first);
         Ok(Self {
-            cluster: connect(now, &config, &registration, 0, None, &mut rng)?,
+            cluster: Cluster::new(drivers, &config, knowledge, is_first),
+            is_first,
+            is_published,
+            sums: Sums::new(&config.limits.pools, "service"),
             unary: UnaryCalls::new(&config),
             keep_alives: KeepAlives::new(&config.limits),
             watches: Watches::new(now, &config),
-            locks: Locks::new(&config.limits),
+            locks: Locks::new(&config.limits, leaving),
             snapshots: Snapshots::new(&config.limits),
             limit_log: LimitLog::new(),
             callers: Callers::new(&config.limits),
             health: Health::default(),
-            publication: config.member.clone().map(Publication::new).transpose()?,
+            publication: member.map(Publication::new).transpose()?,
             is_relaying: false,
             config,
             registration,
@@ -243,7 +313,16 @@ impl Service {
     /// Sends the new requests to the nodes, and handles their responses. Returns when the next turn
     /// is due, even without an event or input.
     pub fn turn(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
-        self.limit_log.check(now, &self.config.limits);
+        if self.is_first {
+            self.limit_log.check(now, &self.config.limits);
+        }
+        let due = self.advance(now, out);
+        self.keep_alives.publish();
+        self.sums.publish(self.metrics());
+        due
+    }
+
+    fn advance(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         if self.next_expiry <= now {
             self.locks.intercept(turn, |turn| self.unary.expire(turn));
@@ -266,8 +345,9 @@ impl Service {
         }
         let mut due = self.cluster.turn(now);
         self.dispatch_results(now, out);
-        if let Some(successor) = self.cluster.successor.take() {
-            self.follow_new_cluster(now, &successor, out);
+        let successor = self.cluster.known().successor.clone();
+        if let Some((successor, knowledge)) = successor {
+            self.follow_new_cluster(now, &successor, knowledge, out);
         }
         self.health.set_ready(self.is_ready(now), out);
         self.unary.release_abandoned(&self.cluster);
@@ -316,6 +396,7 @@ impl Service {
                 self.snapshots.on_finished(call, id, result, turn);
             } else if let Some(publication) = self.publication.take_if(|it| it.has_started(id)) {
                 self.publication = publication.on_finished(now, result.map(|reply| reply.value));
+                self.is_published.store(self.publication.is_none(), Relaxed);
             } else if !turn.cluster.finish_probe(now, id, &result) {
                 self.keep_alives.on_finished(id, result, turn);
             }
@@ -324,27 +405,35 @@ impl Service {
 
     /// Starts again with new drivers, because another cluster has taken the place of the old one.
     /// Its history differs, so all calls end, and callers see a new cluster id when they retry.
-    fn follow_new_cluster(&mut self, now: Instant, successor: &Successor, out: &mut dyn Output) {
+    fn follow_new_cluster(
+        &mut self,
+        now: Instant,
+        successor: &Successor,
+        knowledge: SharedKnowledge,
+        out: &mut dyn Output,
+    ) {
         let (id, address) = successor;
-        log::warn!(
-            "the cluster was replaced by cluster {id} at {address}; ending all calls and serving \
-             it"
-        );
+        if self.is_first {
+            log::warn!(
+                "the cluster was replaced by cluster {id} at {address}; ending all calls and \
+                 serving it"
+            );
+        }
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         self.locks.end_all(&convert::CLUSTER_REPLACED, turn);
         self.locks.advance(&mut self.unary, &mut self.watches, turn);
         self.unary.end_all(&convert::CLUSTER_REPLACED, turn);
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
-        let cluster = connect(
-            now,
+        let drivers = connect(
             &self.config,
             &self.registration,
             self.generation,
             Some(successor),
             &mut self.rng,
         );
-        self.cluster = cluster.expect("the first drivers accepted these endpoints");
+        let drivers = drivers.expect("the first drivers accepted these endpoints");
+        self.cluster = Cluster::new(drivers, &self.config, knowledge, self.is_first);
         self.watches = Watches::new(now, &self.config);
         self.callers = Callers::new(&self.config.limits);
     }
@@ -376,7 +465,7 @@ impl Service {
     /// Returns whether the cluster has stored the local member's name and client URLs, or there is
     /// no member that may publish them.
     pub fn is_published(&self) -> bool {
-        self.publication.is_none() || self.is_relaying
+        self.is_published.load(Relaxed) || self.is_relaying
     }
 
     /// Records whether another member serves the calls in place of the local node.
@@ -413,7 +502,18 @@ impl Service {
     /// started: it serves, or it has found no leader. In that case, operators need its status and
     /// its list of members.
     pub fn has_started(&self, now: Instant) -> bool {
-        !self.cluster.is_catching_up || now >= self.cluster.wait_until
+        self.cluster.known().has_started(now)
+    }
+
+    /// Returns the conditions at `now`.
+    pub fn conditions(&self, now: Instant) -> ServiceConditions {
+        let known = self.cluster.known();
+        ServiceConditions {
+            generation: self.generation,
+            is_identified: known.id.is_some(),
+            has_started: known.has_started(now),
+            is_ready: known.is_ready(now),
+        }
     }
 
     /// Returns whether a `CORRUPT` alarm affects callers: the leader has one, or the cluster does
@@ -421,7 +521,8 @@ impl Service {
     /// place.
     pub fn is_corrupt(&self, now: Instant) -> bool {
         let corrupt = self.cluster.members_with(WarningKind::Corrupt);
-        corrupt.contains(&self.cluster.member) || !corrupt.is_empty() && !self.cluster.is_ready(now)
+        corrupt.contains(&self.cluster.member())
+            || !corrupt.is_empty() && !self.cluster.is_ready(now)
     }
 
     /// Returns the number of bytes of requests that wait to be written to the nodes.
@@ -429,14 +530,20 @@ impl Service {
         self.cluster.unsent_bytes()
     }
 
-    /// Adds the metrics of the service and its cluster to `out`.
+    /// Returns this loop's part of each metric that is a sum.
+    fn metrics(&self) -> [usize; 4] {
+        let Self { unary, watches, cluster, .. } = self;
+        [unary.len(), watches.stream_count(), cluster.unsent_bytes(), cluster.pending_writes()]
+    }
+
+    /// Adds the metrics of the services in all loops, and those of their cluster, to `out`.
     pub fn write_metrics(&self, now: Instant, out: &mut Exposition) {
-        out.gauge(
-            "kv_gateway_calls_in_flight",
-            "Calls that wait for the cluster.",
-            self.unary.len(),
-        );
-        out.gauge("kv_gateway_watch_streams", "Open watch streams.", self.watches.stream_count());
+        let [calls, streams, unsent_bytes, writes] = self.sums.with(self.metrics());
+        let help = "Requests that wait to be written to the nodes.";
+        out.gauge("kv_gateway_unsent_bytes", help, unsent_bytes);
+        out.gauge("etcd_server_proposals_pending", "Writes that wait for the cluster.", writes);
+        out.gauge("kv_gateway_calls_in_flight", "Calls that wait for the cluster.", calls);
+        out.gauge("kv_gateway_watch_streams", "Open watch streams.", streams);
         out.gauge("kv_gateway_watches", "Watches on all streams.", self.watches.watch_count());
         self.config.limits.write_metrics(out);
         self.cluster.write_metrics(now, out);
@@ -478,16 +585,15 @@ impl Part {
     }
 }
 
-/// Creates a [`Cluster`] whose two drivers have the poll tokens of `generation`. Without a
+/// Creates the two drivers of a [`Cluster`], with the poll tokens of `generation`. Without a
 /// `successor`, they use the first cluster that responds.
 fn connect(
-    now: Instant,
     config: &ServiceConfig,
     registration: &Registration,
     generation: usize,
     successor: Option<&Successor>,
     rng: &mut StdRng,
-) -> Result<Cluster, Error> {
+) -> Result<[Driver; 2], Error> {
     let mut driver = |number: usize| -> Result<Driver, Error> {
         let first_token = Token(registration.first_token.0 + number * TOKENS_PER_DRIVER);
         let registration = Registration { first_token, ..registration.clone() };
@@ -500,7 +606,7 @@ fn connect(
         }
         Ok(driver)
     };
-    Ok(Cluster::new(driver(2 * generation)?, driver(2 * generation + 1)?, config, now))
+    Ok([driver(2 * generation)?, driver(2 * generation + 1)?])
 }
 
 /// Returns the status of a call that was still waiting in the gateway at its deadline.

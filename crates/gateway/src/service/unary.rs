@@ -87,7 +87,7 @@ const OUTAGE_TIMEOUT: Duration = Duration::from_secs(7);
 const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
 
 /// The calls that share a [`Lane`].
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Class {
     /// A read whose result is limited to [`SMALL_BYTES`].
     Read,
@@ -140,15 +140,17 @@ impl Class {
         let buffer_bytes = limits.get(Limit::BufferBytes);
         let reads = (buffer_bytes / 2 / SMALL_BYTES as usize).max(1);
         let writes_with_pairs = (buffer_bytes / MAX_RESPONSE_BYTES).max(MIN_WRITES_WITH_PAIRS);
+        let name = format!("{self:?}");
+        let lane = |places, per_connection| Lane::new(&limits.pools, &name, places, per_connection);
         match self {
-            Self::Read => Lane::new(MAX_STARTED, reads),
-            Self::LargeRead => Lane::new(MAX_STARTED_LARGE_READS, usize::MAX).expecting(1 << 20),
-            Self::Write => Lane::new(limits.started_writes, usize::MAX),
-            Self::WriteWithPairs => Lane::new(limits.started_writes, writes_with_pairs),
-            Self::ReadWithScans => Lane::new(MAX_STARTED_SCANS, reads),
-            Self::WriteWithScans => Lane::new(MAX_STARTED_SCANS, writes_with_pairs),
+            Self::Read => lane(MAX_STARTED, reads),
+            Self::LargeRead => lane(MAX_STARTED_LARGE_READS, usize::MAX).expecting(1 << 20),
+            Self::Write => lane(limits.started_writes, usize::MAX),
+            Self::WriteWithPairs => lane(limits.started_writes, writes_with_pairs),
+            Self::ReadWithScans => lane(MAX_STARTED_SCANS, reads),
+            Self::WriteWithScans => lane(MAX_STARTED_SCANS, writes_with_pairs),
             // The leader decides whose password it checks next, so it must see most logins.
-            Self::Login => Lane::new(MAX_STARTED_LOGINS, MAX_STARTED_LOGINS / 8),
+            Self::Login => lane(MAX_STARTED_LOGINS, MAX_STARTED_LOGINS / 8),
         }
     }
 }
@@ -556,7 +558,7 @@ impl UnaryCalls {
     pub(super) fn on_member_removed(&mut self, turn: &mut Turn) {
         for key in self.calls.keys().copied().collect::<Vec<_>>() {
             if let Handler::ChangeMember(change) = &self.calls[&key].handler
-                && change.is_removing(turn.cluster.member)
+                && change.is_removing(turn.cluster.member())
             {
                 let response = change.response(turn.cluster.header(turn.cluster.revision()));
                 let call = self.take(key);

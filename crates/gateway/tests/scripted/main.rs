@@ -73,6 +73,8 @@ impl Output for Callers {
 /// does all it can.
 struct Script {
     service: Service,
+    /// The service of another loop, which has turns but gets no inputs.
+    other: Option<Service>,
     callers: Callers,
     node: SharedNode,
     now: Instant,
@@ -98,22 +100,30 @@ impl Script {
             tuning: Tuning::default(),
         };
         let service = Service::new(config, registration, 1, now).expect("the endpoint is valid");
-        let mut script = Self { service, callers: Callers::default(), node, now, calls: 0 };
+        let mut script =
+            Self { service, other: None, callers: Callers::default(), node, now, calls: 0 };
         script.settle();
         script
+    }
+
+    /// Starts the service of a further loop, which gets all later inputs.
+    fn switch_loop(&mut self) {
+        let registry = Arc::new(self.node.clone());
+        let registration = Registration { registry, first_token: Token(1 << 60) };
+        let service = self.service.sibling().start(registration, 2, self.now);
+        self.other = Some(std::mem::replace(&mut self.service, service));
     }
 
     /// Runs turns until the service waits. No time passes.
     fn settle(&mut self) {
         for _ in 0..10_000 {
             let tokens = self.node.lock().tokens();
-            for token in tokens {
-                self.service.on_event(
-                    token,
-                    Readiness { readable: true, writable: true, ..Readiness::default() },
-                );
+            let readiness = Readiness { readable: true, writable: true, ..Readiness::default() };
+            let mut due = Instant::MAX;
+            for service in self.other.iter_mut().chain([&mut self.service]) {
+                tokens.iter().for_each(|token| service.on_event(*token, readiness));
+                due = due.min(service.turn(self.now, &mut self.callers));
             }
-            let due = self.service.turn(self.now, &mut self.callers);
             if !std::mem::take(&mut self.node.lock().is_active) && due > self.now {
                 return;
             }

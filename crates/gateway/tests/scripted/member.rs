@@ -1,6 +1,6 @@
 //! Tests a service whose only node runs in its process, and lags or is cut off.
 
-use kv_gateway::api::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use kv_gateway::api::{LockRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use kv_gateway::service::Attributes;
 use kvstore_core::types::{LogIndex, Term};
 use kvstore_protocol::client::properties::Timing;
@@ -121,6 +121,43 @@ fn serializable_reads_and_new_watches_are_local_and_reflect_earlier_responses() 
     for request in reads.iter().chain(&watches) {
         assert_eq!(request.local_after, Some(LogIndex(20)), "{request:?}");
     }
+}
+
+#[test]
+fn serializable_read_reflects_an_earlier_response_of_another_loop() {
+    let mut script = member_that_becomes(healthy);
+    script.node.lock().records_writes = true;
+    let put = script.open(Method::Put);
+    script.request(put, PutRequest { key: "key".into(), ..Default::default() });
+    let [write] = script.received();
+    script.switch_loop();
+    script.node.lock().revision = Revision(20);
+    script.respond(&write, ResponseBody::Written { outcome: Outcome::Done, cached: false });
+    assert_eq!(script.callers.ended[&put], Ok(()));
+
+    let range = script.open(Method::Range);
+    script.request(range, serializable_read());
+    let [read] = script.received();
+    assert_eq!(read.local_after, Some(LogIndex(20)));
+}
+
+#[test]
+fn lock_waits_for_a_cancelled_call_with_its_lease_in_another_loop() {
+    let mut script = member_that_becomes(healthy);
+    script.node.lock().records_writes = true;
+    let lock = |script: &mut Script, lease| {
+        let call = script.open(Method::Lock);
+        script.request(call, LockRequest { name: "job".into(), lease });
+        call
+    };
+    let cancelled = lock(&mut script, 1);
+    script.received::<1>();
+    script.input(cancelled, Input::Cancelled);
+    script.switch_loop();
+    lock(&mut script, 1);
+    script.received::<0>();
+    lock(&mut script, 2);
+    script.received::<1>();
 }
 
 #[test]

@@ -109,7 +109,7 @@ mod watching;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{LogIndex, NodeId, Revision};
+use kvstore_core::types::{ClusterId, LogIndex, NodeId, Revision};
 use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{
     Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
@@ -653,12 +653,17 @@ impl Dispatcher {
         self.known.leaders().find_map(|node| node.id)
     }
 
-    /// Makes a dispatcher that has not connected yet use only nodes of the cluster that `other`
-    /// uses.
-    pub fn use_cluster_of(&mut self, other: &Dispatcher) {
-        if self.known.cluster.is_none() {
-            self.known.cluster = other.known.cluster.clone();
-        }
+    /// Returns the cluster that the dispatcher uses and the address of one of its nodes, once it has
+    /// reached one.
+    #[must_use]
+    pub fn cluster_and_address(&self) -> Option<(ClusterId, String)> {
+        self.known.cluster.clone()
+    }
+
+    /// Makes a dispatcher that has not connected yet use only nodes of `cluster`, which comes from
+    /// [`cluster_and_address`](Self::cluster_and_address) of another dispatcher.
+    pub fn use_cluster(&mut self, cluster: &(ClusterId, String)) {
+        self.known.cluster.get_or_insert_with(|| cluster.clone());
     }
 
     /// Returns the id and address of every node whose id is known.

@@ -1,7 +1,6 @@
 //! One call on an HTTP/2 stream, in gRPC or in JSON.
 
 use std::mem::take;
-use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
@@ -39,7 +38,7 @@ pub(super) struct Call {
     /// Finds the requests in `inbox`, or `None` for a gRPC call.
     splitter: Option<Box<Splitter>>,
     /// The [slot](crate::server::protocol::Shared::take_json_slot) of a JSON call, once it has one.
-    pub(super) slot: Option<Rc<()>>,
+    pub(super) slot: Option<Arc<()>>,
     /// Whether the service has been given everything that the caller will send.
     pub(super) is_delivered: bool,
     /// While the gateway waits for the rest of a request, the time of its last progress and the

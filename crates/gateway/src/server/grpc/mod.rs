@@ -15,6 +15,7 @@ mod wire;
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
@@ -304,7 +305,7 @@ impl Protocol for GrpcProtocol {
 
     fn exempt(&mut self, call: u64) {
         if let Some(call) = self.calls.get_mut(call) {
-            call.slot = Some(Rc::default());
+            call.slot = Some(Arc::default());
         }
     }
 

@@ -5,6 +5,7 @@ pub(super) mod response;
 mod splitter;
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -47,7 +48,7 @@ struct Exchange {
     timer: Option<CallTimer>,
     /// A clone of [`Shared::json_slots`], once the call counts against the limit. An exempt call
     /// has an unrelated `Rc`.
-    slot: Option<Rc<()>>,
+    slot: Option<Arc<()>>,
     body: Body,
     /// The part of the body that has arrived and has not been decoded.
     content: BytesMut,
@@ -557,7 +558,7 @@ impl Protocol for JsonProtocol {
 
     fn exempt(&mut self, call: u64) {
         if let Some(exchange) = self.call(call) {
-            exchange.slot = Some(Rc::default());
+            exchange.slot = Some(Arc::default());
         }
     }
 

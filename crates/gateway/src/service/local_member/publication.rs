@@ -55,7 +55,7 @@ impl Publication {
 
     pub(in crate::service) fn start_if_due(&mut self, now: Instant, cluster: &mut Cluster) {
         if self.due(cluster) <= now {
-            let change = self.change.get_or_insert_with(|| Change::publish(cluster.member));
+            let change = self.change.get_or_insert_with(|| Change::publish(cluster.member()));
             let request = self
                 .history_request
                 .clone()

@@ -11,6 +11,7 @@
 mod recipe;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,10 +24,16 @@ use super::unary::UnaryCalls;
 use super::watch::Watches;
 use crate::api::{Code, Method, ObserveRequest, Request, Response, Status};
 use crate::call::{CallHead, CallKey, Input, Output, SharedResponse};
+use crate::pool::lock;
 use crate::shares::{Limit, Limits, Permit, Quota};
 
 /// The pause before a step that has failed is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// For each key, the last call in any loop that ended while its write to join was in flight. Other
+/// calls with that key wait for it to leave. If they joined meanwhile and were cancelled too, none
+/// of them could tell that the lock was never granted.
+pub(super) type Leaving = Arc<Mutex<BTreeMap<Bytes, CallKey>>>;
 
 /// A call whose request has arrived. It outlasts its caller until it has left the queue.
 struct Call {
@@ -43,28 +50,26 @@ struct Call {
 /// All calls of the two services. Call [`advance`](Self::advance) after any other method, and after
 /// any output.
 ///
-/// Invariant: every call in `changed` and `leaving` is in `calls`.
+/// Invariant: every call in `changed` is in `calls`. Every call in `leaving` is in the `calls` of
+/// some loop.
 pub(super) struct Locks {
     /// The calls whose request has not arrived yet. The transport limits them.
     opened: BTreeMap<CallKey, CallHead>,
     calls: BTreeMap<CallKey, Call>,
     /// The calls whose last step must be cancelled, or whose next step is due.
     changed: BTreeSet<CallKey>,
-    /// For each key, the last call that ended while its write to join was in flight. Other calls
-    /// with that key wait for it to leave. If they joined meanwhile and were cancelled too, none of
-    /// them could tell that the lock was never granted.
-    leaving: BTreeMap<Bytes, CallKey>,
+    pub(super) leaving: Leaving,
     waiters: Quota,
 }
 
 impl Locks {
-    pub(super) fn new(limits: &Limits) -> Self {
+    pub(super) fn new(limits: &Limits, leaving: Leaving) -> Self {
         let waiters = limits.quota(Limit::Waiters);
         Self {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
             changed: BTreeSet::new(),
-            leaving: BTreeMap::new(),
+            leaving,
             waiters,
         }
     }
@@ -151,15 +156,16 @@ impl Locks {
             self.pass_to_step(key, Input::Cancelled, unary, watches, turn);
             let call = self.calls.get_mut(&key).expect("a changed call exists");
             let Some(requests) = call.recipe.requests() else {
-                if self.leaving.get(&call.recipe.key) == Some(&key) {
-                    self.leaving.remove(&call.recipe.key);
+                let mut leaving = lock(&self.leaving);
+                if leaving.get(&call.recipe.key) == Some(&key) {
+                    leaving.remove(&call.recipe.key);
                 }
                 self.calls.remove(&key);
                 continue;
             };
             // `expire` schedules a blocked call again.
             let is_blocked =
-                call.recipe.is_joining() && self.leaving.contains_key(&call.recipe.key);
+                call.recipe.is_joining() && lock(&self.leaving).contains_key(&call.recipe.key);
             if is_blocked || call.starts_at.take_if(|start| *start <= turn.now).is_none() {
                 continue;
             }
@@ -288,7 +294,7 @@ impl Locks {
         let Some(call) = self.calls.get_mut(&key) else { return };
         call.has_ended = true;
         if call.recipe.abandon(is_sent && call.starts_at.is_none()) {
-            self.leaving.insert(call.recipe.key.clone(), key);
+            lock(&self.leaving).insert(call.recipe.key.clone(), key);
         } else {
             call.starts_at = Some(now);
             self.changed.insert(key);

@@ -20,6 +20,7 @@ use kvstore_core::types::account::Caller;
 use super::events::{bytes_of, to_api};
 use crate::api::Event;
 use crate::call::{CallHead, CallKey, EventFilter, SharedEvents};
+use crate::pool::{Pool, Pools};
 use crate::queue::Queue;
 use crate::shares::{Holdings, Limit, Limits};
 
@@ -63,9 +64,13 @@ struct Fetched {
 /// - A fetch starts only while its caller is below its share of `max_bytes`, so that is exceeded by
 ///   at most one revision.
 /// - A stream is in at most one of `ready`, `fetching` and `blocked`.
-#[derive(Default)]
 pub(super) struct LargeRevisions {
+    /// The limit for all loops.
     max_bytes: usize,
+    /// The bytes of the copies in all loops. Only the watches of one loop can share a copy.
+    copies_pool: Pool,
+    /// The bytes of the incomplete revisions in all loops.
+    partial_pool: Pool,
     /// The copies, by their revision and the start of their range. No list is empty.
     fetched: BTreeMap<(Revision, Bytes), Vec<Fetched>>,
     holdings: Holdings,
@@ -84,8 +89,20 @@ pub(super) struct LargeRevisions {
 }
 
 impl LargeRevisions {
-    pub(super) fn new(max_bytes: usize) -> Self {
-        Self { max_bytes, ..Self::default() }
+    pub(super) fn new(max_bytes: usize, pools: &Pools) -> Self {
+        Self {
+            max_bytes,
+            copies_pool: pools.join("large revisions"),
+            partial_pool: pools.join("incomplete revisions"),
+            fetched: BTreeMap::new(),
+            holdings: Holdings::default(),
+            fetch: None,
+            ready: Queue::default(),
+            fetching: Queue::default(),
+            blocked: Queue::default(),
+            has_changed: false,
+            low_water_bytes: 0,
+        }
     }
 
     /// Returns the driver's watches that are receiving a large revision, other than the fetch, with
@@ -106,7 +123,8 @@ impl LargeRevisions {
             (changes.revision, &changes.events[0].pair.key)
         };
         let total: u64 = partial().map(|(_, bytes)| bytes).sum();
-        let is_over_limit = total > SEARCH_BYTES.max(self.max_bytes as u64 / 2);
+        let max_bytes = (SEARCH_BYTES as usize).max(self.max_bytes / 2);
+        let is_over_limit = total > self.partial_pool.limit(max_bytes) as u64;
         if is_over_limit {
             limits.record_reached(Limit::EventBytes);
         }
@@ -127,6 +145,7 @@ impl LargeRevisions {
             }
         }
         self.low_water_bytes = self.low_water_bytes.min(remaining);
+        self.partial_pool.set(remaining as usize);
         found
     }
 
@@ -174,7 +193,7 @@ impl LargeRevisions {
         (call, head): (CallKey, &CallHead),
         driver: &mut Driver,
     ) -> bool {
-        if self.holdings.allowance(head.caller, self.max_bytes) == 0 {
+        if self.holdings.allowance(head.caller, self.copies_pool.limit(self.max_bytes)) == 0 {
             self.remove(call);
             self.blocked.push_back(call);
             return false;
@@ -215,6 +234,7 @@ impl LargeRevisions {
 
     fn insert(&mut self, fetched: Fetched) {
         self.holdings.add(fetched.caller, fetched.bytes);
+        self.copies_pool.set(self.holdings.total());
         let copies = self.fetched.entry(fetched.scope.start());
         copies.or_insert_with(|| Vec::with_capacity(1)).push(fetched);
         self.has_changed = true;
@@ -244,6 +264,7 @@ impl LargeRevisions {
             }
             !copies.is_empty()
         });
+        self.copies_pool.set(self.holdings.total());
         let has_changed = std::mem::take(&mut self.has_changed);
         while has_changed && let Some(call) = self.blocked.front() {
             self.blocked.remove(call);
@@ -365,7 +386,7 @@ mod tests {
 
     /// Returns large revisions whose limit one fetch of the keys from `b` to `d` has used up.
     fn fetched(events: Result<Vec<Event>, Error>) -> LargeRevisions {
-        let mut large = LargeRevisions::new(100);
+        let mut large = LargeRevisions::new(100, &Pools::new(1));
         let scope = scope(KeyRange::between("b", "d"), false);
         large.insert(Fetched::new(scope, events, 100, Caller::NONE, Proof::Missing));
         large

@@ -47,6 +47,7 @@ use super::cluster::Cluster;
 use super::{CHECK_INTERVAL, ServiceConfig, Turn};
 use crate::api::{Request, Status, WatchResponse};
 use crate::call::{CallKey, Input, Output};
+use crate::pool::Pool;
 use crate::shares::{Limit, Limits, Quota};
 
 /// All watch streams. A turn visits only the streams for which something has happened.
@@ -75,6 +76,8 @@ struct Shared {
     large: LargeRevisions,
     /// The bytes of changes that all streams have left in the driver.
     unread_bytes: u64,
+    /// The same bytes in all loops.
+    unread_pool: Pool,
     /// The driver's watches whose unread changes have used up their credit.
     without_credit: BTreeSet<WatchId>,
     /// The last stream in this turn whose progress request had to wait for the nodes.
@@ -121,8 +124,9 @@ impl Watches {
                 limits: limits.clone(),
                 watches: limits.quota(Limit::Watches),
                 key_bytes: limits.quota(Limit::WatchKeyBytes),
-                large: LargeRevisions::new(limits.get(Limit::EventBytes)),
+                large: LargeRevisions::new(limits.get(Limit::EventBytes), &limits.pools),
                 unread_bytes: 0,
+                unread_pool: limits.pools.join("unread changes"),
                 without_credit: BTreeSet::new(),
                 asking_nodes: None,
                 has_opened: false,
@@ -194,6 +198,7 @@ impl Watches {
             }
         }
         self.unblock_progress(turn);
+        self.shared.unread_pool.set(self.shared.unread_bytes as usize);
         if self.next_notify <= now {
             self.next_notify = now + self.notify_interval;
             let context = &mut self.shared.context(turn);
@@ -243,6 +248,7 @@ impl Watches {
         debug_assert_eq!((self.shared.owners.len(), self.shared.unread_bytes), (0, 0));
     }
 
+    /// Returns the number of watches in all loops.
     pub(super) fn watch_count(&self) -> usize {
         self.shared.watches.used()
     }

@@ -11,6 +11,7 @@ mod grpc;
 mod http1;
 mod json;
 mod locks;
+mod loops;
 mod probes;
 mod process;
 mod shared_events;

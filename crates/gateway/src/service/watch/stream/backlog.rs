@@ -11,7 +11,7 @@ use crate::service::watch::events::Batch;
 /// The most bytes of changes that one stream leaves in the driver, counted like credit.
 const MAX_UNREAD_BYTES: u64 = 4 << 20;
 /// The same limit for all streams together.
-const MAX_TOTAL_UNREAD_BYTES: u64 = 32 << 20;
+const MAX_TOTAL_UNREAD_BYTES: usize = 32 << 20;
 /// Changes of up to this many bytes do not wait for the memory that other callers hold.
 const SMALL_BYTES: u64 = 16 << 10;
 
@@ -138,7 +138,8 @@ impl Stream {
     fn leave_unread(&mut self, id: i64, source: WatchId, context: &mut Context) {
         let status = context.status(source);
         self.set_unread(id, status.unread_bytes, context);
-        let is_total_used = context.shared.unread_bytes > MAX_TOTAL_UNREAD_BYTES;
+        let max_total = context.shared.unread_pool.limit(MAX_TOTAL_UNREAD_BYTES);
+        let is_total_used = context.shared.unread_bytes > max_total as u64;
         if self.backlog.bytes > if is_total_used { SMALL_BYTES } else { MAX_UNREAD_BYTES } {
             self.suspend(id, context);
         } else if !status.has_credit {

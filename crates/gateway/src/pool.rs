@@ -1,0 +1,115 @@
+//! Amounts that the event loops of a gateway hold together.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Locks state that the loops share. A panic in any loop ends the process, so the others may ignore
+/// it until then.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The totals of all pools of one gateway, by name. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct Pools {
+    /// The number of the gateway's event loops. It is at least 1.
+    pub(crate) loops: usize,
+    totals: Arc<Mutex<BTreeMap<String, Arc<AtomicUsize>>>>,
+}
+
+impl Pools {
+    pub(crate) fn new(loops: usize) -> Self {
+        Self { loops, totals: Arc::default() }
+    }
+
+    /// Returns a new, empty part of the pool `name`.
+    pub(crate) fn join(&self, name: &str) -> Pool {
+        let total = Arc::clone(lock(&self.totals).entry(name.to_owned()).or_default());
+        Pool { total, local: 0, loops: self.loops }
+    }
+}
+
+/// One loop's part of an amount that all loops hold together, such as their writes at the nodes.
+///
+/// A loop may use all of a limit that the others leave, because a proxy or Kubernetes puts a whole
+/// load on one connection. It may also always use an equal part. A loop that has to wait therefore
+/// holds something itself, and needs no other loop to wake it. In return, the total can approach
+/// twice the limit until the loops above their equal parts have released the difference.
+///
+/// Invariant: `total` is the sum of `local` over all parts.
+#[derive(Debug)]
+pub(crate) struct Pool {
+    total: Arc<AtomicUsize>,
+    local: usize,
+    loops: usize,
+}
+
+impl Pool {
+    /// Records the amount that this loop holds.
+    pub(crate) fn set(&mut self, local: usize) {
+        if local != self.local {
+            self.total.fetch_add(local.wrapping_sub(self.local), Relaxed);
+            self.local = local;
+        }
+    }
+
+    /// Returns the amount that the other loops hold.
+    pub(crate) fn others(&self) -> usize {
+        self.total.load(Relaxed) - self.local
+    }
+
+    /// Returns how much this loop may hold, if the limit for all loops is `max`.
+    pub(crate) fn limit(&self, max: usize) -> usize {
+        max.saturating_sub(self.others()).max(max.div_ceil(self.loops))
+    }
+}
+
+impl Drop for Pool {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+/// `N` metrics, each of which is a sum over all loops.
+#[derive(Debug)]
+pub(crate) struct Sums<const N: usize>([Pool; N]);
+
+impl<const N: usize> Sums<N> {
+    pub(crate) fn new(pools: &Pools, name: &str) -> Self {
+        Self(std::array::from_fn(|index| pools.join(&format!("{name} {index}"))))
+    }
+
+    /// Shows this loop's `values` to the others.
+    pub(crate) fn publish(&mut self, values: [usize; N]) {
+        for (pool, value) in self.0.iter_mut().zip(values) {
+            pool.set(value);
+        }
+    }
+
+    /// Returns this loop's `values` plus those that the others have last published.
+    pub(crate) fn with(&self, values: [usize; N]) -> [usize; N] {
+        std::array::from_fn(|index| values[index] + self.0[index].others())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn loop_may_use_what_the_others_leave_and_always_an_equal_part() {
+        let pools = Pools::new(4);
+        let [mut first, mut second] = [(); 2].map(|()| pools.join("writes"));
+        assert_eq!(first.limit(100), 100);
+        first.set(60);
+        assert_eq!([first.limit(100), second.limit(100)], [100, 40]);
+        first.set(100);
+        second.set(25);
+        assert_eq!([first.limit(100), second.limit(100)], [75, 25]);
+        assert_eq!(pools.join("reads").limit(100), 100);
+        drop(first);
+        assert_eq!(second.limit(100), 100);
+    }
+}

@@ -1,0 +1,356 @@
+//! One event loop, with its connections and its service.
+//!
+//! One iteration of the loop is a *turn*. It reads once from each connection that has input, passes
+//! the requests to the [`Service`], lets the service exchange messages with the cluster, and then
+//! writes to each connection that has output. Requests and responses that are ready in the same
+//! turn therefore share their system calls.
+
+use std::cell::OnceCell;
+use std::io;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use kvstore_client::nonblocking::Registration;
+use kvstore_core::time::{Clock, Instant};
+use kvstore_net::{self as net, PassedConnection, Readiness, Stream};
+use kvstore_process::Exposition;
+use kvstore_tls::{Credential, generation};
+use mio::{Events, Poll, Registry, Token};
+
+use super::connections::{Connections, TurnOutput};
+use super::listener::Security;
+use super::loops::{Loops, NewConnection};
+use super::protocol::{Event, Shared};
+use super::{LocalNode, Page, pages, tls};
+use crate::call::{CallKey, Input, Output};
+use crate::service::{Service, ServiceConditions};
+
+/// The first of the service's tokens. The tokens below it are connection ids, except for [`WAKER`].
+const SERVICE_TOKENS: Token = Token(1 << 62);
+/// The token with which other threads cause a turn.
+pub(super) const WAKER: Token = Token(SERVICE_TOKENS.0 - 1);
+
+/// What a thread needs to create its [`EventLoop`].
+pub(super) struct Setup {
+    /// The loop's index in `loops`.
+    pub(super) index: usize,
+    pub(super) loops: Arc<Loops>,
+    pub(super) poll: Poll,
+    /// The clock, which has the same origin in all loops.
+    pub(super) clock: Clock,
+    pub(super) shared: Shared,
+    pub(super) node: Option<Arc<dyn LocalNode>>,
+    /// The credential for the nodes.
+    pub(super) credential: Option<Credential>,
+}
+
+impl Setup {
+    /// Returns where the loop's service registers its connections to the nodes.
+    pub(super) fn registration(&self) -> io::Result<Registration> {
+        let registry = self.poll.registry().try_clone()?;
+        let registry = match &self.node {
+            Some(node) => node.network(registry),
+            None => Arc::new(registry),
+        };
+        Ok(Registration { registry, first_token: SERVICE_TOKENS })
+    }
+}
+
+/// The conditions on which every loop must act, although only one may notice that they change.
+#[derive(Clone, Copy, Default, PartialEq)]
+struct Conditions {
+    service: ServiceConditions,
+    tls_generation: u64,
+    is_over_budget: bool,
+}
+
+/// Serves the connections that have been assigned to it.
+pub(super) struct EventLoop {
+    index: usize,
+    pub(super) loops: Arc<Loops>,
+    poll: Poll,
+    pub(super) clock: Clock,
+    events: Events,
+    /// The time at which the next turn is due even without an event.
+    next_turn: Instant,
+    node: Option<Arc<dyn LocalNode>>,
+    credential: Option<Credential>,
+    /// The conditions on which this loop has last acted.
+    conditions: Conditions,
+    pub(super) shared: Rc<Shared>,
+    connections: Connections,
+    /// The `/metrics` page of this turn. Callers need no login for it, so their requests share the
+    /// work.
+    metrics_page: OnceCell<Bytes>,
+    service: Service,
+    /// The time at which a shutdown stops waiting for calls.
+    exit_at: Instant,
+    is_removed: bool,
+}
+
+impl EventLoop {
+    pub(super) fn new(setup: Setup, service: Service) -> Self {
+        let Setup { index, loops, poll, clock, shared, node, credential } = setup;
+        let shared = Rc::new(shared);
+        Self {
+            index,
+            loops,
+            poll,
+            events: Events::with_capacity(1024),
+            next_turn: Instant::ZERO,
+            node,
+            credential,
+            conditions: Conditions { tls_generation: generation(), ..Conditions::default() },
+            connections: Connections::new(clock.now(), Rc::clone(&shared)),
+            clock,
+            shared,
+            metrics_page: OnceCell::new(),
+            service,
+            exit_at: Instant::MAX,
+            is_removed: false,
+        }
+    }
+
+    pub(super) fn registry(&self) -> &Registry {
+        self.poll.registry()
+    }
+
+    /// Returns whether calls can succeed, and the member list has the local member's current name
+    /// and URLs.
+    pub(super) fn is_ready(&self) -> bool {
+        !self.shared.is_starting.get()
+            && self.service.is_ready(self.clock.now())
+            && self.service.is_published()
+    }
+
+    /// Runs turns until the shutdown is complete.
+    pub(super) fn run(mut self) -> io::Result<()> {
+        loop {
+            self.wait(Instant::MAX, |_, _| {})?;
+            let now = self.clock.now();
+            self.turn(now);
+            if self.is_finished(now) {
+                self.close(now);
+                return Ok(());
+            }
+        }
+    }
+
+    /// Waits for events, but only until the next turn is due or until `latest`. Records them for
+    /// the next turn, and also passes them to `observe`.
+    pub(super) fn wait(
+        &mut self,
+        latest: Instant,
+        mut observe: impl FnMut(Token, Readiness),
+    ) -> io::Result<()> {
+        let until = self.next_turn.min(latest);
+        let timeout = (until < Instant::MAX).then(|| until.since(self.clock.now()));
+        match self.poll.poll(&mut self.events, timeout) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {
+                // Input may have arrived while the process was stopped, and must precede timeouts.
+                return self.wait(Instant::ZERO, observe);
+            }
+            result => result?,
+        }
+        for event in &self.events {
+            let (token, readiness) = (event.token(), net::readiness(event));
+            observe(token, readiness);
+            // The service and the connections ignore the tokens that they do not know.
+            if token >= SERVICE_TOKENS {
+                self.service.on_event(token, readiness);
+            } else {
+                self.connections.on_event(token.0 as u64, readiness);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether a shutdown has ended all calls and connections, or has run out of time.
+    pub(super) fn is_finished(&self, now: Instant) -> bool {
+        self.shared.is_stopping.get() && self.connections.is_empty() && self.service.is_idle()
+            || now >= self.exit_at
+    }
+
+    /// Closes the sessions of the service. Call it last.
+    pub(super) fn close(&mut self, now: Instant) {
+        self.service.close(now);
+    }
+
+    /// Runs one turn.
+    pub(super) fn turn(&mut self, now: Instant) {
+        self.shared.metrics.begin_turn(now);
+        self.metrics_page.take();
+        if let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections) {
+            node_connections.is_node_running.update(|was_running| was_running || node.is_running());
+            self.service.set_relaying(node.is_relaying());
+        }
+        self.take_orders(now);
+        let tls_generation = generation();
+        if self.conditions.tls_generation != tls_generation {
+            self.connections.close_untrusted(now);
+        }
+        self.connections.continue_handshakes(now);
+        for id in self.connections.begin_turn(now) {
+            self.connections.read(now, id);
+            self.deliver(now, id);
+            self.pass_to_node(now, id);
+        }
+        let out = &mut TurnOutput { connections: &mut self.connections, now };
+        while let Some((call, input)) = out.connections.next_input() {
+            pass_input(call, input, &mut self.service, out);
+        }
+        let service_due = self.service.turn(now, out);
+        for (connection, caller) in self.service.take_authenticated() {
+            // A connection beyond its user's share stays unprotected, and its next call is
+            // rejected.
+            _ = self.connections.mark_busy(connection, caller);
+        }
+        self.connections.end_turn(now);
+        if self.shared.is_starting.get() && self.service.has_started(now) {
+            self.shared.is_starting.set(false);
+            self.connections.schedule_all();
+        }
+        self.loops.report(self.index, self.connections.occupancy());
+        let conditions = Conditions {
+            service: self.service.conditions(now),
+            tls_generation,
+            is_over_budget: self.connections.is_over_budget(),
+        };
+        if std::mem::replace(&mut self.conditions, conditions) != conditions {
+            self.loops.wake_others(self.index);
+        }
+        self.next_turn = service_due.min(self.connections.next_turn()).min(self.exit_at);
+    }
+
+    /// Adds the connections that have been assigned to this loop, and follows the shutdown.
+    fn take_orders(&mut self, now: Instant) {
+        // No connection is assigned after a shutdown has begun, so this order misses none.
+        let shutdown = self.loops.shutdown();
+        for (connection, exceeds_limit) in self.loops.take_assigned(self.index) {
+            if let Err(error) = self.add(now, connection, exceeds_limit) {
+                log::debug!("cannot register a connection: {error}");
+            }
+        }
+        self.exit_at = shutdown.exit_at;
+        let out = &mut TurnOutput { connections: &mut self.connections, now };
+        if shutdown.is_removed && !std::mem::replace(&mut self.is_removed, true) {
+            self.service.on_member_removed(now, out);
+        }
+        if self.exit_at < Instant::MAX && !self.shared.is_stopping.replace(true) {
+            // GOAWAY goes first, so that a client does not reopen its streams on the same
+            // connection.
+            out.connections.shut_down(now);
+            self.service.shut_down(now, out);
+        }
+    }
+
+    fn add(&mut self, now: Instant, new: NewConnection, exceeds_limit: bool) -> io::Result<()> {
+        let NewConnection { id, socket, security } = new;
+        let mut stream = Stream::connected(socket.register(self.registry(), Token(id as usize))?);
+        if security == Security::Tls {
+            let tls = self.shared.tls.as_ref().expect("an endpoint with TLS has a certificate");
+            stream.secure(tls.accept_offering(&tls::PROTOCOLS))?;
+        }
+        if !exceeds_limit || self.connections.make_space(now) {
+            self.connections.add(now, id, stream, security);
+        }
+        Ok(())
+    }
+
+    /// Handles everything that a connection has received.
+    fn deliver(&mut self, now: Instant, connection: u64) {
+        while let Some(Some(event)) =
+            self.connections.with_protocol(connection, |protocol| protocol.next_event(now))
+        {
+            match event {
+                Event::Call(number, input) => {
+                    let out = &mut TurnOutput { connections: &mut self.connections, now };
+                    pass_input(CallKey { connection, number }, input, &mut self.service, out);
+                }
+                Event::Page(page) => {
+                    let reply = self.render(page, now);
+                    TurnOutput { connections: &mut self.connections, now }
+                        .send_page(connection, reply);
+                }
+            }
+        }
+    }
+
+    /// Gives a connection to the node, if that must serve it.
+    fn pass_to_node(&mut self, now: Instant, id: u64) {
+        let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections)
+        else {
+            return;
+        };
+        let Some(connection) = self.connections.take_for_node(now, id) else { return };
+        let slot = Box::new(node_connections.take_slot(connection.account()));
+        match connection.into_stream().map_socket(|socket| socket.deregister(self.poll.registry()))
+        {
+            Ok(stream) => node.adopt(PassedConnection { stream, slot }),
+            Err(error) => log::debug!("cannot pass connection {id} to the node: {error}"),
+        }
+    }
+
+    /// Returns the response to a request for `page`.
+    pub(super) fn render(&self, page: Page, now: Instant) -> kvstore_http::Response {
+        if let Some(node) = &self.node
+            && let Some(reason) = node.restart_reason()
+            && page.is_probe()
+        {
+            return pages::unhealthy(reason);
+        }
+        if page == Page::Health && self.service.is_corrupt(now) {
+            return pages::unhealthy("ALARM CORRUPT");
+        }
+        // A member that relays has no vote, so a rollout must not go on to the next one.
+        let is_relaying = self.node.as_ref().is_some_and(|node| node.is_relaying());
+        page.render(self.is_ready() && !is_relaying, || {
+            self.metrics_page.get_or_init(|| self.metrics(now).into()).clone()
+        })
+    }
+
+    /// Returns the `/metrics` page.
+    fn metrics(&self, now: Instant) -> String {
+        let expiry =
+            |credential: &Option<Credential>| Some(credential.as_ref()?.first_to_expire()?.expires);
+        let certificates = [
+            ("client", expiry(&self.credential)),
+            ("listener", expiry(&self.shared.tls)),
+            ("ca", self.shared.tls.iter().flat_map(Credential::cas).map(|ca| ca.expires).min()),
+        ];
+        let mut page = Exposition::new("");
+        page.family("gauge", "kv_gateway_build_info", "The version of the gateway.");
+        page.sample_of("version", env!("CARGO_PKG_VERSION"), 1);
+        let help = "When the first certificate of each kind expires, in seconds since 1970.";
+        page.family("gauge", "kv_gateway_certificate_expiry_timestamp_seconds", help);
+        for (kind, expiry) in certificates {
+            page.sample_of(
+                "certificate",
+                kind,
+                expiry.map_or("+Inf".to_owned(), |at| at.to_string()),
+            );
+        }
+        self.connections.write_metrics(&mut page);
+        self.service.write_metrics(now, &mut page);
+        self.shared.metrics.write(&mut page);
+        if let Some(node) = &self.node {
+            node.write_metrics(&mut page);
+        }
+        page.finish()
+    }
+}
+
+/// Passes one input of a call to the service. Only the call of an authenticated caller protects its
+/// connection from being closed for a new one.
+fn pass_input(call: CallKey, mut input: Input, service: &mut Service, out: &mut TurnOutput) {
+    if let Input::Opened(head) = &mut input {
+        head.address = out.connection(call).and_then(|connection| connection.peer);
+        if !service.identify(out.now, call, head) {
+            out.connections.with_protocol(call.connection, |protocol| protocol.exempt(call.number));
+        } else if let Err(status) = out.connections.mark_busy(call.connection, head.caller) {
+            return out.finish(call, Err(status));
+        }
+    }
+    service.on_input(out.now, call, input, out);
+}
