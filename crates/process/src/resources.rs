@@ -2,7 +2,8 @@
 //!
 //! Most measurements come from `/proc`, and are therefore missing on macOS.
 
-use std::fs;
+use std::fs::{self, File};
+use std::io::Read;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -35,7 +36,9 @@ fn status_bytes(field: &str) -> Option<u64> {
 
 /// Returns the first word after `field`, which must start a line of the file at `path`.
 fn read_field(path: &str, field: &str) -> Option<String> {
-    let text = fs::read_to_string(path).ok()?;
+    // A file in `/proc` reports no size, so an empty buffer would grow over many small reads.
+    let mut text = String::with_capacity(4 << 10);
+    File::open(path).ok()?.read_to_string(&mut text).ok()?;
     let rest = text.lines().find_map(|line| line.strip_prefix(field))?;
     rest.split_whitespace().next().map(str::to_owned)
 }

@@ -25,6 +25,9 @@ use crate::pool::lock;
 
 /// The pause between the end of one probe and the start of the next.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
+/// The same pause in a member whose last probe has succeeded. Each probe makes the leader send an
+/// extra round of heartbeats.
+const HEALTHY_PROBE_PAUSE: Duration = Duration::from_millis(500);
 /// The pause between probes until the cluster id is known. It is short because all calls are
 /// waiting.
 const FIRST_PROBE_PAUSE: Duration = Duration::from_millis(50);
@@ -119,6 +122,9 @@ pub(super) struct Cluster {
     /// The addresses of the voters or, until a leader has responded, of all members.
     voters: Vec<String>,
     succession: Succession,
+    /// When a read of the local node timed out, until the next probe shows whether the node only
+    /// lags.
+    timed_out_at: Option<Instant>,
 }
 
 impl Cluster {
@@ -143,6 +149,7 @@ impl Cluster {
             advertised: config.advertise.clone(),
             voters: Vec::new(),
             succession: Succession::default(),
+            timed_out_at: None,
         }
     }
 
@@ -432,12 +439,14 @@ impl Cluster {
     ///
     /// Probes ask for the cluster id until that is known. After that they come in pairs, and need
     /// no permission. A request for the members shows that the leader can be reached. A
-    /// linearizable read of the history's size then shows that it has a majority.
+    /// linearizable read of the history's size then shows that it has a majority. A member needs no
+    /// addresses of other nodes, so it repeats only the read until that fails or the term changes.
     fn on_probed(&mut self, now: Instant, probe: Started, result: &CallResult) {
         let was_identified = self.is_identified();
         // A lag counts as an outage once it makes ordinary calls time out.
         let may_lag = self.local.is_some()
             && self.known().last_success.is_some_and(|at| now.since(at) < DEFAULT_TIMEOUT);
+        let failed_at = self.timed_out_at.take().unwrap_or(now);
         match result {
             Ok(reply) => {
                 self.known().wait_until = now + LEADERLESS_AFTER;
@@ -450,11 +459,12 @@ impl Cluster {
                 self.on_success(now, probe, reply);
                 self.known().is_catching_up &= !matches!(reply.value, ResponseBody::History(..));
             }
-            // The leader has just responded, and a node that lost it would reject the read. So the
-            // node only lags.
-            Err(Error::TimedOut) if may_lag && !probe.is_for_leader => {}
+            // If the leader responds to the next probe, the node only lags.
+            Err(Error::TimedOut) if may_lag && !probe.is_for_leader => {
+                self.timed_out_at = Some(now)
+            }
             Err(error) => {
-                self.on_probe_failed(now, error);
+                self.on_probe_failed(failed_at, error);
                 let (dispatcher, seen) = (&self.driver.dispatcher, self.known().revision);
                 let successor = self.succession.check(now, error, dispatcher, &self.voters, seen);
                 self.known().successor =
@@ -470,7 +480,12 @@ impl Cluster {
                     self.known().on_available(now);
                     self.succession.on_available(&self.driver.dispatcher);
                 }
-                Probe::Due(now + PROBE_PAUSE, RequestBody::Members)
+                let leader_term = self.known().leader_term;
+                if self.local.is_some() && result.as_ref().is_ok_and(|it| it.term == leader_term) {
+                    Probe::Due(now + HEALTHY_PROBE_PAUSE, RequestBody::History)
+                } else {
+                    Probe::Due(now + PROBE_PAUSE, RequestBody::Members)
+                }
             }
             (false, true) => Probe::Due(now, RequestBody::Members),
             (false, false) => {

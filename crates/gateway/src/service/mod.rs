@@ -493,7 +493,7 @@ impl Service {
     }
 
     /// Returns whether a linearizable request has succeeded in the last 3 seconds, and no shutdown
-    /// has begun. The service makes such a request itself several times per second.
+    /// has begun. The first loop makes such a request itself about twice per second.
     pub fn is_ready(&self, now: Instant) -> bool {
         self.cluster.is_ready(now) && !self.is_shutting_down
     }
