@@ -234,6 +234,16 @@ impl Writer {
         self.bytes.clear();
     }
 
+    /// Appends `bytes`. If the writer is empty, it takes over their allocation instead of copying
+    /// them.
+    pub fn put_owned(&mut self, bytes: Vec<u8>) {
+        if self.bytes.is_empty() {
+            self.bytes = bytes;
+        } else {
+            self.put(&bytes);
+        }
+    }
+
     /// Reserves capacity for at least `bytes` more bytes.
     pub fn reserve(&mut self, bytes: usize) {
         self.bytes.reserve(bytes);

@@ -271,7 +271,7 @@ impl Connection {
             }
             written += output.len();
             self.traffic.sent += output.len();
-            self.stream.output().put(&output);
+            self.stream.output().put_owned(output);
             self.stream.flush()?;
         }
         self.reading.1 += (unsent_before + written).saturating_sub(self.stream.unsent());
