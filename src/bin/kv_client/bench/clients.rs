@@ -145,7 +145,9 @@ impl<'a> Clients<'a> {
     pub(super) fn use_one_cluster(&mut self) {
         let (first, others) = self.clients.split_first_mut().expect("there is at least one client");
         for other in others {
-            other.driver.dispatcher.use_cluster_of(&first.driver.dispatcher);
+            if let Some(cluster) = first.driver.dispatcher.cluster_and_address() {
+                other.driver.dispatcher.use_cluster(&cluster);
+            }
         }
     }
 
