@@ -21,8 +21,8 @@ use super::peers::{Guest, NodeKey};
 /// disk write.
 const HUNG_AFTER: Duration = Duration::from_secs(20);
 /// The most pipes that wait for the node. At the limit, the oldest is closed, as its dial has
-/// probably timed out.
-const MAX_WAITING: usize = 8;
+/// probably timed out. A gateway has up to 64 loops, each of which opens two.
+const MAX_WAITING: usize = 128;
 
 /// Controls a node from any thread. All methods work before the node has started, and only
 /// [`NodeHandle::observe`] waits for it.

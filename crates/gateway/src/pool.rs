@@ -5,6 +5,13 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use kvstore_core::time::{Duration, Instant};
+
+use crate::queue::Queue;
+
+/// How often a loop checks whether the others have released something that it waits for.
+const CHECK_INTERVAL: Duration = Duration::from_millis(5);
+
 /// Locks state that the loops share. A panic in any loop ends the process, so the others may ignore
 /// it until then.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -17,11 +24,13 @@ pub(crate) struct Pools {
     /// The number of the gateway's event loops. It is at least 1.
     pub(crate) loops: usize,
     totals: Arc<Mutex<BTreeMap<String, Arc<AtomicUsize>>>>,
+    /// The members of the [`Line`] that have joined it, and the number of all its members.
+    line: Arc<Mutex<(Queue<usize>, usize)>>,
 }
 
 impl Pools {
     pub(crate) fn new(loops: usize) -> Self {
-        Self { loops, totals: Arc::default() }
+        Self { loops, totals: Arc::default(), line: Arc::default() }
     }
 
     /// Returns a new, empty part of the pool `name`.
@@ -29,6 +38,27 @@ impl Pools {
         let total = Arc::clone(lock(&self.totals).entry(name.to_owned()).or_default());
         Pool { total, local: 0, loops: self.loops }
     }
+
+    /// Returns how much one loop may hold, if all may hold `max` and the others hold `others`.
+    pub(crate) fn limit(&self, max: usize, others: usize) -> usize {
+        limit(self.loops, max, others)
+    }
+
+    /// Returns when a loop that waits for the others must check again, or `None` if there are none.
+    pub(crate) fn next_check(&self, now: Instant) -> Option<Instant> {
+        (self.loops > 1).then_some(now + CHECK_INTERVAL)
+    }
+
+    /// Returns a new member of the gateway's one line. It has not joined yet.
+    pub(crate) fn line(&self) -> Line {
+        let mut line = lock(&self.line);
+        line.1 += 1;
+        Line { shared: Arc::clone(&self.line), id: line.1, has_joined: false }
+    }
+}
+
+fn limit(loops: usize, max: usize, others: usize) -> usize {
+    max.saturating_sub(others).max(max.div_ceil(loops))
 }
 
 /// One loop's part of an amount that all loops hold together, such as their writes at the nodes.
@@ -62,13 +92,77 @@ impl Pool {
 
     /// Returns how much this loop may hold, if the limit for all loops is `max`.
     pub(crate) fn limit(&self, max: usize) -> usize {
-        max.saturating_sub(self.others()).max(max.div_ceil(self.loops))
+        limit(self.loops, max, self.others())
     }
 }
 
 impl Drop for Pool {
     fn drop(&mut self) {
         self.set(0);
+    }
+}
+
+/// One loop's part of a number of places that callers share fairly.
+///
+/// Fair sharing keeps an eighth of the places free for newcomers. If other loops could take that
+/// reserve away, a greedy caller's slow calls would block everyone else in its loop. So a loop keeps
+/// the places that it has been granted, for as long as it uses all of them except that reserve.
+#[derive(Debug)]
+pub(crate) struct Places {
+    pool: Pool,
+    max: usize,
+    granted: usize,
+}
+
+impl Places {
+    /// Creates a loop's part of `max` places.
+    pub(crate) fn new(pool: Pool, max: usize) -> Self {
+        Self { pool, max, granted: 0 }
+    }
+
+    /// Returns the number of places that this loop may use.
+    pub(crate) fn limit(&self) -> usize {
+        self.pool.limit(self.max).max(self.granted)
+    }
+
+    /// Records the number of places that this loop uses.
+    pub(crate) fn set(&mut self, used: usize) {
+        self.granted = self.limit().min(used + self.max / 8);
+        self.pool.set(used);
+    }
+}
+
+/// One loop's place in a line, in which the loops take turns at work that only one may do at a time.
+pub(crate) struct Line {
+    shared: Arc<Mutex<(Queue<usize>, usize)>>,
+    id: usize,
+    has_joined: bool,
+}
+
+impl Line {
+    /// Joins the end of the line unless this loop is in it. Returns whether this loop is first.
+    pub(crate) fn join(&mut self) -> bool {
+        self.has_joined = true;
+        let (queue, _) = &mut *lock(&self.shared);
+        queue.push_back(self.id);
+        queue.front() == Some(self.id)
+    }
+
+    /// Returns whether another loop is ahead of this one, or would be if this one joined.
+    pub(crate) fn is_behind(&self) -> bool {
+        lock(&self.shared).0.front().is_some_and(|first| first != self.id)
+    }
+
+    pub(crate) fn leave(&mut self) {
+        if std::mem::take(&mut self.has_joined) {
+            lock(&self.shared).0.remove(self.id);
+        }
+    }
+}
+
+impl Drop for Line {
+    fn drop(&mut self) {
+        self.leave();
     }
 }
 

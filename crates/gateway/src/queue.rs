@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 /// so a caller can cancel all of them in any order.
 ///
 /// Invariant: each map is the inverse of the other.
+#[derive(Debug)]
 pub(crate) struct Queue<Id> {
     by_place: BTreeMap<u64, Id>,
     places: BTreeMap<Id, u64>,

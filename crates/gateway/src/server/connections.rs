@@ -22,7 +22,7 @@ use super::protocol::{Protocol, Shared, Victims};
 use super::{routes, tls};
 use crate::api::{Method, Response, Status};
 use crate::call::{CallKey, Input, Output, SharedResponse};
-use crate::pool::{Pool, Sums};
+use crate::pool::{Pool, Sums, lock};
 use crate::shares::{Limit, Permit, Quota};
 
 /// The most bytes that one connection reads in a turn.
@@ -65,6 +65,8 @@ impl Entry {
 /// Invariants: `held_bytes` is the sum of the entries' shares. A connection with anything to do is
 /// in `scheduled`, so a turn costs nothing for the others.
 pub(super) struct Connections {
+    /// The index of the loop.
+    index: usize,
     shared: Rc<Shared>,
     entries: BTreeMap<u64, Box<Entry>>,
     quota: Quota,
@@ -96,6 +98,8 @@ pub(super) struct Connections {
     all_waiting_since: Option<Instant>,
     /// The calls that wait for `held_bytes` to fall below the budget.
     starved: BTreeSet<CallKey>,
+    /// When to check whether other loops have freed memory for those calls.
+    recheck_at: Option<Instant>,
     /// The calls of closed connections, which have not been reported to the service yet.
     cancelled: VecDeque<CallKey>,
     evicted: usize,
@@ -105,9 +109,11 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    pub(super) fn new(now: Instant, shared: Rc<Shared>) -> Self {
+    pub(super) fn new(now: Instant, index: usize, shared: Rc<Shared>) -> Self {
         let pools = &shared.limits.pools;
         Self {
+            index,
+            recheck_at: None,
             quota: shared.limits.quota(Limit::Connections),
             held_pool: pools.join("held bytes"),
             unauthenticated_pool: pools.join("unauthenticated connections"),
@@ -133,28 +139,10 @@ impl Connections {
         }
     }
 
-    /// Closes the connection that has been idle longest, because a new one exceeds the limit.
-    /// Returns `false` if none is idle, so that the new one must be closed.
-    pub(super) fn make_space(&mut self, now: Instant) -> bool {
-        self.evicted += 1;
-        let limit = self.quota.max;
-        let line = format!(
-            "at the limit connections={limit} or the limit on open files: closing an idle or a new \
-             one"
-        );
-        self.log.warn(now, line);
-        let oldest = self.idle.first().copied();
-        oldest.and_then(|(_, id)| self.remove(now, id)).is_some()
-    }
-
-    /// Adds a connection.
-    pub(super) fn add(
-        &mut self,
-        now: Instant,
-        id: u64,
-        stream: Stream<TcpSocket>,
-        security: Security,
-    ) {
+    /// Closes a connection if a new one needs its place: the oldest of too many unauthenticated
+    /// ones, or else the one that has been idle longest if the new one `exceeds_limit`. Returns
+    /// `false` if none is idle, so that the new one must be closed.
+    pub(super) fn make_space(&mut self, now: Instant, exceeds_limit: bool) -> bool {
         let max_unauthenticated = max_unauthenticated(self.budget_bytes, self.quota.max);
         self.unauthenticated_pool.set(self.unauthenticated.len());
         if self.unauthenticated.len() >= self.unauthenticated_pool.limit(max_unauthenticated)
@@ -166,7 +154,30 @@ impl Connections {
                 "it is the oldest of too many connections that have not completed a TLS handshake",
             );
             self.evict(now, oldest);
+            return true;
         }
+        if !exceeds_limit {
+            return true;
+        }
+        self.evicted += 1;
+        let limit = self.quota.max;
+        let line = format!(
+            "at the limit connections={limit} or the limit on open files: closing an idle or a new \
+             one"
+        );
+        self.log.warn(now, line);
+        let oldest = self.idle.first().copied();
+        oldest.and_then(|(_, id)| self.remove(now, id)).is_some()
+    }
+
+    /// Adds a connection that was accepted at `now`.
+    pub(super) fn add(
+        &mut self,
+        now: Instant,
+        id: u64,
+        stream: Stream<TcpSocket>,
+        security: Security,
+    ) {
         // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to
         // read nothing.
         if let Err(error) = stream.socket().limit_unsent() {
@@ -189,10 +200,11 @@ impl Connections {
             large_progress: None,
             permit: None,
             has_been_busy: false,
-            idle_since: None,
+            idle_since: Some(now),
             timer: None,
         };
         self.entries.insert(id, Box::new(entry));
+        self.idle.insert((now, id));
         self.schedule(id);
     }
 
@@ -234,7 +246,7 @@ impl Connections {
         Occupancy {
             open: self.entries.len(),
             idle: self.idle.len(),
-            idle_since: self.idle.first().map(|(since, _)| *since),
+            longest_idle: self.idle.first().copied(),
             handshakes: self.handshakes.len(),
         }
     }
@@ -387,24 +399,65 @@ impl Connections {
             self.update(now, id);
         }
         if self.is_over_budget() {
-            let due = self.next_eviction(now);
-            if now >= *self.eviction_at.get_or_insert(due) || self.is_far_over_budget() {
+            if self.eviction_at.is_none() {
+                self.schedule_eviction(now);
+            }
+            if self.eviction_at <= Some(now) || self.is_far_over_budget() {
                 self.evict_largest(now);
             }
         } else {
-            self.eviction_at = None;
+            self.cancel_eviction();
             self.all_waiting_since = None;
             self.spared.clear();
         }
+        self.recheck_at =
+            self.shared.limits.pools.next_check(now).filter(|_| !self.starved.is_empty());
         self.publish_held_bytes();
         self.unauthenticated_pool.set(self.unauthenticated.len());
         self.sums.publish(self.metrics());
     }
 
-    /// Returns when to end calls if the loop stays above its budget from `now` on. A loop that holds
-    /// less than the others waits longer, because their calls should end first.
-    fn next_eviction(&self, now: Instant) -> Instant {
-        now + OVER_BUDGET_GRACE * if self.held_bytes >= self.held_pool.others() { 1 } else { 2 }
+    /// Gives the callers [`OVER_BUDGET_GRACE`] to read, and shows the other loops which clients do
+    /// not.
+    fn schedule_eviction(&mut self, now: Instant) {
+        self.eviction_at = Some(now + OVER_BUDGET_GRACE);
+        let mut clients = BTreeMap::new();
+        for entry in self.entries.values().filter(|entry| !entry.connection.is_reading(now)) {
+            *clients.entry(entry.connection.caller.client).or_default() += entry.held_bytes;
+        }
+        lock(&self.shared.stalled_bytes).insert(self.index, clients);
+    }
+
+    fn cancel_eviction(&mut self) {
+        if self.eviction_at.take().is_some() {
+            lock(&self.shared.stalled_bytes).remove(&self.index);
+        }
+    }
+
+    /// Returns the bytes that each client holds in the other loops that are above their budgets, on
+    /// connections that are not reading.
+    fn stalled_elsewhere(&self) -> BTreeMap<Account, usize> {
+        let loops = lock(&self.shared.stalled_bytes);
+        let others = loops.iter().filter(|(index, _)| **index != self.index);
+        let mut totals = BTreeMap::new();
+        for (client, bytes) in others.flat_map(|(_, clients)| clients) {
+            *totals.entry(*client).or_default() += bytes;
+        }
+        totals
+    }
+
+    /// Returns all connections in the order in which they lose calls. Each is ranked by what its
+    /// client holds, in this loop and `elsewhere`, once all its larger connections are closed.
+    fn rank(&self, mut elsewhere: BTreeMap<Account, usize>) -> BinaryHeap<(usize, u64)> {
+        let mut holders: Vec<_> =
+            self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
+        holders.sort_unstable();
+        for (bytes, id) in &mut holders {
+            let total = elsewhere.entry(self.entries[id].connection.caller.client).or_default();
+            *total += *bytes;
+            *bytes = *total;
+        }
+        holders.into()
     }
 
     /// Brings the table's records of a connection up to date.
@@ -468,21 +521,19 @@ impl Connections {
     ///
     /// A call that is reading will free its memory. So a connection that is reading loses only its
     /// stalled calls, unless the table is far over its budget, or all clients have waited for
-    /// [`READING_TIME`]. Fast readers free their memory well before that.
+    /// [`READING_TIME`]. Fast readers free their memory well before that. A client that holds less
+    /// than one in another loop is left alone too, because that loop will end the other's calls.
     fn evict_largest(&mut self, now: Instant) {
-        let mut holders: Vec<_> =
-            self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
-        holders.sort_unstable();
-        // Rank each connection by what its client holds once all of that client's larger
-        // connections are closed.
-        let mut totals = BTreeMap::new();
-        for (bytes, id) in &mut holders {
-            let total = totals.entry(self.entries[id].connection.caller.client).or_insert(0);
-            *total += *bytes;
-            *bytes = *total;
-        }
-        let mut holders = BinaryHeap::from(holders);
-        let goal = self.budget(75);
+        let elsewhere = self.stalled_elsewhere();
+        let is_urgent = self.is_far_over_budget();
+        let rival = elsewhere.values().copied().max().filter(|_| !is_urgent).unwrap_or(0);
+        let goal = if is_urgent {
+            self.budget(75)
+        } else {
+            // Readers in other loops will free their memory too.
+            self.shared.limits.pools.limit(self.budget_bytes / 4 * 3, elsewhere.values().sum())
+        };
+        let mut holders = self.rank(elsewhere);
         let bytes_before = self.held_bytes;
         let calls_before = self.shared.evicted_calls.get();
         let connections_before = self.evicted;
@@ -500,7 +551,7 @@ impl Connections {
                 });
                 reading_bytes += self.entries[&id].held_bytes;
                 readers.push(id);
-            } else if self.free_memory(now, id, excess) {
+            } else if rank >= rival && self.free_memory(now, id, excess) {
                 holders
                     .push((rank.saturating_sub(held_before.saturating_sub(self.held_bytes)), id));
             }
@@ -518,7 +569,11 @@ impl Connections {
                 && self.free_memory(now, id, self.held_bytes - max_bytes + 1)
             {}
         }
-        self.eviction_at = self.is_over_budget().then(|| self.next_eviction(now));
+        if self.is_over_budget() {
+            self.schedule_eviction(now);
+        } else {
+            self.cancel_eviction();
+        }
         let calls = self.shared.evicted_calls.get() - calls_before;
         let connections = self.evicted - connections_before;
         if calls + connections == 0 {
@@ -638,7 +693,13 @@ impl Connections {
         {
             return Instant::ZERO;
         }
-        self.timers.next_wake().into_iter().chain(self.eviction_at).min().unwrap_or(Instant::MAX)
+        self.timers
+            .next_wake()
+            .into_iter()
+            .chain(self.eviction_at)
+            .chain(self.recheck_at)
+            .min()
+            .unwrap_or(Instant::MAX)
     }
 
     pub(super) fn is_empty(&self) -> bool {

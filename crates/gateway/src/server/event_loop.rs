@@ -102,7 +102,7 @@ impl EventLoop {
             node,
             credential,
             conditions: Conditions { tls_generation: generation(), ..Conditions::default() },
-            connections: Connections::new(clock.now(), Rc::clone(&shared)),
+            connections: Connections::new(clock.now(), index, Rc::clone(&shared)),
             clock,
             shared,
             metrics_page: OnceCell::new(),
@@ -227,10 +227,16 @@ impl EventLoop {
     fn take_orders(&mut self, now: Instant) {
         // No connection is assigned after a shutdown has begun, so this order misses none.
         let shutdown = self.loops.shutdown();
-        for (connection, exceeds_limit) in self.loops.take_assigned(self.index) {
+        let assigned = self.loops.take_assigned(self.index);
+        let has_new = !assigned.is_empty();
+        for (connection, exceeds_limit) in assigned {
             if let Err(error) = self.add(now, connection, exceeds_limit) {
                 log::debug!("cannot register a connection: {error}");
             }
+        }
+        // The next connection must not be assigned to close one that these have already closed.
+        if has_new {
+            self.loops.report(self.index, self.connections.occupancy());
         }
         self.exit_at = shutdown.exit_at;
         let out = &mut TurnOutput { connections: &mut self.connections, now };
@@ -246,14 +252,14 @@ impl EventLoop {
     }
 
     fn add(&mut self, now: Instant, new: NewConnection, exceeds_limit: bool) -> io::Result<()> {
-        let NewConnection { id, socket, security } = new;
+        let NewConnection { id, socket, security, accepted_at } = new;
         let mut stream = Stream::connected(socket.register(self.registry(), Token(id as usize))?);
         if security == Security::Tls {
             let tls = self.shared.tls.as_ref().expect("an endpoint with TLS has a certificate");
             stream.secure(tls.accept_offering(&tls::PROTOCOLS))?;
         }
-        if !exceeds_limit || self.connections.make_space(now) {
-            self.connections.add(now, id, stream, security);
+        if self.connections.make_space(now, exceeds_limit) {
+            self.connections.add(accepted_at, id, stream, security);
         }
         Ok(())
     }

@@ -19,6 +19,7 @@ pub(super) struct NewConnection {
     pub(super) id: u64,
     pub(super) socket: TcpSocket,
     pub(super) security: Security,
+    pub(super) accepted_at: Instant,
 }
 
 /// What a loop reports about its connections.
@@ -27,8 +28,8 @@ pub(super) struct Occupancy {
     pub(super) open: usize,
     /// The connections that may be closed for a new one.
     pub(super) idle: usize,
-    /// The time since which the first of them has been idle.
-    pub(super) idle_since: Option<Instant>,
+    /// The one of them that has been idle longest: since when, and its id.
+    pub(super) longest_idle: Option<(Instant, u64)>,
     /// The connections that wait for a step of their TLS handshake.
     pub(super) handshakes: usize,
 }
@@ -92,9 +93,9 @@ impl Loops {
         let is_full = loads.iter().map(Load::connections).sum::<usize>() >= max_connections;
         let priority = |index: &usize| {
             let load = &loads[*index];
-            let may_evict = is_full && load.occupancy.idle > load.unreported;
-            let idle_since = load.occupancy.idle_since.filter(|_| may_evict);
-            (idle_since.unwrap_or(Instant::MAX), !load.is_accepting(), load.connections())
+            let may_evict = is_full && load.occupancy.idle > load.unreported && load.is_accepting();
+            let victim = load.occupancy.longest_idle.filter(|_| may_evict);
+            (victim.unwrap_or((Instant::MAX, 0)), !load.is_accepting(), load.connections())
         };
         // Loops with equally few connections take turns.
         let first = connection.id as usize;

@@ -232,16 +232,21 @@ impl Server {
     /// event.
     fn accept(&mut self, now: Instant) -> Instant {
         let EventLoop { loops, shared, .. } = &self.first;
+        // Asking for each listener would let a flood on the first keep out the others.
+        let may_accept = self.listeners.iter().any(|it| it.due <= now) && loops.may_accept();
         let mut due = Instant::MAX;
         for listener in &mut self.listeners {
             let Endpoint { kind, security, .. } = listener.endpoint;
-            if kind == ListenerKind::Main && listener.due <= now && !loops.may_accept() {
+            if kind == ListenerKind::Main && listener.due <= now && !may_accept {
                 continue;
             }
             listener.accept(now, &mut self.ids, |id, socket| {
                 if kind == ListenerKind::Main {
                     let socket = socket.deregister(self.first.registry())?;
-                    loops.assign(NewConnection { id, socket, security }, shared.max_connections());
+                    loops.assign(
+                        NewConnection { id, socket, security, accepted_at: now },
+                        shared.max_connections(),
+                    );
                     return Ok(());
                 }
                 let mut stream = Stream::connected(socket);

@@ -2,12 +2,15 @@
 //! so tests and the fuzzer can run it on plain bytes.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
 
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
-use kvstore_core::types::account::{Caller, Certified};
+use kvstore_core::types::account::{Account, Caller, Certified};
 use kvstore_tls::Credential;
 
 use super::grpc::GrpcProtocol;
@@ -24,7 +27,7 @@ use crate::shares::{Limit, Limits, Permit};
 pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The state that the connections of one loop share. Each further loop has a clone, which shares
-/// the JSON slots, the node's connections, the metrics of calls and the limits.
+/// the JSON slots, the node's connections, the metrics of calls, the limits and `stalled_bytes`.
 #[derive(Clone, Debug, Default)]
 pub struct Shared {
     /// The listener's certificate, or `None` if it serves plain text.
@@ -36,9 +39,8 @@ pub struct Shared {
     pub max_streams: Option<u32>,
     /// The limit on the request of a unary call.
     pub request_limit: RequestLimit,
-    /// Each JSON call that counts against `max_streams` holds a clone, so the reference count gives
-    /// their number.
-    pub json_slots: Arc<()>,
+    /// The number of JSON calls that count against `max_streams`.
+    pub json_slots: Arc<AtomicU32>,
     /// Whether the node in this process cannot serve yet. HTTP/2 connections then get no `SETTINGS`
     /// frame, without which a gRPC client keeps using its other endpoints, or waits. Closing them
     /// would make it back off for a second.
@@ -54,6 +56,9 @@ pub struct Shared {
     pub limits: Limits,
     /// The number of calls that were reset to free the memory that they held.
     pub evicted_calls: Cell<usize>,
+    /// For each loop that is above its memory budget, the bytes that each client holds on
+    /// connections that are not reading.
+    pub stalled_bytes: Arc<Mutex<BTreeMap<usize, BTreeMap<Account, usize>>>>,
 }
 
 impl Shared {
@@ -70,14 +75,27 @@ impl Shared {
 
     /// Returns what a JSON call of `method` must hold until it ends, or `None` if it must wait
     /// because of `max_streams`.
-    pub(super) fn take_json_slot(&self, method: Method) -> Option<Arc<()>> {
+    pub(super) fn take_json_slot(&self, method: Method) -> Option<JsonSlot> {
         // Public methods are exempt, so that a caller without credentials cannot occupy the slots.
         if method.is_public() {
-            return Some(Arc::default());
+            return Some(JsonSlot::default());
         }
-        let is_free =
-            self.max_streams.is_none_or(|max| Arc::strong_count(&self.json_slots) <= max as usize);
-        is_free.then(|| Arc::clone(&self.json_slots))
+        let max = self.max_streams.unwrap_or(u32::MAX);
+        let take = |used: u32| (used < max).then(|| used + 1);
+        self.json_slots.try_update(Relaxed, Relaxed, take).ok()?;
+        Some(JsonSlot(Some(Arc::clone(&self.json_slots))))
+    }
+}
+
+/// Counts a JSON call until it is dropped. The default belongs to a call that is exempt.
+#[derive(Default)]
+pub(super) struct JsonSlot(Option<Arc<AtomicU32>>);
+
+impl Drop for JsonSlot {
+    fn drop(&mut self) {
+        if let Some(used) = &self.0 {
+            used.fetch_sub(1, Relaxed);
+        }
     }
 }
 

@@ -24,16 +24,29 @@ const MAX_QUESTIONS: usize = 64;
 /// The age from which the next use of a proof asks the nodes again.
 const REFRESH_AFTER: Duration = Duration::from_secs(10);
 
-/// What the nodes have said about the callers' tokens and certificates.
+/// What the nodes have said about the callers' tokens and certificates. All loops share it.
 #[derive(Default)]
-pub(super) struct Callers {
-    /// The most proofs that are remembered. At the limit, all are forgotten.
-    max_known: usize,
+pub(super) struct Verdicts {
     /// Whether authentication was on at the last response.
     is_enabled: bool,
     /// For each accepted proof, the time of that verdict and the user's account. There is no
     /// account if authentication was off.
     known: BTreeMap<Proof, (Instant, Option<Account>)>,
+}
+
+impl Verdicts {
+    fn set_enabled(&mut self, is_enabled: bool) {
+        if std::mem::replace(&mut self.is_enabled, is_enabled) != is_enabled {
+            self.known.clear();
+        }
+    }
+}
+
+/// The questions of one loop about its callers.
+#[derive(Default)]
+pub(super) struct Callers {
+    /// The most proofs that are remembered. At the limit, all are forgotten.
+    max_known: usize,
     /// The running request about each proof, and the connections that have presented it, by their
     /// ids.
     questions: BTreeMap<Proof, (RequestId, BTreeMap<u64, Caller>)>,
@@ -65,10 +78,13 @@ impl Callers {
             head.caller = head.caller.with_client(Account::of_machine(address));
         }
         let proof = head.proof();
-        if head.is_public() || proof == Proof::Missing && !self.is_enabled {
-            return !self.is_enabled && !head.method.is_probe();
+        let (is_enabled, known) = {
+            let Verdicts { is_enabled, known } = &cluster.known().verdicts;
+            (*is_enabled, known.get(&proof).copied())
+        };
+        if head.is_public() || proof == Proof::Missing && !is_enabled {
+            return !is_enabled && !head.method.is_probe();
         }
-        let known = self.known.get(&proof).copied();
         if known.is_none_or(|(since, _)| now.since(since) >= REFRESH_AFTER) {
             self.ask(now, &proof, cluster);
             if let Some((_, connections)) = self.questions.get_mut(&proof) {
@@ -78,7 +94,7 @@ impl Callers {
         if let Some((_, Some(user))) = known {
             head.caller = head.caller.with_client(user);
         }
-        known.is_some() || !self.is_enabled
+        known.is_some() || !is_enabled
     }
 
     fn ask(&mut self, now: Instant, proof: &Proof, cluster: &mut Cluster) {
@@ -97,9 +113,15 @@ impl Callers {
     }
 
     /// Takes note of the result of any request, and returns whether that was one of the questions.
-    pub(super) fn on_finished(&mut self, now: Instant, id: RequestId, result: &CallResult) -> bool {
+    pub(super) fn on_finished(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        result: &CallResult,
+        cluster: &Cluster,
+    ) -> bool {
         if matches!(result, Err(Error::Store(StoreError::Auth(error))) if error.needs_login()) {
-            self.set_enabled(true);
+            cluster.known().verdicts.set_enabled(true);
         }
         let found = self.questions.extract_if(.., |_, (asked, _)| *asked == id).next();
         let Some((proof, (_, connections))) = found else { return false };
@@ -109,11 +131,11 @@ impl Callers {
             }
             Err(error) if error.is_transient() => return true,
             _ => {
-                self.known.remove(&proof);
+                cluster.known().verdicts.known.remove(&proof);
                 return true;
             }
         };
-        self.remember(now, proof, user);
+        self.remember(now, proof, user, cluster);
         for (connection, caller) in connections {
             self.accepted.push((connection, user.map_or(caller, |user| caller.with_client(user))));
         }
@@ -122,21 +144,16 @@ impl Callers {
 
     /// Takes note of a successful login, so that even the first call with its token uses its user's
     /// share. That call may be a stream, which keeps its share until it ends.
-    pub(super) fn on_login(&mut self, now: Instant, name: &str, token: &str) {
-        self.remember(now, Proof::Token(Secret::new(token)), Some(Account::of_user(name)));
+    pub(super) fn on_login(&self, now: Instant, name: &str, token: &str, cluster: &Cluster) {
+        self.remember(now, Proof::Token(Secret::new(token)), Some(Account::of_user(name)), cluster);
     }
 
-    fn remember(&mut self, now: Instant, proof: Proof, user: Option<Account>) {
-        self.set_enabled(user.is_some());
-        if self.known.len() == self.max_known {
-            self.known.clear();
+    fn remember(&self, now: Instant, proof: Proof, user: Option<Account>, cluster: &Cluster) {
+        let verdicts = &mut cluster.known().verdicts;
+        verdicts.set_enabled(user.is_some());
+        if verdicts.known.len() == self.max_known {
+            verdicts.known.clear();
         }
-        self.known.insert(proof, (now, user));
-    }
-
-    fn set_enabled(&mut self, is_enabled: bool) {
-        if std::mem::replace(&mut self.is_enabled, is_enabled) != is_enabled {
-            self.known.clear();
-        }
+        verdicts.known.insert(proof, (now, user));
     }
 }

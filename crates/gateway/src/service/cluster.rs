@@ -523,7 +523,8 @@ impl Cluster {
                 // A warning outlasts its cause, so it must not replace the error.
                 log::warn!("the cluster is unavailable: {error}{}", self.diagnosis());
             }
-            self.known().failing_since = Some(now);
+            let mut known = self.known();
+            known.failing_since = known.last_success.max(Some(now));
         }
     }
 }

@@ -10,6 +10,7 @@ use kvstore_core::types::{ClusterId, LogIndex};
 use kvstore_protocol::client::{QuotaStatus, Warning};
 use kvstore_protocol::hello::MemberAddress;
 
+use super::callers::Verdicts;
 use super::cluster::short_id;
 use super::succession::Successor;
 
@@ -24,8 +25,8 @@ pub(super) type SharedKnowledge = Arc<Mutex<Knowledge>>;
 /// What the responses in all loops and the probes of the first loop have shown about one cluster.
 ///
 /// Invariants: `id` is set once, and `term` and `revision` never fall. Patroni abandons an endpoint
-/// that reports a lower term under the same cluster id. A loop records a response here before it
-/// passes that to a caller.
+/// that reports a lower term under the same cluster id. A loop records the result of a unary call
+/// or a renewal here before it passes that to a caller.
 pub(super) struct Knowledge {
     /// The cluster id in etcd's form.
     pub(super) id: Option<u64>,
@@ -65,6 +66,7 @@ pub(super) struct Knowledge {
     /// When callers stop waiting for such a node: [`LEADERLESS_AFTER`] after the last successful
     /// probe. They therefore keep waiting while it reaches the leader.
     pub(super) wait_until: Instant,
+    pub(super) verdicts: Verdicts,
     /// The cluster that all loops must use instead of this one, and what is known about it.
     pub(super) successor: Option<(Successor, SharedKnowledge)>,
 }
@@ -91,6 +93,7 @@ impl Knowledge {
             failing_since: None,
             is_catching_up: is_member,
             wait_until: Instant::MAX,
+            verdicts: Verdicts::default(),
             successor: None,
         }))
     }

@@ -6,7 +6,7 @@ use std::ops::Bound::{Excluded, Unbounded};
 use kvstore_core::types::account::{Account, Caller};
 
 use crate::call::CallKey;
-use crate::pool::{Pool, Pools};
+use crate::pool::{Places, Pool, Pools};
 use crate::shares::Holdings;
 
 /// No call starts while the results that a lane is waiting for are expected to exceed this many
@@ -24,7 +24,7 @@ const MAX_REQUEST_BYTES: usize = 4 << 20;
 ///
 /// Invariant: `queued` has no empty entry at either level.
 pub(super) struct Lane {
-    max_started: usize,
+    places: Places,
     max_per_connection: usize,
     /// The queued calls, by client and then by connection.
     queued: Rotation<Rotation<BTreeSet<CallKey>>>,
@@ -34,9 +34,9 @@ pub(super) struct Lane {
     result_bytes: usize,
     /// Whether a result has arrived since the last [`take_progress`](Self::take_progress).
     has_progress: bool,
-    /// The places, the request bytes and the expected bytes of this class in all loops. The limits
-    /// protect the nodes, so they apply to those totals.
-    pools: [Pool; 3],
+    /// The request bytes and the expected bytes of this class in all loops. The limits protect the
+    /// nodes, so they apply to those totals.
+    pools: [Pool; 2],
 }
 
 /// Accounts that take turns.
@@ -64,14 +64,14 @@ impl Lane {
         max_per_connection: usize,
     ) -> Self {
         Self {
-            max_started,
+            places: Places::new(pools.join(&format!("{name} places")), max_started),
             max_per_connection,
             queued: Rotation::default(),
             started: Holdings::default(),
             request_bytes: 0,
             result_bytes: 0,
             has_progress: false,
-            pools: ["places", "requests", "results"].map(|it| pools.join(&format!("{name} {it}"))),
+            pools: ["requests", "results"].map(|it| pools.join(&format!("{name} {it}"))),
         }
     }
 
@@ -91,7 +91,7 @@ impl Lane {
         if self.queued.members.is_empty() || self.is_full_at(self.started()) {
             return None;
         }
-        let places = self.places().min(self.started().saturating_add(free));
+        let places = self.places.limit().min(self.started().saturating_add(free));
         // Only clients and connections with started calls are skipped, so the search is short.
         self.queued.iter().find_map(|(&client, connections)| {
             let (_, calls) = connections
@@ -108,24 +108,20 @@ impl Lane {
     pub(super) fn has_spare_place(&self, caller: Caller) -> bool {
         self.queued.members.is_empty()
             && !self.is_full_at(self.started() + 1)
-            && self.is_below_share(caller, self.places())
-    }
-
-    /// Returns the number of places that this loop may use.
-    fn places(&self) -> usize {
-        self.pools[0].limit(self.max_started)
+            && self.is_below_share(caller, self.places.limit())
     }
 
     fn is_full_at(&self, started: usize) -> bool {
-        let [_, requests, results] = &self.pools;
-        started >= self.places()
+        let [requests, results] = &self.pools;
+        started >= self.places.limit()
             || self.request_bytes >= requests.limit(MAX_REQUEST_BYTES)
             || started * self.result_bytes >= results.limit(MAX_EXPECTED_BYTES)
     }
 
     /// Shows the other loops what this one has at the nodes.
     fn publish(&mut self) {
-        let amounts = [self.started(), self.request_bytes, self.started() * self.result_bytes];
+        self.places.set(self.started());
+        let amounts = [self.request_bytes, self.started() * self.result_bytes];
         for (pool, amount) in self.pools.iter_mut().zip(amounts) {
             pool.set(amount);
         }
@@ -239,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn loop_whose_places_another_has_taken_still_starts_calls() {
+    fn client_that_fills_every_loop_leaves_a_place_in_each() {
         let pools = Pools::new(4);
         let mut lanes = [(); 2].map(|()| Lane::new(&pools, "test", 32, 32));
         let started = lanes.each_mut().map(|lane| {
@@ -247,6 +243,11 @@ mod tests {
             start_all(lane).len()
         });
         assert_eq!(started, [30, 7]);
+        // The first loop now has more than the other leaves, but keeps its reserve.
+        for lane in &mut lanes {
+            queue(lane, 2, 100..101, 1);
+            assert_eq!(start_all(lane), [100]);
+        }
     }
 
     #[test]

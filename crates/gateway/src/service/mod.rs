@@ -317,6 +317,7 @@ impl Service {
             self.limit_log.check(now, &self.config.limits);
         }
         let due = self.advance(now, out);
+        self.unary.publish();
         self.keep_alives.publish();
         self.sums.publish(self.metrics());
         due
@@ -382,13 +383,13 @@ impl Service {
     fn dispatch_results(&mut self, now: Instant, out: &mut dyn Output) {
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         while let Some((id, result)) = turn.cluster.next_finished() {
-            if self.callers.on_finished(now, id, &result) {
+            if self.callers.on_finished(now, id, &result, turn.cluster) {
                 continue;
             }
             if result.is_ok()
                 && let Some((name, token)) = self.unary.login(id)
             {
-                self.callers.on_login(now, name, token);
+                self.callers.on_login(now, name, token, turn.cluster);
             }
             if self.unary.has_started(id) {
                 self.locks.intercept(turn, |turn| self.unary.on_finished(id, result, turn));

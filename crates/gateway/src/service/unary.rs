@@ -3,7 +3,7 @@
 //!
 //! # Fairness
 //!
-//! A node sees the gateway as one client. It serves cheap requests first, but it cannot tell the
+//! A node sees each loop as one client. It serves cheap requests first, but it cannot tell the
 //! callers apart, and takes only a limited number of requests. So each [`Class`] of calls has its
 //! own [`Lane`], in which callers take turns, and which starts fewer calls while their results are
 //! large. Calls that have [scans](cost::scans) get few places, so that they cannot keep the others
@@ -55,6 +55,7 @@ use super::lane::Lane;
 use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout_status};
 use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input};
+use crate::pool::Places;
 use crate::server::limits::STALL_TIMEOUT;
 use crate::shares::{FixedLimit, Limit, Limits, MAX_STARTED, Permit, Quota};
 
@@ -221,8 +222,8 @@ pub(super) struct UnaryCalls {
     opened: BTreeMap<CallKey, (CallHead, Instant)>,
     calls: BTreeMap<CallKey, Box<Call>>,
     lanes: [Lane; Class::ALL.len()],
-    /// The number of places that all lanes for writes share.
-    write_places: usize,
+    /// The places that all lanes for writes share.
+    write_places: Places,
     started: BTreeMap<RequestId, CallKey>,
     abandoned: Vec<Abandoned>,
     call_quota: Quota,
@@ -238,7 +239,7 @@ impl UnaryCalls {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
             lanes: Class::ALL.map(|class| class.new_lane(limits)),
-            write_places: limits.started_writes,
+            write_places: Places::new(limits.pools.join("writes"), limits.started_writes),
             started: BTreeMap::new(),
             abandoned: Vec::new(),
             call_quota: limits.quota(Limit::Calls),
@@ -358,14 +359,22 @@ impl UnaryCalls {
     }
 
     fn next_to_start(&self) -> Option<CallKey> {
-        let lanes = || Class::ALL.into_iter().zip(&self.lanes);
-        let writes = lanes().filter(|(class, _)| class.is_write());
-        let free = self.write_places.saturating_sub(writes.map(|(_, lane)| lane.started()).sum());
-        lanes().find_map(|(class, lane)| {
+        let free = self.write_places.limit().saturating_sub(self.started_writes());
+        Class::ALL.into_iter().zip(&self.lanes).find_map(|(class, lane)| {
             // The classes of writes share their places by the same rule as callers do.
             let share = Account(1).allowance(lane.started() as u64, free as u64) as usize;
             lane.next(if class.is_write() { share } else { usize::MAX })
         })
+    }
+
+    fn started_writes(&self) -> usize {
+        let writes = Class::ALL.into_iter().filter(|class| class.is_write());
+        writes.map(|class| self.lanes[class as usize].started()).sum()
+    }
+
+    /// Shows the other loops how many writes this one has at the nodes. Call it in every turn.
+    pub(super) fn publish(&mut self) {
+        self.write_places.set(self.started_writes());
     }
 
     /// Starts the requests of queued calls, as far as the limits allow.
@@ -406,6 +415,7 @@ impl UnaryCalls {
                 Ok(started) => {
                     call.started_at = now;
                     self.put(key, call, Stage::Started(started));
+                    self.publish();
                 }
                 Err(error) => {
                     out.finish(key, Err(call.handler.failure(convert::unsent_status(&error))))
@@ -498,7 +508,7 @@ impl UnaryCalls {
     }
 
     /// Counts the pages that `call` holds towards its caller's share. A write that has been applied
-    /// cannot be repeated, so the reads that hold the most fail before it does.
+    /// cannot be repeated, so the reads of this loop that hold the most fail before it does.
     fn reserve_result(&mut self, call: &mut Call, turn: &mut Turn) -> Result<(), Status> {
         while let Err(status) =
             self.result_quota.resize(&mut call.result_permit, call.handler.assembled_bytes())

@@ -16,6 +16,7 @@ use crate::server::json::{self, Splitter, response};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::metrics::CallTimer;
 use crate::server::pieces::Pieces;
+use crate::server::protocol::JsonSlot;
 use crate::server::routes;
 use crate::shares::Permit;
 
@@ -38,7 +39,7 @@ pub(super) struct Call {
     /// Finds the requests in `inbox`, or `None` for a gRPC call.
     splitter: Option<Box<Splitter>>,
     /// The [slot](crate::server::protocol::Shared::take_json_slot) of a JSON call, once it has one.
-    pub(super) slot: Option<Arc<()>>,
+    pub(super) slot: Option<JsonSlot>,
     /// Whether the service has been given everything that the caller will send.
     pub(super) is_delivered: bool,
     /// While the gateway waits for the rest of a request, the time of its last progress and the

@@ -15,7 +15,6 @@ mod wire;
 use std::cell::RefCell;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
@@ -32,7 +31,7 @@ use self::pipe::{Buffers, CountedBuffer, Pipe};
 use self::reply::Reply;
 use super::json::{self, Target};
 use super::limits::MAX_HEAD_BYTES;
-use super::protocol::{Event, Protocol, Shared, Victims};
+use super::protocol::{Event, JsonSlot, Protocol, Shared, Victims};
 use super::{node_connections, routes};
 use crate::api::{Method, Response, Status};
 use crate::call::SharedResponse;
@@ -305,7 +304,7 @@ impl Protocol for GrpcProtocol {
 
     fn exempt(&mut self, call: u64) {
         if let Some(call) = self.calls.get_mut(call) {
-            call.slot = Some(Arc::default());
+            call.slot = Some(JsonSlot::default());
         }
     }
 

@@ -5,7 +5,6 @@ pub(super) mod response;
 mod splitter;
 
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
@@ -22,7 +21,7 @@ use super::limits::{
 use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
 use super::pieces::Pieces;
-use super::protocol::{Event, Protocol, Shared};
+use super::protocol::{Event, JsonSlot, Protocol, Shared};
 use super::{node_connections, routes};
 use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallHead, Encoding, Input, SharedResponse};
@@ -46,9 +45,8 @@ struct Exchange {
     target: Target,
     /// `None` unless the target is a call.
     timer: Option<CallTimer>,
-    /// A clone of [`Shared::json_slots`], once the call counts against the limit. An exempt call
-    /// has an unrelated `Rc`.
-    slot: Option<Arc<()>>,
+    /// The slot of the call, once it has one or is exempt.
+    slot: Option<JsonSlot>,
     body: Body,
     /// The part of the body that has arrived and has not been decoded.
     content: BytesMut,
@@ -558,7 +556,7 @@ impl Protocol for JsonProtocol {
 
     fn exempt(&mut self, call: u64) {
         if let Some(exchange) = self.call(call) {
-            exchange.slot = Some(Arc::default());
+            exchange.slot = Some(JsonSlot::default());
         }
     }
 

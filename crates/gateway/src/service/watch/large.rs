@@ -20,7 +20,7 @@ use kvstore_core::types::account::Caller;
 use super::events::{bytes_of, to_api};
 use crate::api::Event;
 use crate::call::{CallHead, CallKey, EventFilter, SharedEvents};
-use crate::pool::{Pool, Pools};
+use crate::pool::{Line, Pool, Pools};
 use crate::queue::Queue;
 use crate::shares::{Holdings, Limit, Limits};
 
@@ -61,14 +61,18 @@ struct Fetched {
 ///
 /// Invariants:
 /// - `holdings` has the bytes of `fetched`, by caller.
-/// - A fetch starts only while its caller is below its share of `max_bytes`, so that is exceeded by
-///   at most one revision.
+/// - A fetch starts only while its caller is below its share of `max_bytes`, and only one loop
+///   fetches at a time, so that limit is exceeded by at most one revision.
 /// - A stream is in at most one of `ready`, `fetching` and `blocked`.
 pub(super) struct LargeRevisions {
     /// The limit for all loops.
     max_bytes: usize,
     /// The bytes of the copies in all loops. Only the watches of one loop can share a copy.
     copies_pool: Pool,
+    /// The most bytes of the other loops' copies that have been seen since the last check.
+    others_bytes: usize,
+    /// The loops that have a fetch or need one.
+    line: Line,
     /// The bytes of the incomplete revisions in all loops.
     partial_pool: Pool,
     /// The copies, by their revision and the start of their range. No list is empty.
@@ -81,7 +85,7 @@ pub(super) struct LargeRevisions {
     fetching: Queue<CallKey>,
     /// The streams that need a fetch, but whose callers have no share of the memory left.
     blocked: Queue<CallKey>,
-    /// Whether a copy has been added or dropped since the streams in `blocked` last had a turn.
+    /// Whether a copy has been added or dropped in any loop since the streams in `blocked` last had a turn.
     has_changed: bool,
     /// The fewest bytes of incomplete revisions that all watches have held since the last search
     /// for duplicates.
@@ -93,6 +97,8 @@ impl LargeRevisions {
         Self {
             max_bytes,
             copies_pool: pools.join("large revisions"),
+            others_bytes: 0,
+            line: pools.line(),
             partial_pool: pools.join("incomplete revisions"),
             fetched: BTreeMap::new(),
             holdings: Holdings::default(),
@@ -156,7 +162,8 @@ impl LargeRevisions {
     /// Returns the stream whose turn it is. The streams in `fetching` have turns only until one of
     /// them starts a fetch. Visiting all of them after each fetch would take quadratic time.
     pub(super) fn next_ready(&self) -> Option<CallKey> {
-        self.fetching.front().filter(|_| self.fetch.is_none()).or(self.ready.front())
+        let may_fetch = || self.fetch.is_none() && !self.line.is_behind();
+        self.fetching.front().filter(|_| may_fetch()).or(self.ready.front())
     }
 
     /// Returns the events of `revision` that `filter` selects, the reason why they cannot be
@@ -193,14 +200,18 @@ impl LargeRevisions {
         (call, head): (CallKey, &CallHead),
         driver: &mut Driver,
     ) -> bool {
-        if self.holdings.allowance(head.caller, self.copies_pool.limit(self.max_bytes)) == 0 {
+        // A loop that leaves the line has counted its copy by then.
+        let may_fetch = self.fetch.is_none() && self.line.join();
+        let others_bytes = self.copies_pool.others();
+        if self.holdings.allowance(head.caller, self.max_bytes.saturating_sub(others_bytes)) == 0 {
+            self.others_bytes = self.others_bytes.max(others_bytes);
             self.remove(call);
             self.blocked.push_back(call);
             return false;
         }
         self.ready.remove(call);
         self.fetching.push_back(call);
-        if self.fetch.is_some() {
+        if !may_fetch {
             return true;
         }
         let options =
@@ -230,6 +241,18 @@ impl LargeRevisions {
         driver.dispatcher.cancel_watch(source);
         let bytes = bytes + size_of::<Fetched>() + scope.keys.payload_bytes();
         self.insert(Fetched::new(scope, events, bytes, caller, proof));
+        self.line.leave();
+    }
+
+    /// Keeps this loop in the line exactly while it has a fetch or needs one. Call it in every turn.
+    /// Returns whether a stream may be waiting for another loop's fetch.
+    pub(super) fn update_line(&mut self) -> bool {
+        if self.fetch.is_none() && self.fetching.is_empty() {
+            self.line.leave();
+            return false;
+        }
+        self.line.join();
+        self.fetch.is_none()
     }
 
     fn insert(&mut self, fetched: Fetched) {
@@ -265,6 +288,8 @@ impl LargeRevisions {
             !copies.is_empty()
         });
         self.copies_pool.set(self.holdings.total());
+        let others_bytes = self.copies_pool.others();
+        self.has_changed |= std::mem::replace(&mut self.others_bytes, others_bytes) != others_bytes;
         let has_changed = std::mem::take(&mut self.has_changed);
         while has_changed && let Some(call) = self.blocked.front() {
             self.blocked.remove(call);
@@ -274,7 +299,7 @@ impl LargeRevisions {
 
     /// Returns whether [`drop_unused`](Self::drop_unused) has nothing to check.
     pub(super) fn is_empty(&self) -> bool {
-        self.fetched.is_empty()
+        self.fetched.is_empty() && self.blocked.is_empty()
     }
 
     /// Removes a stream from whichever of the three queues it is in.

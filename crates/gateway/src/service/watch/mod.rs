@@ -206,8 +206,11 @@ impl Watches {
                 stream.notify_idle_watches(context);
             }
         }
+        let awaits_line = self.shared.large.update_line();
         if self.shared.has_opened || self.shared.large.next_ready().is_some() {
             now
+        } else if awaits_line && let Some(at) = self.shared.limits.pools.next_check(now) {
+            at
         } else if self.requiring_leader.is_empty()
             && self.shared.awaiting_progress.is_empty()
             && self.shared.large.is_empty()

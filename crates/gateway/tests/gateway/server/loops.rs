@@ -1,9 +1,13 @@
 //! Tests what must hold across the event loops of one gateway. Connections that are open at the same
 //! time go to different loops.
 
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpStream};
+
 use anyhow::Result;
 use kv_gateway::api::{PutRequest, Status, WatchRequest};
 use rustix::process::{Signal, kill_process};
+use socket2::{Domain, Socket, Type};
 use testkit::grpc_client::{GrpcClient, Stream};
 use testkit::setup;
 
@@ -62,6 +66,37 @@ fn connection_that_has_been_idle_longest_is_closed_in_whichever_loop_it_is() -> 
         connections.push(http);
     }
     connections.iter_mut().try_for_each(|http| http.request("GET /version", "").map(drop))
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "only Linux has more than one loopback address")]
+fn client_that_holds_the_most_memory_loses_its_calls_although_another_loop_is_full_too()
+-> Result<()> {
+    let (cluster, _) = setup::running(1)?;
+    let options = ["--loops", "4", "--limit", "buffer-bytes=4000000"];
+    let gateway = Gateway::start_with(&cluster, &options)?;
+    let mut http = Http::connect(&gateway)?;
+    // Each of these sends all of a request except its last byte, from its own address.
+    let stall = |address: [u8; 4], bytes: usize| -> Result<TcpStream> {
+        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+        socket.bind(&SocketAddr::from((address, 0)).into())?;
+        socket.connect(&SocketAddr::from(([127, 0, 0, 1], gateway.port())).into())?;
+        let mut socket = TcpStream::from(socket);
+        let body = format!(r#"{{"key":"YQ==","value":"{}""#, "A".repeat(bytes));
+        let length = body.len() + 1;
+        let head =
+            format!("POST /v3/kv/put HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}");
+        write!(socket, "{head}\r\n\r\n{body}")?;
+        Ok(socket)
+    };
+    let mut innocent = stall([127, 0, 0, 2], 1_150_000)?;
+    let _greedy = [stall([127, 0, 0, 3], 1_700_000)?, stall([127, 0, 0, 3], 1_700_000)?];
+    http.await_metric("kv_gateway_evicted_connections_total", |count| count > 0)?;
+    innocent.write_all(b"}")?;
+    let mut status = [0; 12];
+    innocent.read_exact(&mut status)?;
+    assert_eq!(&status, b"HTTP/1.1 200");
+    Ok(())
 }
 
 #[test]

@@ -102,6 +102,11 @@ impl Stream {
     fn start_create(&mut self, id: Option<i64>, selection: Selection, context: &mut Context) {
         let permits = match self.take_permits(id, &selection, context) {
             Ok(permits) => permits,
+            // Another loop has taken the last permit since `may_create_ahead`. The rejection must
+            // not overtake the responses to the earlier requests.
+            Err(_) if !self.requests.creating.is_empty() => {
+                return self.requests.queued.push_front(Command::Create(id, selection));
+            }
             Err(reason) => return self.reject(reason, context),
         };
         let id = id.unwrap_or_else(|| self.take_free_id());
