@@ -6,7 +6,6 @@
 
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use kvstore_client::KeyRange;
@@ -173,7 +172,7 @@ impl From<SharedResponse> for Response {
 #[derive(Clone, Debug)]
 pub struct SharedEvents {
     /// The shared list.
-    pub all: Rc<Vec<Event>>,
+    pub all: Arc<Vec<Event>>,
     /// The indexes in `all` that are left.
     pub indexes: Range<usize>,
     /// The events at those indexes that the watch receives.

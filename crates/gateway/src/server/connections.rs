@@ -75,6 +75,8 @@ pub(super) struct Connections {
     /// The `held_bytes` of all loops, each rounded down to a multiple of [`READ_BYTES`]. Small calls
     /// therefore seldom write to memory that the loops share.
     held_pool: Pool,
+    /// The `entries` of all loops.
+    open_pool: Pool,
     /// The `unauthenticated` connections of all loops.
     unauthenticated_pool: Pool,
     sums: Sums<6>,
@@ -116,6 +118,7 @@ impl Connections {
             recheck_at: None,
             quota: shared.limits.quota(Limit::Connections),
             held_pool: pools.join("held bytes"),
+            open_pool: pools.join("open connections"),
             unauthenticated_pool: pools.join("unauthenticated connections"),
             sums: Sums::new(pools, "connections"),
             budget_bytes: shared.budget_bytes(),
@@ -140,11 +143,10 @@ impl Connections {
     }
 
     /// Closes a connection if a new one needs its place: the oldest of too many unauthenticated
-    /// ones, or else the one that has been idle longest if the new one `exceeds_limit`. Returns
+    /// ones, or else the one that has been idle longest if all loops are at the limit. Returns
     /// `false` if none is idle, so that the new one must be closed.
-    pub(super) fn make_space(&mut self, now: Instant, exceeds_limit: bool) -> bool {
+    pub(super) fn make_space(&mut self, now: Instant) -> bool {
         let max_unauthenticated = max_unauthenticated(self.budget_bytes, self.quota.max);
-        self.unauthenticated_pool.set(self.unauthenticated.len());
         if self.unauthenticated.len() >= self.unauthenticated_pool.limit(max_unauthenticated)
             && let Some(&oldest) = self.unauthenticated.first()
         {
@@ -156,7 +158,7 @@ impl Connections {
             self.evict(now, oldest);
             return true;
         }
-        if !exceeds_limit {
+        if self.entries.len() + self.open_pool.others() < self.shared.max_connections() {
             return true;
         }
         self.evicted += 1;
@@ -205,7 +207,13 @@ impl Connections {
         };
         self.entries.insert(id, Box::new(entry));
         self.idle.insert((now, id));
+        self.publish_counts();
         self.schedule(id);
+    }
+
+    fn publish_counts(&mut self) {
+        self.open_pool.set(self.entries.len());
+        self.unauthenticated_pool.set(self.unauthenticated.len());
     }
 
     pub(super) fn on_event(&mut self, id: u64, readiness: Readiness) {
@@ -413,7 +421,7 @@ impl Connections {
         self.recheck_at =
             self.shared.limits.pools.next_check(now).filter(|_| !self.starved.is_empty());
         self.publish_held_bytes();
-        self.unauthenticated_pool.set(self.unauthenticated.len());
+        self.publish_counts();
         self.sums.publish(self.metrics());
     }
 
@@ -669,6 +677,7 @@ impl Connections {
         if let Some((_, timer)) = entry.timer {
             self.timers.cancel(timer);
         }
+        self.publish_counts();
         Some(entry.connection)
     }
 

@@ -229,8 +229,8 @@ impl EventLoop {
         let shutdown = self.loops.shutdown();
         let assigned = self.loops.take_assigned(self.index);
         let has_new = !assigned.is_empty();
-        for (connection, exceeds_limit) in assigned {
-            if let Err(error) = self.add(now, connection, exceeds_limit) {
+        for connection in assigned {
+            if let Err(error) = self.add(now, connection) {
                 log::debug!("cannot register a connection: {error}");
             }
         }
@@ -251,14 +251,14 @@ impl EventLoop {
         }
     }
 
-    fn add(&mut self, now: Instant, new: NewConnection, exceeds_limit: bool) -> io::Result<()> {
+    fn add(&mut self, now: Instant, new: NewConnection) -> io::Result<()> {
         let NewConnection { id, socket, security, accepted_at } = new;
         let mut stream = Stream::connected(socket.register(self.registry(), Token(id as usize))?);
         if security == Security::Tls {
             let tls = self.shared.tls.as_ref().expect("an endpoint with TLS has a certificate");
             stream.secure(tls.accept_offering(&tls::PROTOCOLS))?;
         }
-        if self.connections.make_space(now, exceeds_limit) {
+        if self.connections.make_space(now) {
             self.connections.add(accepted_at, id, stream, security);
         }
         Ok(())

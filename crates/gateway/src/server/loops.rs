@@ -48,7 +48,7 @@ pub(super) struct Shutdown {
 struct Load {
     occupancy: Occupancy,
     /// The connections that the loop has not taken yet.
-    assigned: Vec<(NewConnection, bool)>,
+    assigned: Vec<NewConnection>,
     /// The connections that have been assigned to the loop, and that `occupancy` does not include.
     unreported: usize,
 }
@@ -102,14 +102,13 @@ impl Loops {
         let rotation = (0..loads.len()).map(|offset| (first + offset) % loads.len());
         let index = rotation.min_by_key(priority).expect("there is a loop");
         loads[index].unreported += 1;
-        loads[index].assigned.push((connection, is_full));
+        loads[index].assigned.push(connection);
         drop(loads);
         self.wakers[index]();
     }
 
-    /// Takes the connections that have been assigned to the loop `index`, each with whether it
-    /// exceeds the limit on connections.
-    pub(super) fn take_assigned(&self, index: usize) -> Vec<(NewConnection, bool)> {
+    /// Takes the connections that have been assigned to the loop `index`.
+    pub(super) fn take_assigned(&self, index: usize) -> Vec<NewConnection> {
         std::mem::take(&mut lock(&self.loads)[index].assigned)
     }
 

@@ -13,6 +13,7 @@ use kvstore_protocol::hello::MemberAddress;
 use super::callers::Verdicts;
 use super::cluster::short_id;
 use super::succession::Successor;
+use super::watch::Copies;
 
 /// How long a probe waits for its response.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,6 +68,8 @@ pub(super) struct Knowledge {
     /// probe. They therefore keep waiting while it reaches the leader.
     pub(super) wait_until: Instant,
     pub(super) verdicts: Verdicts,
+    /// The large revisions of this cluster that have been read for watches.
+    pub(super) copies: Arc<Mutex<Copies>>,
     /// The cluster that all loops must use instead of this one, and what is known about it.
     pub(super) successor: Option<(Successor, SharedKnowledge)>,
 }
@@ -94,6 +97,7 @@ impl Knowledge {
             is_catching_up: is_member,
             wait_until: Instant::MAX,
             verdicts: Verdicts::default(),
+            copies: Arc::default(),
             successor: None,
         }))
     }

@@ -227,14 +227,15 @@ impl Service {
         let mut rng = StdRng::seed_from_u64(seed);
         let drivers = connect(&config, &registration, 0, None, &mut rng)?;
         let member = config.member.clone().filter(|_| is_first);
+        let cluster = Cluster::new(drivers, &config, knowledge, is_first);
         Ok(Self {
-            cluster: Cluster::new(drivers, &config, knowledge, is_first),
             is_first,
             is_published,
             sums: Sums::new(&config.limits.pools, "service"),
             unary: UnaryCalls::new(&config),
             keep_alives: KeepAlives::new(&config.limits),
-            watches: Watches::new(now, &config),
+            watches: Watches::new(now, &config, &cluster),
+            cluster,
             locks: Locks::new(&config.limits, leaving),
             snapshots: Snapshots::new(&config.limits),
             limit_log: LimitLog::new(),
@@ -435,7 +436,7 @@ impl Service {
         );
         let drivers = drivers.expect("the first drivers accepted these endpoints");
         self.cluster = Cluster::new(drivers, &self.config, knowledge, self.is_first);
-        self.watches = Watches::new(now, &self.config);
+        self.watches = Watches::new(now, &self.config, &self.cluster);
         self.callers = Callers::new(&self.config.limits);
     }
 

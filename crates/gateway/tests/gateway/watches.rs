@@ -37,6 +37,14 @@ impl Store {
         Ok(Self { gateway: Gateway::start(&cluster)?, client: cluster.client()?, cluster })
     }
 
+    /// Starts one node, and a gateway in which all streams share their connection to it. Only then
+    /// does one stream's progress request suspend a stalled watch of another.
+    fn start_with_one_loop() -> Result<Self> {
+        let cluster = setup::bootstrapped(1)?;
+        let gateway = Gateway::start_with(&cluster, &["--loops", "1"])?;
+        Ok(Self { gateway, client: cluster.client()?, cluster })
+    }
+
     fn stream(&self) -> Result<WatchStream> {
         self.stream_with(&[])
     }
@@ -635,7 +643,7 @@ fn stalled_reader_takes_limited_memory_and_gets_all_events_before_the_progress()
 
 #[test]
 fn stalled_watch_waits_for_credit_on_its_node_until_another_stream_needs_progress() -> Result<()> {
-    let store = Store::start(1)?;
+    let store = Store::start_with_one_loop()?;
     let mut stalled = store.stream()?;
     let mut reading = store.stream()?;
     stalled.create(key("k"))?;
@@ -673,7 +681,7 @@ fn large_revision_follows_the_unread_changes_of_a_stalled_watch() -> Result<()> 
 /// etcd issue 17529.
 #[test]
 fn stalled_watch_that_misses_a_compaction_is_cancelled_without_a_gap() -> Result<()> {
-    let store = Store::start(1)?;
+    let store = Store::start_with_one_loop()?;
     let mut stream = store.stream()?;
     stream.create(key("k"))?;
     let mut reading = store.stream()?;
@@ -695,6 +703,7 @@ fn stalled_watch_that_misses_a_compaction_is_cancelled_without_a_gap() -> Result
             response if response.canceled => break response,
             response => received.extend(revisions(&response.events)),
         }
+        assert_ne!(received, puts, "the watch has missed nothing");
     };
     assert_eq!(received, puts[..received.len()]);
     assert_eq!(cancellation.compact_revision, puts[159]);

@@ -9,7 +9,7 @@
 //! So callers with different permissions can share a copy.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use kvstore_core::types::account::Caller;
 use super::events::{bytes_of, to_api};
 use crate::api::Event;
 use crate::call::{CallHead, CallKey, EventFilter, SharedEvents};
-use crate::pool::{Line, Pool, Pools};
+use crate::pool::{Line, Pool, Pools, lock};
 use crate::queue::Queue;
 use crate::shares::{Holdings, Limit, Limits};
 
@@ -45,7 +45,7 @@ struct Scope {
 /// The result of a fetch.
 struct Fetched {
     scope: Scope,
-    events: Result<Rc<Vec<Event>>, Error>,
+    events: Result<Arc<Vec<Event>>, Error>,
     /// The indexes of the events, sorted by key.
     by_key: Vec<usize>,
     bytes: usize,
@@ -57,27 +57,32 @@ struct Fetched {
     unused_since: Option<Instant>,
 }
 
-/// The large revisions, and the streams that wait for one.
+/// The copies of large revisions, which the watches in all loops share.
+///
+/// Invariant: `holdings` has the bytes of `fetched`, by caller.
+#[derive(Default)]
+pub(in crate::service) struct Copies {
+    /// The copies, by their revision and the start of their range. No list is empty.
+    fetched: BTreeMap<(Revision, Bytes), Vec<Fetched>>,
+    holdings: Holdings,
+    /// How often a copy has been added or dropped.
+    changes: u64,
+}
+
+/// The streams of one loop that wait for a large revision.
 ///
 /// Invariants:
-/// - `holdings` has the bytes of `fetched`, by caller.
 /// - A fetch starts only while its caller is below its share of `max_bytes`, and only one loop
 ///   fetches at a time, so that limit is exceeded by at most one revision.
 /// - A stream is in at most one of `ready`, `fetching` and `blocked`.
 pub(super) struct LargeRevisions {
     /// The limit for all loops.
     max_bytes: usize,
-    /// The bytes of the copies in all loops. Only the watches of one loop can share a copy.
-    copies_pool: Pool,
-    /// The most bytes of the other loops' copies that have been seen since the last check.
-    others_bytes: usize,
+    copies: Arc<Mutex<Copies>>,
     /// The loops that have a fetch or need one.
     line: Line,
     /// The bytes of the incomplete revisions in all loops.
     partial_pool: Pool,
-    /// The copies, by their revision and the start of their range. No list is empty.
-    fetched: BTreeMap<(Revision, Bytes), Vec<Fetched>>,
-    holdings: Holdings,
     fetch: Option<(WatchId, Scope, Caller, Proof)>,
     /// The streams that may be able to take their revision.
     pub(super) ready: Queue<CallKey>,
@@ -85,28 +90,25 @@ pub(super) struct LargeRevisions {
     fetching: Queue<CallKey>,
     /// The streams that need a fetch, but whose callers have no share of the memory left.
     blocked: Queue<CallKey>,
-    /// Whether a copy has been added or dropped in any loop since the streams in `blocked` last had a turn.
-    has_changed: bool,
+    /// The changes of the copies when the streams in `blocked` last had a turn.
+    seen_changes: u64,
     /// The fewest bytes of incomplete revisions that all watches have held since the last search
     /// for duplicates.
     low_water_bytes: u64,
 }
 
 impl LargeRevisions {
-    pub(super) fn new(max_bytes: usize, pools: &Pools) -> Self {
+    pub(super) fn new(max_bytes: usize, pools: &Pools, copies: Arc<Mutex<Copies>>) -> Self {
         Self {
             max_bytes,
-            copies_pool: pools.join("large revisions"),
-            others_bytes: 0,
+            copies,
             line: pools.line(),
             partial_pool: pools.join("incomplete revisions"),
-            fetched: BTreeMap::new(),
-            holdings: Holdings::default(),
             fetch: None,
             ready: Queue::default(),
             fetching: Queue::default(),
             blocked: Queue::default(),
-            has_changed: false,
+            seen_changes: 0,
             low_water_bytes: 0,
         }
     }
@@ -177,7 +179,8 @@ impl LargeRevisions {
         let scope = Scope::new(revision, filter);
         // There can be a copy for each of a million ranges, so only those that start closest to the
         // watch's range are examined. Missing a wider copy only costs another fetch.
-        let (_, closest) = self.fetched.range_mut(..=scope.start()).next_back()?;
+        let mut copies = lock(&self.copies);
+        let (_, closest) = copies.fetched.range_mut(..=scope.start()).next_back()?;
         // A wider fetch may have failed only because it was too large, and another user's only
         // because it was denied.
         let fetched = closest.iter_mut().find(|fetched| {
@@ -202,9 +205,7 @@ impl LargeRevisions {
     ) -> bool {
         // A loop that leaves the line has counted its copy by then.
         let may_fetch = self.fetch.is_none() && self.line.join();
-        let others_bytes = self.copies_pool.others();
-        if self.holdings.allowance(head.caller, self.max_bytes.saturating_sub(others_bytes)) == 0 {
-            self.others_bytes = self.others_bytes.max(others_bytes);
+        if lock(&self.copies).holdings.allowance(head.caller, self.max_bytes) == 0 {
             self.remove(call);
             self.blocked.push_back(call);
             return false;
@@ -242,6 +243,12 @@ impl LargeRevisions {
         let bytes = bytes + size_of::<Fetched>() + scope.keys.payload_bytes();
         self.insert(Fetched::new(scope, events, bytes, caller, proof));
         self.line.leave();
+        // The stream that has caused the fetch must not wait for the next loop's fetch, during which
+        // its copy could be dropped.
+        if let Some(call) = self.fetching.front() {
+            self.fetching.remove(call);
+            self.ready.push_back(call);
+        }
     }
 
     /// Keeps this loop in the line exactly while it has a fetch or needs one. Call it in every turn.
@@ -256,11 +263,11 @@ impl LargeRevisions {
     }
 
     fn insert(&mut self, fetched: Fetched) {
-        self.holdings.add(fetched.caller, fetched.bytes);
-        self.copies_pool.set(self.holdings.total());
-        let copies = self.fetched.entry(fetched.scope.start());
-        copies.or_insert_with(|| Vec::with_capacity(1)).push(fetched);
-        self.has_changed = true;
+        let copies = &mut *lock(&self.copies);
+        copies.holdings.add(fetched.caller, fetched.bytes);
+        let list = copies.fetched.entry(fetched.scope.start());
+        list.or_insert_with(|| Vec::with_capacity(1)).push(fetched);
+        copies.changes += 1;
     }
 
     pub(super) fn cancel_fetch(&mut self, driver: &mut Driver) {
@@ -273,24 +280,22 @@ impl LargeRevisions {
     /// one and none needs their memory. Then gives the blocked streams another turn, if that may
     /// help them.
     pub(super) fn drop_unused(&mut self, now: Instant) {
-        let keeps_all =
-            self.blocked.is_empty() && !(self.ready.is_empty() && self.fetching.is_empty());
+        let is_searching = !self.ready.is_empty() || !self.fetching.is_empty();
+        let keeps_all = self.blocked.is_empty() && (is_searching || self.line.is_behind());
         let is_needed = |fetched: &mut Fetched| {
-            fetched.events.as_ref().is_ok_and(|events| Rc::strong_count(events) > 1)
+            fetched.events.as_ref().is_ok_and(|events| Arc::strong_count(events) > 1)
                 || now.since(*fetched.unused_since.get_or_insert(now)) < LINGER
                 || keeps_all
         };
-        self.fetched.retain(|_, copies| {
+        let Copies { fetched, holdings, changes } = &mut *lock(&self.copies);
+        fetched.retain(|_, copies| {
             for Fetched { caller, bytes, .. } in copies.extract_if(.., |copy| !is_needed(copy)) {
-                self.holdings.remove(caller, bytes);
-                self.has_changed = true;
+                holdings.remove(caller, bytes);
+                *changes += 1;
             }
             !copies.is_empty()
         });
-        self.copies_pool.set(self.holdings.total());
-        let others_bytes = self.copies_pool.others();
-        self.has_changed |= std::mem::replace(&mut self.others_bytes, others_bytes) != others_bytes;
-        let has_changed = std::mem::take(&mut self.has_changed);
+        let has_changed = std::mem::replace(&mut self.seen_changes, *changes) != *changes;
         while has_changed && let Some(call) = self.blocked.front() {
             self.blocked.remove(call);
             self.ready.push_back(call);
@@ -299,7 +304,7 @@ impl LargeRevisions {
 
     /// Returns whether [`drop_unused`](Self::drop_unused) has nothing to check.
     pub(super) fn is_empty(&self) -> bool {
-        self.fetched.is_empty() && self.blocked.is_empty()
+        self.blocked.is_empty() && lock(&self.copies).fetched.is_empty()
     }
 
     /// Removes a stream from whichever of the three queues it is in.
@@ -323,7 +328,7 @@ impl Fetched {
         by_key.sort_by_key(|index| key_of(&all[*index]));
         Self {
             scope,
-            events: events.map(Rc::new),
+            events: events.map(Arc::new),
             by_key,
             bytes,
             caller,
@@ -375,8 +380,6 @@ impl Scope {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use kvstore_client::nonblocking::Registration;
     use mio::{Poll, Token};
 
@@ -411,7 +414,7 @@ mod tests {
 
     /// Returns large revisions whose limit one fetch of the keys from `b` to `d` has used up.
     fn fetched(events: Result<Vec<Event>, Error>) -> LargeRevisions {
-        let mut large = LargeRevisions::new(100, &Pools::new(1));
+        let mut large = LargeRevisions::new(100, &Pools::new(1), Arc::default());
         let scope = scope(KeyRange::between("b", "d"), false);
         large.insert(Fetched::new(scope, events, 100, Caller::NONE, Proof::Missing));
         large

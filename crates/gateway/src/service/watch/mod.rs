@@ -36,11 +36,13 @@ mod large;
 mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use kvstore_client::Revision;
 use kvstore_client::nonblocking::{Instant, WatchId, WatchStatus};
 
+pub(super) use self::large::Copies;
 use self::large::LargeRevisions;
 use self::stream::Stream;
 use super::cluster::Cluster;
@@ -114,7 +116,12 @@ impl Context<'_> {
 }
 
 impl Watches {
-    pub(super) fn new(now: Instant, ServiceConfig { limits, tuning, .. }: &ServiceConfig) -> Self {
+    pub(super) fn new(
+        now: Instant,
+        ServiceConfig { limits, tuning, .. }: &ServiceConfig,
+        cluster: &Cluster,
+    ) -> Self {
+        let copies = Arc::clone(&cluster.known().copies);
         Self {
             streams: BTreeMap::new(),
             requiring_leader: BTreeSet::new(),
@@ -124,7 +131,7 @@ impl Watches {
                 limits: limits.clone(),
                 watches: limits.quota(Limit::Watches),
                 key_bytes: limits.quota(Limit::WatchKeyBytes),
-                large: LargeRevisions::new(limits.get(Limit::EventBytes), &limits.pools),
+                large: LargeRevisions::new(limits.get(Limit::EventBytes), &limits.pools, copies),
                 unread_bytes: 0,
                 unread_pool: limits.pools.join("unread changes"),
                 without_credit: BTreeSet::new(),

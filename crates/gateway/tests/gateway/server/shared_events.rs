@@ -1,6 +1,6 @@
 //! Responses whose events are shared, and so are encoded as the caller reads.
 
-use std::rc::Rc;
+use std::sync::Arc;
 
 use kv_gateway::api::{Event, KeyValue, Method, ResponseHeader, Status, WatchResponse};
 use kv_gateway::call::{EventFilter, SharedEvents, SharedResponse};
@@ -16,7 +16,7 @@ fn fragments() -> Vec<SharedResponse> {
         Some(KeyValue { key: "k".into(), value: vec![7; length].into(), ..KeyValue::default() })
     };
     let event = |length| Event { r#type: 0, kv: pair(length), prev_kv: pair(2_000 - length) };
-    let all = Rc::new(Vec::from_iter((0..1_000).map(event)));
+    let all = Arc::new(Vec::from_iter((0..1_000).map(event)));
     let filter = EventFilter {
         keys: KeyRange::key("k"),
         with_previous: true,
@@ -30,7 +30,7 @@ fn fragments() -> Vec<SharedResponse> {
             fragment,
             ..Default::default()
         },
-        events: SharedEvents { all: Rc::clone(&all), indexes, filter: filter.clone() },
+        events: SharedEvents { all: Arc::clone(&all), indexes, filter: filter.clone() },
     };
     [(0..500, true), (500..1_000, false)].map(fragment).into()
 }
