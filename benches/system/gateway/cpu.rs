@@ -23,6 +23,7 @@ use testkit::setup::{ChildGuard, eventually, program};
 use super::Plan;
 use super::go::VALUE_BYTES;
 use crate::etcd::{Etcd, Program};
+use crate::hosts::Hosts;
 use crate::table::Row;
 
 /// The connections of a load of small calls, and the calls in flight on each.
@@ -32,6 +33,9 @@ const LARGE_CALLS: [usize; 2] = [4, 1];
 const LARGE_VALUE_BYTES: usize = 1_000_000;
 /// The number of connections that the watchers share. Each has one stream.
 const WATCH_CONNECTIONS: usize = 10;
+
+/// The value of `--gateway-loops` in the second cluster of `kv_etcd`. The first has the default.
+const LOOPS: usize = 4;
 
 /// What the servers do in one measurement. All calls go to the leader.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -121,15 +125,16 @@ impl Cost {
         Row::new(what, all, 1, &rest)
     }
 
-    fn ratio_row(&self, etcd: &Self) -> Row {
+    fn ratio_row(&self, name: &str, etcd: &Self) -> Row {
         let [all, leader, busiest] = self.micros();
         let [etcd_all, etcd_leader, _] = etcd.micros();
         let rest = format!(
-            "times in total, {:.2} on the leader, {:.2} for our busiest thread against etcd's leader",
+            "times in total, {:.2} on the leader, {:.2} for our busiest thread against etcd's \
+             leader",
             leader / etcd_leader,
             busiest / etcd_leader
         );
-        Row::new("  kv_etcd / etcd", all / etcd_all, 2, &rest)
+        Row::new(format!("  {name} / etcd"), all / etcd_all, 2, &rest)
     }
 }
 
@@ -152,8 +157,14 @@ fn thread_seconds(processes: &[Pid]) -> Result<BTreeMap<(usize, String), f64>> {
 /// Runs every load on `kv_etcd` and on etcd, in alternating rounds.
 pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
     let directory = TempDir::with_prefix("kvstore-cpu-")?;
-    let start = |program: &Program| Etcd::start(*program);
-    let mut clusters = plan.programs().iter().map(start).collect::<Result<Vec<_>>>()?;
+    let mut names = vec!["kv_etcd".to_owned(), format!("kv_etcd, {LOOPS} loops")];
+    let options = vec![format!("--gateway-loops={LOOPS}")];
+    let with_loops = Etcd::new(Program::KvEtcd, Hosts::default(), options)?.started()?;
+    let mut clusters = vec![Etcd::start(Program::KvEtcd)?, with_loops];
+    if plan.etcd_version.is_some() {
+        names.push("etcd".to_owned());
+        clusters.push(Etcd::start(Program::Etcd)?);
+    }
     let rounds = plan.size(usize::from(plan.options.rounds), 1);
     let mut rows = Vec::new();
     for load in Load::ALL {
@@ -176,11 +187,14 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
                 round.run(load, plan, &mut costs[side])?;
             }
         }
-        for (cluster, cost) in clusters.iter().zip(&costs) {
-            rows.push(cost.row(format!("{name}: {}", cluster.program.name())));
-        }
-        if let [ours, etcd] = &costs[..] {
-            rows.push(ours.ratio_row(etcd));
+        rows.extend(
+            names.iter().zip(&costs).map(|(side, cost)| cost.row(format!("{name}: {side}"))),
+        );
+        if let [default, with_loops, etcd] = &costs[..] {
+            rows.extend([
+                default.ratio_row(&names[0], etcd),
+                with_loops.ratio_row(&names[1], etcd),
+            ]);
         }
     }
     let floor = serve_file(directory.path(), plan.size(200_000, 1_024))?;
@@ -330,7 +344,8 @@ fn run(mut command: Command) -> Result<String> {
     Ok(String::from_utf8(output.stdout)?)
 }
 
-/// Returns how many calls of the gRPC `path` have succeeded, by the metrics of the server at `port`.
+/// Returns how many calls of the gRPC `path` have succeeded, by the metrics of the server at
+/// `port`.
 fn successful_calls(port: u16, path: &str) -> Result<usize> {
     let mut socket = TcpStream::connect(("127.0.0.1", port))?;
     socket.write_all(b"GET /metrics HTTP/1.0\r\nHost: localhost\r\n\r\n")?;

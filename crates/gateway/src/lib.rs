@@ -1,8 +1,8 @@
 //! Serves etcd's v3 API from a kvstore cluster, so that etcd's clients run on it unmodified.
 //!
 //! The gateway has one or more mio loops, each on its own thread. It keeps no state beyond its open
-//! calls, and reaches the cluster through [`kvstore_client::nonblocking`]. That client can safely retry
-//! writes, so a failover of the cluster is only a short delay for the gateway's callers.
+//! calls, and reaches the cluster through [`kvstore_client::nonblocking`]. That client can safely
+//! retry writes, so a failover of the cluster is only a short delay for the gateway's callers.
 //!
 //! This library exists for the `kv_gateway` binary, the crate `kv_etcd` and their tests. It is not
 //! a stable API.

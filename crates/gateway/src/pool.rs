@@ -105,8 +105,9 @@ impl Drop for Pool {
 /// One loop's part of a number of places that callers share fairly.
 ///
 /// Fair sharing keeps an eighth of the places free for newcomers. If other loops could take that
-/// reserve away, a greedy caller's slow calls would block everyone else in its loop. So a loop keeps
-/// the places that it has been granted, for as long as it uses all of them except that reserve.
+/// reserve away, a greedy caller's slow calls would block everyone else in its loop. So a loop
+/// keeps the places that it has been granted, for as long as it uses all of them except that
+/// reserve.
 #[derive(Debug)]
 pub(crate) struct Places {
     pool: Pool,
@@ -132,7 +133,8 @@ impl Places {
     }
 }
 
-/// One loop's place in a line, in which the loops take turns at work that only one may do at a time.
+/// One loop's place in a line, in which the loops take turns at work that only one may do at a
+/// time.
 pub(crate) struct Line {
     shared: Arc<Mutex<(Queue<usize>, usize)>>,
     id: usize,

@@ -60,7 +60,8 @@ impl Entry {
     }
 }
 
-/// The connections of one loop, by an id that is never reused. The id is also the connection's poll token.
+/// The connections of one loop, by an id that is never reused. The id is also the connection's poll
+/// token.
 ///
 /// Invariants: `held_bytes` is the sum of the entries' shares. A connection with anything to do is
 /// in `scheduled`, so a turn costs nothing for the others.
@@ -72,8 +73,8 @@ pub(super) struct Connections {
     quota: Quota,
     /// The memory budget of all loops.
     budget_bytes: usize,
-    /// The `held_bytes` of all loops, each rounded down to a multiple of [`READ_BYTES`]. Small calls
-    /// therefore seldom write to memory that the loops share.
+    /// The `held_bytes` of all loops, each rounded down to a multiple of [`READ_BYTES`]. Small
+    /// calls therefore seldom write to memory that the loops share.
     held_pool: Pool,
     /// The `entries` of all loops.
     open_pool: Pool,

@@ -112,7 +112,8 @@ impl Loops {
         std::mem::take(&mut lock(&self.loads)[index].assigned)
     }
 
-    /// Records the connections of the loop `index`, which has added or closed all that it has taken.
+    /// Records the connections of the loop `index`, which has added or closed all that it has
+    /// taken.
     pub(super) fn report(&self, index: usize, occupancy: Occupancy) {
         let mut loads = lock(&self.loads);
         let was_accepting = loads.iter().any(Load::is_accepting);

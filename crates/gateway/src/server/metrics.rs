@@ -66,8 +66,8 @@ struct MethodMetrics {
 ///
 /// Every series exists from the start, because Prometheus's `rate` misses the increment that
 /// creates one. A call lasts from the start of the turn in which it began to the start of the turn
-/// in which it ended, so timing it reads no clock. A clone counts the calls of another loop in the same
-/// series.
+/// in which it ended, so timing it reads no clock. A clone counts the calls of another loop in the
+/// same series.
 #[derive(Clone, Debug)]
 pub struct CallMetrics {
     /// The metrics of each of [`Method::ALL`].

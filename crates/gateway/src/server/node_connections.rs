@@ -51,8 +51,8 @@ impl Drop for Slot {
 
 impl NodeConnections {
     /// Allows the node up to `max_clients` connections, but at most half of the gateway's
-    /// [`Limit::Connections`]. The gateway cannot close them to make space, so callers without a login
-    /// could otherwise lock out all of etcd's clients.
+    /// [`Limit::Connections`]. The gateway cannot close them to make space, so callers without a
+    /// login could otherwise lock out all of etcd's clients.
     pub(super) fn new(limits: &Limits, max_clients: usize) -> Self {
         let max_open = max_clients.min(limits.get(Limit::Connections) / 2);
         Self {

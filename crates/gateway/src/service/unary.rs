@@ -62,8 +62,8 @@ use crate::shares::{FixedLimit, Limit, Limits, MAX_STARTED, Permit, Quota};
 /// The most logins at the nodes. Wrong ones can wait there for long, so they must leave most of the
 /// places for writes free.
 const MAX_STARTED_LOGINS: usize = 128;
-/// The largest small request or result, in bytes. Such a result is sent even to a caller that has no
-/// capacity, because the number of reads at the nodes limits those results.
+/// The largest small request or result, in bytes. Such a result is sent even to a caller that has
+/// no capacity, because the number of reads at the nodes limits those results.
 const SMALL_BYTES: u32 = 64 << 10;
 /// The most writes with scans at the nodes, and separately the most such reads. A node rejects the
 /// expensive requests of one connection beyond this number.

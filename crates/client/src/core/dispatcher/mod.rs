@@ -653,8 +653,8 @@ impl Dispatcher {
         self.known.leaders().find_map(|node| node.id)
     }
 
-    /// Returns the cluster that the dispatcher uses and the address of one of its nodes, once it has
-    /// reached one.
+    /// Returns the cluster that the dispatcher uses and the address of one of its nodes, once it
+    /// has reached one.
     #[must_use]
     pub fn cluster_and_address(&self) -> Option<(ClusterId, String)> {
         self.known.cluster.clone()

@@ -243,16 +243,16 @@ impl LargeRevisions {
         let bytes = bytes + size_of::<Fetched>() + scope.keys.payload_bytes();
         self.insert(Fetched::new(scope, events, bytes, caller, proof));
         self.line.leave();
-        // The stream that has caused the fetch must not wait for the next loop's fetch, during which
-        // its copy could be dropped.
+        // The stream that has caused the fetch must not wait for the next loop's fetch, during
+        // which its copy could be dropped.
         if let Some(call) = self.fetching.front() {
             self.fetching.remove(call);
             self.ready.push_back(call);
         }
     }
 
-    /// Keeps this loop in the line exactly while it has a fetch or needs one. Call it in every turn.
-    /// Returns whether a stream may be waiting for another loop's fetch.
+    /// Keeps this loop in the line exactly while it has a fetch or needs one. Call it in every
+    /// turn. Returns whether a stream may be waiting for another loop's fetch.
     pub(super) fn update_line(&mut self) -> bool {
         if self.fetch.is_none() && self.fetching.is_empty() {
             self.line.leave();

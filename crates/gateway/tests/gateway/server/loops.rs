@@ -1,5 +1,5 @@
-//! Tests what must hold across the event loops of one gateway. Connections that are open at the same
-//! time go to different loops.
+//! Tests what must hold across the event loops of one gateway. Connections that are open at the
+//! same time go to different loops.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
