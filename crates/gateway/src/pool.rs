@@ -128,7 +128,7 @@ impl Places {
 
     /// Records the number of places that this loop uses.
     pub(crate) fn set(&mut self, used: usize) {
-        self.granted = self.limit().min(used + self.max / 8);
+        self.granted = self.limit().min(used + used / 7 + 1);
         self.pool.set(used);
     }
 }

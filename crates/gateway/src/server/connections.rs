@@ -18,7 +18,7 @@ use super::limits::{
 use super::listener::Security;
 use super::loops::Occupancy;
 use super::metrics::Traffic;
-use super::protocol::{Protocol, Shared, Victims};
+use super::protocol::{Protocol, Shared, Survey, Victims};
 use super::{routes, tls};
 use crate::api::{Method, Response, Status};
 use crate::call::{CallKey, Input, Output, SharedResponse};
@@ -94,6 +94,10 @@ pub(super) struct Connections {
     held_bytes: usize,
     /// When to end calls, while the loop is above its budget.
     eviction_at: Option<Instant>,
+    /// When to show the other loops who holds this one's memory, before that eviction.
+    survey_at: Option<Instant>,
+    /// Whether the last eviction has waited for another loop to end the calls of a larger client.
+    has_deferred: bool,
     /// The clients that keep the table above its budget with connections that are reading.
     spared: BTreeSet<Account>,
     /// The time since which every eviction has left 1.5 times the budget in use, at which all
@@ -132,6 +136,8 @@ impl Connections {
             timers: TimerWheel::new(now),
             held_bytes: 0,
             eviction_at: None,
+            survey_at: None,
+            has_deferred: false,
             spared: BTreeSet::new(),
             all_waiting_since: None,
             starved: BTreeSet::new(),
@@ -411,6 +417,9 @@ impl Connections {
             if self.eviction_at.is_none() {
                 self.schedule_eviction(now);
             }
+            if self.survey_at.take_if(|at| *at <= now).is_some() {
+                self.publish_survey(now);
+            }
             if self.eviction_at <= Some(now) || self.is_far_over_budget() {
                 self.evict_largest(now);
             }
@@ -426,45 +435,60 @@ impl Connections {
         self.sums.publish(self.metrics());
     }
 
-    /// Gives the callers [`OVER_BUDGET_GRACE`] to read, and shows the other loops which clients do
-    /// not.
+    /// Gives the callers [`OVER_BUDGET_GRACE`] to read. A survey visits all connections, so it
+    /// follows only if there are other loops, and this one stays above its budget for a moment.
     fn schedule_eviction(&mut self, now: Instant) {
         self.eviction_at = Some(now + OVER_BUDGET_GRACE);
-        let mut clients = BTreeMap::new();
-        for entry in self.entries.values().filter(|entry| !entry.connection.is_reading(now)) {
-            *clients.entry(entry.connection.caller.client).or_default() += entry.held_bytes;
-        }
-        lock(&self.shared.stalled_bytes).insert(self.index, clients);
+        self.survey_at = self.shared.limits.pools.next_check(now);
     }
 
     fn cancel_eviction(&mut self) {
         if self.eviction_at.take().is_some() {
-            lock(&self.shared.stalled_bytes).remove(&self.index);
+            (self.survey_at, self.has_deferred) = (None, false);
+            // Another loop must not find the memory still in use, and no client that holds it.
+            self.publish_held_bytes();
+            lock(&self.shared.surveys).remove(&self.index);
         }
     }
 
-    /// Returns the bytes that each client holds in the other loops that are above their budgets, on
-    /// connections that are not reading.
-    fn stalled_elsewhere(&self) -> BTreeMap<Account, usize> {
-        let loops = lock(&self.shared.stalled_bytes);
-        let others = loops.iter().filter(|(index, _)| **index != self.index);
-        let mut totals = BTreeMap::new();
-        for (client, bytes) in others.flat_map(|(_, clients)| clients) {
-            *totals.entry(*client).or_default() += bytes;
+    fn publish_survey(&self, now: Instant) {
+        let mut survey = Survey::default();
+        for Entry { connection, held_bytes, .. } in self.entries.values().map(Box::as_ref) {
+            if connection.is_reading(now) {
+                survey.reading += held_bytes;
+            } else {
+                *survey.stalled.entry(connection.caller.client).or_default() += held_bytes;
+            }
         }
-        totals
+        lock(&self.shared.surveys).insert(self.index, survey);
+    }
+
+    /// Returns the sum of the other loops' surveys.
+    fn survey_of_others(&self) -> Survey {
+        let mut sum = Survey::default();
+        let surveys = lock(&self.shared.surveys);
+        for (_, survey) in surveys.iter().filter(|(index, _)| **index != self.index) {
+            sum.reading += survey.reading;
+            for (client, bytes) in &survey.stalled {
+                *sum.stalled.entry(*client).or_default() += bytes;
+            }
+        }
+        sum
     }
 
     /// Returns all connections in the order in which they lose calls. Each is ranked by what its
-    /// client holds, in this loop and `elsewhere`, once all its larger connections are closed.
-    fn rank(&self, mut elsewhere: BTreeMap<Account, usize>) -> BinaryHeap<(usize, u64)> {
+    /// client holds once all its larger connections are closed. What the client holds `elsewhere`
+    /// counts only for a large connection, because closing a small one would gain nothing.
+    fn rank(&self, elsewhere: &BTreeMap<Account, usize>) -> BinaryHeap<(usize, u64)> {
         let mut holders: Vec<_> =
             self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
         holders.sort_unstable();
+        let mut totals = BTreeMap::new();
         for (bytes, id) in &mut holders {
-            let total = elsewhere.entry(self.entries[id].connection.caller.client).or_default();
+            let client = self.entries[id].connection.caller.client;
+            let total = totals.entry(client).or_insert(0);
             *total += *bytes;
-            *bytes = *total;
+            *bytes = *total + elsewhere.get(&client).filter(|_| *bytes >= READ_BYTES).unwrap_or(&0);
         }
         holders.into()
     }
@@ -531,18 +555,16 @@ impl Connections {
     /// A call that is reading will free its memory. So a connection that is reading loses only its
     /// stalled calls, unless the table is far over its budget, or all clients have waited for
     /// [`READING_TIME`]. Fast readers free their memory well before that. A client that holds less
-    /// than one in another loop is left alone too, because that loop will end the other's calls.
+    /// than one in another loop is spared once, because that loop should end the other's calls.
     fn evict_largest(&mut self, now: Instant) {
-        let elsewhere = self.stalled_elsewhere();
+        let elsewhere = self.survey_of_others();
         let is_urgent = self.is_far_over_budget();
-        let rival = elsewhere.values().copied().max().filter(|_| !is_urgent).unwrap_or(0);
-        let goal = if is_urgent {
-            self.budget(75)
-        } else {
-            // Readers in other loops will free their memory too.
-            self.shared.limits.pools.limit(self.budget_bytes / 4 * 3, elsewhere.values().sum())
-        };
-        let mut holders = self.rank(elsewhere);
+        let may_defer = !std::mem::take(&mut self.has_deferred) && !is_urgent;
+        let rival = elsewhere.stalled.values().copied().max().filter(|_| may_defer).unwrap_or(0);
+        // Readers in other loops will free their memory too.
+        let others = self.held_pool.others().saturating_sub(elsewhere.reading);
+        let goal = self.shared.limits.pools.limit(self.budget_bytes / 4 * 3, others);
+        let mut holders = self.rank(&elsewhere.stalled);
         let bytes_before = self.held_bytes;
         let calls_before = self.shared.evicted_calls.get();
         let connections_before = self.evicted;
@@ -551,6 +573,10 @@ impl Connections {
         while self.held_bytes - reading_bytes > goal
             && let Some((rank, id)) = holders.pop()
         {
+            if rank < rival {
+                self.has_deferred = true;
+                break;
+            }
             let held_before = self.held_bytes;
             let excess = held_before - reading_bytes - goal;
             let is_reading = self.entries[&id].connection.is_reading(now);
@@ -560,7 +586,7 @@ impl Connections {
                 });
                 reading_bytes += self.entries[&id].held_bytes;
                 readers.push(id);
-            } else if rank >= rival && self.free_memory(now, id, excess) {
+            } else if self.free_memory(now, id, excess) {
                 holders
                     .push((rank.saturating_sub(held_before.saturating_sub(self.held_bytes)), id));
             }
@@ -569,6 +595,7 @@ impl Connections {
         self.all_waiting_since = (self.held_bytes >= self.max_held_bytes())
             .then(|| self.all_waiting_since.unwrap_or(now));
         let max_bytes = match self.all_waiting_since {
+            _ if self.has_deferred => usize::MAX,
             Some(since) if now >= since + READING_TIME => self.budget(100),
             _ if self.is_far_over_budget() => self.max_held_bytes(),
             _ => usize::MAX,
@@ -707,6 +734,7 @@ impl Connections {
             .next_wake()
             .into_iter()
             .chain(self.eviction_at)
+            .chain(self.survey_at)
             .chain(self.recheck_at)
             .min()
             .unwrap_or(Instant::MAX)

@@ -27,7 +27,7 @@ use crate::shares::{Limit, Limits, Permit};
 pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The state that the connections of one loop share. Each further loop has a clone, which shares
-/// the JSON slots, the node's connections, the metrics of calls, the limits and `stalled_bytes`.
+/// the JSON slots, the node's connections, the metrics of calls, the limits and the surveys.
 #[derive(Clone, Debug, Default)]
 pub struct Shared {
     /// The listener's certificate, or `None` if it serves plain text.
@@ -56,9 +56,17 @@ pub struct Shared {
     pub limits: Limits,
     /// The number of calls that were reset to free the memory that they held.
     pub evicted_calls: Cell<usize>,
-    /// For each loop that is above its memory budget, the bytes that each client holds on
-    /// connections that are not reading.
-    pub stalled_bytes: Arc<Mutex<BTreeMap<usize, BTreeMap<Account, usize>>>>,
+    /// The survey of each loop that is above its memory budget, by the loop's index.
+    pub surveys: Arc<Mutex<BTreeMap<usize, Survey>>>,
+}
+
+/// The memory that the connections of one or more loops hold, in bytes.
+#[derive(Debug, Default)]
+pub struct Survey {
+    /// The total of the connections that are reading.
+    pub(super) reading: usize,
+    /// The total of each client's other connections.
+    pub(super) stalled: BTreeMap<Account, usize>,
 }
 
 impl Shared {

@@ -287,15 +287,20 @@ impl LargeRevisions {
                 || now.since(*fetched.unused_since.get_or_insert(now)) < LINGER
                 || keeps_all
         };
-        let Copies { fetched, holdings, changes } = &mut *lock(&self.copies);
+        // Freeing a large revision takes long, so it follows the release of the lock.
+        let mut dropped = Vec::new();
+        let mut shared = lock(&self.copies);
+        let Copies { fetched, holdings, changes } = &mut *shared;
         fetched.retain(|_, copies| {
-            for Fetched { caller, bytes, .. } in copies.extract_if(.., |copy| !is_needed(copy)) {
-                holdings.remove(caller, bytes);
+            for copy in copies.extract_if(.., |copy| !is_needed(copy)) {
+                holdings.remove(copy.caller, copy.bytes);
+                dropped.push(copy);
                 *changes += 1;
             }
             !copies.is_empty()
         });
         let has_changed = std::mem::replace(&mut self.seen_changes, *changes) != *changes;
+        drop(shared);
         while has_changed && let Some(call) = self.blocked.front() {
             self.blocked.remove(call);
             self.ready.push_back(call);
