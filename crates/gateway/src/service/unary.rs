@@ -218,8 +218,9 @@ struct Abandoned {
 /// Invariant: `lanes` and `started` describe exactly the calls in `calls`, except that `lanes` also
 /// counts `abandoned` as started.
 pub(super) struct UnaryCalls {
-    /// The calls whose request has not arrived yet, with their deadlines.
-    opened: BTreeMap<CallKey, (CallHead, Instant)>,
+    /// The calls whose request has not arrived yet. Only their callers' deadlines apply, because
+    /// the transport ends a request that makes no progress.
+    opened: BTreeMap<CallKey, CallHead>,
     calls: BTreeMap<CallKey, Box<Call>>,
     lanes: [Lane; Class::ALL.len()],
     /// The places that all lanes for writes share.
@@ -271,12 +272,9 @@ impl UnaryCalls {
         match input {
             // Calls without a request are limited by the transport. If they counted here, a caller
             // could fill the limit without sending anything.
-            Input::Opened(head) => {
-                let deadline = deadline(&head, turn.now);
-                self.opened.insert(key, (head, deadline));
-            }
+            Input::Opened(head) => _ = self.opened.insert(key, head),
             Input::Request(request) => {
-                let Some((head, _)) = self.opened.remove(&key) else { return };
+                let Some(head) = self.opened.remove(&key) else { return };
                 if let Err(status) = self.accept(turn.now, key, head, request, turn.cluster) {
                     turn.out.finish(key, Err(status));
                 }
@@ -528,7 +526,7 @@ impl UnaryCalls {
     /// Fails the calls whose deadline has passed, and those that require a leader if there is none.
     /// Queues the paused calls.
     pub(super) fn expire(&mut self, turn: &mut Turn) {
-        for (key, _) in self.opened.extract_if(.., |_, (_, deadline)| *deadline <= turn.now) {
+        for (key, _) in self.opened.extract_if(.., |_, head| head.is_overdue(turn.now)) {
             turn.out.finish(key, Err(Status::TIMED_OUT));
         }
         let has_progress = self.lanes.each_mut().map(Lane::take_progress);

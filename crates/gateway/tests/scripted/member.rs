@@ -103,6 +103,20 @@ fn queued_calls_without_a_deadline_wait_for_as_long_as_earlier_ones_complete() {
 }
 
 #[test]
+fn request_may_take_any_time_to_arrive_unless_its_caller_has_a_deadline() {
+    let mut script = member_that_becomes(healthy);
+    script.node.lock().records_writes = true;
+    let deadline = script.now + Duration::from_secs(25);
+    let slow = script.open(Method::Put);
+    let overdue = script.open_with(Method::Put, Some(deadline), false);
+    script.wait_until(|script| script.callers.ended.contains_key(&overdue));
+    assert!(script.now >= deadline);
+    script.request(slow, PutRequest { key: "key".into(), ..Default::default() });
+    commit_slowly(&mut script);
+    assert_eq!(script.callers.ended[&slow], Ok(()));
+}
+
+#[test]
 fn serializable_reads_and_new_watches_are_local_and_reflect_earlier_responses() {
     let mut script = member_that_becomes(healthy);
     let renewals = script.open(Method::LeaseKeepAlive);
