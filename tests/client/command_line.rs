@@ -81,11 +81,12 @@ fn snapshot_reports_each_node_even_if_others_fail() {
     let dead = unused_address();
     let full = Store::node();
     let endpoints = format!("{dead},{},{}", full.address, node.address);
-    let (status, stdout, stderr) = line(&endpoints, "snapshot --timeout-ms 500");
+    let (status, stdout, stderr) = line(&endpoints, "snapshot --timeout-ms 2000");
     assert_eq!((status, stdout.as_str()), (4, "OK node=1 index=7 bytes=5000\n"));
     let rejected = format!("kv_client: no node reachable ({dead}: connection refused)");
     let busy = format!("kv_client: {}: busy: no snapshots here", full.address);
-    let said: Vec<&str> = stderr.lines().collect();
+    let is_progress = |line: &str| line.starts_with("kv_client: waiting for a snapshot, ");
+    let said: Vec<&str> = stderr.lines().filter(|line| !is_progress(line)).collect();
     assert!(said.len() == 2 && said[0].starts_with(&rejected) && said[1] == busy, "{stderr}");
 
     let names = format!("{},{}", node.address, node.address.replace("127.0.0.1", "localhost"));
@@ -462,8 +463,10 @@ fn bench_stops_early_when_requests_keep_failing() {
             reject(RequestError::TooLarge("no".into()))
         }
     }));
+    // The benchmark stops after twelve timeouts without a success. The first request must succeed
+    // within one timeout, even on a busy machine.
     let (status, stdout, stderr) =
-        line(&node.address, "--json --timeout-ms 100 bench --interval-ms 50 --count 1000000000000");
+        line(&node.address, "--json --timeout-ms 1000 bench --count 1000000000000");
     let summary: serde_json::Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!((status, &summary["answers"]), (1, &0.into()), "{stderr}");
     assert!(stderr.contains("no request has succeeded for 1"), "{stderr}");

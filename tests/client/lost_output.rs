@@ -99,10 +99,10 @@ fn reader_may_take_longer_than_the_timeout() {
     }
     let mut scan = command(&node.address);
     let mut scan =
-        scan.args(["scan", "--timeout-ms", "300"]).stdout(Stdio::piped()).spawn().unwrap();
+        scan.args(["scan", "--timeout-ms", "2000"]).stdout(Stdio::piped()).spawn().unwrap();
     while !matches!(node.requests.recv().unwrap().body, RequestBody::Range { .. }) {}
     // The first page is larger than a pipe's buffer, so the command blocks past its timeout.
-    thread::sleep(Duration::from_millis(400));
+    thread::sleep(Duration::from_millis(2100));
     let mut rows = String::new();
     scan.stdout.take().unwrap().read_to_string(&mut rows).unwrap();
     assert_eq!((scan.wait().unwrap().code(), rows.lines().count()), (Some(0), 4));
