@@ -147,7 +147,7 @@ impl fmt::Display for FixedLimit {
 }
 
 /// The value of every [`Limit`], and how often callers have reached it and each [`FixedLimit`].
-/// Clones share those counts, and what the callers hold, so the limits apply to all loops together.
+/// All clones share these counts and the amounts in use, so a limit covers all event loops.
 ///
 /// Invariant: each list has one item for each limit of its kind, in the order of their declaration.
 #[derive(Clone, Debug)]

@@ -28,7 +28,7 @@ pub(super) struct Occupancy {
     pub(super) open: usize,
     /// The connections that may be closed for a new one.
     pub(super) idle: usize,
-    /// The one of them that has been idle longest: since when, and its id.
+    /// When the connection that has been idle longest became idle, and its id.
     pub(super) longest_idle: Option<(Instant, u64)>,
     /// The connections that wait for a step of their TLS handshake.
     pub(super) handshakes: usize,

@@ -109,7 +109,7 @@ pub(super) struct Cluster {
     /// connections a burst of large ones would delay everything else.
     reader: Driver,
     pub(super) knowledge: SharedKnowledge,
-    /// The members that the drivers have last learned.
+    /// The latest list of the cluster's members that this loop's drivers have received.
     members: Arc<[MemberAddress]>,
     /// The member whose node runs in this process, if any. The drivers then use no other node.
     pub(super) local: Option<LocalMember>,
