@@ -309,10 +309,13 @@ impl World {
         let began = self.now;
         // A command from the end of the fault phase may still be waiting at a paused leader.
         self.run_until(self.now + Duration::from_secs(1));
-        while !self.is_settled() {
+        while let Some(obstacle) = self.obstacle_to_settling() {
             if self.now.since(began) > LONGEST_CHANGE {
                 let now = self.checker.membership.configuration().map(Configuration::records);
-                violated!("member changes complete", "after {LONGEST_CHANGE:?}: {now:?}");
+                violated!(
+                    "member changes complete",
+                    "after {LONGEST_CHANGE:?}, {obstacle}: {now:?}"
+                );
             }
             self.run_until(self.now + Duration::from_millis(20));
         }
@@ -327,34 +330,42 @@ impl World {
         }
     }
 
-    fn is_settled(&self) -> bool {
-        let is_reached = |record: &MemberRecord| {
-            let machine = &self.nodes[index_of(record.id)];
-            let known =
-                machine.process.as_ref().and_then(|process| process.replica().configuration());
-            let is_here = record.member() == Some(machine.member())
-                && known == self.checker.membership.configuration();
-            is_here
-                && record.address == self.advertise(machine.index)
-                && record.key.is_some()
-                    == matches!(machine.process, Some(Process { engine: Engine::Bytes(_), .. }))
-                && record.goal.is_none()
-                && record.role != MemberRole::Joining
+    /// Returns the first reason why the member changes are not complete, or `None` if they are.
+    fn obstacle_to_settling(&self) -> Option<String> {
+        let Some(now) = self.checker.membership.configuration() else {
+            return Some("no configuration is committed".into());
         };
-        let leader = self.leader().and_then(|leader| self.nodes[leader].process.as_ref());
-        let last = leader.and_then(|process| process.replica().configuration());
-        let now = self.checker.membership.configuration();
-        // A former member must also be running and know a current voter.
-        let is_well = |node: &SimNode, now: &Configuration| {
-            (node.purpose != Purpose::Node || node.process.is_some())
-                && !self.is_lost(node.index, now)
+        let has_latest = |node: &SimNode| {
+            node.process.as_ref().and_then(|process| process.replica().configuration()) == Some(now)
         };
-        let is_whole = |now: &Configuration| {
-            now.cluster_version == VersionRange::SUPPORTED.highest
-                && now.records().iter().all(is_reached)
-                && self.nodes.iter().all(|node| is_well(node, now))
+        if !self.leader().is_some_and(|leader| has_latest(&self.nodes[leader])) {
+            return Some("no leader has the committed configuration as its latest".into());
+        }
+        if now.cluster_version != VersionRange::SUPPORTED.highest {
+            return Some("the cluster version has not risen".into());
+        }
+        let obstacle_of = |node: &SimNode| {
+            let record = now.record(id_of(node.index));
+            let has_key = matches!(node.process, Some(Process { engine: Engine::Bytes(_), .. }));
+            // A former member must also be running and know a current voter.
+            let problem = match record {
+                _ if node.purpose == Purpose::Node && node.process.is_none() => "does not run",
+                _ if self.is_lost(node.index, now) => "knows no current voter",
+                None => return None,
+                Some(record) if record.directory.is_none() => "has not joined",
+                Some(record) if record.member() != Some(node.member()) => "has another directory",
+                Some(record) if record.address != self.advertise(node.index) => {
+                    "is not at its recorded address"
+                }
+                Some(_) if !has_latest(node) => "lacks the latest configuration",
+                Some(record) if record.key.is_some() != has_key => "has no recorded key",
+                Some(record) if record.goal.is_some() => "has not reached its goal",
+                Some(record) if record.role == MemberRole::Joining => "is still joining",
+                Some(_) => return None,
+            };
+            Some(format!("node {} {problem}", node.index + 1))
         };
-        last == now && now.is_some_and(is_whole)
+        self.nodes.iter().find_map(obstacle_of)
     }
 
     /// Checks that a removed node has exited if a member can establish its removal: one that has
