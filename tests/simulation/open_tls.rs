@@ -34,13 +34,22 @@ static CA: LazyLock<TestCa> = LazyLock::new(|| {
 
 /// Returns the credential of a node that advertises this `HOST:PORT`.
 pub(crate) fn of_node(advertise: &str) -> Credential {
-    let hosts =
-        [advertise, ANY_NODE].map(|address| address.rsplit_once(':').expect("it has a port").0);
+    let hosts = [advertise, ANY_NODE].map(host_of);
     // A message may quote the serial number, so it must not depend on other runs.
     CA.credential(
         Role::Node,
         &CA.issue_with("node", &hosts, |params| params.serial_number = Some(1.into())),
     )
+}
+
+/// Returns whether the certificate of a node that advertises `advertise` is valid for a dial to
+/// `dialled`. Both are a `HOST:PORT`.
+pub(crate) fn is_valid_for(advertise: &str, dialled: &str) -> bool {
+    [advertise, ANY_NODE].map(host_of).contains(&host_of(dialled))
+}
+
+fn host_of(address: &str) -> &str {
+    address.rsplit_once(':').expect("it has a port").0
 }
 
 /// Returns the credential that all clients and operators use.

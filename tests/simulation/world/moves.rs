@@ -12,6 +12,7 @@ use super::pipes::FaultEnd;
 use super::{Phase, SimEvent, World};
 use crate::addresses::refuses_when_vacant;
 use crate::node::index_of;
+use crate::open_tls;
 use crate::plan::Fault;
 
 /// The probability that a node restarts at a new address under the same name.
@@ -129,7 +130,17 @@ impl World {
 
     fn needs_move(&self, record: &MemberRecord) -> bool {
         let book = self.network.pipes.book();
-        let is_unresponsive = |old| book.is_vacant(old) && !refuses_when_vacant(old);
+        // With TLS, a node that has taken over the address cannot respond to a dial-back unless its
+        // certificate is valid for the recorded host.
+        let is_unresponsive = |old| match book.is_vacant(old) {
+            true => !refuses_when_vacant(old),
+            false => {
+                let holder = book.holder(old);
+                self.plan.pipes.is_secured
+                    && self.nodes[holder].process.is_some()
+                    && !open_tls::is_valid_for(&book.advertise(holder), &record.address)
+            }
+        };
         if record.key.is_none() {
             return record.address != book.advertise(index_of(record.id));
         }
