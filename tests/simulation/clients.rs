@@ -51,6 +51,10 @@ pub(crate) struct SimClient {
     pub(crate) wake_at: Option<Instant>,
     /// Whether the client knew a healthy node when its operation began.
     pub(crate) knew_core: bool,
+    /// The request ids of the operation's attempts, if it is a write.
+    pub(crate) attempts: Vec<u64>,
+    /// When one of those attempts was last rejected as `Busy`.
+    pub(crate) busy_at: Option<Instant>,
     pub(crate) backup: Option<Backup>,
     pub(crate) coordinator: Coordinator,
     /// The token that the client has sent last, until it logs in again.
@@ -84,6 +88,8 @@ impl SimClient {
             doubtful: None,
             wake_at: None,
             knew_core: false,
+            attempts: Vec::new(),
+            busy_at: None,
             backup: None,
             token: None,
             coordinator: Coordinator::default(),

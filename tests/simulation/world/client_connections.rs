@@ -207,12 +207,11 @@ impl World {
     }
 
     fn on_said(&mut self, client: usize, link: LinkId, said: ServerFrame) {
-        let dispatcher = &mut self.clients.all[client].dispatcher;
         match said {
             ServerFrame::ServerHello(server_hello) => {
-                dispatcher.on_connected(self.now, link, &server_hello)
+                self.clients.all[client].dispatcher.on_connected(self.now, link, &server_hello)
             }
-            ServerFrame::Response(response) => dispatcher.on_response(self.now, link, response),
+            ServerFrame::Response(response) => self.deliver_response(client, link, response),
         }
     }
 

@@ -5,7 +5,9 @@ use kvstore::client::{Error, Rejection, StoreError, WriteId};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClientId;
 use kvstore_protocol::client::users::{Proof, ROOT, Requester};
-use kvstore_protocol::client::{Operation, Request, RequestBody, Response, ResponseBody};
+use kvstore_protocol::client::{
+    Operation, Request, RequestBody, RequestError, Response, ResponseBody,
+};
 
 use super::{ClientEnd, Phase, SimEvent, ToClient, World};
 use crate::clients::ClientLink;
@@ -43,6 +45,8 @@ impl World {
         let knew_core = self.knows_core(client);
         let this = &mut self.clients.all[client];
         this.knew_core = knew_core;
+        this.attempts.clear();
+        this.busy_at = None;
         let (number, identity) = match this.doubtful.take() {
             Some(number) => (number, self.operations.identity(number)),
             None => {
@@ -141,8 +145,11 @@ impl World {
             && let Some(number) = self.call_that_writes(client, &write.operation).or(this.operation)
         {
             self.operations.on_named(number, write);
+            if this.operation == Some(number) {
+                self.clients.all[client].attempts.push(request.id);
+            }
         }
-        let ClientLink { node, connection } = this.links[&link];
+        let ClientLink { node, connection } = self.clients.all[client].links[&link];
         let connection = connection.expect("a dispatcher sends over links that are up");
         self.trace.line(self.now, || format!("client {client} -> node {}: {request:?}", node + 1));
         let bytes = encoded(|out| request.encode(out));
@@ -259,7 +266,7 @@ impl World {
             },
             ToClient::Response(bytes) if this.links.contains_key(&link) => {
                 let response = Response::decode(bytes).expect("a node's response decodes");
-                this.dispatcher.on_response(self.now, link, response);
+                self.deliver_response(client, link, response);
             }
             ToClient::Response(_) => {}
             ToClient::Lost(why) => {
@@ -269,6 +276,18 @@ impl World {
             }
         }
         self.pull(client);
+    }
+
+    /// Passes a response that has arrived on `link` to a client's dispatcher.
+    pub(super) fn deliver_response(&mut self, client: usize, link: LinkId, response: Response) {
+        let this = &mut self.clients.all[client];
+        if let ResponseBody::Error(error @ RequestError::Busy(_)) = &response.body
+            && this.attempts.contains(&response.id)
+        {
+            self.trace.line(self.now, || format!("client {client} is rejected: {error:?}"));
+            this.busy_at = Some(self.now);
+        }
+        this.dispatcher.on_response(self.now, link, response);
     }
 
     fn on_finished(&mut self, client: usize, result: &Result<Completion, Error>) {

@@ -297,6 +297,12 @@ impl World {
             .any(|member| nodes.iter().any(|node| self.advertise(*node) == member.address))
     }
 
+    /// Returns whether the leader is one of the permanently faulty nodes.
+    fn has_faulty_leader(&self) -> bool {
+        let Phase::Liveness { core } = &self.phase else { return false };
+        self.leader().is_some_and(|leader| !core.contains(&leader))
+    }
+
     /// Checks that a request that began after the cluster had settled was served.
     pub(super) fn check_liveness_of(&self, number: usize, result: &Result<Completion, Error>) {
         let record = self.operations.record(number);
@@ -322,7 +328,13 @@ impl World {
                 record.asked,
                 Asked::Get { stale: true, .. } | Asked::Scan { stale: true, .. } | Asked::Status
             );
-        if record.began > self.settled_at && !is_served && !may_fail && !is_lost_backup {
+        // A write that is rejected until its deadline normally ends as `Busy`. A faulty leader may
+        // be paused during the last retry, however, and the outcome is then unknown.
+        let halfway = record.began + self.now.since(record.began) / 2;
+        let was_retrying = self.clients.all[record.client].busy_at > Some(halfway)
+            && matches!(result, Err(Error::Unknown { .. }));
+        let is_excused = may_fail || is_lost_backup || was_retrying && self.has_faulty_leader();
+        if record.began > self.settled_at && !is_served && !is_excused {
             violated!(
                 "every request is answered",
                 "operation {number}: {record:?} ended as {result:?}"
