@@ -223,6 +223,14 @@ impl Dispatcher {
                     pending.rejection = Some(Rejection::NoCluster.error(message));
                 }
             }
+            // A follower redirects a hedged attempt to the same leader, which is only busy.
+            RequestError::NotLeader { leader: Some(leader), .. }
+                if self.leader() == Some(leader.id)
+                    && self.known.unreachable_leader().is_none()
+                    && matches!(
+                        pending.rejection,
+                        Some(Error::Rejected { reason: Rejection::Busy, .. })
+                    ) => {}
             _ => pending.rejection = Some(Error::NoLeader),
         }
         match rejection {

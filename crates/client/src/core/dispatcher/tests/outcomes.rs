@@ -170,6 +170,23 @@ fn busy_leader_is_retried_after_a_longer_pause_without_fan_out() {
 }
 
 #[test]
+fn redirect_to_a_busy_leader_does_not_report_a_missing_leader() {
+    let error_after_redirect = |term, leader| {
+        let mut script = Script::with_put_at_leader();
+        script.advance(100);
+        script.pull();
+        script.server_hello(B);
+        assert!(script.pull().starts_with("put b"));
+        script.rejected(A, RequestError::Busy("full".into()));
+        script.redirect(B, term, Some(leader));
+        script.error_at_deadline()
+    };
+    assert_eq!(error_after_redirect(5, A), Rejection::Busy.error("full"));
+    let error = error_after_redirect(6, C);
+    assert!(matches!(error, Error::LeaderUnreachable { leader: NodeId(3), .. }), "{error}");
+}
+
+#[test]
 fn expired_session_before_any_write_is_replaced_once() {
     let mut script = Script::with_put_at_leader();
     let (old, _) = script.identity(A);
