@@ -3,7 +3,8 @@
 //! A clone of a member's data directory has the same ID, incarnation and key, and two processes
 //! that act as one member could elect two leaders. Only the address distinguishes them. A member is
 //! therefore trusted at another address only once its address in the log **refuses connections or
-//! leads to a different node**. With TLS, that node's certificate must be valid for the address.
+//! leads to a different node**. With TLS, a different node is recognised only if its certificate is
+//! valid for the address in the log. Otherwise the handshake fails, which counts as no response.
 //!
 //! If the address in the log does not respond at all, the network may be partitioned, so an
 //! operator must have approved the move. While a leader is known, that approval arrives in the log.

@@ -223,7 +223,8 @@ impl Dispatcher {
                     pending.rejection = Some(Rejection::NoCluster.error(message));
                 }
             }
-            // A follower redirects a hedged attempt to the same leader, which is only busy.
+            // The call was rejected as `Busy`, and a follower that got a parallel attempt now names
+            // the known leader. Keep `Busy`, because `NoLeader` would report an outage.
             RequestError::NotLeader { leader: Some(leader), .. }
                 if self.leader() == Some(leader.id)
                     && self.known.unreachable_leader().is_none()
