@@ -55,6 +55,9 @@ use super::known_nodes::LinkId;
 pub(super) enum NamedBy {
     /// The dispatcher generated them.
     Dispatcher,
+    /// The dispatcher generated them again, because the first session had expired. It does so only
+    /// once per call.
+    Renewal,
     /// The caller supplied them.
     Caller,
     /// The request is not a write, so it has neither.
@@ -210,7 +213,6 @@ pub(super) fn meaning_of(
     rejection: &RequestError,
     named_by: NamedBy,
     doubt: bool,
-    renewed: bool,
     identity: Option<&WriteId>,
 ) -> RetryDecision {
     let unknown =
@@ -222,7 +224,7 @@ pub(super) fn meaning_of(
             RetryDecision::Fail(error)
         }
     };
-    let may_renew = named_by == NamedBy::Dispatcher && !renewed;
+    let may_renew = named_by == NamedBy::Dispatcher;
     let doubt_of_session = doubt || named_by == NamedBy::Caller;
     match rejection {
         RequestError::NotLeader { .. }
@@ -260,13 +262,8 @@ mod tests {
     use super::*;
 
     /// Returns a short label for the retry decision that `meaning_of` makes.
-    fn row(
-        rejection: &RequestError,
-        named_by: NamedBy,
-        doubt: bool,
-        renewed: bool,
-    ) -> &'static str {
-        match meaning_of(rejection, named_by, doubt, renewed, None) {
+    fn row(rejection: &RequestError, named_by: NamedBy, doubt: bool) -> &'static str {
+        match meaning_of(rejection, named_by, doubt, None) {
             RetryDecision::RetryNow => "ask on",
             RetryDecision::RetryLater => "ask later",
             RetryDecision::Renew => "renew",
@@ -278,7 +275,7 @@ mod tests {
 
     #[test]
     fn retry_decisions_match_the_documented_table() {
-        use NamedBy::{Caller, Dispatcher};
+        use NamedBy::{Caller, Dispatcher, Renewal};
         let message = String::new;
         // The four expected decisions are for: a dispatcher-generated write id, the same while
         // another attempt may be in a log, a caller-supplied id, and the same while another attempt
@@ -305,11 +302,11 @@ mod tests {
         ];
         for (error, expected) in rows {
             let cases = [(Dispatcher, false), (Dispatcher, true), (Caller, false), (Caller, true)];
-            let said = cases.map(|(named_by, doubt)| row(&error, named_by, doubt, false));
+            let said = cases.map(|(named_by, doubt)| row(&error, named_by, doubt));
             assert_eq!(said, expected, "{error:?}");
         }
-        assert_eq!(row(&expired(false), Dispatcher, false, true), "definite");
-        assert_eq!(row(&expired(true), Dispatcher, true, true), "definite");
+        assert_eq!(row(&expired(false), Renewal, false), "definite");
+        assert_eq!(row(&expired(true), Renewal, true), "definite");
     }
 
     #[test]

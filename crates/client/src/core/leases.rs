@@ -166,12 +166,7 @@ impl Leases {
         }
     }
 
-    fn on_result(
-        &mut self,
-        call: CallId,
-        began: Instant,
-        result: std::result::Result<RenewalResult, &Error>,
-    ) {
+    fn on_result(&mut self, call: CallId, began: Instant, result: Result<RenewalResult, &Error>) {
         let lease = self.all.get_mut(&call).expect("the lease is kept");
         let interval = match result {
             Ok(RenewalResult::Renewed { ttl_ms }) => {

@@ -94,7 +94,8 @@ impl Dispatcher {
         if self.member_refresh.next_due() <= now {
             self.member_refresh.last = Some(now);
             self.member_refresh.is_running = true;
-            self.begin_call(now, now + CALL_TIMEOUT, Call::MemberRefresh, None);
+            let id = self.calls.take_id();
+            self.begin_call(id, now, now + CALL_TIMEOUT, Call::MemberRefresh, None);
         }
     }
 
@@ -107,8 +108,7 @@ impl Dispatcher {
         } else if pending.probe_at <= now {
             pending.probe_at = now + LEADER_HEDGE_DELAY;
             if self.leader_probe.is_none() {
-                let probe = Call::Other(RequestBody::Members);
-                self.leader_probe = Some(self.begin_call(now, now + CALL_TIMEOUT, probe, None));
+                self.leader_probe = Some(self.begin(now, now + CALL_TIMEOUT, RequestBody::Members));
             }
         }
     }

@@ -112,8 +112,6 @@ pub(super) struct Pending {
     /// Whether a node has rejected the write's session as expired, and the write waits for the
     /// responses to its other attempts.
     pub(super) has_expired_session: bool,
-    /// Whether this call has already replaced an expired session, which it may do only once.
-    pub(super) renewed: bool,
     /// The latest error that led to a retry. It is reported if the deadline passes.
     pub(super) rejection: Option<Error>,
     /// A revision that the cluster had already reached before the first attempt was sent. A cached
@@ -153,7 +151,6 @@ impl Pending {
             probe_at: Instant::MAX,
             pause_until: None,
             has_expired_session: false,
-            renewed: false,
             rejection: None,
             revision_before: Revision(0),
         }

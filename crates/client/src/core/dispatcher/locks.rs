@@ -257,6 +257,9 @@ impl Contender {
             return Err(Error::LockLost);
         }
         let options = WatchOptions { from: revision.next(), previous: false };
+        let watch = |dispatcher: &mut Dispatcher, id, key: &Bytes| {
+            dispatcher.watches.open(id, KeyRange::key(key.clone()), options, None);
+        };
         if self.standing == Standing::Queued {
             // A missing result must not be read as an empty queue, which would grant the lock.
             let Some(OpResult::Range(newest)) = result.results.first() else {
@@ -264,22 +267,12 @@ impl Contender {
             };
             dispatcher.cancel_watch(self.predecessor_watch);
             match newest.pairs.first() {
-                Some(pair) => dispatcher.watches.open(
-                    self.predecessor_watch,
-                    KeyRange::key(pair.key.clone()),
-                    options,
-                    None,
-                ),
+                Some(pair) => watch(dispatcher, self.predecessor_watch, &pair.key),
                 None => self.standing = Standing::AwaitingRenewal,
             }
         }
         if !dispatcher.watches.contains(self.key_watch) {
-            dispatcher.watches.open(
-                self.key_watch,
-                KeyRange::key(self.key().clone()),
-                options,
-                None,
-            );
+            watch(dispatcher, self.key_watch, self.key());
         }
         Ok(())
     }

@@ -332,7 +332,8 @@ impl Dispatcher {
         operation: Operation,
         identity: Option<WriteId>,
     ) -> CallId {
-        self.begin_call(now, deadline, Call::Write(operation), identity)
+        let id = self.calls.take_id();
+        self.begin_call(id, now, deadline, Call::Write(operation), identity)
     }
 
     /// Starts a request other than a write.
@@ -344,7 +345,8 @@ impl Dispatcher {
             !matches!(body, RequestBody::Write(_)),
             "writes must use begin_write, which assigns their id"
         );
-        self.begin_call(now, deadline, Call::Other(body), None)
+        let id = self.calls.take_id();
+        self.begin_call(id, now, deadline, Call::Other(body), None)
     }
 
     /// Sends every attempt of a call that has just begun on behalf of `caller`.
@@ -365,7 +367,7 @@ impl Dispatcher {
 
     /// Starts a request other than a write, under an id that no call in progress has.
     fn begin_as(&mut self, id: CallId, now: Instant, deadline: Instant, body: RequestBody) {
-        self.begin_call_as(id, now, deadline, Call::Other(body), None);
+        self.begin_call(id, now, deadline, Call::Other(body), None);
     }
 
     /// Records a dial of node `index`, and returns the action that performs it.
@@ -692,27 +694,16 @@ impl Dispatcher {
 
     fn begin_call(
         &mut self,
-        now: Instant,
-        deadline: Instant,
-        asked: Call,
-        identity: Option<WriteId>,
-    ) -> CallId {
-        let id = self.calls.take_id();
-        self.begin_call_as(id, now, deadline, asked, identity);
-        id
-    }
-
-    fn begin_call_as(
-        &mut self,
         id: CallId,
         now: Instant,
         deadline: Instant,
         asked: Call,
         identity: Option<WriteId>,
-    ) {
+    ) -> CallId {
         let round = self.known.begin_round(|_| false);
         let pending = Pending::new(id, asked, identity, now, deadline, round);
         self.calls.put(Box::new(pending), Wake::NOW);
+        id
     }
 }
 

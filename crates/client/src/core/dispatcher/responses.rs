@@ -7,7 +7,7 @@ use kvstore_protocol::client::{RequestBody, RequestError, Response, ResponseBody
 use super::call::{Call, Pending};
 use super::calls::Wake;
 use super::{Action, BUSY_FACTOR, CallResult, Completion, Dispatcher, LastError};
-use crate::core::attempts::{Attempt, RetryDecision, meaning_of};
+use crate::core::attempts::{Attempt, NamedBy, RetryDecision, meaning_of};
 use crate::core::error::{Error, Rejection};
 use crate::core::known_nodes::{Route, WRONG_NODE};
 use crate::core::watches::StreamId;
@@ -31,7 +31,7 @@ impl Dispatcher {
                 self.calls.put(pending, Wake::NOW);
             }
             ResponseBody::Error(error) => {
-                self.note_living_leader(&mut pending, now, &attempt, &error);
+                self.note_rejection(&mut pending, now, (index, &attempt), &error);
                 match self.on_error_response(&mut pending, now, index, &error) {
                     Some(error) => self.finish(&pending, Err(error)),
                     None => self.calls.put(pending, Wake::NOW),
@@ -80,24 +80,6 @@ impl Dispatcher {
         }
     }
 
-    /// Records that the leader is alive, if a follower redirects to the leader that the attempt
-    /// reported.
-    fn note_living_leader(
-        &mut self,
-        pending: &mut Pending,
-        now: Instant,
-        attempt: &Attempt,
-        rejection: &RequestError,
-    ) {
-        if let RequestError::NotLeader { leader: Some(leader), .. } = rejection
-            && attempt.reported.is_some_and(|reported| reported.id == leader.id)
-            && self.leader() == Some(leader.id)
-        {
-            pending.has_living_leader = true;
-            self.known.on_leader_alive(now);
-        }
-    }
-
     /// Records the leader after `node` has served a leader-only request.
     fn note_leader(&mut self, pending: &Pending, node: NodeId, attempt: &Attempt) {
         let leader = match &pending.asked {
@@ -143,8 +125,8 @@ impl Dispatcher {
         self.finish(pending, Ok(response));
     }
 
-    /// Handles the rejection of an attempt. Returns the error that ends the call, or `None` if it
-    /// continues.
+    /// Decides how a call continues after [`note_rejection`](Self::note_rejection). Returns the
+    /// error that ends the call, or `None` if it is retried.
     fn on_error_response(
         &mut self,
         pending: &mut Pending,
@@ -152,7 +134,6 @@ impl Dispatcher {
         index: usize,
         rejection: &RequestError,
     ) -> Option<Error> {
-        self.note_rejection(pending, now, index, rejection);
         let doubt = pending.is_in_doubt();
         let is_lost = matches!(rejection, RequestError::NoLeader | RequestError::NoCluster(_));
         let is_redirect = matches!(rejection, RequestError::NotLeader { .. });
@@ -162,13 +143,7 @@ impl Dispatcher {
             && route == Route::Given
             && !has_untried_node;
         let node = &self.known.nodes[index];
-        match meaning_of(
-            rejection,
-            pending.named_by,
-            doubt,
-            pending.renewed,
-            pending.identity.as_ref(),
-        ) {
+        match meaning_of(rejection, pending.named_by, doubt, pending.identity.as_ref()) {
             RetryDecision::RetryNow if is_final => return pending.rejection.take(),
             // The node holds the next attempt until it has a leader, so a pause would only lengthen
             // the failover.
@@ -208,32 +183,37 @@ impl Dispatcher {
         &mut self,
         pending: &mut Pending,
         now: Instant,
-        index: usize,
+        (index, attempt): (usize, &Attempt),
         rejection: &RequestError,
     ) {
-        match rejection {
-            RequestError::Busy(message) => pending.rejection = Some(Rejection::Busy.error(message)),
+        let names_known_leader = match rejection {
+            RequestError::NotLeader { leader: Some(named), .. } => self.leader() == Some(named.id),
+            _ => false,
+        };
+        // A follower still hears the leader that this attempt reported as unresponsive.
+        if names_known_leader && attempt.reported.map(|leader| leader.id) == self.leader() {
+            pending.has_living_leader = true;
+            self.known.on_leader_alive(now);
+        }
+        pending.rejection = Some(match (rejection, pending.rejection.take()) {
+            (RequestError::Busy(message), _) => Rejection::Busy.error(message),
             // Keep an earlier error from a node that is in a cluster, because it is more
             // informative than `NoCluster`.
-            RequestError::NoCluster(message) => {
-                if matches!(
-                    pending.rejection,
-                    None | Some(Error::Rejected { reason: Rejection::NoCluster, .. })
-                ) {
-                    pending.rejection = Some(Rejection::NoCluster.error(message));
+            (RequestError::NoCluster(message), earlier) => match earlier {
+                None | Some(Error::Rejected { reason: Rejection::NoCluster, .. }) => {
+                    Rejection::NoCluster.error(message)
                 }
-            }
+                Some(earlier) => earlier,
+            },
             // The call was rejected as `Busy`, and a follower that got a parallel attempt now names
             // the known leader. Keep `Busy`, because `NoLeader` would report an outage.
-            RequestError::NotLeader { leader: Some(leader), .. }
-                if self.leader() == Some(leader.id)
-                    && self.known.unreachable_leader().is_none()
-                    && matches!(
-                        pending.rejection,
-                        Some(Error::Rejected { reason: Rejection::Busy, .. })
-                    ) => {}
-            _ => pending.rejection = Some(Error::NoLeader),
-        }
+            (_, Some(busy @ Error::Rejected { reason: Rejection::Busy, .. }))
+                if names_known_leader && self.known.unreachable_leader().is_none() =>
+            {
+                busy
+            }
+            _ => Error::NoLeader,
+        });
         match rejection {
             RequestError::NoCluster(_) => self.known.on_no_cluster(index, now),
             RequestError::NotLeader { term, leader } => {
@@ -293,7 +273,7 @@ impl Dispatcher {
         self.stop_awaiting(pending, false);
         pending.identity = None;
         pending.has_expired_session = false;
-        pending.renewed = true;
+        pending.named_by = NamedBy::Renewal;
         pending.attempts.on_all_void();
         pending.round = self.known.begin_round(|_| false);
     }

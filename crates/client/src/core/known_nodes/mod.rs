@@ -188,12 +188,7 @@ impl KnownNodes {
     /// that have not failed recently. For a leader-only request, it then prefers the leader. Next
     /// come the nodes that are not avoided and, for a leader-only request, those that are
     /// connected. During a detour, the leader comes last.
-    fn rank(
-        &self,
-        index: usize,
-        route: Route,
-        now: Instant,
-    ) -> (bool, bool, bool, bool, bool, usize) {
+    fn rank(&self, index: usize, route: Route, now: Instant) -> impl Ord {
         let node = &self.nodes[index];
         let to_leader = route == Route::Leader;
         let is_leader = to_leader && self.is_leader(index);
@@ -580,26 +575,23 @@ impl KnownNodes {
             return None;
         }
         let leader = self.leader?;
+        let unreachable = |address: &str, cause: &str| Error::LeaderUnreachable {
+            leader,
+            address: address.to_owned(),
+            cause: cause.to_owned(),
+        };
         let hides = |node: &&KnownNode| node.hides == Some(leader) && node.follows == Some(leader);
-        if let Some(KnownNode { address, .. }) = self.nodes.iter().find(hides) {
-            return Some(Error::LeaderUnreachable {
-                leader,
-                address: address.clone(),
-                cause: WRONG_NODE.to_owned(),
-            });
+        if let Some(node) = self.nodes.iter().find(hides) {
+            return Some(unreachable(&node.address, WRONG_NODE));
         }
         let follows = |node: &KnownNode| node.follows == Some(leader) && node.is_up();
         let is_followed = self.nodes.iter().any(follows);
         // Search backwards to find the advertised address, since the caller's endpoints come first.
         let mut places = self.nodes.iter().rev().filter(|node| node.id == Some(leader));
-        let (address, last_error) =
+        let (address, error) =
             places.find_map(|node| Some((&node.address, node.last_error.as_ref()?)))?;
-        let unreachable = || Error::LeaderUnreachable {
-            leader,
-            address: address.clone(),
-            cause: last_error.why.clone(),
-        };
-        is_followed.then(|| last_error.local_error(address).unwrap_or_else(unreachable))
+        is_followed
+            .then(|| error.local_error(address).unwrap_or_else(|| unreachable(address, &error.why)))
     }
 
     /// Records a report that `leader` leads in `term`, and returns whether that is new information.
