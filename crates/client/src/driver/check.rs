@@ -16,14 +16,12 @@ use crate::core::{Error, Rejection, Result};
 /// Checks that there is at least one endpoint and that each has the form `HOST:PORT`.
 pub(super) fn check_endpoints(endpoints: &[String]) -> Result<()> {
     if endpoints.is_empty() {
-        return Err(
-            Rejection::Invalid.error("no endpoint given: specify at least one node as HOST:PORT")
-        );
+        return invalid("no endpoint given: specify at least one node as HOST:PORT");
     }
     for endpoint in endpoints {
         let (host, port) = endpoint.rsplit_once(':').unwrap_or_default();
         if host.is_empty() || !matches!(port.parse::<u16>(), Ok(1..)) {
-            return Err(Rejection::Invalid.error(format!("endpoint {endpoint:?} is not HOST:PORT")));
+            return invalid(format!("endpoint {endpoint:?} is not HOST:PORT"));
         }
     }
     Ok(())
@@ -67,23 +65,19 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         }
         RequestBody::Read { txn, .. } => check_txn(txn),
         RequestBody::Limited { body, .. } if body.can_be_limited() => check_request(body),
-        RequestBody::Limited { .. } => {
-            Err(Rejection::Invalid.error("only a read of keys or leases can be limited"))
-        }
+        RequestBody::Limited { .. } => invalid("only a read of keys or leases can be limited"),
         RequestBody::ChangeMembers { change, .. } => check_change(change),
-        RequestBody::Write(_) => {
-            Err(Rejection::Invalid.error("a write must be started with Driver::write"))
+        RequestBody::Write(_) => invalid("a write must be started with Driver::write"),
+        RequestBody::Local { .. } => {
+            invalid("a local read must get its index from Dispatcher::read_locally_after")
         }
-        RequestBody::Local { .. } => Err(Rejection::Invalid
-            .error("a local read must get its index from Dispatcher::read_locally_after")),
-        RequestBody::AsUser { .. } => Err(Rejection::Invalid
-            .error("a forwarded request must get its user from Dispatcher::forward")),
+        RequestBody::AsUser { .. } => {
+            invalid("a forwarded request must get its user from Dispatcher::forward")
+        }
         RequestBody::Watch { .. }
         | RequestBody::WatchCredit { .. }
         | RequestBody::CancelWatch { .. }
-        | RequestBody::WatchProgress => {
-            Err(Rejection::Invalid.error("a watch must be started with Driver::watch"))
-        }
+        | RequestBody::WatchProgress => invalid("a watch must be started with Driver::watch"),
         RequestBody::LogIn { name, .. }
         | RequestBody::HashPassword { name, .. }
         | RequestBody::Users(UserQuery::RolesOf(name) | UserQuery::GrantsOf(name)) => {
@@ -148,15 +142,12 @@ pub(crate) fn check_change(change: &MemberChange) -> Result<()> {
     match change {
         MemberChange::Remove { ids, .. } if ids.len() > MAX_MEMBERS => {
             let all = ids.len();
-            Err(Rejection::Invalid.error(format!(
-                "{all} members were given, but a cluster has at most {MAX_MEMBERS}"
-            )))
+            invalid(format!("{all} members were given, but a cluster has at most {MAX_MEMBERS}"))
         }
         MemberChange::Move { address, .. }
             if parse_reachable(address).as_ref() != Some(address) =>
         {
-            Err(Rejection::Invalid
-                .error(format!("{address:?} is not a HOST:PORT at which a node can be reached")))
+            invalid(format!("{address:?} is not a HOST:PORT at which a node can be reached"))
         }
         _ => Ok(()),
     }
@@ -167,6 +158,10 @@ pub(crate) fn check_key(key: &[u8]) -> Result<()> {
         return Err(Error::Store(StoreError::EmptyKey));
     }
     check_length("key", key.len(), MAX_KEY_BYTES)
+}
+
+fn invalid(message: impl Into<String>) -> Result<()> {
+    Err(Rejection::Invalid.error(message))
 }
 
 fn check_value(value: &[u8]) -> Result<()> {

@@ -13,8 +13,7 @@ use std::thread;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_net::{Readiness, Socket, Stream, resolve};
-use kvstore_protocol::client::Request;
-use kvstore_tls::{Credential, Tls};
+use kvstore_tls::Credential;
 use mio::Token;
 use mio::net::UnixStream;
 
@@ -107,7 +106,7 @@ impl Dialler {
     /// Starts dialling a `HOST:PORT`.
     pub(super) fn dial(&mut self, name: String, now: Instant) -> io::Result<Link> {
         if let Ok(address) = name.parse() {
-            return self.connect(name, &[address], now);
+            return self.connect(name, first_tries(&[address]), now);
         }
         let token = self.take_token();
         let (mut signal, other_end) = UnixStream::pair()?;
@@ -123,22 +122,8 @@ impl Dialler {
         Ok(link)
     }
 
-    /// Starts trying `addresses` in order. An unresponsive one delays the rest by
-    /// [`ADDRESS_LIMIT`].
+    /// Starts trying the addresses in order. An unresponsive one delays the rest by its time limit.
     fn connect(
-        &mut self,
-        name: String,
-        addresses: &[SocketAddr],
-        now: Instant,
-    ) -> io::Result<Link> {
-        self.connect_to_next(
-            name,
-            addresses.iter().map(|address| (*address, ADDRESS_LIMIT)).collect(),
-            now,
-        )
-    }
-
-    fn connect_to_next(
         &mut self,
         name: String,
         mut untried: VecDeque<(SocketAddr, Duration)>,
@@ -158,12 +143,8 @@ impl Dialler {
                         give_up_at: now + limit,
                         is_greeted: false,
                     };
-                    return Ok(Link {
-                        name,
-                        token,
-                        has_event: false,
-                        stage: Stage::Open(Box::new(open)),
-                    });
+                    let stage = Stage::Open(Box::new(open));
+                    return Ok(Link { name, token, has_event: false, stage });
                 }
                 Err(error) => last_error = Some(error),
             }
@@ -175,6 +156,11 @@ impl Dialler {
         self.tokens = self.tokens.wrapping_add(1);
         Token(self.registration.first_token.0 + self.tokens as usize)
     }
+}
+
+/// Returns `addresses`, each with the time limit of its first try.
+fn first_tries(addresses: &[SocketAddr]) -> VecDeque<(SocketAddr, Duration)> {
+    addresses.iter().map(|address| (*address, ADDRESS_LIMIT)).collect()
 }
 
 impl Link {
@@ -197,36 +183,14 @@ impl Link {
         }
     }
 
-    /// Returns the number of bytes that wait to be written to the socket.
-    pub(super) fn unsent_bytes(&self) -> usize {
-        match &self.stage {
-            Stage::Open(open) => open.connection.stream.unsent(),
-            Stage::Resolving { .. } => 0,
-        }
+    /// Returns the connection, or `None` while the name is being resolved.
+    pub(super) fn connection(&self) -> Option<&NodeConnection<Box<dyn Socket + Send>>> {
+        if let Stage::Open(open) = &self.stage { Some(&open.connection) } else { None }
     }
 
-    /// Returns the TLS session, if one has been started.
-    pub(super) fn tls(&self) -> Option<&Tls> {
-        match &self.stage {
-            Stage::Open(open) => open.connection.stream.tls(),
-            Stage::Resolving { .. } => None,
-        }
-    }
-
-    /// Appends a request to the output. Nothing is written until the next flush.
-    pub(super) fn queue(&mut self, request: &Request) {
-        if let Stage::Open(open) = &mut self.stage {
-            open.connection.queue(request);
-        }
-    }
-
-    /// Writes as much output as the socket accepts. If the connection is broken, returns the ids of
-    /// the requests that were not completely written.
-    pub(super) fn flush(&mut self) -> Vec<u64> {
-        match &mut self.stage {
-            Stage::Open(open) => open.connection.flush().err().unwrap_or_default(),
-            Stage::Resolving { .. } => Vec::new(),
-        }
+    /// Returns the connection for writing, or `None` while the name is being resolved.
+    pub(super) fn connection_mut(&mut self) -> Option<&mut NodeConnection<Box<dyn Socket + Send>>> {
+        if let Stage::Open(open) = &mut self.stage { Some(&mut open.connection) } else { None }
     }
 
     /// Continues the dial or reads once, and reports the resulting events.
@@ -248,7 +212,8 @@ impl Link {
                     io::Error::new(cause.kind(), format!("the name cannot be resolved: {cause}"))
                 };
                 if let Ok(found) = addresses.try_recv() {
-                    *self = dialler.connect(self.name.clone(), &found.map_err(unresolved)?, now)?;
+                    let untried = first_tries(&found.map_err(unresolved)?);
+                    *self = dialler.connect(self.name.clone(), untried, now)?;
                     report(LinkEvent::Progress(None));
                 }
             }
@@ -259,7 +224,7 @@ impl Link {
                     if result.is_ok() && open.limit < GIVE_UP {
                         untried.push_back((open.address, GIVE_UP));
                     }
-                    *self = dialler.connect_to_next(self.name.clone(), untried, now)?;
+                    *self = dialler.connect(self.name.clone(), untried, now)?;
                     report(LinkEvent::Progress(None));
                 } else if result.is_err() {
                     for request in open.connection.take_unsent() {
@@ -315,10 +280,8 @@ impl Open {
         }
         let read = BUFFER.with_borrow_mut(|buffer| self.connection.stream.read(buffer));
         // A rejected certificate also shows that the address is the right one.
-        if read
-            .as_ref()
-            .map_or_else(|error| error.kind() == ErrorKind::InvalidData, |count| *count > 0)
-        {
+        let is_rejected = read.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData);
+        if is_rejected || matches!(read, Ok(1..)) {
             self.untried.clear();
         }
         while let Some(frame) = self.connection.next_said()? {
@@ -357,7 +320,7 @@ mod tests {
         let clock = Clock::start();
         let registry = Arc::new(poll.registry().try_clone().unwrap());
         let mut dialler = Dialler::new(Registration { registry, first_token: Token(0) }, None);
-        let mut link = dialler.connect(String::new(), addresses, clock.now()).unwrap();
+        let mut link = dialler.connect(String::new(), first_tries(addresses), clock.now()).unwrap();
         loop {
             if let Stage::Open(open) = &link.stage
                 && open.connection.stream.arriving() > 0

@@ -149,7 +149,8 @@ impl Driver {
     /// Returns the number of bytes of encoded requests that wait to be written to a socket.
     #[must_use]
     pub fn unsent_bytes(&self) -> usize {
-        self.links.values().map(Link::unsent_bytes).sum()
+        let connections = self.links.values().filter_map(Link::connection);
+        connections.map(|connection| connection.stream.unsent()).sum()
     }
 
     /// Records a poll event for the next turn. Ignores events of sockets that have been closed.
@@ -199,12 +200,13 @@ impl Driver {
         let Some(credential) = &self.dialler.tls else { return };
         self.dispatcher.set_certified_name(user_of(credential));
         self.links.retain(|&id, link| {
-            if let Some(Err(error)) = link.tls().map(Tls::recheck) {
+            let tls = link.connection().and_then(|connection| connection.stream.tls());
+            if let Some(Err(error)) = tls.map(Tls::recheck) {
                 log::warn!("closing a connection to a node: {error}");
                 self.dispatcher.on_lost(now, id, &io::Error::other(error));
                 return false;
             }
-            if link.tls().is_none_or(|tls| tls.is_outdated(credential)) {
+            if tls.is_none_or(|tls| tls.is_outdated(credential)) {
                 self.dispatcher.replace_connection(id, "the client's certificate was replaced");
             }
             true
@@ -246,8 +248,8 @@ impl Driver {
     }
 
     fn send(&mut self, link: LinkId, request: &Request) {
-        if let Some(link) = self.links.get_mut(&link) {
-            link.queue(request);
+        if let Some(connection) = self.links.get_mut(&link).and_then(Link::connection_mut) {
+            connection.queue(request);
         }
     }
 
@@ -256,7 +258,8 @@ impl Driver {
     fn flush(&mut self, now: Instant) -> bool {
         let mut is_sent = true;
         for (id, link) in &mut self.links {
-            for request in link.flush() {
+            let Some(connection) = link.connection_mut() else { continue };
+            for request in connection.flush().err().unwrap_or_default() {
                 self.dispatcher.on_not_sent(now, *id, request);
                 is_sent = false;
             }

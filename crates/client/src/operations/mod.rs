@@ -343,8 +343,11 @@ impl AsyncClient {
         body: RequestBody,
         take: impl FnOnce(ResponseBody) -> Option<T>,
     ) -> Result<Reply<T>> {
-        let call = self.begin(|driver, now, deadline| driver.request(now, deadline, body))?;
-        call.result().await?.try_map(take)
+        self.begin_request(body)?.result().await?.try_map(take)
+    }
+
+    fn begin_request(&self, body: RequestBody) -> Result<RunningCall<'_>> {
+        self.begin(|driver, now, deadline| driver.request(now, deadline, body))
     }
 
     /// Sends the requests of `pager` one after another, each with the full timeout, and returns its

@@ -81,15 +81,7 @@ impl AsyncClient {
         };
         let clients: Vec<_> = addresses.iter().map(connect).collect();
         // All calls start before the first wait, so they run in parallel.
-        let mut calls = Vec::new();
-        for client in &clients {
-            calls.push(client.as_ref().map_err(Error::clone).and_then(|client| {
-                let begin = |body| {
-                    client.begin(|driver, now, deadline| driver.request(now, deadline, body))
-                };
-                Ok((begin(RequestBody::Status)?, begin(RequestBody::Warnings)?))
-            }));
-        }
+        let calls: Vec<_> = clients.iter().map(begin_status_calls).collect();
         let mut responses = StatusResults::new();
         for (address, call) in addresses.into_iter().zip(calls) {
             let response = match call {
@@ -101,10 +93,8 @@ impl AsyncClient {
                     }
                     let shared = call.client.shared();
                     let status = part!(ResponseBody::Status(status) => *status);
-                    let reply = call
-                        .result_while_progressing()
-                        .await
-                        .and_then(|reply| reply.try_map(status));
+                    let result = call.result_while_progressing().await;
+                    let reply = result.and_then(|reply| reply.try_map(status));
                     reply.map_err(|_| shared.lock().driver.dispatcher.first_error())
                 }
                 Err(Error::OutOfResources { os_error: Some(number), .. }) => {
@@ -116,6 +106,12 @@ impl AsyncClient {
         }
         responses
     }
+}
+
+/// Asks the only endpoint of `client` for its status and its warnings.
+fn begin_status_calls(client: &Result<AsyncClient>) -> Result<(RunningCall<'_>, RunningCall<'_>)> {
+    let client = client.as_ref().map_err(Error::clone)?;
+    Ok((client.begin_request(RequestBody::Status)?, client.begin_request(RequestBody::Warnings)?))
 }
 
 impl RunningCall<'_> {

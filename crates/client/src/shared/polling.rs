@@ -45,7 +45,11 @@ pub(crate) enum Mode {
 #[derive(Debug)]
 pub(super) struct Poller {
     pub(super) mode: Mode,
-    polling: Polling,
+    /// The poll and its buffer, unless a thread has taken them.
+    idle: Option<(Poll, Events)>,
+    /// When the thread that is polling returns at the latest. It is [`Instant::ZERO`] if no thread
+    /// is polling, or if that thread has been interrupted.
+    returns_by: Instant,
     /// Makes the thread that is polling return.
     interrupter: Arc<mio::Waker>,
     /// The threads that would poll if no other did. The last one takes over first.
@@ -54,14 +58,6 @@ pub(super) struct Poller {
     /// When the background thread wakes by itself, if it is resting. It does not take over the poll
     /// meanwhile.
     rests_until: Option<Instant>,
-}
-
-#[derive(Debug)]
-enum Polling {
-    /// No thread is polling.
-    Idle(Poll, Events),
-    /// A thread has taken the poll, and returns from it by `until`.
-    Busy { until: Instant },
 }
 
 /// The waker of a thread in [`Shared::block_on`].
@@ -92,31 +88,23 @@ impl Poller {
     /// Creates a poll, and the registration with which a driver uses it.
     pub(super) fn new(mode: Mode) -> io::Result<(Self, Registration)> {
         let poll = Poll::new()?;
-        let registration = Registration {
-            registry: Arc::new(poll.registry().try_clone()?),
-            first_token: Token(0),
+        let registry = Arc::new(poll.registry().try_clone()?);
+        let poller = Self {
+            mode,
+            interrupter: Arc::new(mio::Waker::new(poll.registry(), INTERRUPTER)?),
+            idle: Some((poll, Events::with_capacity(EVENTS))),
+            returns_by: Instant::ZERO,
+            parked: Vec::new(),
+            background: None,
+            rests_until: None,
         };
-        let interrupter = Arc::new(mio::Waker::new(poll.registry(), INTERRUPTER)?);
-        let polling = Polling::Idle(poll, Events::with_capacity(EVENTS));
-        Ok((
-            Self {
-                mode,
-                polling,
-                interrupter,
-                parked: Vec::new(),
-                background: None,
-                rests_until: None,
-            },
-            registration,
-        ))
+        Ok((poller, Registration { registry, first_token: Token(0) }))
     }
 
     /// Interrupts the thread that is polling, if it would return later than `time`.
     pub(super) fn return_by(&mut self, time: Instant) {
-        if let Polling::Busy { until } = &mut self.polling
-            && time < *until
-        {
-            *until = Instant::ZERO;
+        if time < self.returns_by {
+            self.returns_by = Instant::ZERO;
             interrupt(&self.interrupter);
         }
     }
@@ -127,10 +115,6 @@ impl Poller {
         if let Some(thread) = &self.background {
             thread.unpark();
         }
-    }
-
-    fn is_idle(&self) -> bool {
-        matches!(self.polling, Polling::Idle(..))
     }
 }
 
@@ -160,7 +144,7 @@ impl Shared {
     fn wait_until_woken(self: &Arc<Self>, caller: &Caller) {
         loop {
             let mut state = self.lock();
-            caller.is_polling.store(state.poller.is_idle(), SeqCst);
+            caller.is_polling.store(state.poller.idle.is_some(), SeqCst);
             let is_woken = caller.is_woken.swap(false, SeqCst);
             if is_woken {
                 // The future may call the user's callback, so the other threads must not depend on
@@ -186,7 +170,7 @@ impl Shared {
         mut state: Locked<'a>,
         place: fn(&Vec<Thread>) -> usize,
     ) -> Locked<'a> {
-        if !state.poller.is_idle() {
+        let Some((mut poll, mut events)) = state.poller.idle.take() else {
             let current = thread::current();
             let index = place(&state.poller.parked);
             state.poller.parked.insert(index, current.clone());
@@ -195,21 +179,17 @@ impl Shared {
             let mut state = self.lock();
             state.poller.parked.retain(|parked| parked.id() != current.id());
             return state;
-        }
-        let until = state.next_turn;
-        let timeout = until.since(state.now());
-        let Polling::Idle(mut poll, mut events) =
-            std::mem::replace(&mut state.poller.polling, Polling::Busy { until })
-        else {
-            unreachable!("no other thread is polling")
         };
+        state.poller.returns_by = state.next_turn;
+        let timeout = state.next_turn.since(state.now());
         drop(state);
         wait_for_events(&mut poll, &mut events, timeout);
         let mut state = self.lock();
         for event in &events {
             state.driver.on_event(event);
         }
-        state.poller.polling = Polling::Idle(poll, events);
+        state.poller.idle = Some((poll, events));
+        state.poller.returns_by = Instant::ZERO;
         state.turn();
         state
     }
@@ -217,7 +197,7 @@ impl Shared {
     /// Makes sure that another thread polls, if one is needed, after the current thread has left.
     pub(super) fn leave(self: &Arc<Self>, state: &mut State) {
         if let Some(successor) = state.poller.parked.last()
-            && state.poller.is_idle()
+            && state.poller.idle.is_some()
         {
             successor.unpark();
         }
@@ -293,7 +273,7 @@ impl State {
     /// precede the close.
     pub(super) fn catch_up(&mut self) {
         for _ in 0..FIRST_LOOKS {
-            let Polling::Idle(poll, events) = &mut self.poller.polling else { return };
+            let Some((poll, events)) = &mut self.poller.idle else { return };
             wait_for_events(poll, events, Duration::ZERO);
             if events.is_empty() && self.clock.now() < self.next_turn {
                 return;
