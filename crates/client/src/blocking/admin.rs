@@ -70,11 +70,8 @@ pub trait Admin {
     /// Returns the latest configuration in the log of the first endpoint that has one. It may be
     /// out of date.
     fn roster(&self) -> Result<Reply<Roster>> {
-        call(
-            self.client(),
-            RequestBody::Roster { stale: true },
-            part!(ResponseBody::Roster(roster) => *roster),
-        )
+        let take = part!(ResponseBody::Roster(roster) => *roster);
+        call(self.client(), RequestBody::Roster { stale: true }, take)
     }
 
     /// Requests a membership change, and returns a message for the operator about its effect or the
@@ -138,11 +135,8 @@ pub trait Admin {
     /// Releases an export, whether or not it is complete. The node otherwise keeps it for 30
     /// seconds.
     fn end_export(&self, export: ExportId) -> Result<Reply<()>> {
-        call(
-            self.client(),
-            RequestBody::Export(ExportStep::End { export }),
-            part!(ResponseBody::ExportEnded => ()),
-        )
+        let body = RequestBody::Export(ExportStep::End { export });
+        call(self.client(), body, part!(ResponseBody::ExportEnded => ()))
     }
 
     /// Reports that a whole backup has been stored safely. The node that responds exports the time

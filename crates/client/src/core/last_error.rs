@@ -64,10 +64,8 @@ impl LastError {
         if self.is_unauthenticated {
             return Some(Error::Unauthenticated(self.at(address)));
         }
-        Some(Error::out_of_resources(
-            "open a connection",
-            &io::Error::from_raw_os_error(self.exhaustion?),
-        ))
+        let cause = io::Error::from_raw_os_error(self.exhaustion?);
+        Some(Error::out_of_resources("open a connection", &cause))
     }
 
     fn at(&self, address: &str) -> ConnectFailure {

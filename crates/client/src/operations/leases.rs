@@ -68,9 +68,8 @@ impl AsyncClient {
     /// More than 3 MiB of keys take several requests. A key that is attached or detached meanwhile
     /// may or may not be listed.
     pub async fn lease_info(&self, id: LeaseId, keys: bool) -> Result<Reply<Option<LeaseInfo>>> {
-        self.read_all(Pager::lease(id, keys), false)
-            .await?
-            .try_map(part!(ResponseBody::Lease(info) => info))
+        let reply = self.read_all(Pager::lease(id, keys), false).await?;
+        reply.try_map(part!(ResponseBody::Lease(info) => info))
     }
 
     /// Lists the ids of all leases.
@@ -148,11 +147,8 @@ impl AsyncLease {
         let check = |state: &mut State| {
             state.driver.dispatcher.leases.status(self.renewal).is_stopped.then_some(())
         };
-        self.client
-            .shared()
-            .wait(&[self.renewal], self.client.now() + timeout, check)
-            .await
-            .is_some()
+        let until = self.client.now() + timeout;
+        self.client.shared().wait(&[self.renewal], until, check).await.is_some()
     }
 
     /// Revokes the lease, which deletes its keys. Unlike dropping it, this waits for the result.

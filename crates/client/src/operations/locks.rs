@@ -126,11 +126,9 @@ impl AsyncClient {
     ) -> Result<AsyncLock> {
         let prefix = prefix_of(name.as_ref())?;
         let value = value.as_ref();
-        deadline
-            .limit(self, async {
-                AsyncLock::join(self, lease, prefix, value).await?.wait(NEVER).await
-            })
-            .await
+        let acquire =
+            async { AsyncLock::join(self, lease, prefix, value).await?.wait(NEVER).await };
+        deadline.limit(self, acquire).await
     }
 
     /// Returns a stream of the leaders of the election `name`, starting with the current one.
@@ -191,10 +189,8 @@ impl Queued {
         is_wanted: fn(&Standing) -> bool,
     ) -> Option<Standing> {
         let ids = self.contender().ids();
-        self.client
-            .shared()
-            .wait(&ids, until, |state| Some(self.advance(state)).filter(is_wanted))
-            .await
+        let check = |state: &mut State| Some(self.advance(state)).filter(is_wanted);
+        self.client.shared().wait(&ids, until, check).await
     }
 }
 
@@ -244,11 +240,8 @@ impl AsyncLock {
             request.into_contender(&mut state.driver.dispatcher, (lease.renewal, lease.ttl), &reply)
         })?;
         let key = contender.key().clone();
-        Ok(Self {
-            queued: Queued { client: client.clone(), contender: Mutex::new(contender) },
-            lease,
-            key,
-        })
+        let queued = Queued { client: client.clone(), contender: Mutex::new(contender) };
+        Ok(Self { queued, lease, key })
     }
 
     /// Waits until the lock is held, or fails with [`Error::TimedOut`] at `until`.

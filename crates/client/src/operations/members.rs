@@ -89,20 +89,16 @@ impl AsyncClient {
                 )));
             }
         }
-        let seen = list.value.seen;
-        let body = RequestBody::ChangeMembers { seen, change: change.clone() };
-        self.until(deadline)
-            .call(body, part!(ResponseBody::MembersChanged(message) => message))
-            .await
+        let body = RequestBody::ChangeMembers { seen: list.value.seen, change: change.clone() };
+        let take = part!(ResponseBody::MembersChanged(message) => message);
+        self.until(deadline).call(body, take).await
     }
 }
 
 /// Returns the voters that are not being removed.
 fn staying(list: &MemberList) -> Vec<NodeId> {
-    let stay = list
-        .records()
-        .filter(|record| record.role == MemberRole::Voter && record.goal != Some(Goal::Leave));
-    stay.map(|record| record.id).collect()
+    let voters = list.records().filter(|record| record.role == MemberRole::Voter);
+    voters.filter(|record| record.goal != Some(Goal::Leave)).map(|record| record.id).collect()
 }
 
 /// Returns the incarnations (data directory ids) of the members that `change` removes or replaces.
@@ -112,8 +108,6 @@ fn leaving(list: &MemberList, change: &MemberChange) -> Vec<Incarnation> {
         MemberChange::Remove { ids, .. } => ids,
         _ => &[],
     };
-    list.records()
-        .filter(|record| ids.contains(&record.id))
-        .filter_map(|record| record.directory)
-        .collect()
+    let records = list.records().filter(|record| ids.contains(&record.id));
+    records.filter_map(|record| record.directory).collect()
 }

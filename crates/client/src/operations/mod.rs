@@ -291,10 +291,8 @@ impl AsyncClient {
         new: impl AsRef<[u8]>,
     ) -> Result<Reply<Comparison>> {
         let expected = expected.map(Bytes::copy_from_slice);
-        let reply = self
-            .write(Operation::CompareAndSet { key: copy(key), expected, new: copy(new) })
-            .await?;
-        reply.try_map(|outcome| match outcome {
+        let operation = Operation::CompareAndSet { key: copy(key), expected, new: copy(new) };
+        self.write(operation).await?.try_map(|outcome| match outcome {
             Outcome::Done => Some(Comparison::Set),
             Outcome::Mismatch { current, truncated } => {
                 Some(Comparison::Mismatch { current, truncated })

@@ -23,10 +23,8 @@ impl AsyncClient {
     /// not exist. The read is linearizable by [default](Self::with_consistency).
     pub async fn get_pair(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>> {
         check_key(key.as_ref())?;
-        let body = RequestBody::Range {
-            range: Range::new(KeyRange::key(copy(key))),
-            stale: self.is_stale(),
-        };
+        let range = Range::new(KeyRange::key(copy(key)));
+        let body = RequestBody::Range { range, stale: self.is_stale() };
         self.call(body, part!(ResponseBody::Range(mut result) => result.pairs.pop())).await
     }
 
@@ -66,10 +64,8 @@ impl AsyncClient {
     /// A [stale](crate::Consistency::Stale) scan fails with [`Error::NoLeader`] if
     /// it has to continue on a node that lags behind its first page.
     pub fn scan(&self, range: Range) -> AsyncScan {
-        AsyncScan {
-            steps: Pages { client: self.clone(), pager: RangePager::new(range), revision: None }
-                .steps(),
-        }
+        let pages = Pages { client: self.clone(), pager: RangePager::new(range), revision: None };
+        AsyncScan { steps: pages.steps() }
     }
 
     /// Deletes all keys in `keys` at one revision, and returns how many there were.

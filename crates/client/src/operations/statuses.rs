@@ -148,30 +148,21 @@ fn views(responses: &StatusResults) -> Vec<NodeView> {
             }
         }
     }
-    let members = reported
-        .iter()
-        .filter_map(|((cluster, id), reported)| member_view(responses, (*cluster, *id), reported));
+    let members = reported.iter().filter_map(|(id, listed)| member_view(responses, *id, listed));
     let is_of_member = |address: &str| reported.values().any(|reported| reported.contains(address));
     // List each node that is in no cluster by its address instead of merging by id, because two
     // such nodes may share an id by mistake.
     let others = responses.iter().filter_map(|(address, response)| match response {
         Ok(status) if status.cluster.is_ok() => None,
         Err(_) if is_of_member(address) => None,
-        _ => Some(NodeView::new(
-            response.as_ref().ok().map(|status| status.id),
-            address,
-            response.clone().map_err(|last_error| last_error.why),
-        )),
+        Ok(status) => Some(NodeView::new(Some(status.id), address, Ok(status.clone()))),
+        Err(last_error) => Some(NodeView::new(None, address, Err(last_error.why.clone()))),
     });
     let mut views: Vec<NodeView> = members.chain(others).collect();
     for (address, response) in responses {
-        if let Ok(status) = response
-            && status.cluster.is_ok()
-            && !views
-                .iter()
-                .flat_map(|view| &view.status)
-                .any(|shown| is_same_process(shown, status))
-        {
+        let Ok(status) = response else { continue };
+        let mut shown = views.iter().flat_map(|view| &view.status);
+        if status.cluster.is_ok() && !shown.any(|shown| is_same_process(shown, status)) {
             views.push(NodeView::new(Some(status.id), address, Ok(status.clone())));
         }
     }
@@ -215,10 +206,8 @@ fn member_view(
     });
     if let Some((address, status)) = preferred {
         let misdirected = if reported.contains(address.as_str()) { None } else { elsewhere };
-        return Some(NodeView {
-            misdirected,
-            ..NodeView::new(Some(id), address, Ok(status.clone()))
-        });
+        let view = NodeView::new(Some(id), address, Ok(status.clone()));
+        return Some(NodeView { misdirected, ..view });
     }
     if responses.values().flatten().any(|status| status.cluster.is_err() && status.id == id) {
         return None;

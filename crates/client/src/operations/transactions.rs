@@ -37,10 +37,8 @@ impl AsyncClient {
     /// was applied. After any other error no part of it was.
     pub async fn txn(&self, txn: Txn) -> Result<Reply<TxnResult>> {
         if !txn.is_read_only() || self.write_id.is_some() {
-            return self
-                .write(Operation::Txn(txn))
-                .await?
-                .try_map(part!(Outcome::Txn(result) => result));
+            let reply = self.write(Operation::Txn(txn)).await?;
+            return reply.try_map(part!(Outcome::Txn(result) => result));
         }
         let reply = self.read_all(Pager::read_only(txn), self.is_stale()).await?;
         reply.try_map(part!(ResponseBody::Txn(result) => result))

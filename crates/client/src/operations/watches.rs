@@ -79,11 +79,8 @@ pub struct AsyncWatcher {
 
 impl AsyncWatcher {
     fn new(client: &AsyncClient, id: WatchId) -> Self {
-        Self {
-            client: client.clone(),
-            id,
-            waiter: Some(Waiter::new(client.shared(), &[id.into()], Instant::MAX)),
-        }
+        let waiter = Waiter::new(client.shared(), &[id.into()], Instant::MAX);
+        Self { client: client.clone(), id, waiter: Some(waiter) }
     }
 
     /// Waits for the next revision, and returns `None` once the stream has ended.
@@ -117,11 +114,9 @@ impl AsyncWatcher {
     /// [`Error::TimedOut`] if no node responds within the client's timeout, or the error that ended
     /// the watch.
     pub async fn progress(&mut self) -> Result<Revision> {
-        self.client
-            .shared()
-            .update(|state| state.driver.dispatcher.watches.request_progress(self.id));
-        let status =
-            self.wait_for_status(self.client.timeout, |status| !status.awaits_progress).await;
+        let client = &self.client;
+        client.shared().update(|state| state.driver.dispatcher.watches.request_progress(self.id));
+        let status = self.wait_for_status(client.timeout, |status| !status.awaits_progress).await;
         status.ok_or(Error::TimedOut)?.error.map_or_else(|| Ok(self.revision()), Err)
     }
 

@@ -54,9 +54,8 @@ impl LockRequest {
     ) -> Result<Contender> {
         if !reply.value.succeeded {
             let key = self.key.escape_ascii();
-            return Err(
-                Rejection::Invalid.error(format!("the key {key} already exists: use a new lease"))
-            );
+            let message = format!("the key {key} already exists: use a new lease");
+            return Err(Rejection::Invalid.error(message));
         }
         let [read, key_watch, predecessor_watch] = [(); 3].map(|()| dispatcher.calls.take_id());
         let mut contender = Contender {
@@ -235,10 +234,8 @@ impl Contender {
     /// lock: the contender's lease may have expired while it waited, and a later contender would
     /// then have none either.
     fn read_position(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
-        let older = RevisionBounds {
-            max: Revision(self.token.0.saturating_sub(1)),
-            ..RevisionBounds::default()
-        };
+        let max = Revision(self.token.0.saturating_sub(1));
+        let older = RevisionBounds { max, ..RevisionBounds::default() };
         let txn = Txn::default().when(self.exists()).then(self.request.newest(older));
         dispatcher.begin_as(self.read, now, Instant::MAX, RequestBody::Read { txn, stale: false });
         self.is_reading = true;

@@ -259,11 +259,8 @@ impl KnownNodes {
     /// Returns the known leader's id and term, for a request that reports the leader as
     /// unresponsive.
     pub(super) fn leader_as_unresponsive(&self, now: Instant) -> Option<UnresponsiveLeader> {
-        self.leader.map(|id| UnresponsiveLeader {
-            id,
-            term: self.leader_term,
-            relay: self.is_relaying(now),
-        })
+        let relay = self.is_relaying(now);
+        Some(UnresponsiveLeader { id: self.leader?, term: self.leader_term, relay })
     }
 
     /// Returns the index of a node worth connecting to in advance: one that has not failed recently
@@ -361,20 +358,15 @@ impl KnownNodes {
     /// Returns the start time of the newest pending dial that checks which cluster an endpoint is
     /// in, or `None` if there is no such dial.
     pub(super) fn checking_since(&self) -> Option<Instant> {
-        self.nodes
-            .iter()
-            .filter(|node| node.needs_check)
-            .filter_map(|node| node.link.dialling_since())
-            .max()
+        let unchecked = self.nodes.iter().filter(|node| node.needs_check);
+        unchecked.filter_map(|node| node.link.dialling_since()).max()
     }
 
     /// Returns the connections whose server hello had no cluster id. Those nodes may since have
     /// joined a different cluster than the client's, so the connections should not be kept.
     pub(super) fn links_without_cluster(&self) -> impl Iterator<Item = LinkId> {
-        self.nodes.iter().filter_map(|node| match node.link {
-            LinkState::Up { link } if !node.named_cluster => Some(link),
-            _ => None,
-        })
+        let without_cluster = self.nodes.iter().filter(|node| node.is_up() && !node.named_cluster);
+        without_cluster.filter_map(|node| node.link.id())
     }
 
     /// Marks a node as healthy because a message from it has arrived: clears its last error, and
@@ -688,13 +680,8 @@ impl KnownNodes {
         let is_known = self.nodes.iter().any(|node| node.address == address);
         if !address.is_empty() && !is_known && !self.relies_on_relay {
             self.next_key += 1;
-            let address = address.to_owned();
-            self.nodes.push(KnownNode {
-                key: self.next_key,
-                address,
-                given,
-                ..KnownNode::default()
-            });
+            let (key, address) = (self.next_key, address.to_owned());
+            self.nodes.push(KnownNode { key, address, given, ..KnownNode::default() });
         }
     }
 }
