@@ -8,16 +8,19 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kvstore_client::KeyRange;
 use kvstore_client::nonblocking::Instant;
 use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::users::{Proof, Requester, Secret, is_valid_name};
+use prost::Message;
+use prost::encoding::{encoded_len_varint, message};
 
 use crate::api::{Event, EventType, Method, Request, Response, Status, WatchResponse};
 use crate::shares::Permit;
 
 /// Identifies a call. A key is never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallKey {
     /// The connection that the call arrived on.
     pub connection: u64,
@@ -107,6 +110,11 @@ pub trait Output {
     /// [`has_capacity`](Self::has_capacity) before each.
     fn send(&mut self, call: CallKey, response: Response);
 
+    /// Queues a response of a watch, like [`send`](Self::send).
+    fn send_events(&mut self, call: CallKey, response: SharedResponse<Vec<EncodedEvent>>) {
+        self.send(call, response.into());
+    }
+
     /// Queues the responses of a watch for one large revision. A transport encodes them as the
     /// caller reads, and the call has no capacity until then.
     fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
@@ -153,18 +161,61 @@ pub trait Output {
     fn pause_requests(&mut self, call: CallKey, is_paused: bool);
 }
 
-/// A watch response whose events are in a list that several watches share.
+/// An [`Event`] that has been encoded as protobuf once for all its watches. A clone shares the
+/// encoding.
+#[derive(Clone, Debug)]
+pub struct EncodedEvent {
+    bytes: Bytes,
+    /// The place of the key in `bytes`.
+    key: Range<usize>,
+    /// The length of the encoding without the previous pair, which is its last field.
+    length_without_previous: usize,
+    is_put: bool,
+}
+
+impl From<Event> for EncodedEvent {
+    fn from(event: Event) -> Self {
+        let bytes = Bytes::from(event.encode_to_vec());
+        let previous_bytes = event.prev_kv.map_or(0, |pair| message::encoded_len(3, &pair));
+        let length_without_previous = bytes.len() - previous_bytes;
+        // The key is the first field of the pair, and follows one byte for its tag and its length.
+        let key = event.kv.filter(|pair| !pair.key.is_empty()).map_or(0..0, |pair| {
+            let pair_start = length_without_previous - pair.encoded_len();
+            let start = pair_start + 1 + encoded_len_varint(pair.key.len() as u64);
+            start..start + pair.key.len()
+        });
+        Self { bytes, key, length_without_previous, is_put: event.r#type == EventType::Put as i32 }
+    }
+}
+
+impl EncodedEvent {
+    pub(crate) fn bytes(&self) -> &Bytes {
+        &self.bytes
+    }
+
+    pub(crate) fn key(&self) -> &[u8] {
+        &self.bytes[self.key.clone()]
+    }
+
+    /// Returns the event, whose keys and values are slices of the encoding.
+    pub(crate) fn decode(self) -> Event {
+        Event::decode(self.bytes).expect("the gateway has encoded the event")
+    }
+}
+
+/// A watch response whose events are shared with other watches.
 #[derive(Debug)]
-pub struct SharedResponse {
+pub struct SharedResponse<Events = SharedEvents> {
     /// The response without its events.
     pub head: WatchResponse,
     /// The events. There is at least one.
-    pub events: SharedEvents,
+    pub events: Events,
 }
 
-impl From<SharedResponse> for Response {
-    fn from(SharedResponse { head, events }: SharedResponse) -> Self {
-        WatchResponse { events: events.collect(), ..head }.into()
+impl<Events: IntoIterator<Item = EncodedEvent>> From<SharedResponse<Events>> for Response {
+    fn from(SharedResponse { head, events }: SharedResponse<Events>) -> Self {
+        let events = events.into_iter().map(EncodedEvent::decode).collect();
+        WatchResponse { events, ..head }.into()
     }
 }
 
@@ -172,7 +223,7 @@ impl From<SharedResponse> for Response {
 #[derive(Clone, Debug)]
 pub struct SharedEvents {
     /// The shared list.
-    pub all: Arc<Vec<Event>>,
+    pub all: Arc<Vec<EncodedEvent>>,
     /// The indexes in `all` that are left.
     pub indexes: Range<usize>,
     /// The events at those indexes that the watch receives.
@@ -193,22 +244,23 @@ pub struct EventFilter {
 }
 
 impl EventFilter {
-    /// Returns whether the watch receives puts, or deletes if `is_put` is `false`.
-    pub(crate) fn includes(&self, is_put: bool) -> bool {
-        if is_put { !self.omits_puts } else { !self.omits_deletes }
+    /// Returns `event` in the form in which the watch receives it, or `None` if it does not.
+    pub(crate) fn apply(&self, event: &EncodedEvent) -> Option<EncodedEvent> {
+        let is_omitted = if event.is_put { self.omits_puts } else { self.omits_deletes };
+        let length =
+            if self.with_previous { event.bytes.len() } else { event.length_without_previous };
+        (!is_omitted && self.keys.contains(event.key())).then(|| EncodedEvent {
+            bytes: event.bytes.slice(..length),
+            key: event.key.clone(),
+            ..*event
+        })
     }
 }
 
 impl Iterator for SharedEvents {
-    type Item = Event;
+    type Item = EncodedEvent;
 
-    fn next(&mut self) -> Option<Event> {
-        let Self { all, indexes, filter } = self;
-        let Event { r#type, kv, prev_kv } = indexes.map(|index| &all[index]).find(|event| {
-            filter.includes(event.r#type == EventType::Put as i32)
-                && event.kv.as_ref().is_some_and(|pair| filter.keys.contains(&pair.key))
-        })?;
-        let prev_kv = if filter.with_previous { prev_kv.clone() } else { None };
-        Some(Event { r#type: *r#type, kv: kv.clone(), prev_kv })
+    fn next(&mut self) -> Option<EncodedEvent> {
+        self.indexes.find_map(|index| self.filter.apply(&self.all[index]))
     }
 }

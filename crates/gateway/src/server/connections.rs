@@ -21,7 +21,7 @@ use super::metrics::Traffic;
 use super::protocol::{Protocol, Shared, Survey, Victims};
 use super::{routes, tls};
 use crate::api::{Method, Response, Status};
-use crate::call::{CallKey, Input, Output, SharedResponse};
+use crate::call::{CallKey, EncodedEvent, Input, Output, SharedResponse};
 use crate::pool::{Pool, Sums, lock};
 use crate::shares::{Limit, Permit, Quota};
 
@@ -806,6 +806,12 @@ impl Output for TurnOutput<'_> {
     fn send(&mut self, call: CallKey, response: Response) {
         self.connections
             .with_protocol(call.connection, |protocol| protocol.send(call.number, response));
+        self.enforce_budget();
+    }
+
+    fn send_events(&mut self, call: CallKey, response: SharedResponse<Vec<EncodedEvent>>) {
+        self.connections
+            .with_protocol(call.connection, |protocol| protocol.send_events(call.number, response));
         self.enforce_budget();
     }
 

@@ -6,15 +6,15 @@ use std::collections::VecDeque;
 use std::mem::take;
 
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint, message};
+use prost::encoding::{WireType, bytes, encode_key, encode_varint, message};
 use serde::Serialize;
 
 use super::json::response::to_json;
 use super::limits::{CALL_UNSENT_BYTES, CONNECTION_UNSENT_BYTES};
 use crate::api::{
-    DeleteRangeResponse, Event, KeyValue, PutResponse, RangeResponse, Response, TxnResponse,
+    DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, TxnResponse,
 };
-use crate::call::{Encoding, SharedEvents};
+use crate::call::{EncodedEvent, Encoding, SharedEvents};
 use crate::shares::Permit;
 
 /// A response whose pairs hold up to this many bytes is encoded in one step.
@@ -214,7 +214,10 @@ impl Iterator for Pieces {
             if let List::Events(events) = &mut section.list
                 && let Some(event) = events.next()
             {
-                section.encode(&event, &mut piece);
+                match section.field {
+                    Some(field) => bytes::encode(field, event.bytes(), &mut piece),
+                    None => section.encode(&event.decode(), &mut piece),
+                }
             } else if let List::Pairs(pairs) = &mut section.list
                 && let Some(pair) = pairs.pop_front()
             {
@@ -271,7 +274,8 @@ fn payload_bytes_of(pair: &KeyValue) -> usize {
 }
 
 /// Returns the length of the JSON form of `event`, without encoding its values.
-pub(super) fn event_len(mut event: Event) -> usize {
+pub(super) fn event_len(event: EncodedEvent) -> usize {
+    let mut event = event.decode();
     let pairs = [&mut event.kv, &mut event.prev_kv].into_iter().flatten();
     pairs.map(shorten_value).sum::<usize>() + to_json(&event).len()
 }

@@ -20,7 +20,7 @@ use super::metrics::CallMetrics;
 use super::node_connections::NodeConnections;
 use super::pages::Page;
 use crate::api::{Method, Response, Status};
-use crate::call::{Input, SharedResponse};
+use crate::call::{EncodedEvent, Input, SharedResponse};
 use crate::shares::{Limit, Limits, Permit};
 
 /// The bytes with which every HTTP/2 connection begins.
@@ -155,6 +155,11 @@ pub trait Protocol {
     /// Queues the last response of a unary call. A very large one keeps `permit` until it has been
     /// sent, and counts against that instead of the memory budget.
     fn send_result(&mut self, call: u64, response: Response, permit: Permit);
+
+    /// Queues a response of a watch.
+    fn send_events(&mut self, call: u64, response: SharedResponse<Vec<EncodedEvent>>) {
+        self.send(call, response.into());
+    }
 
     /// Queues the responses of a watch for one large revision.
     fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>);

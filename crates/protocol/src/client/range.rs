@@ -68,7 +68,7 @@ layout! {
 /// assert!(KeyRange::prefix("jobs/").contains(b"jobs/7"));
 /// assert!(!KeyRange::between("a", "c").contains(b"c"));
 /// ```
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyRange {
     /// The lowest key in the range. It may be empty unless `end` is [`RangeEnd::Single`].
     pub start: Bytes,
@@ -77,7 +77,7 @@ pub struct KeyRange {
 }
 
 /// The end of a [`KeyRange`].
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RangeEnd {
     /// The range contains only its start.
     Single,

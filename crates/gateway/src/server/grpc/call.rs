@@ -11,7 +11,7 @@ use kvstore_core::time::Instant;
 use super::reply::Reply;
 use super::wire::{self, GRPC_CONTENT_TYPE, Outgoing, PREFIX_BYTES};
 use crate::api::{Method, Request, Response, Status};
-use crate::call::{CallHead, Encoding, SharedResponse};
+use crate::call::{CallHead, EncodedEvent, Encoding, SharedResponse};
 use crate::server::json::{self, Splitter, response};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::metrics::CallTimer;
@@ -196,6 +196,14 @@ impl Call {
             Vec::from(response::success(&response).body).into()
         };
         self.send_encoded(message);
+    }
+
+    /// Queues a response of a watch.
+    pub(super) fn send_events(&mut self, response: SharedResponse<Vec<EncodedEvent>>) {
+        match self.splitter {
+            None => self.send_encoded(wire::encode_events(response)),
+            Some(_) => self.send(response.into(), None),
+        }
     }
 
     /// Queues the responses of a watch for one large revision.

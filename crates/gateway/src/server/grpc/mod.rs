@@ -34,7 +34,7 @@ use super::limits::MAX_HEAD_BYTES;
 use super::protocol::{Event, JsonSlot, Protocol, Shared, Victims};
 use super::{node_connections, routes};
 use crate::api::{Method, Response, Status};
-use crate::call::SharedResponse;
+use crate::call::{EncodedEvent, SharedResponse};
 use crate::shares::Permit;
 
 /// The bytes that a caller may send on one stream before the gateway asks for more.
@@ -281,6 +281,12 @@ impl Protocol for GrpcProtocol {
     fn send_result(&mut self, call: u64, response: Response, permit: Permit) {
         if let Some(call) = self.calls.get_mut(call) {
             call.send(response, Some(permit));
+        }
+    }
+
+    fn send_events(&mut self, call: u64, response: SharedResponse<Vec<EncodedEvent>>) {
+        if let Some(call) = self.calls.get_mut(call) {
+            call.send_events(response);
         }
     }
 

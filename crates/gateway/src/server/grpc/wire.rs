@@ -13,10 +13,10 @@ use kvstore_core::types::account::{Caller, Certified};
 use kvstore_http::{Body, Head, Responder};
 use kvstore_protocol::client::MAX_TXN_ITEMS;
 use prost::Message;
-use prost::encoding::message;
+use prost::encoding::bytes as bytes_field;
 
 use crate::api::{Code, Method, Request, Response, Status};
-use crate::call::{CallHead, Encoding, SharedResponse};
+use crate::call::{CallHead, EncodedEvent, Encoding, SharedResponse};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::pieces::Pieces;
 use crate::server::routes;
@@ -33,6 +33,8 @@ const MAX_ERROR_BYTES: usize = 1 << 10;
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The deepest nesting of transactions that is scanned. `prost` rejects deeper ones as well.
 const MAX_TXN_DEPTH: usize = 50;
+/// The number of the last field of `WatchResponse`.
+const EVENTS: u32 = 11;
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 static GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
@@ -205,16 +207,31 @@ pub(super) fn encode(mut response: Response, permit: Option<Permit>) -> Outgoing
     Outgoing { piece: Cursor::new(bytes), rest, remaining: PREFIX_BYTES + length }
 }
 
+/// Returns a response of a watch with its prefix.
+pub(super) fn encode_events(response: SharedResponse<Vec<EncodedEvent>>) -> Outgoing {
+    let SharedResponse { head, events } = response;
+    let length = head.encoded_len() + events.iter().map(event_field_len).sum::<usize>();
+    let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
+    put_prefix(length, &mut bytes);
+    head.encode_raw(&mut bytes);
+    for event in &events {
+        bytes_field::encode(EVENTS, event.bytes(), &mut bytes);
+    }
+    bytes.into()
+}
+
+/// Returns the length of `event` as a field. Protobuf frames a nested message like a byte string.
+fn event_field_len(event: &EncodedEvent) -> usize {
+    bytes_field::encoded_len(EVENTS, event.bytes())
+}
+
 /// Returns the responses for a large revision, each with its prefix. There must be at least one.
 pub(super) fn encode_shared(responses: Vec<SharedResponse>) -> Outgoing {
-    // The number of the last field of `WatchResponse`.
-    const EVENTS: u32 = 11;
-
     let mut pieces = Pieces::default();
     let mut remaining = 0;
     for SharedResponse { head, events } in responses {
         let length = head.encoded_len()
-            + events.clone().map(|event| message::encoded_len(EVENTS, &event)).sum::<usize>();
+            + events.clone().map(|event| event_field_len(&event)).sum::<usize>();
         put_prefix(length, &mut pieces.tail);
         head.encode_raw(&mut pieces.tail);
         pieces.add_events(events, Some(EVENTS));

@@ -23,7 +23,7 @@ use super::Turn;
 use super::unary::UnaryCalls;
 use super::watch::Watches;
 use crate::api::{Code, Method, ObserveRequest, Request, Response, Status};
-use crate::call::{CallHead, CallKey, Input, Output, SharedResponse};
+use crate::call::{CallHead, CallKey, EncodedEvent, Input, Output, SharedResponse};
 use crate::pool::lock;
 use crate::shares::{Limit, Limits, Permit, Quota};
 
@@ -361,6 +361,14 @@ impl Output for Intercept<'_> {
             self.deliver(key, |recipe, send| recipe.on_response(response, send));
         } else {
             self.out.send(key, response);
+        }
+    }
+
+    fn send_events(&mut self, key: CallKey, response: SharedResponse<Vec<EncodedEvent>>) {
+        if self.locks.calls.contains_key(&key) {
+            self.send(key, response.into());
+        } else {
+            self.out.send_events(key, response);
         }
     }
 

@@ -1,10 +1,9 @@
 //! Packs the changes of one watch into responses.
 
 use kvstore_client::{Changes, Event, EventKind, Revision};
-use prost::Message;
 
 use crate::api::{self, EventType, ResponseHeader, WatchResponse};
-use crate::call::{SharedEvents, SharedResponse};
+use crate::call::{EncodedEvent, SharedEvents, SharedResponse};
 use crate::service::convert;
 
 /// The size up to which revisions share a response, and at which `fragment` splits one. Many gRPC
@@ -14,44 +13,56 @@ const RESPONSE_BYTES: usize = 1 << 20;
 /// Consecutive whole revisions of one watch.
 #[derive(Default)]
 pub(super) struct Batch {
-    events: Vec<Event>,
+    events: Vec<EncodedEvent>,
     bytes: usize,
     /// The revision of the last event, or `None` if the batch is empty.
     pub(super) last: Option<Revision>,
 }
 
 impl Batch {
-    /// Returns whether the batch still fits in one response after adding `changes`.
-    pub(super) fn has_capacity_for(&self, changes: &Changes) -> bool {
-        self.bytes + bytes_of(changes) <= RESPONSE_BYTES
-    }
-
-    pub(super) fn push(&mut self, changes: Changes) {
-        self.bytes += bytes_of(&changes);
-        self.last = Some(changes.revision);
-        self.events.extend(changes.events);
-    }
-
-    /// Returns one response without a header, or several fragments if the batch is too large and
-    /// `may_fragment`.
-    pub(super) fn into_responses(self, watch_id: i64, may_fragment: bool) -> Vec<WatchResponse> {
-        let mut responses = Vec::new();
-        let mut events = Vec::new();
-        let mut size = FragmentSize::default();
-        let response =
-            |events, fragment| WatchResponse { watch_id, events, fragment, ..Default::default() };
-        for event in self.events.into_iter().map(to_api) {
-            if may_fragment && size.begins_next(&event) {
-                responses.push(response(std::mem::take(&mut events), true));
-            }
-            events.push(event);
+    /// Adds the `events` of `revision`. If they do not fit in one response with the earlier ones,
+    /// returns those as a batch of their own.
+    pub(super) fn push(
+        &mut self,
+        revision: Revision,
+        events: impl Iterator<Item = EncodedEvent>,
+    ) -> Option<Self> {
+        let start = self.events.len();
+        self.events.extend(events);
+        let bytes: usize = self.events[start..].iter().map(|event| event.bytes().len()).sum();
+        if bytes > 0 && start > 0 && self.bytes + bytes > RESPONSE_BYTES {
+            let events = self.events.split_off(start);
+            return Some(std::mem::replace(self, Self { events, bytes, last: Some(revision) }));
         }
-        responses.push(response(events, false));
-        responses
+        self.bytes += bytes;
+        self.last = (bytes > 0).then_some(revision).or(self.last);
+        None
+    }
+
+    /// Passes one response with this `head` to `send`, or several fragments if the batch is too
+    /// large and `may_fragment`.
+    pub(super) fn send(
+        self,
+        head: WatchResponse,
+        may_fragment: bool,
+        mut send: impl FnMut(SharedResponse<Vec<EncodedEvent>>),
+    ) {
+        let mut events = self.events;
+        if may_fragment && self.bytes > RESPONSE_BYTES {
+            let mut size = FragmentSize::default();
+            for event in std::mem::take(&mut events) {
+                if size.begins_next(&event) {
+                    let head = WatchResponse { fragment: true, ..head.clone() };
+                    send(SharedResponse { head, events: std::mem::take(&mut events) });
+                }
+                events.push(event);
+            }
+        }
+        send(SharedResponse { head, events });
     }
 }
 
-/// Like [`Batch::into_responses`], for the events of a large revision. Returns nothing if there are
+/// Like [`Batch::send`], for the events of a large revision. Returns nothing if there are
 /// none.
 pub(super) fn shared_responses(
     watch_id: i64,
@@ -89,8 +100,8 @@ struct FragmentSize(usize);
 
 impl FragmentSize {
     /// Adds `event`, and returns whether it is the first of a further fragment.
-    fn begins_next(&mut self, event: &api::Event) -> bool {
-        let bytes = event.encoded_len();
+    fn begins_next(&mut self, event: &EncodedEvent) -> bool {
+        let bytes = event.bytes().len();
         let is_full = self.0 > 0 && self.0 + bytes > RESPONSE_BYTES;
         self.0 = if is_full { bytes } else { self.0 + bytes };
         is_full
@@ -101,7 +112,7 @@ pub(super) fn bytes_of(changes: &Changes) -> usize {
     changes.events.iter().map(Event::payload_bytes).sum()
 }
 
-pub(super) fn to_api(event: Event) -> api::Event {
+pub(super) fn encode(event: Event) -> EncodedEvent {
     let kind = match event.kind {
         EventKind::Put => EventType::Put,
         EventKind::Delete => EventType::Delete,
@@ -111,4 +122,5 @@ pub(super) fn to_api(event: Event) -> api::Event {
         kv: Some(convert::key_value(event.pair)),
         prev_kv: event.previous.map(convert::key_value),
     }
+    .into()
 }

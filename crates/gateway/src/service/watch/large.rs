@@ -17,9 +17,8 @@ use kvstore_client::nonblocking::{Driver, Instant, Proof, WatchId};
 use kvstore_client::{Error, KeyRange, RangeEnd, Revision, WatchOptions};
 use kvstore_core::types::account::Caller;
 
-use super::events::{bytes_of, to_api};
-use crate::api::Event;
-use crate::call::{CallHead, CallKey, EventFilter, SharedEvents};
+use super::events::encode;
+use crate::call::{CallHead, CallKey, EncodedEvent, EventFilter, SharedEvents};
 use crate::pool::{Line, Pool, Pools, lock};
 use crate::queue::Queue;
 use crate::shares::{Holdings, Limit, Limits};
@@ -30,6 +29,9 @@ const LARGE_BYTES: u64 = 4 << 20;
 /// revisions of all watches have grown by this many bytes. A higher value would only let them
 /// receive more duplicates.
 const SEARCH_BYTES: u64 = 32 << 20;
+/// The memory that an event of a copy takes besides its encoding, in bytes: its entries in two
+/// lists, and its reference count.
+const EVENT_OVERHEAD_BYTES: usize = size_of::<(EncodedEvent, usize)>() + 32;
 /// How long a copy is kept after its last response has been sent, for watches that are slightly
 /// behind.
 const LINGER: Duration = Duration::from_secs(1);
@@ -45,7 +47,7 @@ struct Scope {
 /// The result of a fetch.
 struct Fetched {
     scope: Scope,
-    events: Result<Arc<Vec<Event>>, Error>,
+    events: Result<Arc<Vec<EncodedEvent>>, Error>,
     /// The indexes of the events, sorted by key.
     by_key: Vec<usize>,
     bytes: usize,
@@ -234,10 +236,9 @@ impl LargeRevisions {
         let Some(changes) = driver.dispatcher.watches.take_changes(source).transpose() else {
             return;
         };
-        let bytes = changes.as_ref().map_or(0, |changes| {
-            bytes_of(changes) + changes.events.len() * size_of::<(Event, usize)>()
-        });
-        let events = changes.map(|changes| changes.events.into_iter().map(to_api).collect());
+        let events = changes.map(|changes| Vec::from_iter(changes.events.into_iter().map(encode)));
+        let event_bytes = |event: &EncodedEvent| event.bytes().len() + EVENT_OVERHEAD_BYTES;
+        let bytes: usize = events.iter().flatten().map(event_bytes).sum();
         let (_, scope, caller, proof) = self.fetch.take().expect("there is a fetch");
         driver.dispatcher.cancel_watch(source);
         let bytes = bytes + size_of::<Fetched>() + scope.keys.payload_bytes();
@@ -323,14 +324,14 @@ impl LargeRevisions {
 impl Fetched {
     fn new(
         scope: Scope,
-        events: Result<Vec<Event>, Error>,
+        events: Result<Vec<EncodedEvent>, Error>,
         bytes: usize,
         caller: Caller,
         proof: Proof,
     ) -> Self {
         let all = events.as_deref().unwrap_or_default();
         let mut by_key = Vec::from_iter(0..all.len());
-        by_key.sort_by_key(|index| key_of(&all[*index]));
+        by_key.sort_by_key(|index| all[*index].key());
         Self {
             scope,
             events: events.map(Arc::new),
@@ -346,17 +347,13 @@ impl Fetched {
     /// last of its keys, so that a narrow watch does not examine a whole wide copy.
     fn select(&self, filter: &EventFilter) -> Result<SharedEvents, Error> {
         let all = self.events.clone()?;
-        let key = |index: &usize| key_of(&all[*index]);
+        let key = |index: &usize| all[*index].key();
         let rest = &self.by_key[self.by_key.partition_point(|it| *key(it) < *filter.keys.start)..];
         let watched = &rest[..rest.partition_point(|it| filter.keys.contains(key(it)))];
         let bounds = watched.iter().min().zip(watched.iter().max());
         let indexes = bounds.map_or(0..0, |(first, last)| *first..last + 1);
         Ok(SharedEvents { all, indexes, filter: filter.clone() })
     }
-}
-
-fn key_of(event: &Event) -> &[u8] {
-    event.kv.as_ref().map_or(&[], |pair| &pair.key)
 }
 
 impl Scope {
@@ -389,7 +386,7 @@ mod tests {
     use mio::{Poll, Token};
 
     use super::*;
-    use crate::api::{KeyValue, Method};
+    use crate::api::{Event, KeyValue, Method};
     use crate::call::Encoding;
 
     const CALLS: [CallKey; 2] =
@@ -418,7 +415,7 @@ mod tests {
     }
 
     /// Returns large revisions whose limit one fetch of the keys from `b` to `d` has used up.
-    fn fetched(events: Result<Vec<Event>, Error>) -> LargeRevisions {
+    fn fetched(events: Result<Vec<EncodedEvent>, Error>) -> LargeRevisions {
         let mut large = LargeRevisions::new(100, &Pools::new(1), Arc::default());
         let scope = scope(KeyRange::between("b", "d"), false);
         large.insert(Fetched::new(scope, events, 100, Caller::NONE, Proof::Missing));
@@ -445,7 +442,7 @@ mod tests {
             kv: Some(KeyValue { key: key.into(), ..KeyValue::default() }),
             ..Event::default()
         };
-        let mut large = fetched(Ok(["c1", "c2", "c3", "b1", "b2"].map(event).into()));
+        let mut large = fetched(Ok(["c1", "c2", "c3", "b1", "b2"].map(event).map(Into::into).into()));
         let mut indexes = |start, end| {
             large.get(Revision(9), &filter(start, end), &head()).unwrap().unwrap().indexes
         };

@@ -1,7 +1,8 @@
 //! The Watch service.
 //!
-//! A *stream* is one call, and carries any number of watches. Each of them is a watch of the
-//! driver, which resumes it on another node after a failure, so a failover is invisible here.
+//! A *stream* is one call, and carries any number of watches. Each of them reads from a watch of
+//! the driver, which identical ones [share](feeds). The driver resumes its watches on another node
+//! after a failure, so a failover is invisible here.
 //!
 //! # Revisions in headers
 //!
@@ -20,8 +21,8 @@
 //! history holds the rest.
 //!
 //! Credit belongs to one watch and cannot be taken back. So in three cases a watch is also
-//! *suspended*: the driver's watch is cancelled, and is opened again from the same position once
-//! the caller has read everything.
+//! *suspended*: it leaves the driver's watch, and opens a new one from the same position once the
+//! caller has read everything.
 //!
 //! - The unread changes of its stream or of all streams exceed their limit. Each of thousands of
 //!   watches could otherwise use its 1 MiB.
@@ -32,6 +33,7 @@
 
 mod command;
 mod events;
+mod feeds;
 mod large;
 mod stream;
 
@@ -40,8 +42,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvstore_client::Revision;
-use kvstore_client::nonblocking::{Instant, WatchId, WatchStatus};
+use kvstore_client::nonblocking::{Instant, WatchStatus};
+use kvstore_client::unstable::dispatcher::Dispatcher;
 
+use self::feeds::{Feeds, ReaderId};
 pub(super) use self::large::Copies;
 use self::large::LargeRevisions;
 use self::stream::Stream;
@@ -51,6 +55,10 @@ use crate::api::{Request, Status, WatchResponse};
 use crate::call::{CallKey, Input, Output};
 use crate::pool::Pool;
 use crate::shares::{Limit, Limits, Quota};
+
+/// The most watches that one turn tells of new changes. One event can concern a million watches,
+/// which must not delay the other calls.
+const UPDATES_PER_TURN: usize = 2048;
 
 /// All watch streams. A turn visits only the streams for which something has happened.
 ///
@@ -68,20 +76,17 @@ pub(super) struct Watches {
 
 /// The indexes and totals that all streams update.
 struct Shared {
-    /// The stream of each of the driver's watches, and its id on that stream. A probe has no id.
-    owners: BTreeMap<WatchId, (CallKey, Option<i64>)>,
+    feeds: Feeds,
     /// The streams whose progress response is waiting for a watch to catch up.
     awaiting_progress: BTreeSet<CallKey>,
     limits: Limits,
     watches: Quota,
     key_bytes: Quota,
     large: LargeRevisions,
-    /// The bytes of changes that all streams have left in the driver.
-    unread_bytes: u64,
-    /// The same bytes in all loops.
+    /// The unread bytes of the feeds in all loops.
     unread_pool: Pool,
-    /// The driver's watches whose unread changes have used up their credit.
-    without_credit: BTreeSet<WatchId>,
+    /// The readers whose unread changes have used up their feed's credit.
+    without_credit: BTreeSet<ReaderId>,
     /// The last stream in this turn whose progress request had to wait for the nodes.
     asking_nodes: Option<CallKey>,
     /// Whether a watch of the driver has been opened since the driver's last turn, so that its
@@ -109,9 +114,14 @@ impl Context<'_> {
             .send(call, WatchResponse { header: self.cluster.header(revision), ..response }.into());
     }
 
-    /// Returns the position and state of the driver's watch `source`.
-    fn status(&self, source: WatchId) -> WatchStatus {
-        self.cluster.driver.dispatcher.watches.status(source)
+    /// Returns the position and state of `reader`.
+    fn status(&self, reader: ReaderId) -> WatchStatus {
+        self.shared.feeds.status(reader, &self.cluster.driver.dispatcher)
+    }
+
+    /// Returns the feeds, and the dispatcher that has their watches.
+    fn feeds(&mut self) -> (&mut Feeds, &mut Dispatcher) {
+        (&mut self.shared.feeds, &mut self.cluster.driver.dispatcher)
     }
 }
 
@@ -126,13 +136,12 @@ impl Watches {
             streams: BTreeMap::new(),
             requiring_leader: BTreeSet::new(),
             shared: Shared {
-                owners: BTreeMap::new(),
+                feeds: Feeds::default(),
                 awaiting_progress: BTreeSet::new(),
                 limits: limits.clone(),
                 watches: limits.quota(Limit::Watches),
                 key_bytes: limits.quota(Limit::WatchKeyBytes),
                 large: LargeRevisions::new(limits.get(Limit::EventBytes), &limits.pools, copies),
-                unread_bytes: 0,
                 unread_pool: limits.pools.join("unread changes"),
                 without_credit: BTreeSet::new(),
                 asking_nodes: None,
@@ -171,33 +180,41 @@ impl Watches {
     pub(super) fn turn(&mut self, turn: &mut Turn) -> Instant {
         let now = turn.now;
         self.shared.has_opened = false;
+        let mut checks_progress = self.next_check <= now;
         while let Some(source) = turn.cluster.driver.dispatcher.watches.next_updated() {
             if self.shared.large.is_fetch(source) {
                 self.shared.large.on_updated(&mut turn.cluster.driver);
-                continue;
+            } else if !self.shared.feeds.on_updated(source, &turn.cluster.driver.dispatcher) {
+                checks_progress = true;
             }
-            let (call, id) = self.shared.owners[&source];
+        }
+        for _ in 0..UPDATES_PER_TURN {
+            let Some((call, id)) = self.shared.feeds.next_updated() else { break };
             self.serve(call, turn, |stream, context| stream.on_updated(id, context));
         }
         for (source, revision) in
             self.shared.large.find_receivers(&turn.cluster.driver, &self.shared.limits)
         {
-            if let Some(&(call, Some(id))) = self.shared.owners.get(&source) {
-                self.serve(call, turn, |stream, context| {
-                    stream.on_large_revision(id, revision, context)
-                });
+            for reader in self.shared.feeds.idle_readers(source) {
+                if let Some((call, Some(id))) = self.shared.feeds.owner(reader) {
+                    self.serve(call, turn, |stream, context| {
+                        stream.on_large_revision(id, revision, context)
+                    });
+                }
             }
         }
         // Measuring a response visits all of its events, so a turn does that for only one stream.
         if let Some(call) = self.shared.large.next_ready() {
             self.serve(call, turn, Stream::take_large_revision);
         }
-        if self.next_check <= now {
-            self.next_check = now + CHECK_INTERVAL;
-            self.shared.large.drop_unused(now);
+        if checks_progress {
             for call in self.shared.awaiting_progress.clone() {
                 self.serve(call, turn, |_, _| {});
             }
+        }
+        if self.next_check <= now {
+            self.next_check = now + CHECK_INTERVAL;
+            self.shared.large.drop_unused(now);
             if turn.cluster.is_leaderless(now) {
                 while let Some(&call) = self.requiring_leader.first() {
                     self.end(call, Err(Status::NO_LEADER), turn);
@@ -205,7 +222,7 @@ impl Watches {
             }
         }
         self.unblock_progress(turn);
-        self.shared.unread_pool.set(self.shared.unread_bytes as usize);
+        self.shared.unread_pool.set(self.shared.feeds.unread_bytes as usize);
         if self.next_notify <= now {
             self.next_notify = now + self.notify_interval;
             let context = &mut self.shared.context(turn);
@@ -214,7 +231,7 @@ impl Watches {
             }
         }
         let awaits_line = self.shared.large.update_line();
-        if self.shared.has_opened || self.shared.large.next_ready().is_some() {
+        if self.shared.has_opened || !self.shared.feeds.updated.is_empty() || self.shared.large.next_ready().is_some() {
             now
         } else if awaits_line && let Some(at) = self.shared.limits.pools.next_check(now) {
             at
@@ -233,8 +250,8 @@ impl Watches {
     fn unblock_progress(&mut self, turn: &mut Turn) {
         let Some(asking) = self.shared.asking_nodes.take() else { return };
         let mut has_suspended = false;
-        for source in self.shared.without_credit.clone() {
-            if let Some(&(call, Some(id))) = self.shared.owners.get(&source)
+        for reader in self.shared.without_credit.clone() {
+            if let Some((call, Some(id))) = self.shared.feeds.owner(reader)
                 && call != asking
             {
                 self.serve(call, turn, |stream, context| stream.suspend(id, context));
@@ -255,7 +272,7 @@ impl Watches {
             self.end(call, Err(status.clone()), turn);
         }
         self.shared.large.cancel_fetch(&mut turn.cluster.driver);
-        debug_assert_eq!((self.shared.owners.len(), self.shared.unread_bytes), (0, 0));
+        debug_assert_eq!(self.shared.feeds.unread_bytes, 0);
     }
 
     /// Returns the number of watches in all loops.

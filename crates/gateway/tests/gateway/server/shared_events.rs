@@ -16,7 +16,7 @@ fn fragments() -> Vec<SharedResponse> {
         Some(KeyValue { key: "k".into(), value: vec![7; length].into(), ..KeyValue::default() })
     };
     let event = |length| Event { r#type: 0, kv: pair(length), prev_kv: pair(2_000 - length) };
-    let all = Arc::new(Vec::from_iter((0..1_000).map(event)));
+    let all = Arc::new(Vec::from_iter((0..1_000).map(event).map(Into::into)));
     let filter = EventFilter {
         keys: KeyRange::key("k"),
         with_previous: true,

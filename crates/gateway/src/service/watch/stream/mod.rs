@@ -5,7 +5,7 @@
 //! | state | holds |
 //! |---|---|
 //! | [`Requests`] | the requests that have no response yet |
-//! | [`Backlog`] | the watches whose changes wait in the driver for the caller to read |
+//! | [`Backlog`] | the watches whose changes wait in their feeds for the caller to read |
 //! | [`Suspended`] | the watches whose changes wait in the store's history instead |
 //! | [`Progress`] | the step that the oldest progress request is at |
 
@@ -16,7 +16,6 @@ mod suspended;
 
 use std::collections::BTreeMap;
 
-use kvstore_client::nonblocking::WatchId;
 use kvstore_client::{KeyRange, Revision, WatchOptions};
 
 use self::backlog::Backlog;
@@ -25,8 +24,9 @@ use self::requests::Requests;
 use self::suspended::Suspended;
 use super::Context;
 use super::command::{Command, Selection};
+use super::feeds::ReaderId;
 use crate::api::{Status, WatchRequest, WatchResponse};
-use crate::call::{CallHead, CallKey};
+use crate::call::{CallHead, CallKey, EventFilter};
 use crate::shares::Permit;
 
 /// The id in a response that belongs to no single watch.
@@ -58,7 +58,8 @@ struct Watch {
     selection: Selection,
     _permits: Permits,
     source: Source,
-    /// The bytes of its changes that have been left in the driver.
+    /// Its part of the changes that it has left in its feed, in bytes. All readers of the feed have
+    /// equal parts.
     unread_bytes: u64,
     /// The compacted revision when the watch was created. etcd no longer has the pairs that this
     /// revision replaced, and Kubernetes' tests rely on their absence.
@@ -69,7 +70,7 @@ struct Watch {
 
 #[derive(Clone, Copy)]
 enum Source {
-    Open(WatchId),
+    Open(ReaderId),
     /// The events from this revision on have not been sent.
     Suspended(Revision),
 }
@@ -95,7 +96,7 @@ impl Stream {
         }
     }
 
-    /// Handles the driver's report that the watch with this id, or a probe, has something new.
+    /// Handles the report that the feed of the watch with this id, or of a probe, has something new.
     pub(super) fn on_updated(&mut self, id: Option<i64>, context: &mut Context) {
         if let Some(id) = id {
             self.suspended.reopening.remove(&id);
@@ -182,7 +183,6 @@ impl Stream {
         if self.suspended.is_queued {
             context.shared.large.remove(self.call);
         }
-        context.shared.unread_bytes -= self.backlog.bytes;
     }
 
     fn open_watch(
@@ -191,26 +191,23 @@ impl Stream {
         selection: &Selection,
         from: Revision,
         context: &mut Context,
-    ) -> WatchId {
+    ) -> ReaderId {
         let options =
             WatchOptions::default().with_from(from).with_previous(selection.filter.with_previous);
         self.open_source(Some(id), selection.filter.keys.clone(), options, context)
     }
 
-    /// Opens a watch of the driver, which waits through any outage.
+    /// Opens a reader for the watch `id`, or for a probe.
     fn open_source(
         &self,
         id: Option<i64>,
         keys: KeyRange,
         options: WatchOptions,
         context: &mut Context,
-    ) -> WatchId {
-        let driver = &mut context.cluster.driver;
-        let source = driver.watch(keys, options, None).expect("`Selection` limits the keys");
-        driver.dispatcher.watches.set_caller(source, self.head.requester());
-        context.shared.owners.insert(source, (self.call, id));
+    ) -> ReaderId {
         context.shared.has_opened = true;
-        source
+        let (feeds, dispatcher) = context.feeds();
+        feeds.open(((self.call, id), &self.head), keys, options, dispatcher)
     }
 
     fn watch_mut(&mut self, id: i64) -> &mut Watch {
@@ -219,6 +216,12 @@ impl Stream {
 }
 
 impl Watch {
+    /// Returns the filter for the events of `revision`.
+    fn filter_at(&self, revision: Revision) -> EventFilter {
+        let with_previous = self.selection.filter.with_previous && revision != self.compacted;
+        EventFilter { with_previous, ..self.selection.filter.clone() }
+    }
+
     /// Returns the revision up to which all events of this watch have been sent.
     fn position(&self, context: &Context) -> Revision {
         match self.source {
@@ -238,8 +241,8 @@ impl Source {
     }
 }
 
-fn close_source(source: WatchId, context: &mut Context) {
-    context.shared.owners.remove(&source);
+fn close_source(source: ReaderId, context: &mut Context) {
     context.shared.without_credit.remove(&source);
-    context.cluster.driver.dispatcher.cancel_watch(source);
+    let (feeds, dispatcher) = context.feeds();
+    feeds.close(source, dispatcher);
 }

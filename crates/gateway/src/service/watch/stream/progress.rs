@@ -5,7 +5,7 @@
 //!
 //! 1. A *probe*, which is a watch on no keys, reads the store's revision. That read is
 //!    linearizable, unless the node is a local member.
-//! 2. That revision becomes a *barrier*: later changes are deferred in the driver. Without the
+//! 2. That revision becomes a *barrier*: later changes are deferred in their feeds. Without the
 //!    barrier, a busy watch could stay ahead of an idle one indefinitely.
 //! 3. Once every watch has reached the barrier, the response is sent, followed by the deferred
 //!    events.
@@ -13,10 +13,9 @@
 //! If a watch is suspended or fails meanwhile, the request starts again later. Further requests
 //! that arrive during a suspension share its response. etcd ignores them while a watch is behind.
 
-use kvstore_client::nonblocking::WatchId;
 use kvstore_client::{KeyRange, Revision, WatchOptions};
 
-use super::{Context, NO_WATCH, Source, Stream, close_source};
+use super::{Context, NO_WATCH, ReaderId, Source, Stream, close_source};
 use crate::api::WatchResponse;
 
 /// The step that the oldest progress request is at.
@@ -25,7 +24,7 @@ pub(super) enum Progress {
     /// There is no request, or it cannot start yet.
     Idle,
     /// A node has yet to create this probe.
-    Probing(WatchId),
+    Probing(ReaderId),
     /// Not all watches have reached `revision`. Those with an id below `lagging` have, and the node
     /// of `lagging` has been asked for its progress. The next changes of the watches in `deferred`
     /// are above `revision`.
@@ -95,7 +94,7 @@ impl Stream {
         if let Source::Open(source) = watch.source
             && *lagging != Some(id)
         {
-            context.cluster.driver.dispatcher.watches.request_progress(source);
+            context.cluster.driver.dispatcher.watches.request_progress(context.shared.feeds.source(source));
         }
         *lagging = Some(id);
     }

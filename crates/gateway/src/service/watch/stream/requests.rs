@@ -11,11 +11,10 @@
 
 use std::collections::VecDeque;
 
-use kvstore_client::nonblocking::WatchId;
 use kvstore_client::{Error, Revision, StoreError};
 
 use super::{
-    Command, Context, NO_WATCH, Permits, Progress, Selection, Source, Stream, Watch, close_source,
+    Command, Context, NO_WATCH, Permits, Progress, ReaderId, Selection, Source, Stream, Watch, close_source,
 };
 use crate::api::{Code, Status, WatchResponse};
 use crate::call::Encoding;
@@ -44,7 +43,7 @@ pub(super) struct Create {
     id: i64,
     selection: Selection,
     permits: Permits,
-    pub(super) source: WatchId,
+    pub(super) source: ReaderId,
     /// The store's revision, if `source` is already the replacement that starts in the past.
     current: Option<Revision>,
 }
@@ -239,7 +238,6 @@ impl Stream {
         watch.source.close(context);
         self.suspended.reopening.remove(&id);
         self.backlog.bytes -= watch.unread_bytes;
-        context.shared.unread_bytes -= watch.unread_bytes;
         self.backlog.waiting.remove(id);
         self.suspended.ready.remove(id);
         self.suspended.awaiting_large.remove(id);

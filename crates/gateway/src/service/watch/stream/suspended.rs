@@ -40,7 +40,7 @@ impl Suspended {
 }
 
 impl Stream {
-    /// Cancels the driver's watch, if there is one, until the caller has read everything else.
+    /// Closes the watch's reader, if it has one, until the caller has read everything else.
     pub(in crate::service::watch) fn suspend(&mut self, id: i64, context: &mut Context) {
         if let Some(watch @ Watch { source: Source::Open(_), .. }) = self.watches.get(&id) {
             self.stop_before(id, watch.position(context).next(), context);
@@ -68,7 +68,7 @@ impl Stream {
 
     fn stop_before(&mut self, id: i64, next: Revision, context: &mut Context) {
         self.remove_barrier(context);
-        self.set_unread(id, 0, context);
+        self.set_unread(id, 0);
         std::mem::replace(&mut self.watch_mut(id).source, Source::Suspended(next)).close(context);
     }
 
@@ -79,10 +79,10 @@ impl Stream {
         revision: Revision,
         context: &mut Context,
     ) {
-        let Some(watch @ Watch { source: Source::Open(_), .. }) = self.watches.get(&id) else {
+        let Some(watch @ &Watch { source: Source::Open(source), .. }) = self.watches.get(&id) else {
             return;
         };
-        if watch.unread_bytes > 0 {
+        if context.status(source).unread_bytes > 0 {
             self.suspend(id, context);
         } else if revision < watch.selection.start {
             self.stop_before(id, revision.next(), context);
@@ -101,8 +101,7 @@ impl Stream {
         let Some(id) = next else { return self.end_turn(context) };
         let watch = &self.watches[&id];
         let revision = watch.position(context).next();
-        let mut filter = watch.selection.filter.clone();
-        filter.with_previous &= revision != watch.compacted;
+        let filter = watch.filter_at(revision);
         let Shared { large, limits, has_opened, .. } = &mut *context.shared;
         let Some(result) = large.get(revision, &filter, &self.head) else {
             let driver = &mut context.cluster.driver;
@@ -150,7 +149,8 @@ impl Stream {
             let watch = &self.watches[&id];
             let source =
                 self.open_watch(id, &watch.selection, watch.position(context).next(), context);
-            context.cluster.driver.dispatcher.watches.mark_reopened(source);
+            let (feeds, dispatcher) = context.feeds();
+            dispatcher.watches.mark_reopened(feeds.source(source));
             self.watch_mut(id).source = Source::Open(source);
             self.suspended.reopening.insert(id);
         }
