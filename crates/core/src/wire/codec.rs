@@ -289,7 +289,14 @@ impl Writer {
     /// # Panics
     /// Panics at 4 GiB or more. Size limits reject such values earlier.
     pub fn byte_string(&mut self, bytes: &[u8]) {
+        /// The bytes reserved for the fields that follow a string for which the buffer has grown.
+        const SPARE_BYTES: usize = 128;
+
         self.count(bytes.len());
+        // A large string would fill the new buffer exactly, and the next field would copy it again.
+        if bytes.len() > self.capacity() {
+            self.reserve(bytes.len() + SPARE_BYTES);
+        }
         self.put(bytes);
     }
 

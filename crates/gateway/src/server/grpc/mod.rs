@@ -257,6 +257,7 @@ impl Protocol for GrpcProtocol {
         {
             self.buffers.borrow_mut().input.extend_from_slice(BANDWIDTH_PING);
         }
+        self.buffers.borrow_mut().expect_output(self.calls.signal.unsent());
         self.drive(now);
         let mut buffers = self.buffers.borrow_mut();
         self.ping.count_output(buffers.output.len());

@@ -30,6 +30,12 @@ pub(super) struct Buffers {
 }
 
 impl Buffers {
+    /// Reserves space for as many of these `unsent_bytes` as fit, so that the output is not copied
+    /// while it grows. The write that fills it can add up to one frame of 16 KiB.
+    pub(super) fn expect_output(&mut self, unsent_bytes: usize) {
+        self.output.reserve_exact(unsent_bytes.min(OUTPUT_BYTES + (17 << 10)));
+    }
+
     pub(super) fn is_output_full(&self) -> bool {
         self.output.len() >= OUTPUT_BYTES
     }
