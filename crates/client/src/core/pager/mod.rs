@@ -30,7 +30,7 @@ const MAX_RESTARTS: u32 = 3;
 /// a limit, the pager holds at most twice that many pairs and one page.
 #[derive(Debug)]
 pub struct Pager {
-    state: Box<State>,
+    state: State,
     /// The header of the first response, which becomes that of the whole result.
     first: Option<Reply<()>>,
     restarts: u32,
@@ -40,24 +40,14 @@ pub struct Pager {
 
 #[derive(Debug)]
 enum State {
-    Range(RangePager),
+    /// A range. It has a pager once a node has responded with less than its whole result.
+    Range { range: Range, pager: Option<Box<RangePager>> },
     /// A read-only transaction. It has a pager once a node has responded with an outline.
-    Read {
-        txn: Txn,
-        pager: Option<Box<TxnPager>>,
-    },
+    Read { txn: Txn, pager: Option<Box<TxnPager>> },
     /// A transaction that has been applied, with the flag of its [`ResponseBody::Written`].
-    Written {
-        pager: Box<TxnPager>,
-        cached: bool,
-    },
+    Written { pager: Box<TxnPager>, cached: bool },
     /// A lease, with the keys that have been listed and their size in bytes.
-    Lease {
-        id: LeaseId,
-        keys_from: Option<Bytes>,
-        keys: Vec<Bytes>,
-        bytes: usize,
-    },
+    Lease { id: LeaseId, keys_from: Option<Bytes>, keys: Vec<Bytes>, bytes: usize },
 }
 
 impl Pager {
@@ -65,7 +55,7 @@ impl Pager {
     /// selects.
     #[must_use]
     pub fn range(range: Range) -> Self {
-        Self::new(State::Range(RangePager::new(range)))
+        Self::new(State::Range { range, pager: None })
     }
 
     /// Creates a pager whose response is the [`ResponseBody::Txn`] of the read-only `txn`.
@@ -106,7 +96,7 @@ impl Pager {
     }
 
     fn new(state: State) -> Self {
-        Self { state: Box::new(state), first: None, restarts: 0, is_committed: false }
+        Self { state, first: None, restarts: 0, is_committed: false }
     }
 
     /// Returns the next request, which never changes the store. With `stale`, a node reads pairs
@@ -114,8 +104,11 @@ impl Pager {
     /// again.
     #[must_use]
     pub fn request(&self, stale: bool) -> RequestBody {
-        match &*self.state {
-            State::Range(pager) => pager.request(stale),
+        match &self.state {
+            State::Range { range, pager: None } => {
+                RequestBody::Range { range: range.clone(), stale }
+            }
+            State::Range { pager: Some(pager), .. } => pager.request(stale),
             State::Read { txn, pager: None } => RequestBody::Read { txn: txn.clone(), stale },
             State::Read { pager: Some(pager), .. } | State::Written { pager, .. } => {
                 RequestBody::ResultPage { range: pager.next_page(), stale }
@@ -129,8 +122,8 @@ impl Pager {
     /// Returns the size of the part of the result that the pager holds, in bytes.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        match &*self.state {
-            State::Range(pager) => pager.held_bytes(),
+        match &self.state {
+            State::Range { pager, .. } => pager.as_ref().map_or(0, |pager| pager.held_bytes()),
             State::Read { pager, .. } => pager.as_ref().map_or(0, |pager| pager.held_bytes()),
             State::Written { pager, .. } => pager.held_bytes(),
             State::Lease { bytes, .. } => *bytes,
@@ -141,7 +134,7 @@ impl Pager {
     /// whole response then omits them. The read stays at their revision, and fails with
     /// [`StoreError::Compacted`] if the history drops it.
     pub fn take_pairs(&mut self) -> Option<Vec<KeyValue>> {
-        let State::Range(pager) = &mut *self.state else { return None };
+        let State::Range { pager: Some(pager), .. } = &mut self.state else { return None };
         self.is_committed |= pager.has_output();
         pager.has_output().then(|| pager.take().pairs)
     }
@@ -151,7 +144,7 @@ impl Pager {
     /// applied.
     #[must_use]
     pub fn results_lost(&self) -> Option<Error> {
-        if let State::Written { pager, .. } = &*self.state { Some(pager.lost()) } else { None }
+        if let State::Written { pager, .. } = &self.state { Some(pager.lost()) } else { None }
     }
 
     /// Handles the result of [`request`](Self::request). Returns the whole response, or `None` if
@@ -189,8 +182,8 @@ impl Pager {
         }
         self.first = None;
         self.restarts += 1;
-        match &mut *self.state {
-            State::Range(pager) => *pager = RangePager::new(pager.range.clone()),
+        match &mut self.state {
+            State::Range { pager, .. } => *pager = None,
             State::Read { pager, .. } => *pager = None,
             State::Written { .. } | State::Lease { .. } => return Err(Error::unexpected_result()),
         }
@@ -202,7 +195,16 @@ impl State {
     /// Handles the result of the next request, and returns the whole response if it is complete.
     fn on_result(&mut self, result: CallResult) -> Result<Option<ResponseBody>> {
         match self {
-            State::Range(pager) => pager.on_result(result)?,
+            State::Range { range, pager } => match result {
+                Ok(Reply { value: ResponseBody::Range(whole), .. })
+                    if pager.is_none() && !whole.more =>
+                {
+                    return Ok(Some(ResponseBody::Range(whole)));
+                }
+                _ => pager
+                    .get_or_insert_with(|| RangePager::new(range.clone()).into())
+                    .on_result(result)?,
+            },
             State::Read { pager: Some(pager), .. } | State::Written { pager, .. } => {
                 pager.on_result(result)?
             }
@@ -233,7 +235,9 @@ impl State {
     /// Takes the whole response if all of its pairs have been read.
     fn take(&mut self) -> Option<ResponseBody> {
         match self {
-            State::Range(pager) => pager.is_done().then(|| ResponseBody::Range(pager.take())),
+            State::Range { pager, .. } => pager
+                .take_if(|pager| pager.is_done())
+                .map(|mut done| ResponseBody::Range(done.take())),
             State::Read { pager, .. } => pager.as_mut()?.take().map(ResponseBody::Txn),
             State::Written { pager, cached } => Some(ResponseBody::Written {
                 outcome: Outcome::Txn(pager.take()?),

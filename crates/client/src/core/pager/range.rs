@@ -32,7 +32,7 @@ pub(super) struct Part {
 #[derive(Debug)]
 pub(crate) struct RangePager {
     /// The range that the caller asked for. `parts` replace its keys and revision.
-    pub(super) range: Range,
+    range: Range,
     /// The keys that have not been read yet.
     parts: VecDeque<Part>,
     /// Whether `count` includes the first of `parts`.
