@@ -9,6 +9,7 @@ use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 use kvstore_process::{Exposition, RateLimitedLog};
+use rustc_hash::FxHashMap;
 
 use super::connection::Connection;
 use super::limits::{
@@ -69,7 +70,7 @@ pub(super) struct Connections {
     /// The index of the loop.
     index: usize,
     shared: Rc<Shared>,
-    entries: BTreeMap<u64, Box<Entry>>,
+    entries: FxHashMap<u64, Box<Entry>>,
     quota: Quota,
     /// The memory budget of all loops.
     budget_bytes: usize,
@@ -128,7 +129,7 @@ impl Connections {
             sums: Sums::new(pools, "connections"),
             budget_bytes: shared.budget_bytes(),
             shared,
-            entries: BTreeMap::new(),
+            entries: FxHashMap::default(),
             scheduled: Vec::new(),
             idle: BTreeSet::new(),
             handshakes: VecDeque::new(),

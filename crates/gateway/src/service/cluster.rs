@@ -1,6 +1,5 @@
 //! A loop's client of the cluster, and the probes with which the first loop observes the cluster.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use kvstore_process::Exposition;
 use kvstore_protocol::client::{MemberList, NodeStatus, QuotaStatus, WarningKind};
 use kvstore_protocol::hello::MemberAddress;
 use mio::Token;
+use rustc_hash::FxHashSet;
 
 use super::knowledge::{Knowledge, LEADERLESS_AFTER, PROBE_TIMEOUT, SharedKnowledge};
 use super::succession::Succession;
@@ -69,14 +69,14 @@ impl NodeRequest {
 }
 
 /// One of the two drivers of a [`Cluster`].
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Route {
     Main,
     Reader,
 }
 
 /// Identifies a request among those of both drivers.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct RequestId(Route, CallId);
 
 /// A request that a driver is working on.
@@ -114,7 +114,7 @@ pub(super) struct Cluster {
     /// The member whose node runs in this process, if any. The drivers then use no other node.
     pub(super) local: Option<LocalMember>,
     /// The writes that `driver` is working on.
-    writes: BTreeSet<CallId>,
+    writes: FxHashSet<CallId>,
     /// The probes. Those of every loop except the first are never due.
     probes: [Probe; 2],
     /// The URLs that a standalone gateway reports as those of the members.
@@ -144,7 +144,7 @@ impl Cluster {
             knowledge,
             members: Arc::default(),
             local: config.member.clone(),
-            writes: BTreeSet::new(),
+            writes: FxHashSet::default(),
             probes: [RequestBody::Status, RequestBody::Warnings].map(|it| Probe::Due(probe_at, it)),
             advertised: config.advertise.clone(),
             voters: Vec::new(),

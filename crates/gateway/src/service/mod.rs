@@ -603,8 +603,7 @@ fn connect(
             Driver::with_seed(&config.endpoints, config.tls.clone(), registration, rng.next_u64())?;
         driver.dispatcher.become_proxy(successor.cloned());
         if config.member.is_some() {
-            driver.dispatcher.rely_on_relay();
-            driver.dispatcher.stay_on_slow_node();
+            driver.dispatcher.use_local_node();
         }
         Ok(driver)
     };

@@ -40,7 +40,6 @@
 //! would miss its own writes, because reads and writes go to different nodes. A member's node
 //! serves them from its local state, if that reflects every response of this gateway.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{CallResult, Instant};
@@ -48,6 +47,7 @@ use kvstore_client::{Error, StoreError};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_process::slow_log::{KeyPrefix, SlowLog, describe_caller};
+use rustc_hash::FxHashMap;
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::handler::Handler;
@@ -220,12 +220,12 @@ struct Abandoned {
 pub(super) struct UnaryCalls {
     /// The calls whose request has not arrived yet. Only their callers' deadlines apply, because
     /// the transport ends a request that makes no progress.
-    opened: BTreeMap<CallKey, CallHead>,
-    calls: BTreeMap<CallKey, Box<Call>>,
+    opened: FxHashMap<CallKey, CallHead>,
+    calls: FxHashMap<CallKey, Box<Call>>,
     lanes: [Lane; Class::ALL.len()],
     /// The places that all lanes for writes share.
     write_places: Places,
-    started: BTreeMap<RequestId, CallKey>,
+    started: FxHashMap<RequestId, CallKey>,
     abandoned: Vec<Abandoned>,
     call_quota: Quota,
     request_quota: Quota,
@@ -237,11 +237,11 @@ pub(super) struct UnaryCalls {
 impl UnaryCalls {
     pub(super) fn new(ServiceConfig { limits, tuning, .. }: &ServiceConfig) -> Self {
         Self {
-            opened: BTreeMap::new(),
-            calls: BTreeMap::new(),
+            opened: FxHashMap::default(),
+            calls: FxHashMap::default(),
             lanes: Class::ALL.map(|class| class.new_lane(limits)),
             write_places: Places::new(limits.pools.join("writes"), limits.started_writes),
-            started: BTreeMap::new(),
+            started: FxHashMap::default(),
             abandoned: Vec::new(),
             call_quota: limits.quota(Limit::Calls),
             request_quota: limits.quota(Limit::RequestBytes),
@@ -526,7 +526,7 @@ impl UnaryCalls {
     /// Fails the calls whose deadline has passed, and those that require a leader if there is none.
     /// Queues the paused calls.
     pub(super) fn expire(&mut self, turn: &mut Turn) {
-        for (key, _) in self.opened.extract_if(.., |_, head| head.is_overdue(turn.now)) {
+        for (key, _) in self.opened.extract_if(|_, head| head.is_overdue(turn.now)) {
             turn.out.finish(key, Err(Status::TIMED_OUT));
         }
         let has_progress = self.lanes.each_mut().map(Lane::take_progress);

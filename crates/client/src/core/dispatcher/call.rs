@@ -32,7 +32,7 @@ pub(super) enum Call {
 
 impl Call {
     /// Returns which nodes can serve this request.
-    pub(super) fn route(&self) -> Route {
+    fn route(&self) -> Route {
         match self {
             Call::Write(_) => Route::Leader,
             Call::MemberRefresh => Route::Any,
@@ -82,6 +82,8 @@ impl Call {
 pub(super) struct Pending {
     pub(super) id: CallId,
     pub(super) asked: Call,
+    /// The nodes that can serve the request.
+    pub(super) route: Route,
     /// The size of the request's keys and values, in bytes.
     pub(super) payload_bytes: u64,
     /// The party for which every attempt is sent.
@@ -136,6 +138,7 @@ impl Pending {
         Self {
             id,
             payload_bytes: asked.payload_bytes() as u64,
+            route: asked.route(),
             asked,
             requester: Requester::default(),
             named_by,
@@ -159,7 +162,7 @@ impl Pending {
     /// Returns whether the node can serve the call and has no attempt of it in flight.
     pub(super) fn can_use(&self, node: &KnownNode) -> bool {
         self.asked.only_node().is_none_or(|id| node.id == Some(id))
-            && node.takes(self.asked.route())
+            && node.takes(self.route)
             && !self.awaits(node)
     }
 
@@ -193,7 +196,7 @@ impl Pending {
     ) -> Option<usize> {
         let is_usable =
             |node: &KnownNode| self.may_try(node) && !node.is_blocked(now, skip_dialling);
-        known.best(self.asked.route(), now, is_usable)
+        known.best(self.route, now, is_usable)
     }
 
     /// Records that the connection to `node` broke with an attempt of this call on it.
@@ -288,7 +291,7 @@ impl Pending {
     /// Returns how long to wait for a node's response before also trying other nodes. `usual` is
     /// the leader's recent write latency.
     pub(super) fn hedge_delay(&self, leads: bool, usual: Duration) -> Duration {
-        match (self.asked.route(), &self.asked) {
+        match (self.route, &self.asked) {
             _ if self.asked.begins_export() => EXPORT_HEDGE_DELAY,
             // Do not try other nodes while one is taking a snapshot. That can take any amount of
             // time, and another node would only start a second one. No other node can continue an

@@ -1,8 +1,9 @@
 //! The calls in progress, indexed so that an event visits only the calls that it concerns.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use kvstore_core::time::Instant;
+use rustc_hash::FxHashMap;
 
 use super::call::{CallId, Pending};
 
@@ -24,7 +25,7 @@ impl Wake {
 /// a link change. Both match the call's `Wake`.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
-    calls: BTreeMap<CallId, (Wake, Box<Pending>)>,
+    calls: FxHashMap<CallId, (Wake, Box<Pending>)>,
     timers: BTreeSet<(Instant, CallId)>,
     link_waiters: BTreeSet<CallId>,
     last_id: u64,
@@ -39,6 +40,11 @@ impl Calls {
 
     pub(super) fn get(&self, id: CallId) -> Option<&Pending> {
         self.calls.get(&id).map(|(_, pending)| &**pending)
+    }
+
+    /// Returns a call for a change that does not affect when it is due.
+    pub(super) fn get_mut(&mut self, id: CallId) -> Option<&mut Pending> {
+        self.calls.get_mut(&id).map(|(_, pending)| &mut **pending)
     }
 
     pub(super) fn put(&mut self, pending: Box<Pending>, wake: Wake) {
@@ -80,7 +86,7 @@ impl Calls {
 
     /// Applies `change` to every call and makes it due.
     pub(super) fn wake_all(&mut self, mut change: impl FnMut(&mut Pending)) {
-        for id in self.calls.keys().copied().collect::<Vec<_>>() {
+        for (_, id) in self.timers.clone() {
             self.wake(id, &mut change);
         }
     }

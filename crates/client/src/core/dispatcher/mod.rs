@@ -39,7 +39,7 @@
 //! | no node is listening for a status request | the same |
 //! | every node has been tried | pause for [`PAUSE_MIN`] to [`PAUSE_MAX`], then start a new round |
 //! | a request for the leader is overdue by half of [`GIVE_UP`] | ask for the node's status, whose response is progress |
-//! | a connection makes no progress for [`GIVE_UP`] after the hedge delay | close it and redial; [`Dispatcher::stay_on_slow_node`] waits longer |
+//! | a connection makes no progress for [`GIVE_UP`] after the hedge delay | close it and redial; [`Dispatcher::use_local_node`] waits longer |
 //!
 //! The hedge delay for the leader is short because hedging is cheap: followers hold the attempt,
 //! and drop it if the leader turns out to be healthy. It is longer for a follower, which may
@@ -273,7 +273,7 @@ pub struct Dispatcher {
     keeps_unknown_writes: bool,
     /// The results that the driver has not pulled yet.
     finished: VecDeque<Action>,
-    /// The actions that belong to no call, and that the driver has not pulled yet.
+    /// The dials, sends and closes that the driver has not pulled yet.
     link_actions: VecDeque<Action>,
     cluster_clock: ClusterClock,
     /// The highest revision that any node has reported.
@@ -357,11 +357,9 @@ impl Dispatcher {
     /// # Panics
     /// Panics if an attempt has already been sent.
     pub fn forward(&mut self, call: CallId, caller: Requester) {
-        if caller != Requester::default() {
-            self.calls.wake(call, |pending| {
-                assert!(pending.attempts.sent == 0, "an attempt was sent without its caller");
-                pending.requester = caller;
-            });
+        if let Some(pending) = self.calls.get_mut(call) {
+            assert!(pending.attempts.sent == 0, "an attempt was sent without its caller");
+            pending.requester = caller;
         }
     }
 
@@ -370,17 +368,17 @@ impl Dispatcher {
         self.begin_call(id, now, deadline, Call::Other(body), None);
     }
 
-    /// Records a dial of node `index`, and returns the action that performs it.
-    fn dial(&mut self, index: usize, now: Instant) -> Action {
+    /// Records a dial of node `index`, and queues the action that performs it.
+    fn dial(&mut self, index: usize, now: Instant) {
         let link = self.known.dial(index, now);
-        Action::Dial { link, address: self.known.nodes[index].address.clone() }
+        let address = self.known.nodes[index].address.clone();
+        self.link_actions.push_back(Action::Dial { link, address });
     }
 
     /// Dials the first endpoint once, without waiting for a call that needs it.
     pub fn connect(&mut self, now: Instant) {
         if self.known.nodes[0].link == LinkState::Down {
-            let dial = self.dial(0, now);
-            self.link_actions.push_back(dial);
+            self.dial(0, now);
         }
     }
 
@@ -624,9 +622,7 @@ impl Dispatcher {
                     until: until.min(self.watches.next_due()).min(self.next_background_call()),
                 };
             };
-            if let Some(action) = self.advance(pending, now) {
-                return action;
-            }
+            self.advance(pending, now);
         }
     }
 

@@ -37,17 +37,22 @@ impl Dispatcher {
         self.known.relies_on_relay = true;
     }
 
-    /// Keeps the watches on their connection while its node sends nothing, and lets calls wait for
-    /// [`DEFAULT_TIMEOUT`] before they close it. This suits only an owner that itself closes the
-    /// connection to a dead node, such as one in the node's process. Creating thousands of watches
-    /// again on the same node would delay every other request.
-    pub fn stay_on_slow_node(&mut self) {
-        self.watches.stays_on_slow_node = true;
+    /// Declares that the dispatcher's one endpoint is a node in this process, and implies
+    /// [`rely_on_relay`](Self::rely_on_relay). The owner must close the connection if that node
+    /// stops, and must limit the bytes of its calls.
+    ///
+    /// - Requests are written immediately, because there is no bandwidth to estimate.
+    /// - Watches keep their connection while the node sends nothing, and calls wait for
+    ///   [`DEFAULT_TIMEOUT`] before they close it. Creating thousands of watches again on the same
+    ///   node would delay every other request.
+    pub fn use_local_node(&mut self) {
+        self.rely_on_relay();
+        self.watches.is_node_local = true;
     }
 
     /// Returns how long a connection with an overdue attempt may make no progress.
     pub(super) fn stall_timeout(&self) -> Duration {
-        if self.watches.stays_on_slow_node { DEFAULT_TIMEOUT } else { GIVE_UP }
+        if self.watches.is_node_local { DEFAULT_TIMEOUT } else { GIVE_UP }
     }
 
     /// Makes all further stale reads and new watches reflect the log up to `index`, or a higher one

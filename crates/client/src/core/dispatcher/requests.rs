@@ -19,30 +19,30 @@ use crate::core::send_queue::SizeClass;
 
 /// The next step of one call.
 enum Step {
-    /// Return this action to the driver, and then advance the call again.
-    Act(Action),
+    /// Dial the node with this index.
+    Dial(usize),
+    /// Send an attempt to the node with this index, over this connection.
+    Send(usize, LinkId),
     Wait(Wake),
     Fail(Error),
 }
 
 impl Dispatcher {
-    /// Advances a call that is due by one step, and returns the resulting action if there is one.
-    pub(super) fn advance(&mut self, mut pending: Box<Pending>, now: Instant) -> Option<Action> {
+    /// Advances a call that is due until it waits or ends, and queues the resulting actions.
+    pub(super) fn advance(&mut self, mut pending: Box<Pending>, now: Instant) {
         if let Some(stalled) = self.note_unresponsive(&mut pending, now) {
             self.calls.put(pending, Wake::NOW);
-            self.give_up(now, stalled, "no response");
-            return None;
+            return self.give_up(now, stalled, "no response");
         }
         self.probe_for_leader(&mut pending, now);
-        match self.next_step(&mut pending, now) {
-            Step::Act(action) => {
-                self.calls.put(pending, Wake::NOW);
-                return Some(action);
+        loop {
+            match self.next_step(&mut pending, now) {
+                Step::Dial(index) => self.dial(index, now),
+                Step::Send(index, link) => self.send_attempt(&mut pending, index, link, now),
+                Step::Wait(wake) => return self.calls.put(pending, wake),
+                Step::Fail(error) => return self.finish(&pending, Err(error)),
             }
-            Step::Wait(wake) => self.calls.put(pending, wake),
-            Step::Fail(error) => self.finish(&pending, Err(error)),
         }
-        None
     }
 
     fn next_step(&mut self, pending: &mut Pending, now: Instant) -> Step {
@@ -70,7 +70,7 @@ impl Dispatcher {
             }
             None => {}
         }
-        let to_leader = pending.asked.route() == Route::Leader;
+        let to_leader = pending.route == Route::Leader;
         let within_hedge_delay = pending.attempts.is_within_hedge_delay();
         // Every follower would relay its attempt, so a detour uses one at a time unless it is
         // overdue.
@@ -90,7 +90,11 @@ impl Dispatcher {
         let is_parallel = fan_out && SizeClass::of(pending.payload_bytes) != SizeClass::Large;
         match pending.next_node(&self.known, now, fan_out) {
             Some(index) if !within_hedge_delay || is_parallel || is_untried_leader(index) => {
-                self.send_or_dial(pending, index, now)
+                match self.known.nodes[index].link {
+                    LinkState::Up { link } => Step::Send(index, link),
+                    LinkState::Down => Step::Dial(index),
+                    LinkState::Dialling { .. } => self.wait(pending, now),
+                }
             }
             None if !within_hedge_delay => self.end_round(pending, now),
             _ => self.wait(pending, now),
@@ -132,7 +136,7 @@ impl Dispatcher {
             matches!(pending.asked, Call::Other(RequestBody::Status | RequestBody::Warnings));
         let is_worth_a_round =
             |node: &KnownNode| pending.can_use(node) && !node.is_blocked(now, true);
-        match self.known.lost(pending.asked.route(), is_status_request) {
+        match self.known.lost(pending.route, is_status_request) {
             Some(error) if !self.known.is_dialling() => {
                 return Step::Fail(pending.early_error(error));
             }
@@ -150,7 +154,7 @@ impl Dispatcher {
             return Some(Step::Fail(pending.early_error(error)));
         }
         if let Some(index) = self.known.next_to_check() {
-            return Some(Step::Act(self.dial(index, now)));
+            return Some(Step::Dial(index));
         }
         let since = self.known.checking_since()?;
         let until = since + ENDPOINT_CHECK_TIMEOUT.min(pending.deadline.since(pending.began) / 4);
@@ -158,22 +162,17 @@ impl Dispatcher {
             .then_some(Step::Wait(Wake { at: until.min(pending.deadline), on_link_change: true }))
     }
 
-    /// Sends an attempt to node `index` if it is connected. Otherwise dials it, or waits for its
-    /// pending dial.
-    fn send_or_dial(&mut self, pending: &mut Pending, index: usize, now: Instant) -> Step {
-        match self.known.nodes[index].link {
-            LinkState::Up { link } => {
-                if pending.asked.route() == Route::Any {
-                    self.recheck_preferred(index, now);
-                }
-                let request = self.next_attempt(pending, index, link, now);
-                match self.queue(link).push(now, request, pending.payload_bytes) {
-                    Some(request) => Step::Act(Action::Send { link, request }),
-                    None => Step::Wait(Wake::NOW),
-                }
-            }
-            LinkState::Down => Step::Act(self.dial(index, now)),
-            LinkState::Dialling { .. } => self.wait(pending, now),
+    /// Sends an attempt to node `index` over `link`, or queues it behind that connection's window.
+    fn send_attempt(&mut self, pending: &mut Pending, index: usize, link: LinkId, now: Instant) {
+        let request = self.next_attempt(pending, index, link, now);
+        let unblocked = if self.watches.is_node_local {
+            Some(request)
+        } else {
+            self.queue(link).push(now, request, pending.payload_bytes)
+        };
+        self.link_actions.extend(unblocked.map(|request| Action::Send { link, request }));
+        if pending.route == Route::Any {
+            self.recheck_preferred(index, now);
         }
     }
 
@@ -202,10 +201,7 @@ impl Dispatcher {
                 self.queue(link).abandon(call, request.id, now + GIVE_UP);
                 self.link_actions.push_back(Action::Send { link, request });
             }
-            LinkState::Down => {
-                let dial = self.dial(index, now);
-                self.link_actions.push_back(dial);
-            }
+            LinkState::Down => self.dial(index, now),
             LinkState::Dialling { .. } => {}
         }
     }
@@ -248,11 +244,10 @@ impl Dispatcher {
     /// one in advance of a failover.
     fn wait(&mut self, pending: &mut Pending, now: Instant) -> Step {
         let within_hedge_delay = pending.attempts.is_within_hedge_delay();
-        if self.next_spare_at <= now && within_hedge_delay && pending.asked.route() != Route::Given
-        {
+        if self.next_spare_at <= now && within_hedge_delay && pending.route != Route::Given {
             self.schedule_spare(now);
             if let Some(index) = self.known.unconnected(now) {
-                return Step::Act(self.dial(index, now));
+                return Step::Dial(index);
             }
         }
         let is_expected = |node: &KnownNode| node.is_blocked(now, true) && pending.may_try(node);
@@ -331,7 +326,7 @@ impl Dispatcher {
         let mut at_leader = self.known.leaders().flat_map(|node| pending.attempts_at(node));
         let is_overdue = at_leader.any(|attempt| attempt.overdue);
         let is_unresponsive = is_overdue || self.known.leader_is_demoted(now);
-        if pending.asked.route() != Route::Leader || !is_unresponsive {
+        if pending.route != Route::Leader || !is_unresponsive {
             return None;
         }
         let mut leader = self.known.leader_as_unresponsive(now)?;
@@ -381,7 +376,7 @@ impl Dispatcher {
         pending.fan_out |= !pending.attempts.is_within_hedge_delay()
             && self.known.has_slow_dial(now, pending.began);
         let class = SizeClass::of(pending.payload_bytes);
-        let route = pending.asked.route();
+        let route = pending.route;
         let mut stalled = None;
         for attempt in
             pending.attempts.in_flight.iter_mut().filter(|attempt| attempt.hedge_at <= now)

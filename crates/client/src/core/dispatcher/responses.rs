@@ -58,7 +58,7 @@ impl Dispatcher {
                     self.usual = (self.usual * 3 + now.since(attempt.sent_at)) / 4;
                 }
                 // A status request or stale read succeeds even during an outage.
-                if pending.asked.route() != Route::Given {
+                if pending.route != Route::Given {
                     self.shorten_pauses();
                     if !matches!(pending.asked, Call::MemberRefresh) && relayed_to.is_none() {
                         self.known.on_serves_reads(index);
@@ -88,8 +88,7 @@ impl Dispatcher {
             Call::Other(RequestBody::Transfer { to }) => *to,
             _ => node,
         };
-        if pending.asked.route() == Route::Leader && self.known.on_led(leader, attempt.leader_term)
-        {
+        if pending.route == Route::Leader && self.known.on_led(leader, attempt.leader_term) {
             self.on_new_leader();
         }
     }
@@ -137,7 +136,7 @@ impl Dispatcher {
         let doubt = pending.is_in_doubt();
         let is_lost = matches!(rejection, RequestError::NoLeader | RequestError::NoCluster(_));
         let is_redirect = matches!(rejection, RequestError::NotLeader { .. });
-        let route = pending.asked.route();
+        let route = pending.route;
         let has_untried_node = pending.next_node(&self.known, now, false).is_some();
         let is_final = matches!(rejection, RequestError::NoCluster(_))
             && route == Route::Given
@@ -243,7 +242,7 @@ impl Dispatcher {
         let error = Error::Rejected { reason: Rejection::NoCluster, message, is_empty_node: true };
         for call in self.calls.wake_link_waiters() {
             let is_local =
-                self.calls.get(call).is_some_and(|pending| pending.asked.route() == Route::Given);
+                self.calls.get(call).is_some_and(|pending| pending.route == Route::Given);
             if is_only_given
                 && is_local
                 && let Some(pending) = self.calls.take(call)

@@ -23,6 +23,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{KeyRange, RequestBody, RequestError, ResponseBody, StoreError};
+use rustc_hash::FxHashMap;
 
 pub use self::cursor::{Changes, WatchOptions};
 use self::cursor::{Cursor, EventsError};
@@ -99,7 +100,7 @@ struct LinkStreams {
 /// Invariant: `links` lists exactly the watches whose source is a stream, and has no empty entry.
 #[derive(Debug, Default)]
 pub struct Watches {
-    all: BTreeMap<WatchId, Watch>,
+    all: FxHashMap<WatchId, Box<Watch>>,
     links: BTreeMap<LinkId, LinkStreams>,
     /// The new watches that must be created by a deadline. Their calls start immediately.
     urgent: BTreeSet<WatchId>,
@@ -116,8 +117,8 @@ pub struct Watches {
     outbox: VecDeque<(WatchId, LinkId, RequestBody)>,
     /// The watches that have something new for their consumer.
     updated: BTreeSet<WatchId>,
-    /// Whether a stream stays on its connection beyond [`SILENCE_LIMIT`].
-    pub(super) stays_on_slow_node: bool,
+    /// Whether the only node is in this process. A stream then outlasts [`SILENCE_LIMIT`].
+    pub(super) is_node_local: bool,
 }
 
 /// The consumer's side. The methods that take a [`WatchId`] panic if that watch has been cancelled.
@@ -140,7 +141,7 @@ impl Watches {
             next_call: self.latest_call,
             awaits_progress: false,
         };
-        self.all.insert(id, watch);
+        self.all.insert(id, Box::new(watch));
         if create_by.is_some() {
             self.urgent.insert(id);
         } else {
@@ -347,7 +348,7 @@ impl Watches {
 
     /// Returns when the watches leave a connection on which nothing more arrives.
     fn leaves_at(&self, streams: &LinkStreams) -> Instant {
-        if self.stays_on_slow_node { Instant::MAX } else { streams.heard_at + SILENCE_LIMIT }
+        if self.is_node_local { Instant::MAX } else { streams.heard_at + SILENCE_LIMIT }
     }
 
     /// Moves all watches away from a connection that has been silent for too long, and returns it.
@@ -493,7 +494,7 @@ impl Watches {
 
     /// Records whether the watch holds part of a revision from its current stream, if it has one.
     fn update_partial(&mut self, id: WatchId) {
-        let Watch { cursor, source: Source::Stream(stream), .. } = &self.all[&id] else { return };
+        let Watch { cursor, source: Source::Stream(stream), .. } = &*self.all[&id] else { return };
         let streams = self.links.get_mut(&stream.link);
         let partial = &mut streams.expect("every stream is listed under its link").partial;
         if cursor.partial().is_some() {
@@ -516,7 +517,7 @@ impl Watches {
     fn cancel_stream(&mut self, id: WatchId) {
         self.apply_notices(id);
         let Some(Watch { source: Source::Stream(StreamId { link, request }), .. }) =
-            self.all.get(&id)
+            self.all.get(&id).map(Box::as_ref)
         else {
             return;
         };

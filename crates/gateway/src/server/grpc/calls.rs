@@ -6,13 +6,14 @@
 //! that stream. Calls wait for each other only while the connection itself is the bottleneck, when
 //! their responses could not be sent anyway.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
 use kvstore_core::time::{Duration, Instant};
+use rustc_hash::FxHashMap;
 
 use super::call::Call;
 use super::pipe::{CallSignal, ConnectionSignal, CountedBuffer};
@@ -42,9 +43,9 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Calls {
     shared: Rc<Shared>,
     pub(super) signal: Arc<ConnectionSignal>,
-    open: BTreeMap<u64, Box<Call>>,
+    open: FxHashMap<u64, Box<Call>>,
     /// The streams whose response is complete but has not been sent.
-    ended: BTreeMap<u64, Reply>,
+    ended: FxHashMap<u64, Reply>,
     /// The requests for pages that have no response yet, oldest first.
     pages: VecDeque<(Page, Reply)>,
     /// The most streams that the connection has had at the same time.
@@ -76,8 +77,8 @@ impl Calls {
         Self {
             shared,
             signal: Arc::default(),
-            open: BTreeMap::new(),
-            ended: BTreeMap::new(),
+            open: FxHashMap::default(),
+            ended: FxHashMap::default(),
             pages: VecDeque::new(),
             peak_streams: 0,
             next_number: 0,

@@ -230,8 +230,8 @@ pub(super) fn encode_shared(responses: Vec<SharedResponse>) -> Outgoing {
     let mut pieces = Pieces::default();
     let mut remaining = 0;
     for SharedResponse { head, events } in responses {
-        let length = head.encoded_len()
-            + events.clone().map(|event| event_field_len(&event)).sum::<usize>();
+        let length =
+            head.encoded_len() + events.clone().map(|event| event_field_len(&event)).sum::<usize>();
         put_prefix(length, &mut pieces.tail);
         head.encode_raw(&mut pieces.tail);
         pieces.add_events(events, Some(EVENTS));

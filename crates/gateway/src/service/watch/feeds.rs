@@ -233,7 +233,9 @@ impl Feeds {
             return;
         };
         match newest.map(|newest| (newest, dispatcher.watches.status(newest))) {
-            Some((newest, status)) if status.error.is_none() && status.revision >= Some(position) => {
+            Some((newest, status))
+                if status.error.is_none() && status.revision >= Some(position) =>
+            {
                 if status.unread_bytes == 0 && self.feeds[&newest].quiet_since <= position {
                     let is_idle = self.leave_feed(id, dispatcher);
                     let feed = self.feed_mut(newest);

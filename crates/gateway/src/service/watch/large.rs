@@ -442,7 +442,8 @@ mod tests {
             kv: Some(KeyValue { key: key.into(), ..KeyValue::default() }),
             ..Event::default()
         };
-        let mut large = fetched(Ok(["c1", "c2", "c3", "b1", "b2"].map(event).map(Into::into).into()));
+        let mut large =
+            fetched(Ok(["c1", "c2", "c3", "b1", "b2"].map(event).map(Into::into).into()));
         let mut indexes = |start, end| {
             large.get(Revision(9), &filter(start, end), &head()).unwrap().unwrap().indexes
         };

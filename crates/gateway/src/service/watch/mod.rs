@@ -231,7 +231,10 @@ impl Watches {
             }
         }
         let awaits_line = self.shared.large.update_line();
-        if self.shared.has_opened || !self.shared.feeds.updated.is_empty() || self.shared.large.next_ready().is_some() {
+        if self.shared.has_opened
+            || !self.shared.feeds.updated.is_empty()
+            || self.shared.large.next_ready().is_some()
+        {
             now
         } else if awaits_line && let Some(at) = self.shared.limits.pools.next_check(now) {
             at

@@ -62,7 +62,7 @@ fn local_node_keeps_its_connection_while_it_pauses() {
     for (is_local, is_closed) in [(false, true), (true, false)] {
         let mut script = with_put_at_follower();
         if is_local {
-            script.dispatcher.stay_on_slow_node();
+            script.dispatcher.use_local_node();
         }
         // The put reaches its deadline meanwhile, and abandons its attempt.
         let mut steps = (0..30).map(|_| {

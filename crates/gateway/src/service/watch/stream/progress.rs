@@ -94,7 +94,12 @@ impl Stream {
         if let Source::Open(source) = watch.source
             && *lagging != Some(id)
         {
-            context.cluster.driver.dispatcher.watches.request_progress(context.shared.feeds.source(source));
+            context
+                .cluster
+                .driver
+                .dispatcher
+                .watches
+                .request_progress(context.shared.feeds.source(source));
         }
         *lagging = Some(id);
     }

@@ -14,7 +14,8 @@ use std::collections::VecDeque;
 use kvstore_client::{Error, Revision, StoreError};
 
 use super::{
-    Command, Context, NO_WATCH, Permits, Progress, ReaderId, Selection, Source, Stream, Watch, close_source,
+    Command, Context, NO_WATCH, Permits, Progress, ReaderId, Selection, Source, Stream, Watch,
+    close_source,
 };
 use crate::api::{Code, Status, WatchResponse};
 use crate::call::Encoding;

@@ -79,7 +79,8 @@ impl Stream {
         revision: Revision,
         context: &mut Context,
     ) {
-        let Some(watch @ &Watch { source: Source::Open(source), .. }) = self.watches.get(&id) else {
+        let Some(watch @ &Watch { source: Source::Open(source), .. }) = self.watches.get(&id)
+        else {
             return;
         };
         if context.status(source).unread_bytes > 0 {
