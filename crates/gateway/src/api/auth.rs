@@ -20,21 +20,17 @@ messages! {
     /// Exchanges a password for a token.
     pub struct AuthenticateRequest: Deserialize {
         /// The user's name.
-        #[prost(string, tag = 1)]
-        pub name: String,
+        pub name: String = 1,
         /// The password.
-        #[prost(string, tag = 2)]
-        pub password: String,
+        pub password: String = 2,
     }
 
     /// The result of a login.
     pub struct AuthenticateResponse {
         /// The state of the cluster.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The value for the `token` or `authorization` header of later calls.
-        #[prost(string, tag = 2)]
-        pub token: String,
+        pub token: String = 2,
     }
 
     /// Turns authentication on.
@@ -49,47 +45,38 @@ messages! {
     /// Says whether authentication is on.
     pub struct AuthStatusResponse {
         /// The state of the cluster.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// Whether calls need a user.
-        #[prost(bool, tag = 2)]
-        pub enabled: bool,
+        pub enabled: bool = 2,
         /// The revision of the users and roles, which starts at 1.
-        #[prost(uint64, tag = 3)]
         #[serde(rename = "authRevision")]
-        pub auth_revision: u64,
+        pub auth_revision: u64 = 3,
     }
 
     /// Adds a user.
     pub struct AuthUserAddRequest: Deserialize {
         /// The user's name.
-        #[prost(string, tag = 1)]
-        pub name: String,
+        pub name: String = 1,
         /// The password.
-        #[prost(string, tag = 2)]
-        pub password: String,
+        pub password: String = 2,
         /// Further settings.
-        #[prost(message, optional, tag = 3)]
-        pub options: Option<UserAddOptions>,
+        pub options: Option<UserAddOptions> = 3,
         /// The bcrypt hash in base64, which counts only if the password is empty.
-        #[prost(string, tag = 4)]
         #[serde(rename = "hashedPassword")]
-        pub hashed_password: String,
+        pub hashed_password: String = 4,
     }
 
     /// The settings of a new user.
     pub struct UserAddOptions: Deserialize {
         /// Whether the user can never have a password, and so needs a certificate.
-        #[prost(bool, tag = 1)]
         #[serde(alias = "noPassword")]
-        pub no_password: bool,
+        pub no_password: bool = 1,
     }
 
     /// Requests a user's roles.
     pub struct AuthUserGetRequest: Deserialize {
         /// The user's name.
-        #[prost(string, tag = 1)]
-        pub name: String,
+        pub name: String = 1,
     }
 
     /// Requests the names of the users.
@@ -98,76 +85,62 @@ messages! {
     /// All users.
     pub struct AuthUserListResponse {
         /// The state of the cluster.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The names, in ascending order.
-        #[prost(string, repeated, tag = 2)]
-        pub users: Vec<String>,
+        pub users: Vec<String> = 2,
     }
 
     /// Deletes a user.
     pub struct AuthUserDeleteRequest: Deserialize {
         /// The user's name.
-        #[prost(string, tag = 1)]
-        pub name: String,
+        pub name: String = 1,
     }
 
     /// Sets a user's password.
     pub struct AuthUserChangePasswordRequest: Deserialize {
         /// The user's name.
-        #[prost(string, tag = 1)]
-        pub name: String,
+        pub name: String = 1,
         /// The password.
-        #[prost(string, tag = 2)]
-        pub password: String,
+        pub password: String = 2,
         /// The bcrypt hash in base64, which counts only if the password is empty.
-        #[prost(string, tag = 3)]
         #[serde(rename = "hashedPassword")]
-        pub hashed_password: String,
+        pub hashed_password: String = 3,
     }
 
     /// Gives a role to a user.
     pub struct AuthUserGrantRoleRequest: Deserialize {
         /// The user's name.
-        #[prost(string, tag = 1)]
-        pub user: String,
+        pub user: String = 1,
         /// The role's name.
-        #[prost(string, tag = 2)]
-        pub role: String,
+        pub role: String = 2,
     }
 
     /// Takes a role from a user.
     pub struct AuthUserRevokeRoleRequest: Deserialize {
         /// The user's name.
-        #[prost(string, tag = 1)]
-        pub name: String,
+        pub name: String = 1,
         /// The role's name.
-        #[prost(string, tag = 2)]
-        pub role: String,
+        pub role: String = 2,
     }
 
     /// Adds a role.
     pub struct AuthRoleAddRequest: Deserialize {
         /// The role's name.
-        #[prost(string, tag = 1)]
-        pub name: String,
+        pub name: String = 1,
     }
 
     /// Requests a role's grants.
     pub struct AuthRoleGetRequest: Deserialize {
         /// The role's name.
-        #[prost(string, tag = 1)]
-        pub role: String,
+        pub role: String = 1,
     }
 
     /// A role's grants.
     pub struct AuthRoleGetResponse {
         /// The state of the cluster.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The grants, in the order of their keys.
-        #[prost(message, repeated, tag = 2)]
-        pub perm: Vec<Permission>,
+        pub perm: Vec<Permission> = 2,
     }
 
     /// Requests the names of the roles.
@@ -176,56 +149,45 @@ messages! {
     /// All roles, or those of one user.
     pub struct AuthRoleListResponse {
         /// The state of the cluster.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The names, in ascending order.
-        #[prost(string, repeated, tag = 2)]
-        pub roles: Vec<String>,
+        pub roles: Vec<String> = 2,
     }
 
     /// Deletes a role.
     pub struct AuthRoleDeleteRequest: Deserialize {
         /// The role's name.
-        #[prost(string, tag = 1)]
-        pub role: String,
+        pub role: String = 1,
     }
 
     /// Adds a grant to a role.
     pub struct AuthRoleGrantPermissionRequest: Deserialize {
         /// The role's name.
-        #[prost(string, tag = 1)]
-        pub name: String,
+        pub name: String = 1,
         /// The grant.
-        #[prost(message, optional, tag = 2)]
-        pub perm: Option<Permission>,
+        pub perm: Option<Permission> = 2,
     }
 
     /// Removes a role's grant for exactly this range.
     pub struct AuthRoleRevokePermissionRequest: Deserialize {
         /// The role's name.
-        #[prost(string, tag = 1)]
-        pub role: String,
+        pub role: String = 1,
         /// The key, or the start of the range.
-        #[prost(bytes = "bytes", tag = 2)]
-        pub key: Bytes,
+        pub key: Bytes = 2,
         /// The end of the range, as in a `RangeRequest`.
-        #[prost(bytes = "bytes", tag = 3)]
         #[serde(alias = "rangeEnd")]
-        pub range_end: Bytes,
+        pub range_end: Bytes = 3,
     }
 
     /// A grant.
     pub struct Permission: Deserialize {
         /// A [`PermissionType`].
-        #[prost(int32, tag = 1)]
         #[serde(rename = "permType")]
-        pub perm_type: i32 as "json::Names::<PermissionType>",
+        pub perm_type: i32 = 1 as "json::Names::<PermissionType>",
         /// The key, or the start of the range.
-        #[prost(bytes = "bytes", tag = 2)]
-        pub key: Bytes,
+        pub key: Bytes = 2,
         /// The end of the range, as in a `RangeRequest`.
-        #[prost(bytes = "bytes", tag = 3)]
         #[serde(alias = "rangeEnd")]
-        pub range_end: Bytes,
+        pub range_end: Bytes = 3,
     }
 }

@@ -14,9 +14,7 @@ enumeration! {
         /// Clears an alarm.
         Deactivate = 2 as "DEACTIVATE",
     }
-}
 
-enumeration! {
     /// What an alarm reports.
     pub enum AlarmType {
         /// Stands for every type in a request.
@@ -33,176 +31,135 @@ messages! {
     /// One node of the cluster.
     pub struct Member {
         /// The node id.
-        #[prost(uint64, tag = 1)]
         #[serde(rename = "ID")]
-        pub id: u64,
+        pub id: u64 = 1,
         /// The name of the node.
-        #[prost(string, tag = 2)]
-        pub name: String,
+        pub name: String = 2,
         /// The address at which the other nodes reach it.
-        #[prost(string, repeated, tag = 3)]
         #[serde(rename = "peerURLs")]
-        pub peer_urls: Vec<String>,
+        pub peer_urls: Vec<String> = 3,
         /// The URLs at which clients reach the cluster.
-        #[prost(string, repeated, tag = 4)]
         #[serde(rename = "clientURLs")]
-        pub client_urls: Vec<String>,
+        pub client_urls: Vec<String> = 4,
         /// Whether the node has no vote.
-        #[prost(bool, tag = 5)]
         #[serde(rename = "isLearner")]
-        pub is_learner: bool,
+        pub is_learner: bool = 5,
     }
 
     /// Requests the members.
     pub struct MemberListRequest: Deserialize {
         /// Whether the list must be current.
-        #[prost(bool, tag = 1)]
-        pub linearizable: bool,
+        pub linearizable: bool = 1,
     }
 
     /// The members, which a promotion, an update or a removal lists as they are after it.
     pub struct MemberListResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The members, in order of id.
-        #[prost(message, repeated, tag = 2)]
-        pub members: Vec<Member>,
+        pub members: Vec<Member> = 2,
     }
 
     /// Adds a member, which is started afterwards.
     pub struct MemberAddRequest: Deserialize {
         /// The URLs at which the other members will reach it.
-        #[prost(string, repeated, tag = 1)]
         #[serde(rename = "peerURLs")]
-        pub peer_urls: Vec<String>,
+        pub peer_urls: Vec<String> = 1,
         /// Whether the member has no vote until it is promoted.
-        #[prost(bool, tag = 2)]
         #[serde(rename = "isLearner")]
-        pub is_learner: bool,
+        pub is_learner: bool = 2,
     }
 
     /// The result of an addition.
     pub struct MemberAddResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The new member.
-        #[prost(message, optional, tag = 2)]
-        pub member: Option<Member>,
+        pub member: Option<Member> = 2,
         /// The members after the change, in order of id.
-        #[prost(message, repeated, tag = 3)]
-        pub members: Vec<Member>,
+        pub members: Vec<Member> = 3,
     }
 
     /// Gives a learner a vote.
     pub struct MemberPromoteRequest: Deserialize {
         /// The id of the member.
-        #[prost(uint64, tag = 1)]
         #[serde(rename = "ID")]
-        pub id: u64,
+        pub id: u64 = 1,
     }
 
     /// Replaces a member's peer URLs.
     pub struct MemberUpdateRequest: Deserialize {
         /// The id of the member.
-        #[prost(uint64, tag = 1)]
         #[serde(rename = "ID")]
-        pub id: u64,
+        pub id: u64 = 1,
         /// The URLs at which the other members will reach it.
-        #[prost(string, repeated, tag = 2)]
         #[serde(rename = "peerURLs")]
-        pub peer_urls: Vec<String>,
+        pub peer_urls: Vec<String> = 2,
     }
 
     /// Removes a member.
     pub struct MemberRemoveRequest: Deserialize {
         /// The id of the member.
-        #[prost(uint64, tag = 1)]
         #[serde(rename = "ID")]
-        pub id: u64,
+        pub id: u64 = 1,
     }
 
     /// Requests the status of the endpoint.
     pub struct StatusRequest: Deserialize {}
 
     /// The status of an endpoint.
+    #[serde(rename_all = "camelCase")]
     pub struct StatusResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The version of the API.
-        #[prost(string, tag = 2)]
-        pub version: String,
+        pub version: String = 2,
         /// The size of the data, in bytes. It is never 0, because etcdctl divides by it.
-        #[prost(int64, tag = 3)]
-        #[serde(rename = "dbSize")]
-        pub db_size: i64,
+        pub db_size: i64 = 3,
         /// The id of the leader, or 0 if there is none.
-        #[prost(uint64, tag = 4)]
-        pub leader: u64,
+        pub leader: u64 = 4,
         /// The commit index.
-        #[prost(uint64, tag = 5)]
-        #[serde(rename = "raftIndex")]
-        pub raft_index: u64,
+        pub raft_index: u64 = 5,
         /// The term.
-        #[prost(uint64, tag = 6)]
-        #[serde(rename = "raftTerm")]
-        pub raft_term: u64,
+        pub raft_term: u64 = 6,
         /// The applied index.
-        #[prost(uint64, tag = 7)]
-        #[serde(rename = "raftAppliedIndex")]
-        pub raft_applied_index: u64,
+        pub raft_applied_index: u64 = 7,
         /// The problems of the endpoint.
-        #[prost(string, repeated, tag = 8)]
-        pub errors: Vec<String>,
+        pub errors: Vec<String> = 8,
         /// The part of `db_size` that is in use, in bytes.
-        #[prost(int64, tag = 9)]
-        #[serde(rename = "dbSizeInUse")]
-        pub db_size_in_use: i64,
+        pub db_size_in_use: i64 = 9,
         /// Whether the member has no vote.
-        #[prost(bool, tag = 10)]
-        #[serde(rename = "isLearner")]
-        pub is_learner: bool,
+        pub is_learner: bool = 10,
         /// The limit on `db_size`, in bytes.
-        #[prost(int64, tag = 12)]
-        #[serde(rename = "dbSizeQuota")]
-        pub db_size_quota: i64,
+        pub db_size_quota: i64 = 12,
     }
 
     /// Lists or changes the alarms.
     pub struct AlarmRequest: Deserialize {
         /// An [`AlarmAction`].
-        #[prost(int32, tag = 1)]
-        pub action: i32 as "json::Names::<AlarmAction>",
+        pub action: i32 = 1 as "json::Names::<AlarmAction>",
         /// The id of the member whose alarm is raised or cleared. A gateway ignores it.
-        #[prost(uint64, tag = 2)]
         #[serde(rename = "memberID")]
-        pub member_id: u64,
+        pub member_id: u64 = 2,
         /// The [`AlarmType`] that is raised or cleared. A gateway ignores it.
-        #[prost(int32, tag = 3)]
-        pub alarm: i32 as "json::Names::<AlarmType>",
+        pub alarm: i32 = 3 as "json::Names::<AlarmType>",
     }
 
     /// An active alarm.
     pub struct AlarmMember {
         /// The id of the member that reports the alarm.
-        #[prost(uint64, tag = 1)]
         #[serde(rename = "memberID")]
-        pub member_id: u64,
+        pub member_id: u64 = 1,
         /// An [`AlarmType`].
-        #[prost(int32, tag = 2)]
-        pub alarm: i32 as "json::Names::<AlarmType>",
+        pub alarm: i32 = 2 as "json::Names::<AlarmType>",
     }
 
     /// The alarms that were listed or cleared.
     pub struct AlarmResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The alarms.
-        #[prost(message, repeated, tag = 2)]
-        pub alarms: Vec<AlarmMember>,
+        pub alarms: Vec<AlarmMember> = 2,
     }
 
     /// Requests a hash of a member's current data.
@@ -211,42 +168,27 @@ messages! {
     /// Requests a hash of a member's pairs at one revision.
     pub struct HashKvRequest: Deserialize {
         /// The revision, or 0 for the current one.
-        #[prost(int64, tag = 1)]
-        pub revision: i64,
+        pub revision: i64 = 1,
     }
 
-    /// The hash of a member's current data.
+    /// The hash of a member's current data, or of its pairs at one revision. Only the latter has
+    /// the two revisions.
     pub struct HashResponse {
         /// The state of the member that computed the hash.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The hash.
-        #[prost(uint32, tag = 2)]
-        pub hash: u32,
-    }
-
-    /// The hash of a member's pairs at one revision.
-    pub struct HashKvResponse {
-        /// The state of the member that computed the hash.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
-        /// The hash.
-        #[prost(uint32, tag = 2)]
-        pub hash: u32,
+        pub hash: u32 = 2,
         /// The revision of the last compaction, or -1 if there was none.
-        #[prost(int64, tag = 3)]
-        pub compact_revision: i64,
+        pub compact_revision: i64 = 3,
         /// The revision that was hashed.
-        #[prost(int64, tag = 4)]
-        pub hash_revision: i64,
+        pub hash_revision: i64 = 4,
     }
 
     /// Transfers leadership.
     pub struct MoveLeaderRequest: Deserialize {
         /// The id of the new leader.
-        #[prost(uint64, tag = 1)]
         #[serde(rename = "targetID")]
-        pub target_id: u64,
+        pub target_id: u64 = 1,
     }
 
     /// The result of a leadership transfer or a defragmentation.
@@ -261,11 +203,9 @@ messages! {
     pub struct SnapshotResponse {
         /// The number of bytes of the database that follow this part. The checksum after it does
         /// not count.
-        #[prost(uint64, tag = 2)]
-        pub remaining_bytes: u64,
+        pub remaining_bytes: u64 = 2,
         /// The bytes of this part.
-        #[prost(bytes = "bytes", tag = 3)]
-        pub blob: Bytes,
+        pub blob: Bytes = 3,
     }
 
     /// Requests that free space be returned to the file system.

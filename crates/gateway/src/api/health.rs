@@ -7,22 +7,19 @@ messages! {
     pub struct HealthCheckRequest: Deserialize {
         /// The name of the service. The gateway knows only the empty name, which means the whole
         /// server.
-        #[prost(string, tag = 1)]
-        pub service: String,
+        pub service: String = 1,
     }
 
     /// Asks for the health of a service, and for each change of it.
     pub struct HealthWatchRequest: Deserialize {
         /// The name of the service, as in [`HealthCheckRequest`].
-        #[prost(string, tag = 1)]
-        pub service: String,
+        pub service: String = 1,
     }
 
     /// The current health of a service.
     pub struct HealthCheckResponse {
         /// A [`ServingStatus`].
-        #[prost(int32, tag = 1)]
-        pub status: i32 as "json::Names::<ServingStatus>",
+        pub status: i32 = 1 as "json::Names::<ServingStatus>",
     }
 }
 

@@ -13,18 +13,22 @@ use bytes::Bytes;
 use serde::de::{self, DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Declares messages, with the derives and attributes that they all share. A field's type selects
-/// its JSON form, unless the field names one after `as`.
+/// Declares messages, with the derives and attributes that they all share.
+///
+/// A field is written as in a `.proto` file, with its number: `pub key: Bytes = 1`. Its type
+/// selects its protobuf type (see `protobuf_type!`) and its JSON form, unless the field names a
+/// JSON form after `as`. A field without a number needs its own `prost` attribute.
 ///
 /// Only a message that is marked `: Deserialize` can be read from JSON. The gateway never reads a
 /// response, and that derive is the largest one to compile.
 macro_rules! messages {
     ($($(#[$meta:meta])* pub struct $name:ident $(: $derive:ident)? { $($fields:tt)* })*) => {
-        $(messages!(@fields [$(#[$meta])* $(#[derive(serde::$derive)])?] $name [] $($fields)*);)*
+        $(messages!(@fields [$(#[derive(serde::$derive)])? $(#[$meta])*] $name [] $($fields)*);)*
     };
+    // All fields are done.
     (@fields [$($meta:tt)*] $name:ident [$($done:tt)*]) => {
-        $($meta)*
         #[derive(Clone, Debug, PartialEq, prost::Message, serde::Serialize)]
+        $($meta)*
         // prost's `Debug` declares a wrapper type for each field, which is slow to compile.
         #[prost(skip_debug)]
         #[serde(default)]
@@ -32,6 +36,7 @@ macro_rules! messages {
 
         impl json::Plain for $name {}
     };
+    // The next field names its JSON form, and is done.
     (@fields $meta:tt $name:ident [$($done:tt)*]
         $(#[$($attribute:tt)*])* pub $field:ident: $type:ty as $with:tt, $($rest:tt)*
     ) => {
@@ -42,19 +47,51 @@ macro_rules! messages {
             pub $field: $type,
         ] $($rest)*);
     };
+    // It has the JSON form of its type.
     (@fields $meta:tt $name:ident $done:tt
         $(#[$($attribute:tt)*])* pub $field:ident: $type:ty, $($rest:tt)*
     ) => {
         messages!(@fields $meta $name $done
             $(#[$($attribute)*])* pub $field: $type as "json", $($rest)*);
     };
+    // It has a number, so its protobuf type must be looked up.
+    (@fields $meta:tt $name:ident $done:tt
+        $(#[$($attribute:tt)*])* pub $field:ident: $($rest:tt)*
+    ) => {
+        protobuf_type!([[$meta $name $done $(#[$($attribute)*])*] $field $($rest)*] $($rest)*);
+    };
+    // That lookup has returned. The type and the number become the field's `prost` attribute.
+    ([$($protobuf:tt)*] [[$($before:tt)*] $field:ident $type:ty = $tag:tt $($rest:tt)*]) => {
+        messages!(@fields $($before)*
+            #[prost($($protobuf)*, tag = $tag)] pub $field: $type $($rest)*);
+    };
 }
 
-/// Declares an enum, with the number and the JSON name of each value.
+/// Looks up the protobuf type for the Rust type that follows `$field`, and passes both back to
+/// `messages!`. It must see the type as tokens, because a macro cannot look into a `ty`.
+macro_rules! protobuf_type {
+    ($field:tt bool $($rest:tt)*) => { messages!([bool] $field); };
+    ($field:tt i32 $($rest:tt)*) => { messages!([int32] $field); };
+    ($field:tt i64 $($rest:tt)*) => { messages!([int64] $field); };
+    ($field:tt u32 $($rest:tt)*) => { messages!([uint32] $field); };
+    ($field:tt u64 $($rest:tt)*) => { messages!([uint64] $field); };
+    ($field:tt String $($rest:tt)*) => { messages!([string] $field); };
+    ($field:tt Bytes $($rest:tt)*) => { messages!([bytes = "bytes"] $field); };
+    ($field:tt Option<i64> $($rest:tt)*) => { messages!([int64, optional] $field); };
+    ($field:tt Option<Bytes> $($rest:tt)*) => { messages!([bytes = "bytes", optional] $field); };
+    ($field:tt Option<Box $($rest:tt)*) => { messages!([message, optional, boxed] $field); };
+    ($field:tt Option $($rest:tt)*) => { messages!([message, optional] $field); };
+    ($field:tt Vec<i32> $($rest:tt)*) => { messages!([int32, repeated] $field); };
+    ($field:tt Vec<String> $($rest:tt)*) => { messages!([string, repeated] $field); };
+    ($field:tt Vec<Bytes> $($rest:tt)*) => { messages!([bytes = "bytes", repeated] $field); };
+    ($field:tt Vec $($rest:tt)*) => { messages!([message, repeated] $field); };
+}
+
+/// Declares enums, with the number and the JSON name of each value.
 macro_rules! enumeration {
-    ($(#[$meta:meta])* pub enum $name:ident {
+    ($($(#[$meta:meta])* pub enum $name:ident {
         $($(#[$value_meta:meta])* $value:ident = $number:literal as $text:literal,)*
-    }) => {
+    })*) => {$(
         $(#[$meta])*
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum $name { $($(#[$value_meta])* $value = $number,)* }
@@ -69,7 +106,7 @@ macro_rules! enumeration {
         impl json::Enumeration for $name {
             const NAMES: &[(i32, &str)] = &[$(($number, $text)),*];
         }
-    };
+    )*};
 }
 
 pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -119,35 +156,26 @@ impl<T: Plain + DeserializeOwned> ReadField for T {
     }
 }
 
-impl WriteField for i64 {
-    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
+/// Implements the JSON form of a 64-bit integer, which is a string.
+macro_rules! quoted_integer {
+    ($type:ty, $expected:literal) => {
+        impl WriteField for $type {
+            fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                serializer.collect_str(self)
+            }
+        }
+
+        impl ReadField for $type {
+            fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
+                let parse = |text: &str| text.parse().ok();
+                input.deserialize_any(Scalar { expected: $expected, parse })
+            }
+        }
+    };
 }
 
-impl ReadField for i64 {
-    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        input.deserialize_any(Scalar {
-            expected: "a 64-bit integer",
-            parse: |text| text.parse().ok(),
-        })
-    }
-}
-
-impl WriteField for u64 {
-    fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(self)
-    }
-}
-
-impl ReadField for u64 {
-    fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-        input.deserialize_any(Scalar {
-            expected: "an unsigned 64-bit integer",
-            parse: |text| text.parse().ok(),
-        })
-    }
-}
+quoted_integer!(i64, "a 64-bit integer");
+quoted_integer!(u64, "an unsigned 64-bit integer");
 
 impl WriteField for Bytes {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -159,11 +187,8 @@ impl ReadField for Bytes {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         let parse = |text: &str| {
             let text = text.trim_end_matches('=');
-            STANDARD_NO_PAD
-                .decode(text)
-                .or_else(|_| URL_SAFE_NO_PAD.decode(text))
-                .ok()
-                .map(Bytes::from)
+            let bytes = STANDARD_NO_PAD.decode(text).or_else(|_| URL_SAFE_NO_PAD.decode(text));
+            bytes.ok().map(Bytes::from)
         };
         input.deserialize_str(Scalar { expected: "base64", parse })
     }

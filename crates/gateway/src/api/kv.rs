@@ -16,9 +16,7 @@ enumeration! {
         /// Highest first.
         Descend = 2 as "DESCEND",
     }
-}
 
-enumeration! {
     /// The field by which a range's results are sorted.
     pub enum SortTarget {
         /// The key.
@@ -32,9 +30,7 @@ enumeration! {
         /// The value.
         Value = 4 as "VALUE",
     }
-}
 
-enumeration! {
     /// The relation that a comparison requires between the stored field and its operand.
     pub enum CompareResult {
         /// The field equals the operand.
@@ -46,9 +42,7 @@ enumeration! {
         /// The field differs from the operand.
         NotEqual = 3 as "NOT_EQUAL",
     }
-}
 
-enumeration! {
     /// The field of a key that a comparison reads.
     pub enum CompareTarget {
         /// The version.
@@ -68,283 +62,216 @@ messages! {
     /// The first field of every response.
     pub struct ResponseHeader {
         /// Identifies the cluster.
-        #[prost(uint64, tag = 1)]
-        pub cluster_id: u64,
+        pub cluster_id: u64 = 1,
         /// The member that responded.
-        #[prost(uint64, tag = 2)]
-        pub member_id: u64,
+        pub member_id: u64 = 2,
         /// The store's revision when the request took effect.
-        #[prost(int64, tag = 3)]
-        pub revision: i64,
+        pub revision: i64 = 3,
         /// The newest known term.
-        #[prost(uint64, tag = 4)]
-        pub raft_term: u64,
+        pub raft_term: u64 = 4,
     }
 
     /// A key with its value and metadata.
     pub struct KeyValue {
         /// The key, never empty.
-        #[prost(bytes = "bytes", tag = 1)]
-        pub key: Bytes,
+        pub key: Bytes = 1,
         /// The revision that created the key.
-        #[prost(int64, tag = 2)]
-        pub create_revision: i64,
+        pub create_revision: i64 = 2,
         /// The revision that last changed the key.
-        #[prost(int64, tag = 3)]
-        pub mod_revision: i64,
+        pub mod_revision: i64 = 3,
         /// The number of puts since the key was created, counting the first.
-        #[prost(int64, tag = 4)]
-        pub version: i64,
+        pub version: i64 = 4,
         /// The value.
-        #[prost(bytes = "bytes", tag = 5)]
-        pub value: Bytes,
+        pub value: Bytes = 5,
         /// The lease that the key is attached to, or 0.
-        #[prost(int64, tag = 6)]
-        pub lease: i64,
+        pub lease: i64 = 6,
     }
 
     /// Reads the keys in a range.
     pub struct RangeRequest: Deserialize {
         /// The first key of the range.
-        #[prost(bytes = "bytes", tag = 1)]
-        pub key: Bytes,
+        pub key: Bytes = 1,
         /// The exclusive end. Empty selects only `key`, and a single zero byte means no end.
-        #[prost(bytes = "bytes", tag = 2)]
         #[serde(alias = "rangeEnd")]
-        pub range_end: Bytes,
+        pub range_end: Bytes = 2,
         /// The maximum number of results, or 0 or less for all.
-        #[prost(int64, tag = 3)]
-        pub limit: i64,
+        pub limit: i64 = 3,
         /// The revision to read, or 0 or less for the current one.
-        #[prost(int64, tag = 4)]
-        pub revision: i64,
+        pub revision: i64 = 4,
         /// A [`SortOrder`].
-        #[prost(int32, tag = 5)]
         #[serde(alias = "sortOrder")]
-        pub sort_order: i32 as "json::Names::<SortOrder>",
+        pub sort_order: i32 = 5 as "json::Names::<SortOrder>",
         /// A [`SortTarget`].
-        #[prost(int32, tag = 6)]
         #[serde(alias = "sortTarget")]
-        pub sort_target: i32 as "json::Names::<SortTarget>",
+        pub sort_target: i32 = 6 as "json::Names::<SortTarget>",
         /// Whether a stale result is acceptable.
-        #[prost(bool, tag = 7)]
-        pub serializable: bool,
+        pub serializable: bool = 7,
         /// Whether to omit the values.
-        #[prost(bool, tag = 8)]
         #[serde(alias = "keysOnly")]
-        pub keys_only: bool,
+        pub keys_only: bool = 8,
         /// Whether to return only the count.
-        #[prost(bool, tag = 9)]
         #[serde(alias = "countOnly")]
-        pub count_only: bool,
+        pub count_only: bool = 9,
         /// Omits keys last changed before this revision, unless 0.
-        #[prost(int64, tag = 10)]
         #[serde(alias = "minModRevision")]
-        pub min_mod_revision: i64,
+        pub min_mod_revision: i64 = 10,
         /// Omits keys last changed after this revision, unless 0.
-        #[prost(int64, tag = 11)]
         #[serde(alias = "maxModRevision")]
-        pub max_mod_revision: i64,
+        pub max_mod_revision: i64 = 11,
         /// Omits keys created before this revision, unless 0.
-        #[prost(int64, tag = 12)]
         #[serde(alias = "minCreateRevision")]
-        pub min_create_revision: i64,
+        pub min_create_revision: i64 = 12,
         /// Omits keys created after this revision, unless 0.
-        #[prost(int64, tag = 13)]
         #[serde(alias = "maxCreateRevision")]
-        pub max_create_revision: i64,
+        pub max_create_revision: i64 = 13,
     }
 
     /// The keys in a range.
     pub struct RangeResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The results, after filtering, sorting and the limit.
-        #[prost(message, repeated, tag = 2)]
-        pub kvs: Vec<KeyValue>,
+        pub kvs: Vec<KeyValue> = 2,
         /// Whether the limit cut off any result.
-        #[prost(bool, tag = 3)]
-        pub more: bool,
+        pub more: bool = 3,
         /// The number of keys in the range, before the limit and the filters.
-        #[prost(int64, tag = 4)]
-        pub count: i64,
+        pub count: i64 = 4,
     }
 
     /// Sets a key.
     pub struct PutRequest: Deserialize {
         /// The key.
-        #[prost(bytes = "bytes", tag = 1)]
-        pub key: Bytes,
+        pub key: Bytes = 1,
         /// The value.
-        #[prost(bytes = "bytes", tag = 2)]
-        pub value: Bytes,
+        pub value: Bytes = 2,
         /// The lease to attach the key to, or 0 for none.
-        #[prost(int64, tag = 3)]
-        pub lease: i64,
+        pub lease: i64 = 3,
         /// Whether to return the pair that was replaced.
-        #[prost(bool, tag = 4)]
         #[serde(alias = "prevKv")]
-        pub prev_kv: bool,
+        pub prev_kv: bool = 4,
         /// Whether to keep the existing value.
-        #[prost(bool, tag = 5)]
         #[serde(alias = "ignoreValue")]
-        pub ignore_value: bool,
+        pub ignore_value: bool = 5,
         /// Whether to keep the existing lease.
-        #[prost(bool, tag = 6)]
         #[serde(alias = "ignoreLease")]
-        pub ignore_lease: bool,
+        pub ignore_lease: bool = 6,
     }
 
     /// The result of a put.
     pub struct PutResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The pair that was replaced, if it was requested.
-        #[prost(message, optional, tag = 2)]
-        pub prev_kv: Option<KeyValue>,
+        pub prev_kv: Option<KeyValue> = 2,
     }
 
     /// Deletes the keys in a range.
     pub struct DeleteRangeRequest: Deserialize {
         /// The first key of the range.
-        #[prost(bytes = "bytes", tag = 1)]
-        pub key: Bytes,
+        pub key: Bytes = 1,
         /// The end, as in [`RangeRequest::range_end`].
-        #[prost(bytes = "bytes", tag = 2)]
         #[serde(alias = "rangeEnd")]
-        pub range_end: Bytes,
+        pub range_end: Bytes = 2,
         /// Whether to return the deleted pairs.
-        #[prost(bool, tag = 3)]
         #[serde(alias = "prevKv")]
-        pub prev_kv: bool,
+        pub prev_kv: bool = 3,
     }
 
     /// The result of a delete.
     pub struct DeleteRangeResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The number of deleted keys.
-        #[prost(int64, tag = 2)]
-        pub deleted: i64,
+        pub deleted: i64 = 2,
         /// The deleted pairs, if they were requested.
-        #[prost(message, repeated, tag = 3)]
-        pub prev_kvs: Vec<KeyValue>,
+        pub prev_kvs: Vec<KeyValue> = 3,
     }
 
     /// One operation of a transaction. One field is set.
     pub struct RequestOp: Deserialize {
         /// A read.
-        #[prost(message, optional, boxed, tag = 1)]
         #[serde(alias = "requestRange")]
-        pub request_range: Option<Box<RangeRequest>>,
+        pub request_range: Option<Box<RangeRequest>> = 1,
         /// A put.
-        #[prost(message, optional, boxed, tag = 2)]
         #[serde(alias = "requestPut")]
-        pub request_put: Option<Box<PutRequest>>,
+        pub request_put: Option<Box<PutRequest>> = 2,
         /// A delete.
-        #[prost(message, optional, boxed, tag = 3)]
         #[serde(alias = "requestDeleteRange")]
-        pub request_delete_range: Option<Box<DeleteRangeRequest>>,
+        pub request_delete_range: Option<Box<DeleteRangeRequest>> = 3,
         /// A nested transaction.
-        #[prost(message, optional, boxed, tag = 4)]
         #[serde(alias = "requestTxn")]
-        pub request_txn: Option<Box<TxnRequest>>,
+        pub request_txn: Option<Box<TxnRequest>> = 4,
     }
 
     /// The result of one operation of a transaction. One field is set.
     pub struct ResponseOp {
         /// The result of a read.
-        #[prost(message, optional, boxed, tag = 1)]
-        pub response_range: Option<Box<RangeResponse>>,
+        pub response_range: Option<Box<RangeResponse>> = 1,
         /// The result of a put.
-        #[prost(message, optional, boxed, tag = 2)]
-        pub response_put: Option<Box<PutResponse>>,
+        pub response_put: Option<Box<PutResponse>> = 2,
         /// The result of a delete.
-        #[prost(message, optional, boxed, tag = 3)]
-        pub response_delete_range: Option<Box<DeleteRangeResponse>>,
+        pub response_delete_range: Option<Box<DeleteRangeResponse>> = 3,
         /// The result of a nested transaction.
-        #[prost(message, optional, boxed, tag = 4)]
-        pub response_txn: Option<Box<TxnResponse>>,
+        pub response_txn: Option<Box<TxnResponse>> = 4,
     }
 
     /// A condition on every key in a range. `target` selects which of the operands is used.
     pub struct Compare: Deserialize {
         /// A [`CompareResult`].
-        #[prost(int32, tag = 1)]
-        pub result: i32 as "json::Names::<CompareResult>",
+        pub result: i32 = 1 as "json::Names::<CompareResult>",
         /// A [`CompareTarget`].
-        #[prost(int32, tag = 2)]
-        pub target: i32 as "json::Names::<CompareTarget>",
+        pub target: i32 = 2 as "json::Names::<CompareTarget>",
         /// The first key of the range.
-        #[prost(bytes = "bytes", tag = 3)]
-        pub key: Bytes,
+        pub key: Bytes = 3,
         /// The operand for the version.
-        #[prost(int64, optional, tag = 4)]
-        pub version: Option<i64>,
+        pub version: Option<i64> = 4,
         /// The operand for the create revision.
-        #[prost(int64, optional, tag = 5)]
         #[serde(alias = "createRevision")]
-        pub create_revision: Option<i64>,
+        pub create_revision: Option<i64> = 5,
         /// The operand for the mod revision.
-        #[prost(int64, optional, tag = 6)]
         #[serde(alias = "modRevision")]
-        pub mod_revision: Option<i64>,
+        pub mod_revision: Option<i64> = 6,
         /// The operand for the value.
-        #[prost(bytes = "bytes", optional, tag = 7)]
-        pub value: Option<Bytes>,
+        pub value: Option<Bytes> = 7,
         /// The operand for the lease id.
-        #[prost(int64, optional, tag = 8)]
-        pub lease: Option<i64>,
+        pub lease: Option<i64> = 8,
         /// The end, as in [`RangeRequest::range_end`].
-        #[prost(bytes = "bytes", tag = 64)]
         #[serde(alias = "rangeEnd")]
-        pub range_end: Bytes,
+        pub range_end: Bytes = 64,
     }
 
     /// Runs one of two lists of operations atomically.
     pub struct TxnRequest: Deserialize {
         /// The conditions.
-        #[prost(message, repeated, tag = 1)]
-        pub compare: Vec<Compare>,
+        pub compare: Vec<Compare> = 1,
         /// The operations to run if all conditions hold.
-        #[prost(message, repeated, tag = 2)]
-        pub success: Vec<RequestOp>,
+        pub success: Vec<RequestOp> = 2,
         /// The operations to run otherwise.
-        #[prost(message, repeated, tag = 3)]
-        pub failure: Vec<RequestOp>,
+        pub failure: Vec<RequestOp> = 3,
     }
 
     /// The result of a transaction.
     pub struct TxnResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// Whether all conditions held.
-        #[prost(bool, tag = 2)]
-        pub succeeded: bool,
+        pub succeeded: bool = 2,
         /// One result for each operation that ran.
-        #[prost(message, repeated, tag = 3)]
-        pub responses: Vec<ResponseOp>,
+        pub responses: Vec<ResponseOp> = 3,
     }
 
     /// Drops old history.
     pub struct CompactionRequest: Deserialize {
         /// The oldest revision to keep.
-        #[prost(int64, tag = 1)]
-        pub revision: i64,
+        pub revision: i64 = 1,
         /// Whether etcd waits until the space is freed. It has no effect here.
-        #[prost(bool, tag = 2)]
-        pub physical: bool,
+        pub physical: bool = 2,
     }
 
     /// Confirms a call that has no other result, such as a compaction or a change of the users.
     pub struct Confirmation {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
     }
 }
 
@@ -394,7 +321,6 @@ messages! {
     pub struct RangeStreamResponse {
         /// The next pairs. Only the last part of a stream that succeeds has `header`, `more` and
         /// `count`.
-        #[prost(message, optional, tag = 1)]
-        pub range_response: Option<RangeResponse>,
+        pub range_response: Option<RangeResponse> = 1,
     }
 }

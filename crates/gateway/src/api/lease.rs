@@ -8,77 +8,63 @@ messages! {
     /// Creates a lease.
     pub struct LeaseGrantRequest: Deserialize {
         /// The time to live, in seconds.
-        #[prost(int64, tag = 1)]
         #[serde(rename = "TTL")]
-        pub ttl: i64,
+        pub ttl: i64 = 1,
         /// The id of the lease, or 0 to let the server choose.
-        #[prost(int64, tag = 2)]
         #[serde(rename = "ID")]
-        pub id: i64,
+        pub id: i64 = 2,
     }
 
     /// The result of granting or renewing a lease.
     pub struct LeaseResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The id of the lease.
-        #[prost(int64, tag = 2)]
         #[serde(rename = "ID")]
-        pub id: i64,
+        pub id: i64 = 2,
         /// The time to live in seconds, or 0 if the lease to renew does not exist.
-        #[prost(int64, tag = 3)]
         #[serde(rename = "TTL")]
-        pub ttl: i64,
+        pub ttl: i64 = 3,
     }
 
     /// Ends a lease and deletes its keys.
     pub struct LeaseRevokeRequest: Deserialize {
         /// The lease.
-        #[prost(int64, tag = 1)]
         #[serde(rename = "ID")]
-        pub id: i64,
+        pub id: i64 = 1,
     }
 
     /// Renews a lease.
     pub struct LeaseKeepAliveRequest: Deserialize {
         /// The lease.
-        #[prost(int64, tag = 1)]
         #[serde(rename = "ID")]
-        pub id: i64,
+        pub id: i64 = 1,
     }
 
     /// Requests the state of a lease.
     pub struct LeaseTimeToLiveRequest: Deserialize {
         /// The lease.
-        #[prost(int64, tag = 1)]
         #[serde(rename = "ID")]
-        pub id: i64,
+        pub id: i64 = 1,
         /// Whether to list the attached keys.
-        #[prost(bool, tag = 2)]
-        pub keys: bool,
+        pub keys: bool = 2,
     }
 
     /// The state of a lease.
     pub struct LeaseTimeToLiveResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The lease.
-        #[prost(int64, tag = 2)]
         #[serde(rename = "ID")]
-        pub id: i64,
+        pub id: i64 = 2,
         /// The remaining seconds, or -1 if the lease does not exist.
-        #[prost(int64, tag = 3)]
         #[serde(rename = "TTL")]
-        pub ttl: i64,
+        pub ttl: i64 = 3,
         /// The time to live that a renewal restores, in seconds.
-        #[prost(int64, tag = 4)]
         #[serde(rename = "grantedTTL")]
-        pub granted_ttl: i64,
+        pub granted_ttl: i64 = 4,
         /// The attached keys, if they were requested.
-        #[prost(bytes = "bytes", repeated, tag = 5)]
-        pub keys: Vec<Bytes>,
+        pub keys: Vec<Bytes> = 5,
     }
 
     /// Requests all leases.
@@ -87,18 +73,15 @@ messages! {
     /// One entry in the list of leases.
     pub struct LeaseStatus {
         /// The lease.
-        #[prost(int64, tag = 1)]
         #[serde(rename = "ID")]
-        pub id: i64,
+        pub id: i64 = 1,
     }
 
     /// All leases.
     pub struct LeaseLeasesResponse {
         /// The state of the cluster when it responded.
-        #[prost(message, optional, tag = 1)]
-        pub header: Option<ResponseHeader>,
+        pub header: Option<ResponseHeader> = 1,
         /// The leases.
-        #[prost(message, repeated, tag = 2)]
-        pub leases: Vec<LeaseStatus>,
+        pub leases: Vec<LeaseStatus> = 2,
     }
 }

@@ -173,10 +173,10 @@ methods! {
     Snapshot(SnapshotRequest) -> SnapshotResponse,
         "etcdserverpb.Maintenance/Snapshot", ["maintenance/snapshot"];
     Hash(HashRequest) -> HashResponse, "etcdserverpb.Maintenance/Hash", ["maintenance/hash"];
-    HashKv(HashKvRequest) -> HashKvResponse,
-        "etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"];
     // The remaining methods reuse a response type from above.
     ---
+    HashKv(HashKvRequest) -> HashResponse,
+        "etcdserverpb.Maintenance/HashKV", ["maintenance/hashkv"];
     HealthWatch(HealthWatchRequest) -> HealthCheckResponse, "grpc.health.v1.Health/Watch", [];
     LeaseKeepAlive(LeaseKeepAliveRequest) -> LeaseResponse,
         "etcdserverpb.Lease/LeaseKeepAlive", ["lease/keepalive"];

@@ -8,8 +8,8 @@ use kvstore_protocol::client::{Roster, WarningKind};
 use super::cluster::Cluster;
 use super::convert::{signed, unexpected_response};
 use crate::api::{
-    API_VERSION, AlarmMember, AlarmType, HashKvResponse, HashResponse, Member, Response,
-    ResponseHeader, Status, StatusResponse,
+    API_VERSION, AlarmMember, AlarmType, HashResponse, Member, Response, ResponseHeader, Status,
+    StatusResponse,
 };
 
 /// Translates the members in a node's response, or returns `None` if it lists none.
@@ -149,12 +149,10 @@ pub(super) fn hash_response(
     compacted: Revision,
 ) -> Response {
     let header = ResponseHeader { member_id: node.0, ..header.unwrap_or_default() };
-    let hash = hash as u32;
-    let hash_revision = match requested {
-        None => return HashResponse { header: Some(header), hash }.into(),
-        Some(Revision(0)) => header.revision,
-        Some(revision) => signed(revision.0),
-    };
-    let compact_revision = if compacted == Revision(0) { -1 } else { signed(compacted.0) };
-    HashKvResponse { header: Some(header), hash, compact_revision, hash_revision }.into()
+    let mut response = HashResponse { hash: hash as u32, ..HashResponse::default() };
+    if let Some(Revision(requested)) = requested {
+        response.hash_revision = if requested == 0 { header.revision } else { signed(requested) };
+        response.compact_revision = if compacted == Revision(0) { -1 } else { signed(compacted.0) };
+    }
+    HashResponse { header: Some(header), ..response }.into()
 }
