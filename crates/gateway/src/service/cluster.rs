@@ -7,19 +7,19 @@ use kvstore_client::nonblocking::{
     CallId, CallResult, Completion, Driver, Instant, Operation, RequestBody, Requester,
     ResponseBody,
 };
+use kvstore_client::unstable::dispatcher::Dispatcher;
 use kvstore_client::{Error, NodeId, Rejection, Revision};
-use kvstore_core::types::{ClusterId, Term};
+use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::MemberRole;
 use kvstore_net::Readiness;
-use kvstore_process::Exposition;
-use kvstore_protocol::client::{MemberList, NodeStatus, QuotaStatus, WarningKind};
+use kvstore_protocol::client::{MemberList, NodeStatus};
 use kvstore_protocol::hello::MemberAddress;
 use mio::Token;
 use rustc_hash::FxHashSet;
 
-use super::knowledge::{Knowledge, LEADERLESS_AFTER, PROBE_TIMEOUT, SharedKnowledge};
+use super::knowledge::{Knowledge, PROBE_TIMEOUT, SharedKnowledge};
 use super::succession::Succession;
-use super::{DEFAULT_TIMEOUT, LocalMember, ServiceConfig, convert};
+use super::{DEFAULT_TIMEOUT, LocalMember, ServiceConfig};
 use crate::api::ResponseHeader;
 use crate::pool::lock;
 
@@ -160,24 +160,13 @@ impl Cluster {
 
     /// Returns the member that the gateway claims to be.
     pub(super) fn member(&self) -> NodeId {
-        self.known().member
-    }
-
-    /// Returns the size of the data and the quota at the last successful probe.
-    pub(super) fn quota(&self) -> QuotaStatus {
-        self.known().quota.clone()
+        self.known().header.member
     }
 
     /// Returns the header of a response at `revision`. It is always `Some`, which is the type of
     /// the field.
     pub(super) fn header(&self, revision: Revision) -> Option<ResponseHeader> {
-        let known = self.known();
-        Some(ResponseHeader {
-            cluster_id: known.id.unwrap_or_default(),
-            member_id: known.member.0,
-            revision: convert::signed(revision.0),
-            raft_term: known.term.0,
-        })
+        Some(self.known().header.at(revision))
     }
 
     /// Returns the highest revision that any response has reported, or 0, which means unknown, if
@@ -185,55 +174,13 @@ impl Cluster {
     /// the revision of its last snapshot.
     pub(super) fn revision(&self) -> Revision {
         let known = self.known();
-        // The first probe takes a second to fail, so assume an outage until a leader has responded.
-        let may_be_outage = known.failing_since.is_some() || known.leader_term == Term::ZERO;
-        if known.last_success.is_none() && may_be_outage { Revision(0) } else { known.revision }
-    }
-
-    /// Returns the members that have a warning of this `kind`.
-    pub(super) fn members_with(&self, kind: WarningKind) -> BTreeSet<NodeId> {
-        self.known()
-            .warnings
-            .iter()
-            .filter(|warning| warning.kind == kind)
-            .map(|warning| warning.member)
-            .collect()
+        if known.availability.is_in_first_outage() { Revision(0) } else { known.header.revision }
     }
 
     /// Returns the current warnings as the end of a log line, each after a semicolon.
     pub(super) fn diagnosis(&self) -> String {
-        let text = self.warnings_text();
+        let text = self.known().warnings.text();
         if text.is_empty() { text } else { format!("; {text}") }
-    }
-
-    /// Returns the current warnings on one line.
-    fn warnings_text(&self) -> String {
-        let known = self.known();
-        let messages: Vec<_> = known.warnings.iter().map(|warning| &*warning.message).collect();
-        messages.join("; ").replace(char::is_control, " ")
-    }
-
-    /// Adds the metrics about the cluster to `out`.
-    pub(super) fn write_metrics(&self, now: Instant, out: &mut Exposition) {
-        let help = "1 if the cluster has a reachable leader.";
-        out.gauge("etcd_server_has_leader", help, usize::from(self.is_ready(now)));
-        out.family(
-            "gauge",
-            "kv_gateway_slow_member",
-            "1 for each member that the cluster reports as slow.",
-        );
-        for member in self.members_with(WarningKind::Slow) {
-            out.sample_of("member", member, 1);
-        }
-        let help = "Terms in which a leader has responded.";
-        out.counter("etcd_server_leader_changes_seen_total", help, self.known().leader_changes);
-        let help = "Writes that were not confirmed in time.";
-        out.counter("etcd_server_proposals_failed_total", help, self.known().failed_writes);
-        let quota = self.quota();
-        out.gauge("etcd_server_quota_backend_bytes", "The cluster's quota.", quota.quota_bytes);
-        let help = "The data that counts towards the quota.";
-        out.gauge("etcd_mvcc_db_total_size_in_bytes", help, quota.live_bytes);
-        out.gauge("etcd_mvcc_db_total_size_in_use_in_bytes", help, quota.live_bytes);
     }
 
     /// Returns the number of this loop's writes that wait for the cluster.
@@ -249,22 +196,22 @@ impl Cluster {
     /// Returns whether the cluster id is known. No call starts before that, because every header
     /// contains it.
     pub(super) fn is_identified(&self) -> bool {
-        self.known().id.is_some()
+        self.known().header.cluster_id.is_some()
     }
 
-    /// Returns whether a leader with a majority was reachable within [`LEADERLESS_AFTER`].
+    /// Returns whether a leader with a majority was reachable in the last 3 seconds.
     pub(super) fn is_ready(&self, now: Instant) -> bool {
-        self.known().is_ready(now)
+        self.known().availability.is_ready(now)
     }
 
     /// Returns whether a probe has failed since the leader was last reached.
     pub(super) fn is_failing(&self) -> bool {
-        self.known().failing_since.is_some()
+        self.known().availability.is_failing()
     }
 
-    /// Returns whether no leader has been reachable for about [`LEADERLESS_AFTER`].
+    /// Returns whether no leader has been reachable for about 3 seconds.
     pub(super) fn is_leaderless(&self, now: Instant) -> bool {
-        self.known().is_leaderless(now)
+        self.known().availability.is_leaderless(now)
     }
 
     /// Starts a request that the nodes limit to the permissions of `caller`. Pass its response to
@@ -303,18 +250,12 @@ impl Cluster {
 
     /// Returns whether a node may still be working on a request that has failed or was cancelled.
     pub(super) fn is_abandoned(&self, RequestId(route, call): RequestId) -> bool {
-        match route {
-            Route::Main => self.driver.dispatcher.has_abandoned_attempts(call),
-            Route::Reader => self.reader.dispatcher.has_abandoned_attempts(call),
-        }
+        self.dispatcher(route).has_abandoned_attempts(call)
     }
 
     /// Returns whether a request has an attempt in flight.
     pub(super) fn awaits_response(&self, RequestId(route, call): RequestId) -> bool {
-        match route {
-            Route::Main => self.driver.dispatcher.awaits_response(call),
-            Route::Reader => self.reader.dispatcher.awaits_response(call),
-        }
+        self.dispatcher(route).awaits_response(call)
     }
 
     /// Records a poll event for the next turn. Each driver ignores the tokens of the other.
@@ -340,7 +281,7 @@ impl Cluster {
             if has_new_members && !self.members.is_empty() {
                 dispatcher.learn_members(&self.members);
             }
-            if let Some(index) = known.index {
+            if let Some(index) = known.header.index {
                 dispatcher.read_locally_after(index);
             }
         }
@@ -365,11 +306,12 @@ impl Cluster {
         }
     }
 
+    fn dispatcher(&self, route: Route) -> &Dispatcher {
+        if route == Route::Main { &self.driver.dispatcher } else { &self.reader.dispatcher }
+    }
+
     fn driver_for(&mut self, route: Route) -> &mut Driver {
-        match route {
-            Route::Main => &mut self.driver,
-            Route::Reader => &mut self.reader,
-        }
+        if route == Route::Main { &mut self.driver } else { &mut self.reader }
     }
 
     /// Records what the response to a request says about the cluster.
@@ -424,11 +366,9 @@ impl Cluster {
             // An error says nothing about the cluster's health.
             _ => &[],
         };
-        let earlier = std::mem::replace(&mut self.known().warnings, warnings.to_vec());
-        let earlier: Vec<_> =
-            earlier.iter().map(|warning| (warning.kind, warning.member)).collect();
-        if warnings.iter().any(|warning| !earlier.contains(&(warning.kind, warning.member))) {
-            log::warn!("the cluster reports: {}", self.warnings_text());
+        if self.known().warnings.replace(warnings) {
+            let text = self.known().warnings.text();
+            log::warn!("the cluster reports: {text}");
         }
         let next =
             if self.is_identified() { RequestBody::LeaderWarnings } else { RequestBody::Warnings };
@@ -445,19 +385,17 @@ impl Cluster {
         let was_identified = self.is_identified();
         // A lag counts as an outage once it makes ordinary calls time out.
         let may_lag = self.local.is_some()
-            && self.known().last_success.is_some_and(|at| now.since(at) < DEFAULT_TIMEOUT);
+            && self.known().availability.has_succeeded_within(DEFAULT_TIMEOUT, now);
         let failed_at = self.timed_out_at.take().unwrap_or(now);
         match result {
             Ok(reply) => {
-                self.known().wait_until = now + LEADERLESS_AFTER;
                 match &reply.value {
                     ResponseBody::Members(list) => self.on_members(list),
                     ResponseBody::Status(status) => self.on_status(status),
                     _ => {}
                 }
                 // This comes last, because the other loops start calls once the id is known.
-                self.on_success(now, probe, reply);
-                self.known().is_catching_up &= !matches!(reply.value, ResponseBody::History(..));
+                self.known().on_probed(now, probe.is_for_leader, reply);
             }
             // If the leader responds to the next probe, the node only lags.
             Err(Error::TimedOut) if may_lag && !probe.is_for_leader => {
@@ -465,7 +403,7 @@ impl Cluster {
             }
             Err(error) => {
                 self.on_probe_failed(failed_at, error);
-                let (dispatcher, seen) = (&self.driver.dispatcher, self.known().revision);
+                let (dispatcher, seen) = (&self.driver.dispatcher, self.known().header.revision);
                 let successor = self.succession.check(now, error, dispatcher, &self.voters, seen);
                 self.known().successor =
                     successor.map(|it| (it, Knowledge::shared(self.local.is_some())));
@@ -477,10 +415,10 @@ impl Cluster {
             }
             (true, _) => {
                 if result.is_ok() {
-                    self.known().on_available(now);
+                    self.known().availability.on_available(now);
                     self.succession.on_available(&self.driver.dispatcher);
                 }
-                let leader_term = self.known().leader_term;
+                let leader_term = self.known().availability.leader_term;
                 if self.local.is_some() && result.as_ref().is_ok_and(|it| it.term == leader_term) {
                     Probe::Due(now + HEALTHY_PROBE_PAUSE, RequestBody::History)
                 } else {
@@ -489,10 +427,8 @@ impl Cluster {
             }
             (false, true) => Probe::Due(now, RequestBody::Members),
             (false, false) => {
-                self.on_probe_failed(
-                    now,
-                    &Rejection::NoCluster.error("the node has not joined one"),
-                );
+                let error = Rejection::NoCluster.error("the node has not joined one");
+                self.on_probe_failed(now, &error);
                 Probe::Due(now + FIRST_PROBE_PAUSE, RequestBody::Status)
             }
         };
@@ -517,14 +453,11 @@ impl Cluster {
     }
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
-        if !self.is_failing() {
-            // A local node that is still starting logs itself what it is waiting for.
-            if self.is_identified() || self.local.is_none() {
-                // A warning outlasts its cause, so it must not replace the error.
-                log::warn!("the cluster is unavailable: {error}{}", self.diagnosis());
-            }
-            let mut known = self.known();
-            known.failing_since = known.last_success.max(Some(now));
+        let begins_outage = self.known().availability.on_failure(now);
+        // A local node that is still starting logs itself what it is waiting for.
+        if begins_outage && (self.is_identified() || self.local.is_none()) {
+            // A warning outlasts its cause, so it must not replace the error.
+            log::warn!("the cluster is unavailable: {error}{}", self.diagnosis());
         }
     }
 }

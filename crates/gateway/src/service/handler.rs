@@ -352,10 +352,10 @@ impl Handler {
                 MemberListResponse { header, members: members::list(&body, cluster)? }.into()
             }
             (Self::Status, body) => {
-                members::status_response(header, &body, node, index, cluster)?.into()
+                members::status_response(header, &body, node, index, &cluster.known())?.into()
             }
             (Self::ListAlarms, ResponseBody::History(..) | ResponseBody::Status(_)) => {
-                AlarmResponse { alarms: members::alarms(cluster), header }.into()
+                AlarmResponse { alarms: members::alarms(&cluster.known()), header }.into()
             }
             (Self::Hash(requested), ResponseBody::Hash { hash, compacted }) => {
                 members::hash_response(header, node, *requested, hash, compacted)

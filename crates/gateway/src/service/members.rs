@@ -7,6 +7,7 @@ use kvstore_protocol::client::{Roster, WarningKind};
 
 use super::cluster::Cluster;
 use super::convert::{signed, unexpected_response};
+use super::knowledge::Knowledge;
 use crate::api::{
     API_VERSION, AlarmMember, AlarmType, HashResponse, Member, Response, ResponseHeader, Status,
     StatusResponse,
@@ -81,16 +82,12 @@ fn has_role(roster: &Roster, id: NodeId, role: MemberRole) -> bool {
 }
 
 /// Returns the active alarms. `NOSPACE` belongs to the member that the gateway claims to be.
-pub(super) fn alarms(cluster: &Cluster) -> Vec<AlarmMember> {
-    let alarm =
-        |member: NodeId, kind: AlarmType| AlarmMember { member_id: member.0, alarm: kind as i32 };
-    let no_space =
-        (!cluster.quota().alarm.is_empty()).then(|| alarm(cluster.member(), AlarmType::NoSpace));
-    let corrupt = cluster
-        .members_with(WarningKind::Corrupt)
-        .into_iter()
-        .map(|member| alarm(member, AlarmType::Corrupt));
-    no_space.into_iter().chain(corrupt).collect()
+pub(super) fn alarms(known: &Knowledge) -> Vec<AlarmMember> {
+    let alarm = |id: NodeId, kind: AlarmType| AlarmMember { member_id: id.0, alarm: kind as i32 };
+    let has_no_space = !known.quota.alarm.is_empty();
+    let no_space = has_no_space.then(|| alarm(known.header.member, AlarmType::NoSpace));
+    let corrupt = known.warnings.members_with(WarningKind::Corrupt).into_iter();
+    no_space.into_iter().chain(corrupt.map(|member| alarm(member, AlarmType::Corrupt))).collect()
 }
 
 /// Returns the status of the gateway, given the response of a `node` and its `applied` index.
@@ -100,27 +97,26 @@ pub(super) fn status_response(
     body: &ResponseBody,
     node: NodeId,
     applied: LogIndex,
-    cluster: &Cluster,
+    known: &Knowledge,
 ) -> Option<StatusResponse> {
     let (leader, raft_index, is_learner) = match body {
         // A local member reports the end of its log. Operators compare this index to find the most
         // complete member, which may have restarted without a leader.
-        ResponseBody::Roster(roster) => (
-            roster.leader,
-            roster.last_index,
-            has_role(roster, cluster.member(), MemberRole::Reader),
-        ),
+        ResponseBody::Roster(roster) => {
+            let is_learner = has_role(roster, known.header.member, MemberRole::Reader);
+            (roster.leader, roster.last_index, is_learner)
+        }
         ResponseBody::Members(_) => (Some(node), applied, false),
         ResponseBody::Status(status) => (status.leader, applied, false),
         _ => return None,
     };
     // The history is left out: it fills what the live data leaves of the quota, so the store would
     // always look full.
-    let db_size = signed(cluster.quota().live_bytes).max(1);
+    let db_size = signed(known.quota.live_bytes).max(1);
     let no_leader = leader.is_none().then(|| Status::NO_LEADER.message.into_owned());
     // A slow member is not listed, because tools take any error here to mean that the endpoint is
     // unhealthy.
-    let alarms = alarms(cluster).into_iter().map(|AlarmMember { member_id, alarm }| {
+    let alarms = alarms(known).into_iter().map(|AlarmMember { member_id, alarm }| {
         let name = if alarm == AlarmType::Corrupt as i32 { "CORRUPT" } else { "NOSPACE" };
         format!("memberID:{member_id} alarm:{name} ")
     });
@@ -135,7 +131,7 @@ pub(super) fn status_response(
         errors: no_leader.into_iter().chain(alarms).collect(),
         db_size_in_use: db_size,
         is_learner,
-        db_size_quota: signed(cluster.quota().quota_bytes),
+        db_size_quota: signed(known.quota.quota_bytes),
     })
 }
 

@@ -512,9 +512,9 @@ impl Service {
         let known = self.cluster.known();
         ServiceConditions {
             generation: self.generation,
-            is_identified: known.id.is_some(),
+            is_identified: known.header.cluster_id.is_some(),
             has_started: known.has_started(now),
-            is_ready: known.is_ready(now),
+            is_ready: known.availability.is_ready(now),
         }
     }
 
@@ -522,9 +522,9 @@ impl Service {
     /// not serve. Any other member is being repaired, while a majority that agrees serves in its
     /// place.
     pub fn is_corrupt(&self, now: Instant) -> bool {
-        let corrupt = self.cluster.members_with(WarningKind::Corrupt);
-        corrupt.contains(&self.cluster.member())
-            || !corrupt.is_empty() && !self.cluster.is_ready(now)
+        let Knowledge { header, availability, warnings, .. } = &*self.cluster.known();
+        let corrupt = warnings.members_with(WarningKind::Corrupt);
+        corrupt.contains(&header.member) || !corrupt.is_empty() && !availability.is_ready(now)
     }
 
     /// Returns the number of bytes of requests that wait to be written to the nodes.
@@ -548,7 +548,7 @@ impl Service {
         out.gauge("kv_gateway_watch_streams", "Open watch streams.", streams);
         out.gauge("kv_gateway_watches", "Watches on all streams.", self.watches.watch_count());
         self.config.limits.write_metrics(out);
-        self.cluster.write_metrics(now, out);
+        self.cluster.known().write_metrics(now, out);
     }
 }
 
