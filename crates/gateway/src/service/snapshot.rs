@@ -83,7 +83,6 @@ impl Snapshots {
     pub(super) fn on_input(&mut self, key: CallKey, input: Input, turn: &mut Turn) {
         match (input, self.downloads.get_mut(&key)) {
             (Input::Opened(head), _) => {
-                let waiting = Waiting::Caller(turn.now);
                 let download = Download {
                     head,
                     permit: None,
@@ -91,27 +90,25 @@ impl Snapshots {
                     is_local: false,
                     export: None,
                     sent_bytes: 0,
-                    waiting,
+                    waiting: Waiting::Caller(turn.now),
                     is_abandoned: false,
                 };
                 self.downloads.insert(key, download);
             }
             // The request has no fields, so a JSON call may omit it.
-            (
-                Input::Request(_) | Input::RequestsEnded,
-                Some(download @ Download { permit: None, .. }),
-            ) => match self.quota.take(download.head.caller, 1) {
-                Ok(permit) => {
-                    download.permit = Some(permit);
-                    download.waiting = Waiting::Turn(turn.now);
+            (Input::Request(_) | Input::RequestsEnded, Some(download))
+                if download.permit.is_none() =>
+            {
+                match self.quota.take(download.head.caller, 1) {
+                    Ok(permit) => download.permit = Some(permit),
+                    Err(status) => return self.end(key, Err(status), turn),
                 }
-                Err(status) => self.end(key, Err(status), turn),
-            },
-            (
-                Input::Writable,
-                Some(download @ Download { export: Some(_), waiting: Waiting::Caller(_), .. }),
-            ) => {
                 download.waiting = Waiting::Turn(turn.now);
+            }
+            (Input::Writable, Some(Download { export: Some(_), waiting, .. }))
+                if matches!(waiting, Waiting::Caller(_)) =>
+            {
+                *waiting = Waiting::Turn(turn.now);
             }
             (Input::Cancelled, Some(_)) => self.release(key, turn),
             _ => {}
@@ -139,10 +136,8 @@ impl Snapshots {
 
     /// Returns the call that waits for the request `id`.
     pub(super) fn owner(&self, id: RequestId) -> Option<CallKey> {
-        self.downloads
-            .iter()
-            .find(|(_, download)| download.requests().any(|other| other == id))
-            .map(|(key, _)| *key)
+        let mut downloads = self.downloads.iter();
+        downloads.find_map(|(key, download)| download.requests().any(|it| it == id).then_some(*key))
     }
 
     /// Handles the result of the request `id`, which `key` waits for.
@@ -164,10 +159,8 @@ impl Snapshots {
             download.is_local = true;
         }
         // If the slower request has begun an export too, that export expires.
-        for other in download.requests() {
-            if other != id {
-                turn.cluster.cancel(other);
-            }
+        for other in download.requests().filter(|other| *other != id) {
+            turn.cluster.cancel(other);
         }
         download.waiting = Waiting::Caller(turn.now);
         download.fallback = None;
@@ -187,11 +180,8 @@ impl Snapshots {
         }
         download.sent_bytes += blob.len() as u64;
         // As in etcd, the count omits the checksum, which is the last response.
-        let response = SnapshotResponse {
-            remaining_bytes: remaining_bytes.saturating_sub(ETCD_CHECKSUM_BYTES),
-            blob,
-        };
-        turn.out.send(key, response.into());
+        let database_bytes = remaining_bytes.saturating_sub(ETCD_CHECKSUM_BYTES);
+        turn.out.send(key, SnapshotResponse { remaining_bytes: database_bytes, blob }.into());
         if remaining_bytes == 0 {
             // Nothing waits for the response. If the request is lost, the last backup only appears
             // older than it is. A local export may be outdated, so it must not silence the alert
@@ -208,21 +198,15 @@ impl Snapshots {
     /// Releases the abandoned downloads that no node is working for, so that their requests are not
     /// retried.
     pub(super) fn release_abandoned(&mut self, turn: &mut Turn) {
-        let mut cancelled = Vec::new();
-        for (key, download) in &mut self.downloads {
-            if download.is_abandoned
-                && !download.requests().any(|id| turn.cluster.awaits_response(id))
-            {
-                for id in download.requests() {
-                    turn.cluster.cancel(id);
-                }
-                download.waiting = Waiting::Caller(turn.now);
-                cancelled.push(*key);
+        self.downloads.retain(|_, download| {
+            let is_over = download.is_abandoned
+                && !download.requests().any(|id| turn.cluster.awaits_response(id));
+            if is_over {
+                download.requests().for_each(|id| turn.cluster.cancel(id));
+                download.release_export(turn);
             }
-        }
-        for key in cancelled {
-            self.release(key, turn);
-        }
+            !is_over
+        });
     }
 
     /// Ends the calls whose deadline has passed, whose caller has stalled, or that reach no node.
@@ -257,9 +241,7 @@ impl Snapshots {
     /// Ends every call with `status`, without waiting for the nodes.
     pub(super) fn end_all(&mut self, status: &Status, turn: &mut Turn) {
         for (key, download) in std::mem::take(&mut self.downloads) {
-            for id in download.requests() {
-                turn.cluster.cancel(id);
-            }
+            download.requests().for_each(|id| turn.cluster.cancel(id));
             turn.out.finish(key, Err(status.clone()));
         }
     }
@@ -274,21 +256,22 @@ impl Snapshots {
         let download = self.downloads.get_mut(&key).expect("the download exists");
         if let Waiting::Node(_) = download.waiting {
             download.is_abandoned = true;
-            return;
+        } else {
+            download.release_export(turn);
+            self.downloads.remove(&key);
         }
-        if let Some(export) = download.export {
-            // Nothing waits for the response. If the request is lost, the export expires.
-            download.request(
-                DEFAULT_TIMEOUT,
-                RequestBody::Export(ExportStep::End { export }),
-                turn,
-            );
-        }
-        self.downloads.remove(&key);
     }
 }
 
 impl Download {
+    /// Lets the node drop the export, if there is one.
+    fn release_export(&self, turn: &mut Turn) {
+        if let Some(export) = self.export {
+            // Nothing waits for the response. If the request is lost, the export expires.
+            self.request(DEFAULT_TIMEOUT, RequestBody::Export(ExportStep::End { export }), turn);
+        }
+    }
+
     /// Returns the requests that this download waits for.
     fn requests(&self) -> impl Iterator<Item = RequestId> {
         let ordinary = if let Waiting::Node(id) = self.waiting { Some(id) } else { None };
@@ -298,10 +281,8 @@ impl Download {
     /// Requests a local export if the first chunk is waiting for a leader, and withdraws that
     /// request once there is one.
     fn update_fallback(&mut self, turn: &mut Turn) {
-        let is_beginning = matches!(
-            self,
-            Self { export: None, waiting: Waiting::Node(_), is_abandoned: false, .. }
-        );
+        let is_beginning =
+            self.export.is_none() && matches!(self.waiting, Waiting::Node(_)) && !self.is_abandoned;
         if !turn.cluster.is_leaderless(turn.now) {
             if let Some(id) = self.fallback.take() {
                 turn.cluster.cancel(id);
@@ -313,12 +294,8 @@ impl Download {
     }
 
     fn request(&self, timeout: Duration, body: RequestBody, turn: &mut Turn) -> RequestId {
-        let started = turn.cluster.start(
-            turn.now,
-            turn.now + timeout,
-            self.head.requester(),
-            NodeRequest::Other(body),
-        );
+        let (caller, request) = (self.head.requester(), NodeRequest::Other(body));
+        let started = turn.cluster.start(turn.now, turn.now + timeout, caller, request);
         started.expect("the driver accepts any request of a download").id
     }
 
