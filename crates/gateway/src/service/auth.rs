@@ -71,9 +71,8 @@ impl AuthCall {
             Request::UserAdd(request)
                 if !request.password.is_empty() || request.hashed_password.is_empty() =>
             {
-                hash(request.name, request.password, |name, hash| {
-                    UserChange::AddUser(name, Some(hash))
-                })
+                let add_user = |name, hash| UserChange::AddUser(name, Some(hash));
+                hash(request.name, request.password, add_user)
             }
             Request::UserChangePassword(request) if !request.password.is_empty() => {
                 hash(request.name, request.password, UserChange::SetPassword)
@@ -123,19 +122,17 @@ impl AuthCall {
                 return Ok(None);
             }
             (Self::Query(query), ResponseBody::Users(report)) => match report {
-                UserReport::Switch { is_enabled, revision } => {
-                    AuthStatusResponse { header, enabled: is_enabled, auth_revision: revision }
-                        .into()
+                UserReport::Switch { is_enabled: enabled, revision: auth_revision } => {
+                    AuthStatusResponse { header, enabled, auth_revision }.into()
                 }
                 UserReport::Names(users) if *query == UserQuery::Users => {
                     AuthUserListResponse { header, users }.into()
                 }
                 UserReport::Names(roles) => AuthRoleListResponse { header, roles }.into(),
-                UserReport::Grants(grants) => AuthRoleGetResponse {
-                    header,
-                    perm: grants.into_iter().map(permission).collect(),
+                UserReport::Grants(grants) => {
+                    let perm = grants.into_iter().map(permission).collect();
+                    AuthRoleGetResponse { header, perm }.into()
                 }
-                .into(),
                 UserReport::Hash(_) => return Err(convert::unexpected_response()),
             },
             _ => return Err(convert::unexpected_response()),
@@ -170,13 +167,10 @@ fn change(request: Request) -> Result<UserChange, Status> {
         Request::RoleGrantPermission(request) => {
             let Permission { perm_type, key, range_end } =
                 request.perm.ok_or(Status::PERMISSION_NOT_GIVEN)?;
-            let access = *Access::ALL
-                .get(perm_type as usize)
-                .ok_or_else(|| invalid("type of permission"))?;
-            UserChange::Grant(
-                request.name,
-                Grant { keys: KeyRange::from_etcd(&key, &range_end), access },
-            )
+            let access = Access::ALL.get(perm_type as usize);
+            let access = *access.ok_or_else(|| invalid("type of permission"))?;
+            let keys = KeyRange::from_etcd(&key, &range_end);
+            UserChange::Grant(request.name, Grant { keys, access })
         }
         Request::RoleRevokePermission(request) => {
             UserChange::Revoke(request.role, KeyRange::from_etcd(&request.key, &request.range_end))

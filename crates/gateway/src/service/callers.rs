@@ -103,12 +103,10 @@ impl Callers {
             && !self.questions.contains_key(proof)
         {
             let request = NodeRequest::Other(RequestBody::Users(UserQuery::Caller));
-            let started =
-                cluster.start(now, now + DEFAULT_TIMEOUT, Requester::user(proof.clone()), request);
-            self.questions.insert(
-                proof.clone(),
-                (started.expect("the query has no payload").id, BTreeMap::new()),
-            );
+            let caller = Requester::user(proof.clone());
+            let started = cluster.start(now, now + DEFAULT_TIMEOUT, caller, request);
+            let id = started.expect("the query has no payload").id;
+            self.questions.insert(proof.clone(), (id, BTreeMap::new()));
         }
     }
 

@@ -10,7 +10,7 @@ use kvstore_client::nonblocking::{
 use kvstore_client::unstable::dispatcher::Dispatcher;
 use kvstore_client::{Error, NodeId, Rejection, Revision};
 use kvstore_core::types::ClusterId;
-use kvstore_core::wire::entry::MemberRole;
+use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_net::Readiness;
 use kvstore_protocol::client::{MemberList, NodeStatus};
 use kvstore_protocol::hello::MemberAddress;
@@ -341,12 +341,7 @@ impl Cluster {
     }
 
     /// Records `result` if the request `id` is a probe, and returns whether it is.
-    pub(super) fn finish_probe(
-        &mut self,
-        now: Instant,
-        id: RequestId,
-        result: &CallResult,
-    ) -> bool {
+    pub(super) fn on_finished(&mut self, now: Instant, id: RequestId, result: &CallResult) -> bool {
         match (&self.probes[AVAILABILITY], &self.probes[WARNINGS]) {
             (&Probe::Running(probe), _) if probe.id == id => self.on_probed(now, probe, result),
             (_, &Probe::Running(probe)) if probe.id == id => self.on_warnings(now, probe, result),
@@ -446,10 +441,8 @@ impl Cluster {
     fn on_members(&mut self, list: &MemberList) {
         let voters = list.records().filter(|record| record.role == MemberRole::Voter);
         self.voters = voters.map(|record| record.address.clone()).collect();
-        self.known().members = list
-            .records()
-            .map(|record| MemberAddress { id: record.id, address: record.address.clone() })
-            .collect();
+        let member = |it: &MemberRecord| MemberAddress { id: it.id, address: it.address.clone() };
+        self.known().members = list.records().map(member).collect();
     }
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {

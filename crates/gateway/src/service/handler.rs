@@ -22,6 +22,8 @@ use crate::shares::FixedLimit;
 /// The maximum size of the pairs in one response, in bytes. gRPC's libraries keep the length of a
 /// message in a signed integer of 32 bits.
 const MAX_RESULT_BYTES: usize = i32::MAX as usize;
+const CANNOT_RAISE_ALARM: Status =
+    Status::fixed(Code::UNIMPLEMENTED, "kvstore: alarms cannot be raised");
 
 /// The state of a unary call whose request has passed all checks. It does no I/O.
 ///
@@ -148,12 +150,7 @@ impl Handler {
             Request::Alarm(request) => match AlarmAction::from_number(request.action) {
                 Some(AlarmAction::Get) => Self::ListAlarms,
                 Some(AlarmAction::Deactivate) => Self::Disarm,
-                Some(AlarmAction::Activate) | None => {
-                    return Err(Status::new(
-                        Code::UNIMPLEMENTED,
-                        "kvstore: alarms cannot be raised",
-                    ));
-                }
+                Some(AlarmAction::Activate) | None => return Err(CANNOT_RAISE_ALARM),
             },
             Request::Defragment(_) => Self::Defragment,
             Request::MoveLeader(request) => Self::CheckTransferee(NodeId(request.target_id)),
@@ -215,12 +212,8 @@ impl Handler {
     pub(super) fn take_part(&mut self) -> Option<Response> {
         let Self::Read { pager, is_streamed: true, .. } = self else { return None };
         let kvs = pager.take_pairs()?.into_iter().map(convert::key_value).collect();
-        Some(
-            RangeStreamResponse {
-                range_response: Some(RangeResponse { kvs, ..Default::default() }),
-            }
-            .into(),
-        )
+        let range_response = Some(RangeResponse { kvs, ..RangeResponse::default() });
+        Some(RangeStreamResponse { range_response }.into())
     }
 
     /// Returns whether the next request changes the cluster, and so must not be repeated.

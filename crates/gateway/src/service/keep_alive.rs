@@ -16,7 +16,7 @@ use kvstore_protocol::client::{LeaseBatch, LeaseGroup, RenewalResult};
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::{DEFAULT_TIMEOUT, Turn, convert, lease, timeout_status};
 use crate::api::{LeaseResponse, Request, Status};
-use crate::call::{CallHead, CallKey, Encoding, Input, Output};
+use crate::call::{CallHead, CallKey, Encoding, Input};
 use crate::pool::Pool;
 use crate::shares::{Holdings, Limit, Limits, Permit, Quota};
 
@@ -127,12 +127,7 @@ impl KeepAlives {
     /// Handles an input of a keep-alive stream.
     pub(super) fn on_input(&mut self, key: CallKey, input: Input, turn: &mut Turn) {
         match (input, self.streams.get_mut(&key)) {
-            (Input::Opened(head), _)
-                if head.requires_leader && turn.cluster.is_leaderless(turn.now) =>
-            {
-                return turn.out.finish(key, Err(Status::NO_LEADER));
-            }
-            (Input::Opened(head), _) => return self.open(key, head, turn.out),
+            (Input::Opened(head), _) => return self.open(key, head, turn),
             (Input::Request(Request::LeaseKeepAlive(request)), Some(stream)) => {
                 stream.renewals.push_back(Renewal { id: LeaseId(request.id), result: None });
                 self.unanswered.add(stream.head.caller, 1);
@@ -146,10 +141,13 @@ impl KeepAlives {
         self.respond(key, turn);
     }
 
-    fn open(&mut self, key: CallKey, head: CallHead, out: &mut dyn Output) {
+    fn open(&mut self, key: CallKey, head: CallHead, turn: &mut Turn) {
+        if head.requires_leader && turn.cluster.is_leaderless(turn.now) {
+            return turn.out.finish(key, Err(Status::NO_LEADER));
+        }
         let permit = match self.quota.take(head.caller, 1) {
             Ok(permit) => permit,
-            Err(status) => return out.finish(key, Err(status)),
+            Err(status) => return turn.out.finish(key, Err(status)),
         };
         let stream = Stream {
             head,

@@ -21,9 +21,8 @@ use crate::shares::FixedLimit;
 pub(super) fn range(request: RangeRequest) -> Result<Range, Status> {
     let keys = keys(request.key, request.range_end)?;
     let order = SortOrder::from_number(request.sort_order).ok_or(Status::INVALID_SORT_OPTION)?;
-    let sort = match api::SortTarget::from_number(request.sort_target)
-        .ok_or(Status::INVALID_SORT_OPTION)?
-    {
+    let target = api::SortTarget::from_number(request.sort_target);
+    let sort = match target.ok_or(Status::INVALID_SORT_OPTION)? {
         api::SortTarget::Key => SortTarget::Key,
         api::SortTarget::Version => SortTarget::Version,
         api::SortTarget::Create => SortTarget::Create,
@@ -137,12 +136,8 @@ pub fn txn(request: TxnRequest, max_ops: usize) -> Result<Txn, Status> {
 }
 
 fn op(request: RequestOp, max_ops: usize) -> Result<Op, Status> {
-    match (
-        request.request_range,
-        request.request_put,
-        request.request_delete_range,
-        request.request_txn,
-    ) {
+    let RequestOp { request_range, request_put, request_delete_range, request_txn } = request;
+    match (request_range, request_put, request_delete_range, request_txn) {
         (Some(request), None, None, None) => range(*request).map(Op::Range),
         (None, Some(request), None, None) => put(&request).map(Op::Put),
         (None, None, Some(request), None) => delete_range(*request).map(Op::Delete),
@@ -159,10 +154,8 @@ fn op(request: RequestOp, max_ops: usize) -> Result<Op, Status> {
 fn compare(request: api::Compare) -> Result<Compare, Status> {
     let keys = keys(request.key, request.range_end)?;
     let unknown = |field: &str, number: i32| {
-        Status::new(
-            Code::INVALID_ARGUMENT,
-            format!("kvstore: a compare has the unknown {field} {number}"),
-        )
+        let message = format!("kvstore: a compare has the unknown {field} {number}");
+        Status::new(Code::INVALID_ARGUMENT, message)
     };
     let result = CompareResult::from_number(request.result);
     let relation = match result.ok_or_else(|| unknown("result", request.result))? {
@@ -182,10 +175,9 @@ fn compare(request: api::Compare) -> Result<Compare, Status> {
         api::CompareTarget::Mod => {
             unsigned_compare(relation, request.mod_revision, |at| CompareTarget::Mod(Revision(at)))
         }
-        api::CompareTarget::Value => (
-            relation,
-            CompareTarget::Value(request.value.as_ref().map(detached).unwrap_or_default()),
-        ),
+        api::CompareTarget::Value => {
+            (relation, CompareTarget::Value(detached(&request.value.unwrap_or_default())))
+        }
         api::CompareTarget::Lease => {
             (relation, CompareTarget::Lease(LeaseId(request.lease.unwrap_or(0))))
         }

@@ -51,14 +51,8 @@ fn with_gateways(mut members: Vec<Member>, cluster: &Cluster) -> Vec<Member> {
 
 fn member(id: NodeId, address: &str, is_learner: bool) -> Member {
     // A node that has been invited has no address until it joins.
-    let peer_url = (!address.is_empty()).then(|| format!("kvstore://{address}"));
-    Member {
-        id: id.0,
-        name: format!("node-{id}"),
-        peer_urls: peer_url.into_iter().collect(),
-        client_urls: Vec::new(),
-        is_learner,
-    }
+    let peer_urls = Vec::from_iter((!address.is_empty()).then(|| format!("kvstore://{address}")));
+    Member { id: id.0, name: format!("node-{id}"), peer_urls, client_urls: Vec::new(), is_learner }
 }
 
 /// Checks that leadership can be transferred to the member `to`, given a `reply` that lists the

@@ -114,12 +114,11 @@ pub struct Tuning {
 
 impl Default for Tuning {
     fn default() -> Self {
-        let slow_call = Duration::from_millis(DEFAULT_SLOW_CALL_MS.into());
         Self {
             max_txn_ops: 128,
             max_write_bytes: USUAL_REQUEST_BYTES,
             progress_interval: Duration::from_secs(5),
-            slow_call,
+            slow_call: Duration::from_millis(DEFAULT_SLOW_CALL_MS.into()),
         }
     }
 }
@@ -397,9 +396,9 @@ impl Service {
             } else if let Some(call) = self.snapshots.owner(id) {
                 self.snapshots.on_finished(call, id, result, turn);
             } else if let Some(publication) = self.publication.take_if(|it| it.has_started(id)) {
-                self.publication = publication.on_finished(now, result.map(|reply| reply.value));
+                self.publication = publication.on_finished(now, result);
                 self.is_published.store(self.publication.is_none(), Relaxed);
-            } else if !turn.cluster.finish_probe(now, id, &result) {
+            } else if !turn.cluster.on_finished(now, id, &result) {
                 self.keep_alives.on_finished(id, result, turn);
             }
         }
@@ -427,14 +426,9 @@ impl Service {
         self.unary.end_all(&convert::CLUSTER_REPLACED, turn);
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
-        let drivers = connect(
-            &self.config,
-            &self.registration,
-            self.generation,
-            Some(successor),
-            &mut self.rng,
-        );
-        let drivers = drivers.expect("the first drivers accepted these endpoints");
+        let Self { config, registration, generation, rng, .. } = self;
+        let drivers = connect(config, registration, *generation, Some(successor), rng)
+            .expect("the first drivers accepted these endpoints");
         self.cluster = Cluster::new(drivers, &self.config, knowledge, self.is_first);
         self.watches = Watches::new(now, &self.config, &self.cluster);
         self.callers = Callers::new(&self.config.limits);

@@ -89,9 +89,8 @@ impl Succession {
     }
 
     fn note_others(&mut self, dispatcher: &Dispatcher) {
-        for cluster in
-            dispatcher.absences(Instant::ZERO).into_values().filter_map(Absence::other_cluster)
-        {
+        let absences = dispatcher.absences(Instant::ZERO);
+        for cluster in absences.into_values().filter_map(Absence::other_cluster) {
             if !self.others.contains(&cluster) {
                 log::warn!(
                     "a node of another cluster, {cluster}, responds at an address of this \
@@ -124,22 +123,17 @@ impl Succession {
             }
             _ => judge(dispatcher.cluster()?, seen, voters, &absences)?,
         };
-        let verdict = match verdict {
-            Ok((cluster, address)) if self.concurrent.contains(&cluster) => {
-                Err(Obstacle::Concurrent(address))
+        let obstacle = match verdict {
+            Err(obstacle) => obstacle,
+            Ok((id, address)) if self.concurrent.contains(&id) => Obstacle::Concurrent(address),
+            Ok((_, address)) if dispatcher.is_connected() => Obstacle::Survivor(address),
+            Ok((id, address)) => {
+                let since = previous.filter(|(it, _)| *it == id).map_or(now, |(_, since)| since);
+                self.candidate = Some((id, since));
+                return (now.since(since) >= REPLACEMENT_DELAY).then_some((id, address));
             }
-            Ok((_, address)) if dispatcher.is_connected() => Err(Obstacle::Survivor(address)),
-            verdict => verdict,
         };
-        match verdict {
-            Ok((cluster, address)) => {
-                let since =
-                    previous.filter(|(id, _)| *id == cluster).map_or(now, |(_, since)| since);
-                self.candidate = Some((cluster, since));
-                return (now.since(since) >= REPLACEMENT_DELAY).then_some((cluster, address));
-            }
-            Err(obstacle) => self.advice.warn(now, format!("not switching clusters: {obstacle}")),
-        }
+        self.advice.warn(now, format!("not switching clusters: {obstacle}"));
         None
     }
 }

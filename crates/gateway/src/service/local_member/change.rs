@@ -86,10 +86,8 @@ impl PeerUrls {
             }
         }
         let current = roster.configuration.record(id).map(|record| &record.address);
-        Ok(current
-            .filter(|address| self.addresses.contains(address))
-            .unwrap_or(&self.addresses[0])
-            .clone())
+        let kept = current.filter(|address| self.addresses.contains(address));
+        Ok(kept.unwrap_or(&self.addresses[0]).clone())
     }
 }
 
@@ -237,7 +235,7 @@ impl Change {
                 Step::Finish
             }
             (Action::Add { .. }, Some(_)) => Step::Finish,
-            (Action::Add { urls, is_learner }, None) => {
+            (&Action::Add { ref urls, is_learner: read_only }, None) => {
                 let address = urls.address_for(id, roster, local)?;
                 // A member with TLS could not join, and one without would be listed as if it had
                 // TLS.
@@ -248,12 +246,7 @@ impl Change {
                 }
                 let metadata = Attributes { peer_urls: urls.urls.clone(), ..Attributes::default() }
                     .to_metadata();
-                Step::Propose(MemberChange::Invite {
-                    id,
-                    read_only: *is_learner,
-                    address,
-                    metadata,
-                })
+                Step::Propose(MemberChange::Invite { id, read_only, address, metadata })
             }
             (Action::Remove, None) if self.effect != Effect::None => Step::Finish,
             (_, None) => return Err(Status::MEMBER_NOT_FOUND),
@@ -352,25 +345,17 @@ impl Change {
     pub(crate) fn response(&self, header: Option<ResponseHeader>) -> Response {
         let id = self.id.0;
         let mut members = self.members.clone();
-        match &self.action {
-            Action::Add { urls, is_learner } => {
-                let member = Member {
-                    id,
-                    peer_urls: urls.urls.clone(),
-                    is_learner: *is_learner,
-                    ..Member::default()
-                };
-                MemberAddResponse { header, member: Some(member), members }.into()
+        match self.action {
+            Action::Add { ref urls, is_learner } => {
+                let peer_urls = urls.urls.clone();
+                let member = Some(Member { id, peer_urls, is_learner, ..Member::default() });
+                return MemberAddResponse { header, member, members }.into();
             }
-            Action::Promote | Action::Update(_) | Action::Publish => {
-                MemberListResponse { header, members }.into()
-            }
-            Action::Remove => {
-                // A member that has removed itself cannot read the configuration again.
-                members.retain(|member| member.id != id);
-                MemberListResponse { header, members }.into()
-            }
+            // A member that has removed itself cannot read the configuration again.
+            Action::Remove => members.retain(|member| member.id != id),
+            Action::Promote | Action::Update(_) | Action::Publish => {}
         }
+        MemberListResponse { header, members }.into()
     }
 }
 

@@ -90,13 +90,8 @@ impl LocalMember {
     pub(super) fn list(&self, roster: &Roster) -> Vec<Member> {
         let member = |record: &MemberRecord| {
             let Attributes { name, peer_urls, client_urls } = self.attributes_of(record);
-            Member {
-                id: record.id.0,
-                name,
-                peer_urls,
-                client_urls,
-                is_learner: record.role == MemberRole::Reader,
-            }
+            let is_learner = record.role == MemberRole::Reader;
+            Member { id: record.id.0, name, peer_urls, client_urls, is_learner }
         };
         roster.configuration.records().iter().map(member).collect()
     }

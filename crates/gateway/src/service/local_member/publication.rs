@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
-    DEFAULT_TIMEOUT, Instant, Proof, RequestBody, Requester, ResponseBody,
+    CallResult, DEFAULT_TIMEOUT, Instant, Proof, RequestBody, Requester, ResponseBody,
 };
 use kvstore_client::{Error, Rejection};
 use kvstore_core::wire::entry::MAX_METADATA_BYTES;
@@ -13,6 +13,7 @@ use kvstore_protocol::client::users::ROOT;
 use prost::Message;
 
 use super::{Change, LocalMember, MAX_PEER_URL_BYTES};
+use crate::api::Status;
 use crate::service::cluster::{Cluster, NodeRequest, RequestId};
 
 /// The pause after a conflict. It is short because the members of a new cluster all publish at the
@@ -56,10 +57,8 @@ impl Publication {
     pub(in crate::service) fn start_if_due(&mut self, now: Instant, cluster: &mut Cluster) {
         if self.due(cluster) <= now {
             let change = self.change.get_or_insert_with(|| Change::publish(cluster.member()));
-            let request = self
-                .history_request
-                .clone()
-                .unwrap_or_else(|| NodeRequest::Other(change.request()));
+            let for_attributes = || NodeRequest::Other(change.request());
+            let request = self.history_request.clone().unwrap_or_else(for_attributes);
             // The node accepts this claim without a certificate, because it comes from its own
             // process.
             let root = Requester::user(Proof::Certificate(ROOT.to_owned()));
@@ -84,41 +83,30 @@ impl Publication {
 
     /// Handles the result of the started request. Returns the publication again unless it is
     /// complete.
-    pub(crate) fn on_finished(
-        mut self,
-        now: Instant,
-        result: Result<ResponseBody, Error>,
-    ) -> Option<Self> {
+    pub(crate) fn on_finished(mut self, now: Instant, result: CallResult) -> Option<Self> {
         self.started = None;
         if self.history_request.is_some() {
             return self.on_history_result(now, result);
         }
         let change = self.change.as_mut().expect("a request has been started");
-        self.due = match change.on_result(now, result, &self.local) {
+        self.due = match change.on_result(now, result.map(|reply| reply.value), &self.local) {
             Ok(true) => {
                 self.history_request = Some(NodeRequest::Other(RequestBody::History));
                 now
             }
             Ok(false) if change.is_waiting => now + CONFLICT_PAUSE,
             Ok(false) => now,
-            Err(status) => {
-                log::debug!(
-                    "cannot publish this member's name and client URLs yet: {}",
-                    status.message
-                );
+            Err(Status { message, .. }) => {
+                log::debug!("cannot publish this member's name and client URLs yet: {message}");
                 now + FAILURE_PAUSE
             }
         };
         Some(self)
     }
 
-    fn on_history_result(
-        mut self,
-        now: Instant,
-        result: Result<ResponseBody, Error>,
-    ) -> Option<Self> {
+    fn on_history_result(mut self, now: Instant, result: CallResult) -> Option<Self> {
         let max_age_ms = self.local.history_age_ms;
-        match result {
+        match result.map(|reply| reply.value) {
             Ok(ResponseBody::History(history, ..)) if history.max_age_ms != max_age_ms => {
                 let [old, new] = [history.max_age_ms, max_age_ms].map(|limit| match limit {
                     u64::MAX => "none".to_owned(),

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use kvstore_client::nonblocking::Instant;
 use kvstore_protocol::client::users::ROOT;
 
-use self::recipe::{Next, Recipe};
+use self::recipe::{Next, Recipe, Responder};
 use super::Turn;
 use super::unary::UnaryCalls;
 use super::watch::Watches;
@@ -64,13 +64,12 @@ pub(super) struct Locks {
 
 impl Locks {
     pub(super) fn new(limits: &Limits, leaving: Leaving) -> Self {
-        let waiters = limits.quota(Limit::Waiters);
         Self {
             opened: BTreeMap::new(),
             calls: BTreeMap::new(),
             changed: BTreeSet::new(),
             leaving,
-            waiters,
+            waiters: limits.quota(Limit::Waiters),
         }
     }
 
@@ -111,9 +110,7 @@ impl Locks {
             Input::Request(request) => request,
             // As in etcd, an empty JSON body is an empty request.
             Input::RequestsEnded => ObserveRequest::default().into(),
-            Input::Writable => {
-                return self.pass_to_step(key, Input::Writable, unary, watches, turn);
-            }
+            Input::Writable => return self.pass_to_step(key, input, unary, watches, turn),
             Input::Cancelled => return self.abandon(turn.now, key, unary.is_sent(key)),
         };
         let Some(head) = self.opened.remove(&key) else { return };
@@ -135,10 +132,8 @@ impl Locks {
         let recipe = Recipe::new(request)?;
         let permit =
             head.method.is_waiter().then(|| self.waiters.take(head.caller, 1)).transpose()?;
-        self.calls.insert(
-            key,
-            Call { head, recipe, starts_at: Some(turn.now), has_ended: false, permit },
-        );
+        let call = Call { head, recipe, starts_at: Some(turn.now), has_ended: false, permit };
+        self.calls.insert(key, call);
         self.changed.insert(key);
         Ok(())
     }
@@ -258,15 +253,11 @@ impl Locks {
         turn: &mut Turn,
         failure: impl Fn(&CallHead) -> Option<Status>,
     ) {
-        let open = self
-            .calls
-            .iter()
-            .filter(|(_, call)| !call.has_ended)
-            .map(|(key, call)| (key, &call.head));
-        let waiters = open.chain(&self.opened).filter(|(_, head)| head.method.is_waiter());
-        for (key, status) in
-            waiters.filter_map(|(key, head)| Some((*key, failure(head)?))).collect::<Vec<_>>()
-        {
+        let open = self.calls.iter().filter(|(_, call)| !call.has_ended);
+        let heads = open.map(|(key, call)| (key, &call.head)).chain(&self.opened);
+        let waiters = heads.filter(|(_, head)| head.method.is_waiter());
+        let failed = waiters.filter_map(|(key, head)| Some((*key, failure(head)?)));
+        for (key, status) in failed.collect::<Vec<_>>() {
             self.end(turn.now, key, Err(status), unary.is_sent(key), turn.out);
         }
     }
@@ -318,11 +309,7 @@ struct Intercept<'a> {
 impl Intercept<'_> {
     /// Lets the recipe of `key` handle an output of its step. `handle` gets a function that
     /// responds to the caller.
-    fn deliver(
-        &mut self,
-        key: CallKey,
-        handle: impl FnOnce(&mut Recipe, &mut dyn FnMut(Response)) -> Next,
-    ) {
+    fn deliver(&mut self, key: CallKey, handle: impl FnOnce(&mut Recipe, Responder) -> Next) {
         let Self { locks, now, out } = self;
         // `expire` runs only periodically, and a caller that has given up must not be granted the
         // lock.
@@ -348,10 +335,8 @@ impl Intercept<'_> {
 
     /// Returns whether the call's steps send nothing large to its caller, which may have gone.
     fn is_contender(&self, key: CallKey) -> bool {
-        self.locks
-            .calls
-            .get(&key)
-            .is_some_and(|call| matches!(call.head.method, Method::Lock | Method::Campaign))
+        let method = self.locks.calls.get(&key).map(|call| call.head.method);
+        matches!(method, Some(Method::Lock | Method::Campaign))
     }
 }
 

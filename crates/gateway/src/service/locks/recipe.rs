@@ -36,6 +36,9 @@ use crate::service::convert::{self, detached};
 /// never renewed.
 const DEFAULT_TTL: i64 = 60;
 
+/// Sends a response to the caller.
+pub(super) type Responder<'a> = &'a mut dyn FnMut(Response);
+
 /// The step that a [`Recipe`] is at.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
@@ -161,38 +164,27 @@ impl Recipe {
     pub(super) fn requests(&self) -> Option<Vec<Request>> {
         let key = self.key.clone();
         let token = self.token;
-        let exists =
-            || Compare { create_revision: Some(token), ..compare(&key, CompareTarget::Create) };
+        let exists = || created_at(&key, token);
         let txn = |compare, success, failure| {
             vec![TxnRequest { compare: vec![compare], success, failure }.into()]
         };
-        let put = PutRequest {
-            key: key.clone(),
-            value: self.value.clone(),
-            lease: self.lease,
-            ..Default::default()
-        };
+        let (value, lease) = (self.value.clone(), self.lease);
+        let put = PutRequest { key: key.clone(), value, lease, ..Default::default() };
         let delete = DeleteRangeRequest { key: key.clone(), ..Default::default() };
         let deletion = |key: &Bytes, after| {
             let filters = vec![FilterType::Noput as i32];
             let prev_kv = *key == self.key;
-            watch(
-                after,
-                WatchCreateRequest { key: key.clone(), filters, prev_kv, ..Default::default() },
-            )
+            let create =
+                WatchCreateRequest { key: key.clone(), filters, prev_kv, ..Default::default() };
+            watch(after, create)
         };
         Some(match &self.step {
-            Step::GrantLease => {
-                vec![LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }.into()]
-            }
+            Step::GrantLease => vec![LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }.into()],
             Step::Join => {
                 let get = RangeRequest { key: key.clone(), keys_only: true, ..Default::default() };
                 let touch = PutRequest { ignore_value: self.method == Method::Lock, ..put.clone() };
-                txn(
-                    Compare { create_revision: Some(0), ..compare(&key, CompareTarget::Create) },
-                    vec![range_op(self.newest(0)), put_op(put)],
-                    vec![range_op(get), put_op(touch)],
-                )
+                let create = vec![range_op(self.newest(0)), put_op(put)];
+                txn(created_at(&key, 0), create, vec![range_op(get), put_op(touch)])
             }
             // The first revision has no keys, so the bound is never 0, which would mean none.
             Step::ReadPosition => txn(exists(), vec![range_op(self.newest(token - 1))], vec![]),
@@ -204,10 +196,7 @@ impl Recipe {
                 vec![RangeRequest { revision: deleted, ..self.newest(token - 1) }.into()]
             }
             Step::Leave => {
-                let is_last_write = Compare {
-                    mod_revision: Some(self.written),
-                    ..compare(&key, CompareTarget::Mod)
-                };
+                let is_last_write = modified_at(&key, self.written);
                 txn(is_last_write, vec![self.unless_granted(delete_op(delete))], vec![])
             }
             Step::Unlock => vec![delete.into()],
@@ -236,12 +225,8 @@ impl Recipe {
             return op;
         }
         let (start, range_end) = self.queue();
-        let none_is_older = Compare {
-            result: CompareResult::Greater as i32,
-            create_revision: Some(self.token - 1),
-            range_end,
-            ..compare(&start, CompareTarget::Create)
-        };
+        let result = CompareResult::Greater as i32;
+        let none_is_older = Compare { result, range_end, ..created_at(&start, self.token - 1) };
         let nested =
             TxnRequest { compare: vec![none_is_older], success: vec![], failure: vec![op] };
         RequestOp { request_txn: Some(nested.into()), ..RequestOp::default() }
@@ -263,11 +248,7 @@ impl Recipe {
     }
 
     /// Handles a response to the current step, and passes any responses for the caller to `send`.
-    pub(super) fn on_response(
-        &mut self,
-        response: Response,
-        send: &mut dyn FnMut(Response),
-    ) -> Next {
+    pub(super) fn on_response(&mut self, response: Response, send: Responder) -> Next {
         let response = match (&self.step, response) {
             (Step::GrantLease, Response::LeaseGrant(granted)) => {
                 self.lease = granted.id;
@@ -324,7 +305,7 @@ impl Recipe {
     }
 
     /// Handles the result of [`Step::Join`] or [`Step::ReadPosition`].
-    fn on_position(&mut self, result: TxnResponse, send: &mut dyn FnMut(Response)) -> Next {
+    fn on_position(&mut self, result: TxnResponse, send: Responder) -> Next {
         let after = revision(&result.header);
         let is_join = self.step == Step::Join;
         if !is_join && !result.succeeded {
@@ -371,7 +352,7 @@ impl Recipe {
         &mut self,
         header: Option<ResponseHeader>,
         event: Event,
-        send: &mut dyn FnMut(Response),
+        send: Responder,
     ) -> Option<Next> {
         let pair = event.kv?;
         let is_put = event.r#type == EventType::Put as i32;
@@ -397,12 +378,7 @@ impl Recipe {
     }
 
     /// Sends `leader` to an observer, unless that was the last response.
-    fn report(
-        &mut self,
-        header: Option<ResponseHeader>,
-        leader: KeyValue,
-        send: &mut dyn FnMut(Response),
-    ) {
+    fn report(&mut self, header: Option<ResponseHeader>, leader: KeyValue, send: Responder) {
         if (&leader.key, leader.mod_revision) != (&self.key, self.written) {
             self.key = detached(&leader.key);
             self.written = leader.mod_revision;
@@ -514,9 +490,16 @@ fn at_revision(header: Option<ResponseHeader>, revision: i64) -> Option<Response
     header.map(|header| ResponseHeader { revision, ..header })
 }
 
-/// Returns a test for equality, without its operand.
-fn compare(key: &Bytes, target: CompareTarget) -> Compare {
-    Compare { key: key.clone(), target: target as i32, ..Compare::default() }
+/// Returns a test that the `create_revision` of `key` equals `revision`.
+fn created_at(key: &Bytes, revision: i64) -> Compare {
+    let target = CompareTarget::Create as i32;
+    Compare { key: key.clone(), target, create_revision: Some(revision), ..Compare::default() }
+}
+
+/// Returns a test that the `mod_revision` of `key` equals `revision`.
+fn modified_at(key: &Bytes, revision: i64) -> Compare {
+    let target = CompareTarget::Mod as i32;
+    Compare { key: key.clone(), target, mod_revision: Some(revision), ..Compare::default() }
 }
 
 fn watch(after: i64, create: WatchCreateRequest) -> Request {
