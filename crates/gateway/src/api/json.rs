@@ -17,7 +17,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 ///
 /// A field is written as in a `.proto` file, with its number: `pub key: Bytes = 1`. Its type
 /// selects its protobuf type (see `protobuf_type!`) and its JSON form, unless the field names a
-/// JSON form after `as`. A field without a number needs its own `prost` attribute.
+/// JSON form after `as`.
 ///
 /// Only a message that is marked `: Deserialize` can be read from JSON. The gateway never reads a
 /// response, and that derive is the largest one to compile.
