@@ -1,13 +1,14 @@
 //! Tests the service without processes, sockets or a clock. Each test plays both the callers and
 //! the node, so it can place any message between any two turns.
 
+mod feeds;
 mod keep_alives;
 mod member;
 mod node;
 mod warnings;
 mod watches;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use kvstore_client::Revision;
 use kvstore_client::nonblocking::{Instant, Registration, ResponseBody};
 use kvstore_core::types::account::Caller;
 use kvstore_net::Readiness;
+use kvstore_protocol::client::users::Secret;
 use mio::Token;
 
 use self::node::{ADDRESS, Received, SharedNode};
@@ -31,6 +33,8 @@ struct Callers {
     /// Whether other connections are said to hold all memory for responses, so that only small ones
     /// can be sent.
     are_others_full: bool,
+    /// The calls whose own callers do not read.
+    full: BTreeSet<CallKey>,
     /// The calls whose requests have been paused, once for each pause.
     ever_paused: Vec<CallKey>,
 }
@@ -48,12 +52,12 @@ impl Output for Callers {
         self.ended.insert(call, result);
     }
 
-    fn has_capacity(&mut self, _: CallKey) -> bool {
-        !self.are_others_full
+    fn has_capacity(&mut self, call: CallKey) -> bool {
+        !self.are_others_full && self.has_own_capacity(call)
     }
 
-    fn has_own_capacity(&mut self, _: CallKey) -> bool {
-        true
+    fn has_own_capacity(&mut self, call: CallKey) -> bool {
+        !self.full.contains(&call)
     }
 
     fn is_full(&mut self, _: CallKey) -> bool {
@@ -79,6 +83,8 @@ struct Script {
     node: SharedNode,
     now: Instant,
     calls: u64,
+    /// The token of the calls that are opened from now on.
+    token: Option<Secret>,
 }
 
 impl Script {
@@ -100,8 +106,15 @@ impl Script {
             tuning: Tuning::default(),
         };
         let service = Service::new(config, registration, 1, now).expect("the endpoint is valid");
-        let mut script =
-            Self { service, other: None, callers: Callers::default(), node, now, calls: 0 };
+        let mut script = Self {
+            service,
+            other: None,
+            callers: Callers::default(),
+            node,
+            now,
+            calls: 0,
+            token: None,
+        };
         script.settle();
         script
     }
@@ -163,7 +176,7 @@ impl Script {
             encoding: Encoding::Grpc,
             common_name: None,
             address: None,
-            token: None,
+            token: self.token.clone(),
             caller: Caller::new(None, ([127, 0, 0, 1], 0).into(), 0),
             deadline,
             requires_leader,

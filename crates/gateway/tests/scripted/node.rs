@@ -1,6 +1,6 @@
 //! A node in memory. It identifies itself, and leaves every other response to the test.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, ErrorKind, Read};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -45,6 +45,8 @@ pub(crate) struct Node {
     connections: Vec<Connection>,
     /// The requests for watches, renewals and local reads that the test has not taken yet.
     pub(crate) requests: Vec<Received>,
+    /// The connection and the request id of each watch that has been cancelled.
+    cancelled: BTreeSet<(usize, u64)>,
     /// Whether `requests` also gets the writes.
     pub(crate) records_writes: bool,
     pub(crate) revision: Revision,
@@ -72,6 +74,10 @@ impl Node {
             body,
         };
         self.send(to.connection, FrameKind::Response, |out| response.encode(out));
+    }
+
+    pub(crate) fn is_cancelled(&self, watch: &Received) -> bool {
+        self.cancelled.contains(&(watch.connection, watch.id))
     }
 
     pub(crate) fn close_connections(&mut self) {
@@ -124,6 +130,7 @@ impl Node {
             RequestBody::Watch { .. }
             | RequestBody::RenewLease { .. }
             | RequestBody::RenewLeases(_) => self.requests.push(request),
+            RequestBody::CancelWatch { watch } => _ = self.cancelled.insert((connection, watch)),
             RequestBody::Write(_) if self.records_writes => self.requests.push(request),
             _ if let Some(body) = self.serve.and_then(|serve| serve(&request.body)) => {
                 self.respond(&request, body)

@@ -12,22 +12,24 @@ use super::*;
 /// The size of every value. Four fit in the 4 MiB that a stream may leave unread, and five do not.
 const VALUE_BYTES: usize = 900 << 10;
 
+/// Returns the request for a watch. Those with different ids have different ranges, so that each has
+/// its own watch of the node.
 fn create(watch_id: i64, start_revision: i64) -> WatchRequest {
     let create = WatchCreateRequest {
         watch_id,
         start_revision,
         key: "k".into(),
-        range_end: "l".into(),
+        range_end: format!("l{watch_id}").into(),
         ..Default::default()
     };
     WatchRequest { create_request: Some(create), ..WatchRequest::default() }
 }
 
-fn progress() -> WatchRequest {
+pub(super) fn progress() -> WatchRequest {
     WatchRequest { progress_request: Some(WatchProgressRequest {}), ..WatchRequest::default() }
 }
 
-fn start_of(watch: &Received) -> u64 {
+pub(super) fn start_of(watch: &Received) -> u64 {
     let RequestBody::Watch { from, .. } = watch.body else { panic!("{watch:?}") };
     from.0
 }
@@ -48,13 +50,13 @@ impl Script {
         (stream, watches)
     }
 
-    fn accept(&mut self, watch: &Received) {
+    pub(super) fn accept(&mut self, watch: &Received) {
         self.respond(watch, ResponseBody::WatchCreated { oldest: Revision::FIRST });
     }
 
     /// Takes the only new response of `stream`.
     #[track_caller]
-    fn response(&mut self, stream: CallKey) -> WatchResponse {
+    pub(super) fn response(&mut self, stream: CallKey) -> WatchResponse {
         let [Response::Watch(response)] = self.responses(stream) else {
             panic!("not a watch response")
         };
