@@ -39,11 +39,6 @@ impl Pools {
         Pool { total, local: 0, loops: self.loops }
     }
 
-    /// Returns how much one loop may hold, if all may hold `max` and the others hold `others`.
-    pub(crate) fn limit(&self, max: usize, others: usize) -> usize {
-        limit(self.loops, max, others)
-    }
-
     /// Returns when a loop that waits for the others must check again, or `None` if there are none.
     pub(crate) fn next_check(&self, now: Instant) -> Option<Instant> {
         (self.loops > 1).then_some(now + CHECK_INTERVAL)
@@ -55,10 +50,6 @@ impl Pools {
         line.1 += 1;
         Line { shared: Arc::clone(&self.line), id: line.1, has_joined: false }
     }
-}
-
-fn limit(loops: usize, max: usize, others: usize) -> usize {
-    max.saturating_sub(others).max(max.div_ceil(loops))
 }
 
 /// One loop's part of an amount that all loops hold together, such as their writes at the nodes.
@@ -92,7 +83,13 @@ impl Pool {
 
     /// Returns how much this loop may hold, if the limit for all loops is `max`.
     pub(crate) fn limit(&self, max: usize) -> usize {
-        limit(self.loops, max, self.others())
+        self.limit_after(max, 0)
+    }
+
+    /// Like [`limit`](Self::limit), once the other loops have released the amount `released`.
+    pub(crate) fn limit_after(&self, max: usize, released: usize) -> usize {
+        let others = self.others().saturating_sub(released);
+        max.saturating_sub(others).max(max.div_ceil(self.loops))
     }
 }
 

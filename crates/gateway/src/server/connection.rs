@@ -72,24 +72,18 @@ pub(super) struct Connection {
 impl Connection {
     /// Wraps an accepted stream. With `may_start_tls`, it switches to TLS if the caller begins with
     /// a handshake.
-    pub(super) fn new(
-        now: Instant,
-        id: u64,
-        stream: Stream<TcpSocket>,
-        may_start_tls: bool,
-    ) -> Self {
-        let phase = Phase::Detecting { until: Instant::MAX };
+    pub(super) fn new(id: u64, stream: Stream<TcpSocket>, may_start_tls: bool) -> Self {
         Self {
             id,
             caller: Caller::NONE,
             peer: stream.socket().peer_address(),
             stream,
-            phase,
+            phase: Phase::Detecting { until: Instant::MAX },
             may_start_tls,
             handshake_bytes: 0,
             is_held: false,
             has_more_output: false,
-            reading: (now, 0),
+            reading: (Instant::ZERO, 0),
             is_authenticated: false,
             is_accepted: false,
             traffic: Traffic::default(),
@@ -385,7 +379,7 @@ mod tests {
         let mut client = UnixStream::connect(&path)?;
         let poll = Poll::new()?;
         let socket = TcpSocket::accept_unix(&listener, poll.registry(), ConnectionId::from_u64(1))?;
-        let mut connection = Connection::new(Instant::ZERO, 1, Stream::connected(socket), false);
+        let mut connection = Connection::new(1, Stream::connected(socket), false);
         let node = NodeConnections::new(&Limits::default(), 100);
         node.is_node_running.set(true);
         let shared = Rc::new(Shared { node_connections: Some(node), ..Shared::default() });

@@ -7,8 +7,9 @@ use std::rc::Rc;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
+use kvstore_net::{self as net, Readiness, Socket};
 use kvstore_process::{Exposition, RateLimitedLog};
+use mio::{Registry, Token};
 use rustc_hash::FxHashMap;
 
 use super::connection::Connection;
@@ -16,7 +17,7 @@ use super::limits::{
     HANDSHAKE_STEPS_PER_TURN, OVER_BUDGET_GRACE, PROGRESS_BYTES, READING_TIME, STALL_TIMEOUT,
     max_unauthenticated,
 };
-use super::listener::Security;
+use super::listener::{NewConnection, Security};
 use super::loops::Occupancy;
 use super::metrics::Traffic;
 use super::protocol::{Protocol, Shared, Survey, Victims};
@@ -106,8 +107,6 @@ pub(super) struct Connections {
     all_waiting_since: Option<Instant>,
     /// The calls that wait for `held_bytes` to fall below the budget.
     starved: BTreeSet<CallKey>,
-    /// When to check whether other loops have freed memory for those calls.
-    recheck_at: Option<Instant>,
     /// The calls of closed connections, which have not been reported to the service yet.
     cancelled: VecDeque<CallKey>,
     evicted: usize,
@@ -121,7 +120,6 @@ impl Connections {
         let pools = &shared.limits.pools;
         Self {
             index,
-            recheck_at: None,
             quota: shared.limits.quota(Limit::Connections),
             held_pool: pools.join("held bytes"),
             open_pool: pools.join("open connections"),
@@ -153,7 +151,7 @@ impl Connections {
     /// Closes a connection if a new one needs its place: the oldest of too many unauthenticated
     /// ones, or else the one that has been idle longest if all loops are at the limit. Returns
     /// `false` if none is idle, so that the new one must be closed.
-    pub(super) fn make_space(&mut self, now: Instant) -> bool {
+    fn make_space(&mut self, now: Instant) -> bool {
         let max_unauthenticated = max_unauthenticated(self.budget_bytes, self.quota.max);
         if self.unauthenticated.len() >= self.unauthenticated_pool.limit(max_unauthenticated)
             && let Some(&oldest) = self.unauthenticated.first()
@@ -180,14 +178,19 @@ impl Connections {
         oldest.and_then(|(_, id)| self.remove(now, id)).is_some()
     }
 
-    /// Adds a connection that was accepted at `now`.
+    /// Registers and adds a connection, or closes it if there is no space.
     pub(super) fn add(
         &mut self,
         now: Instant,
-        id: u64,
-        stream: Stream<TcpSocket>,
-        security: Security,
-    ) {
+        mut new: NewConnection,
+        registry: &Registry,
+    ) -> io::Result<()> {
+        let NewConnection { id, security, accepted_at, .. } = new;
+        new.socket = new.socket.register(registry, Token(id as usize))?;
+        let stream = new.open(&self.shared, &tls::PROTOCOLS)?;
+        if !self.make_space(now) {
+            return Ok(());
+        }
         // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to
         // read nothing.
         if let Err(error) = stream.socket().limit_unsent() {
@@ -198,7 +201,7 @@ impl Connections {
         if let Err(error) = stream.socket().set_user_timeout(Duration::ZERO) {
             log::debug!("cannot turn off the user timeout of connection {id}: {error}");
         }
-        let connection = Connection::new(now, id, stream, security == Security::Either);
+        let connection = Connection::new(id, stream, security == Security::Either);
         if security != Security::Plain {
             self.unauthenticated.insert(id);
         }
@@ -210,13 +213,19 @@ impl Connections {
             large_progress: None,
             permit: None,
             has_been_busy: false,
-            idle_since: Some(now),
+            idle_since: Some(accepted_at),
             timer: None,
         };
         self.entries.insert(id, Box::new(entry));
-        self.idle.insert((now, id));
+        self.idle.insert((accepted_at, id));
         self.publish_counts();
         self.schedule(id);
+        Ok(())
+    }
+
+    /// Returns a connection, unless it is closed.
+    pub(super) fn get(&self, id: u64) -> Option<&Connection> {
+        Some(&self.entries.get(&id)?.connection)
     }
 
     fn publish_counts(&mut self) {
@@ -296,7 +305,7 @@ impl Connections {
 
     /// Reads from a connection, unless it must wait for a step of its handshake.
     pub(super) fn read(&mut self, now: Instant, id: u64) {
-        if self.entries.get(&id).is_some_and(|entry| !entry.connection.awaits_handshake_step()) {
+        if self.get(id).is_some_and(|connection| !connection.awaits_handshake_step()) {
             self.read_now(now, id);
         }
     }
@@ -371,12 +380,9 @@ impl Connections {
 
     /// Returns whether the large responses of a connection must wait for memory.
     fn must_wait(&self, id: u64) -> bool {
+        let is_spared = |connection: &Connection| self.spared.contains(&connection.caller.client);
         self.held_bytes >= self.max_held_bytes()
-            || self.is_over_budget()
-                && self
-                    .entries
-                    .get(&id)
-                    .is_some_and(|entry| self.spared.contains(&entry.connection.caller.client))
+            || self.is_over_budget() && self.get(id).is_some_and(is_spared)
     }
 
     fn next_to_resume(&self) -> Option<CallKey> {
@@ -429,8 +435,6 @@ impl Connections {
             self.all_waiting_since = None;
             self.spared.clear();
         }
-        self.recheck_at =
-            self.shared.limits.pools.next_check(now).filter(|_| !self.starved.is_empty());
         self.publish_held_bytes();
         self.publish_counts();
         self.sums.publish(self.metrics());
@@ -563,8 +567,7 @@ impl Connections {
         let may_defer = !std::mem::take(&mut self.has_deferred) && !is_urgent;
         let rival = elsewhere.stalled.values().copied().max().filter(|_| may_defer).unwrap_or(0);
         // Readers in other loops will free their memory too.
-        let others = self.held_pool.others().saturating_sub(elsewhere.reading);
-        let goal = self.shared.limits.pools.limit(self.budget_bytes / 4 * 3, others);
+        let goal = self.held_pool.limit_after(self.budget_bytes / 4 * 3, elsewhere.reading);
         let mut holders = self.rank(&elsewhere.stalled);
         let bytes_before = self.held_bytes;
         let calls_before = self.shared.evicted_calls.get();
@@ -641,33 +644,26 @@ impl Connections {
     }
 
     fn close_after_error(&mut self, now: Instant, id: u64, result: io::Result<()>) {
-        if let Err(error) = result {
-            match error.get_ref().and_then(|cause| cause.downcast_ref()) {
-                Some(error) => {
-                    // Operators search their logs for the phrase with which etcd reports a failed
-                    // handshake.
-                    let reason =
-                        format!("{} (rejected connection on client endpoint)", tls::explain(error));
-                    self.log_rejection(now, id, &reason);
-                }
-                None if self
-                    .entries
-                    .get(&id)
-                    .is_some_and(|entry| entry.connection.is_in_handshake()) =>
-                {
-                    let reason = format!("its connection ended during the TLS handshake: {error}");
-                    self.log_rejection(now, id, &reason);
-                }
-                None => log::debug!("closing connection {id}: {error}"),
-            }
-            self.remove(now, id);
+        let Err(error) = result else { return };
+        if let Some(error) = net::tls_error(&error) {
+            // Operators search their logs for the phrase with which etcd reports a failed
+            // handshake.
+            let reason =
+                format!("{} (rejected connection on client endpoint)", tls::explain(error));
+            self.log_rejection(now, id, &reason);
+        } else if self.get(id).is_some_and(Connection::is_in_handshake) {
+            let reason = format!("its connection ended during the TLS handshake: {error}");
+            self.log_rejection(now, id, &reason);
+        } else {
+            log::debug!("closing connection {id}: {error}");
         }
+        self.remove(now, id);
     }
 
     /// Logs why a connection or one of its requests was rejected. The line omits the caller's port,
     /// so that the rate limit recognises a caller that reconnects.
     fn log_rejection(&mut self, now: Instant, id: u64, reason: &str) {
-        let Some(Entry { connection, .. }) = self.entries.get(&id).map(Box::as_ref) else { return };
+        let Some(connection) = self.get(id) else { return };
         let caller = connection
             .peer
             .map_or("an unknown address".to_owned(), |peer| peer.ip().to_canonical().to_string());
@@ -688,11 +684,8 @@ impl Connections {
 
     /// Removes and returns a connection if the node must serve it from now on.
     pub(super) fn take_for_node(&mut self, now: Instant, id: u64) -> Option<Connection> {
-        if self.entries.get_mut(&id)?.connection.is_for_node() {
-            self.remove(now, id)
-        } else {
-            None
-        }
+        let is_for_node = self.entries.get_mut(&id)?.connection.is_for_node();
+        if is_for_node { self.remove(now, id) } else { None }
     }
 
     fn remove(&mut self, now: Instant, id: u64) -> Option<Connection> {
@@ -723,7 +716,7 @@ impl Connections {
     }
 
     /// Returns the time at which the next turn is due if no event arrives.
-    pub(super) fn next_turn(&self) -> Instant {
+    pub(super) fn next_turn(&self, now: Instant) -> Instant {
         if self.next_to_resume().is_some()
             || !self.scheduled.is_empty()
             || !self.cancelled.is_empty()
@@ -731,14 +724,11 @@ impl Connections {
         {
             return Instant::ZERO;
         }
-        self.timers
-            .next_wake()
-            .into_iter()
-            .chain(self.eviction_at)
-            .chain(self.survey_at)
-            .chain(self.recheck_at)
-            .min()
-            .unwrap_or(Instant::MAX)
+        // Other loops may free memory for the calls that wait.
+        let recheck_at =
+            self.shared.limits.pools.next_check(now).filter(|_| !self.starved.is_empty());
+        let times = [self.timers.next_wake(), self.eviction_at, self.survey_at, recheck_at];
+        times.into_iter().flatten().min().unwrap_or(Instant::MAX)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -782,11 +772,6 @@ pub(super) struct TurnOutput<'a> {
 }
 
 impl TurnOutput<'_> {
-    /// Returns the connection of a call, unless it is closed.
-    pub(super) fn connection(&self, call: CallKey) -> Option<&Connection> {
-        Some(&self.connections.entries.get(&call.connection)?.connection)
-    }
-
     /// Responds to a connection's last request for a page. Over HTTP/2, anyone can ask for
     /// thousands of them at once.
     pub(super) fn send_page(&mut self, connection: u64, reply: kvstore_http::Response) {
@@ -876,7 +861,7 @@ impl Output for TurnOutput<'_> {
     }
 
     fn is_reading(&mut self, call: CallKey) -> bool {
-        self.connection(call).is_some_and(|connection| connection.is_reading(self.now))
+        self.connections.get(call.connection).is_some_and(|it| it.is_reading(self.now))
     }
 
     fn pause_requests(&mut self, call: CallKey, is_paused: bool) {

@@ -13,16 +13,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore_client::nonblocking::Registration;
 use kvstore_core::time::{Clock, Instant};
-use kvstore_net::{self as net, PassedConnection, Readiness, Stream};
+use kvstore_net::{self as net, PassedConnection, Readiness};
 use kvstore_process::Exposition;
 use kvstore_tls::{Credential, generation};
-use mio::{Events, Poll, Registry, Token};
+use mio::{Events, Poll, Token};
 
 use super::connections::{Connections, TurnOutput};
-use super::listener::Security;
-use super::loops::{Loops, NewConnection};
+use super::loops::Loops;
 use super::protocol::{Event, Shared};
-use super::{LocalNode, Page, pages, tls};
+use super::{LocalNode, Page, pages};
 use crate::call::{CallKey, Input, Output};
 use crate::service::{Service, ServiceConditions};
 
@@ -69,7 +68,7 @@ struct Conditions {
 pub(super) struct EventLoop {
     index: usize,
     pub(super) loops: Arc<Loops>,
-    poll: Poll,
+    pub(super) poll: Poll,
     pub(super) clock: Clock,
     events: Events,
     /// The time at which the next turn is due even without an event.
@@ -112,10 +111,6 @@ impl EventLoop {
         }
     }
 
-    pub(super) fn registry(&self) -> &Registry {
-        self.poll.registry()
-    }
-
     /// Returns whether calls can succeed, and the member list has the local member's current name
     /// and URLs.
     pub(super) fn is_ready(&self) -> bool {
@@ -130,8 +125,7 @@ impl EventLoop {
             self.wait(Instant::MAX, |_, _| {})?;
             let now = self.clock.now();
             self.turn(now);
-            if self.is_finished(now) {
-                self.close(now);
+            if self.try_finish(now) {
                 return Ok(());
             }
         }
@@ -166,15 +160,17 @@ impl EventLoop {
         Ok(())
     }
 
-    /// Returns whether a shutdown has ended all calls and connections, or has run out of time.
-    pub(super) fn is_finished(&self, now: Instant) -> bool {
-        self.shared.is_stopping.get() && self.connections.is_empty() && self.service.is_idle()
-            || now >= self.exit_at
-    }
-
-    /// Closes the sessions of the service. Call it last.
-    pub(super) fn close(&mut self, now: Instant) {
-        self.service.close(now);
+    /// Closes the sessions of the service if a shutdown has ended all calls and connections, or has
+    /// run out of time. Returns whether it has done so. No turn may follow then.
+    pub(super) fn try_finish(&mut self, now: Instant) -> bool {
+        let is_finished = now >= self.exit_at
+            || self.shared.is_stopping.get()
+                && self.connections.is_empty()
+                && self.service.is_idle();
+        if is_finished {
+            self.service.close(now);
+        }
+        is_finished
     }
 
     /// Runs one turn.
@@ -220,7 +216,7 @@ impl EventLoop {
         if std::mem::replace(&mut self.conditions, conditions) != conditions {
             self.loops.wake_others(self.index);
         }
-        self.next_turn = service_due.min(self.connections.next_turn()).min(self.exit_at);
+        self.next_turn = service_due.min(self.connections.next_turn(now)).min(self.exit_at);
     }
 
     /// Adds the connections that have been assigned to this loop, and follows the shutdown.
@@ -230,7 +226,7 @@ impl EventLoop {
         let assigned = self.loops.take_assigned(self.index);
         let has_new = !assigned.is_empty();
         for connection in assigned {
-            if let Err(error) = self.add(now, connection) {
+            if let Err(error) = self.connections.add(now, connection, self.poll.registry()) {
                 log::debug!("cannot register a connection: {error}");
             }
         }
@@ -249,19 +245,6 @@ impl EventLoop {
             out.connections.shut_down(now);
             self.service.shut_down(now, out);
         }
-    }
-
-    fn add(&mut self, now: Instant, new: NewConnection) -> io::Result<()> {
-        let NewConnection { id, socket, security, accepted_at } = new;
-        let mut stream = Stream::connected(socket.register(self.registry(), Token(id as usize))?);
-        if security == Security::Tls {
-            let tls = self.shared.tls.as_ref().expect("an endpoint with TLS has a certificate");
-            stream.secure(tls.accept_offering(&tls::PROTOCOLS))?;
-        }
-        if self.connections.make_space(now) {
-            self.connections.add(accepted_at, id, stream, security);
-        }
-        Ok(())
     }
 
     /// Handles everything that a connection has received.
@@ -351,7 +334,7 @@ impl EventLoop {
 /// connection from being closed for a new one.
 fn pass_input(call: CallKey, mut input: Input, service: &mut Service, out: &mut TurnOutput) {
     if let Input::Opened(head) = &mut input {
-        head.address = out.connection(call).and_then(|connection| connection.peer);
+        head.address = out.connections.get(call.connection).and_then(|connection| connection.peer);
         if !service.identify(out.now, call, head) {
             out.connections.with_protocol(call.connection, |protocol| protocol.exempt(call.number));
         } else if let Err(status) = out.connections.mark_busy(call.connection, head.caller) {

@@ -9,12 +9,13 @@ use std::{fmt, fs, io};
 
 use anyhow::Context;
 use kvstore_core::time::Instant;
-use kvstore_net::{self as net, ConnectionId, ListenerKind, Port, TcpDriver, TcpSocket};
+use kvstore_net::{self as net, ConnectionId, ListenerKind, Port, Stream, TcpDriver, TcpSocket};
 use kvstore_process::RateLimitedLog;
 use mio::net::{UnixListener, UnixStream};
 use mio::{Interest, Registry};
 
 use super::limits::MAX_PROBE_CONNECTIONS;
+use super::protocol::Shared;
 
 /// The most connections that are accepted on `--http` in one turn. During a flood, a connection
 /// therefore has eight turns before newer ones evict it.
@@ -70,6 +71,27 @@ pub enum Security {
     Tls,
     /// The first byte of each connection decides. Only an endpoint for callers supports this.
     Either,
+}
+
+/// A connection that has been accepted.
+pub(super) struct NewConnection {
+    pub(super) id: u64,
+    pub(super) socket: TcpSocket,
+    pub(super) security: Security,
+    pub(super) accepted_at: Instant,
+}
+
+impl NewConnection {
+    /// Returns the connection's stream. If its endpoint requires TLS, the handshake offers the
+    /// protocols in `alpn`.
+    pub(super) fn open(self, shared: &Shared, alpn: &[&str]) -> io::Result<Stream<TcpSocket>> {
+        let mut stream = Stream::connected(self.socket);
+        if self.security == Security::Tls {
+            let tls = shared.tls.as_ref().expect("an endpoint with TLS has a certificate");
+            stream.secure(tls.accept_offering(alpn))?;
+        }
+        Ok(stream)
+    }
 }
 
 /// A listening socket, with the registry for its connections.
@@ -146,18 +168,19 @@ impl Listener {
         &mut self,
         now: Instant,
         ids: &mut RangeFrom<u64>,
-        mut add: impl FnMut(u64, TcpSocket) -> io::Result<()>,
+        mut add: impl FnMut(NewConnection) -> io::Result<()>,
     ) {
         if now < self.due {
             return;
         }
-        let limit = match self.endpoint.kind {
+        let Endpoint { kind, security, .. } = self.endpoint;
+        let limit = match kind {
             ListenerKind::Main => net::ACCEPTS_PER_TURN,
             ListenerKind::Http => PROBE_ACCEPTS_PER_TURN,
         };
         for id in ids.take(limit) {
-            let socket = self.source.accept(ConnectionId::from_u64(id));
-            match socket.and_then(|socket| add(id, socket)) {
+            let new = |socket| NewConnection { id, socket, security, accepted_at: now };
+            match self.source.accept(ConnectionId::from_u64(id)).map(new).and_then(&mut add) {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.due = Instant::MAX,
                 Err(error) if net::is_exhausted(&error) => {

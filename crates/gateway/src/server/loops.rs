@@ -5,22 +5,13 @@ use std::sync::Mutex;
 
 use kvstore_core::time::Instant;
 use kvstore_core::worker::Wake;
-use kvstore_net::TcpSocket;
 
 use super::limits::MAX_WAITING_HANDSHAKES;
-use super::listener::Security;
+use super::listener::NewConnection;
 use crate::pool::lock;
 
 /// The index of the loop that accepts the connections.
 pub(super) const FIRST: usize = 0;
-
-/// A connection that has been accepted. Its socket is registered with no poll.
-pub(super) struct NewConnection {
-    pub(super) id: u64,
-    pub(super) socket: TcpSocket,
-    pub(super) security: Security,
-    pub(super) accepted_at: Instant,
-}
 
 /// What a loop reports about its connections.
 #[derive(Clone, Copy, Default)]
@@ -47,7 +38,7 @@ pub(super) struct Shutdown {
 #[derive(Default)]
 struct Load {
     occupancy: Occupancy,
-    /// The connections that the loop has not taken yet.
+    /// The connections that the loop has not taken yet. They are registered with no poll.
     assigned: Vec<NewConnection>,
     /// The connections that have been assigned to the loop, and that `occupancy` does not include.
     unreported: usize,

@@ -40,7 +40,7 @@ use anyhow::Context;
 use kvstore_client::nonblocking::Network;
 use kvstore_core::time::{Clock, Instant};
 use kvstore_core::worker::Wake;
-use kvstore_net::{self as net, LISTENER, ListenerKind, PassedConnection, Stream};
+use kvstore_net::{self as net, LISTENER, ListenerKind, PassedConnection};
 use kvstore_process::Exposition;
 use mio::{Interest, Poll, Registry, Token, Waker};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -50,7 +50,7 @@ use self::event_loop::{EventLoop, Setup, WAKER};
 use self::limits::{REMOVAL_TIMEOUT, RequestLimit, SHUTDOWN_TIMEOUT};
 use self::listener::Listener;
 pub use self::listener::{Endpoint, ListenAddress, Security};
-use self::loops::{FIRST, Loops, NewConnection};
+use self::loops::{FIRST, Loops};
 pub use self::metrics::CallMetrics;
 use self::node_connections::NodeConnections;
 pub use self::pages::Page;
@@ -222,43 +222,29 @@ impl Server {
             self.running -= 1;
             result?;
         }
-        let is_finished = self.running == 0 && self.first.is_finished(now);
-        if is_finished {
-            self.first.close(now);
-        }
-        Ok(!is_finished)
+        Ok(self.running > 0 || !self.first.try_finish(now))
     }
 
     /// Accepts waiting connections, and returns the time at which to do so again even without an
     /// event.
     fn accept(&mut self, now: Instant) -> Instant {
-        let EventLoop { loops, shared, .. } = &self.first;
+        let EventLoop { loops, poll, shared, .. } = &self.first;
         // Asking for each listener would let a flood on the first keep out the others.
         let may_accept = self.listeners.iter().any(|it| it.due <= now) && loops.may_accept();
         let mut due = Instant::MAX;
         for listener in &mut self.listeners {
-            let Endpoint { kind, security, .. } = listener.endpoint;
-            if kind == ListenerKind::Main && listener.due <= now && !may_accept {
+            if listener.endpoint.kind == ListenerKind::Http {
+                listener.accept(now, &mut self.ids, |new| self.probes.add(new, shared));
+            } else if may_accept {
+                listener.accept(now, &mut self.ids, |mut new| {
+                    new.socket = new.socket.deregister(poll.registry())?;
+                    loops.assign(new, shared.max_connections());
+                    Ok(())
+                });
+            } else if listener.due <= now {
+                // `Loops` wakes this loop once it may accept again.
                 continue;
             }
-            listener.accept(now, &mut self.ids, |id, socket| {
-                if kind == ListenerKind::Main {
-                    let socket = socket.deregister(self.first.registry())?;
-                    loops.assign(
-                        NewConnection { id, socket, security, accepted_at: now },
-                        shared.max_connections(),
-                    );
-                    return Ok(());
-                }
-                let mut stream = Stream::connected(socket);
-                if security == Security::Tls {
-                    let tls = shared.tls.as_ref().expect("an endpoint with TLS has a certificate");
-                    // The probes' listener speaks only HTTP/1.1, which needs no ALPN.
-                    stream.secure(tls.accept_offering(&[]))?;
-                }
-                self.probes.add(now, id, stream, &shared.limits);
-                Ok(())
-            });
             due = due.min(listener.due);
         }
         due

@@ -3,7 +3,7 @@
 //! node takes over their TLS sessions.
 
 use std::cell::Cell;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 use bytes::BytesMut;
 use kvstore_core::types::account::{Account, Usage};
@@ -22,30 +22,21 @@ const MAX_HELLO_BYTES: u32 = 1 << 10;
 pub struct NodeConnections {
     /// Whether the node's event loop has started.
     pub(super) is_node_running: Cell<bool>,
-    open: OpenConnections,
+    /// The number of such connections of each caller. The node's thread lowers it.
+    open: Arc<Mutex<Usage>>,
     max_open: usize,
     limits: Limits,
 }
 
-/// The number of such connections of each caller. The node's thread lowers it.
-#[derive(Clone, Debug, Default)]
-struct OpenConnections(Arc<Mutex<Usage>>);
-
-impl OpenConnections {
-    fn lock(&self) -> MutexGuard<'_, Usage> {
-        lock(&self.0)
-    }
-}
-
 /// Counts one connection until it is dropped.
 pub(super) struct Slot {
-    open: OpenConnections,
+    open: Arc<Mutex<Usage>>,
     account: Account,
 }
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.open.lock().remove(self.account, 1);
+        lock(&self.open).remove(self.account, 1);
     }
 }
 
@@ -57,14 +48,14 @@ impl NodeConnections {
         let max_open = max_clients.min(limits.get(Limit::Connections) / 2);
         Self {
             is_node_running: Cell::new(false),
-            open: OpenConnections::default(),
+            open: Arc::default(),
             max_open,
             limits: limits.clone(),
         }
     }
 
     pub(super) fn open(&self) -> usize {
-        self.open.lock().total()
+        lock(&self.open).total()
     }
 
     /// Checks that the node can take another connection of `account` now.
@@ -72,7 +63,7 @@ impl NodeConnections {
         if !self.is_node_running.get() {
             return Err(Reject::new(RejectReason::Loading, "the member is starting"));
         }
-        if !self.open.lock().allows(account, 1, self.max_open) {
+        if !lock(&self.open).allows(account, 1, self.max_open) {
             self.limits.record_fixed(FixedLimit::NativeConnections);
             let message = format!(
                 "this caller's share of the member's {} native connections is in use",
@@ -84,8 +75,8 @@ impl NodeConnections {
     }
 
     pub(super) fn take_slot(&self, account: Account) -> Slot {
-        self.open.lock().add(account, 1);
-        Slot { open: self.open.clone(), account }
+        lock(&self.open).add(account, 1);
+        Slot { open: Arc::clone(&self.open), account }
     }
 }
 

@@ -11,8 +11,10 @@ use kvstore_http::{Head, MAX_HEAD_BYTES, Responder, Response};
 use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
 
 use super::limits::{MAX_PROBE_CONNECTIONS, PROBE_TIMEOUT};
+use super::listener::NewConnection;
 use super::pages::Page;
-use crate::shares::{FixedLimit, Limits};
+use super::protocol::Shared;
+use crate::shares::FixedLimit;
 
 struct Probe {
     stream: Stream<TcpSocket>,
@@ -68,20 +70,18 @@ pub(super) struct Probes(BTreeMap<u64, Probe>);
 
 impl Probes {
     /// Adds a connection. At the limit, closes the oldest one, because a real probe needs only a
-    /// turn or two, and records that in `limits`.
-    pub(super) fn add(
-        &mut self,
-        now: Instant,
-        id: u64,
-        stream: Stream<TcpSocket>,
-        limits: &Limits,
-    ) {
+    /// turn or two, and records that in the limits.
+    pub(super) fn add(&mut self, new: NewConnection, shared: &Shared) -> io::Result<()> {
+        let (id, closes_at) = (new.id, new.accepted_at + PROBE_TIMEOUT);
+        // This listener speaks only HTTP/1.1, which needs no ALPN.
+        let stream = new.open(shared, &[])?;
         assert!(self.0.last_key_value().is_none_or(|(newest, _)| *newest < id), "ids increase");
         if self.0.len() == MAX_PROBE_CONNECTIONS {
             self.0.pop_first();
-            limits.record_fixed(FixedLimit::ProbeConnections);
+            shared.limits.record_fixed(FixedLimit::ProbeConnections);
         }
-        self.0.insert(id, Probe { stream, closes_at: now + PROBE_TIMEOUT, has_responded: false });
+        self.0.insert(id, Probe { stream, closes_at, has_responded: false });
+        Ok(())
     }
 
     /// Records the readiness of a connection. Ignores an id that is not in this table.
