@@ -791,7 +791,7 @@ impl TurnOutput<'_> {
 impl Output for TurnOutput<'_> {
     fn send(&mut self, call: CallKey, response: Response) {
         self.connections
-            .with_protocol(call.connection, |protocol| protocol.send(call.number, response));
+            .with_protocol(call.connection, |protocol| protocol.send(call.number, response, None));
         self.enforce_budget();
     }
 
@@ -810,7 +810,7 @@ impl Output for TurnOutput<'_> {
 
     fn respond(&mut self, call: CallKey, response: Response, permit: Permit) {
         self.connections.with_protocol(call.connection, |protocol| {
-            protocol.send_result(call.number, response, permit);
+            protocol.send(call.number, response, Some(permit));
             protocol.finish(call.number, Ok(()));
         });
         self.enforce_budget();

@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex};
 use bytes::BytesMut;
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::frame::{self, FrameError};
-use kvstore_http::Head;
 use kvstore_protocol::hello::{Reject, RejectReason};
 
 use crate::pool::lock;
@@ -90,11 +89,6 @@ pub(super) fn is_native(input: &[u8]) -> bool {
 /// because it reads unidentified connections ahead of all clients.
 pub(super) fn has_hello(input: &[u8]) -> Result<bool, FrameError> {
     Ok(frame::cut(&mut BytesMut::from(input), MAX_HELLO_BYTES)?.is_some())
-}
-
-/// Returns whether a request is for the page or the event stream of the live view.
-pub(super) fn is_for_view(head: &Head) -> bool {
-    head.method == "GET" && ["/", "/events"].contains(&head.path.as_str())
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Account, Caller, Certified};
+use kvstore_http::Head;
 use kvstore_tls::Credential;
 
 use super::grpc::GrpcProtocol;
@@ -81,6 +82,14 @@ impl Shared {
         self.limits.get(Limit::Connections).saturating_sub(at_node)
     }
 
+    /// Returns whether a request is for the page or the event stream of the live view, which only a
+    /// node in this process has.
+    pub(super) fn is_for_view(&self, head: &Head) -> bool {
+        self.node_connections.is_some()
+            && head.method == "GET"
+            && ["/", "/events"].contains(&head.path.as_str())
+    }
+
     /// Returns what a JSON call of `method` must hold until it ends, or `None` if it must wait
     /// because of `max_streams`.
     pub(super) fn take_json_slot(&self, method: Method) -> Option<JsonSlot> {
@@ -149,16 +158,13 @@ pub trait Protocol {
     /// Returns the method of an open call.
     fn method(&self, call: u64) -> Option<Method>;
 
-    /// Queues a response.
-    fn send(&mut self, call: u64, response: Response);
-
-    /// Queues the last response of a unary call. A very large one keeps `permit` until it has been
-    /// sent, and counts against that instead of the memory budget.
-    fn send_result(&mut self, call: u64, response: Response, permit: Permit);
+    /// Queues a response. The last response of a unary call may come with a `permit`. A very large
+    /// one keeps that until it has been sent, and counts against it instead of the memory budget.
+    fn send(&mut self, call: u64, response: Response, permit: Option<Permit>);
 
     /// Queues a response of a watch.
     fn send_events(&mut self, call: u64, response: SharedResponse<Vec<EncodedEvent>>) {
-        self.send(call, response.into());
+        self.send(call, response.into(), None);
     }
 
     /// Queues the responses of a watch for one large revision.

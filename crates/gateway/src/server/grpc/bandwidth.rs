@@ -20,27 +20,20 @@ const MAX_DELAY: Duration = Duration::from_millis(100);
 /// The bandwidth ping of one connection that `h2` has not been given yet.
 #[derive(Default)]
 pub(super) struct DelayedPing {
-    state: State,
+    /// The time at which the ping has waited long enough, or `None` if none waits.
+    held_until: Option<Instant>,
+    /// Whether that time has passed.
+    is_overdue: bool,
     /// The bytes of output since the last ping was released.
     sent_bytes: usize,
-}
-
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-enum State {
-    #[default]
-    Absent,
-    Waiting {
-        until: Instant,
-    },
-    Overdue,
 }
 
 impl DelayedPing {
     /// Returns whether `frame` is a bandwidth ping that now waits here. At most one does.
     pub(super) fn hold(&mut self, now: Instant, frame: &[u8]) -> bool {
-        let is_held = self.state == State::Absent && frame == BANDWIDTH_PING;
+        let is_held = self.held_until.is_none() && frame == BANDWIDTH_PING;
         if is_held {
-            self.state = State::Waiting { until: now + MAX_DELAY };
+            self.held_until = Some(now + MAX_DELAY);
         }
         is_held
     }
@@ -52,11 +45,7 @@ impl DelayedPing {
     /// Returns whether a ping has waited long enough. The caller must then pass [`BANDWIDTH_PING`]
     /// to `h2`.
     pub(super) fn release(&mut self) -> bool {
-        let is_due = match self.state {
-            State::Absent => false,
-            State::Waiting { .. } => self.sent_bytes >= BULK_BYTES,
-            State::Overdue => true,
-        };
+        let is_due = self.is_overdue || self.held_until.is_some() && self.sent_bytes >= BULK_BYTES;
         if is_due {
             *self = Self::default();
         }
@@ -64,12 +53,10 @@ impl DelayedPing {
     }
 
     pub(super) fn deadline(&self) -> Instant {
-        if let State::Waiting { until } = self.state { until } else { Instant::MAX }
+        self.held_until.filter(|_| !self.is_overdue).unwrap_or(Instant::MAX)
     }
 
     pub(super) fn on_deadline(&mut self, now: Instant) {
-        if now >= self.deadline() {
-            self.state = State::Overdue;
-        }
+        self.is_overdue |= now >= self.deadline();
     }
 }

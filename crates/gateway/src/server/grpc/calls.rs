@@ -393,10 +393,6 @@ impl Calls {
         has_capacity
     }
 
-    pub(super) fn is_full(&self, number: u64) -> bool {
-        self.open.get(&number).is_some_and(|call| !call.reply.signal.has_capacity())
-    }
-
     pub(super) fn pause_requests(&mut self, number: u64, is_paused: bool) {
         let Some(call) = self.open.get_mut(&number).filter(|call| call.is_paused != is_paused)
         else {
@@ -410,6 +406,11 @@ impl Calls {
     }
 
     /// Returns a call, unless it has ended.
+    pub(super) fn get(&self, number: u64) -> Option<&Call> {
+        self.open.get(&number).map(Box::as_ref)
+    }
+
+    /// Like [`get`](Self::get), for changing the call.
     pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut Call> {
         self.open.get_mut(&number).map(Box::as_mut)
     }
@@ -518,10 +519,6 @@ impl Calls {
             self.reset(*number);
         }
         !unread.is_empty()
-    }
-
-    pub(super) fn method(&self, number: u64) -> Option<Method> {
-        self.open.get(&number).map(|call| call.method)
     }
 
     /// Returns whether no call is open, and `h2` holds no response.

@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
-use h2::server::{Builder, Connection, Handshake, SendResponse};
+use h2::server::{Builder, Connection, Handshake};
 use h2::{Reason, RecvStream};
 use http::request::Parts;
 use kvstore_core::time::{Duration, Instant};
@@ -32,7 +32,7 @@ use self::reply::Reply;
 use super::json::{self, Target};
 use super::limits::MAX_HEAD_BYTES;
 use super::protocol::{Event, JsonSlot, Protocol, Shared, Victims};
-use super::{node_connections, routes};
+use super::routes;
 use crate::api::{Method, Response, Status};
 use crate::call::{EncodedEvent, SharedResponse};
 use crate::shares::Permit;
@@ -127,7 +127,8 @@ impl GrpcProtocol {
                 },
                 State::Open(connection) => match connection.poll_accept(context) {
                     Poll::Ready(Some(Ok((request, responder)))) => {
-                        self.accept(now, request, responder)
+                        let reply = self.calls.new_reply(now, responder);
+                        self.accept(now, request, reply);
                     }
                     Poll::Ready(Some(Err(error))) => self.on_error(&error),
                     Poll::Ready(None) => self.state = State::Closed,
@@ -145,23 +146,12 @@ impl GrpcProtocol {
         self.state = State::Closed;
     }
 
-    fn accept(
-        &mut self,
-        now: Instant,
-        request: http::Request<RecvStream>,
-        responder: SendResponse<CountedBuffer>,
-    ) {
+    fn accept(&mut self, now: Instant, request: http::Request<RecvStream>, mut reply: Reply) {
         let (request, body) = request.into_parts();
-        let reply = self.calls.new_reply(now, responder);
-        if wire::is_grpc(&request) {
-            self.accept_grpc(now, &request, body, reply);
-        } else {
-            self.accept_plain(&request, body, reply);
+        if !wire::is_grpc(&request) {
+            return self.accept_plain(&request, body, reply);
         }
-    }
-
-    fn accept_grpc(&mut self, now: Instant, request: &Parts, body: RecvStream, mut reply: Reply) {
-        let head = wire::read_head(now, request, self.caller, self.certified.clone());
+        let head = wire::read_head(now, &request, self.caller, self.certified.clone());
         let error = match head.and_then(|head| self.calls.check_limit(head.method).map(|()| head)) {
             Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => {
                 Status::STOPPED
@@ -179,7 +169,7 @@ impl GrpcProtocol {
     fn accept_plain(&mut self, request: &Parts, body: RecvStream, mut reply: Reply) {
         let head = wire::plain_head(request);
         // The node serves the live view on a connection of its own. A browser repeats the request.
-        if self.shared.node_connections.is_some() && node_connections::is_for_view(&head) {
+        if self.shared.is_for_view(&head) {
             reply.reset(Reason::HTTP_1_1_REQUIRED);
             return self.calls.retire(reply);
         }
@@ -270,18 +260,12 @@ impl Protocol for GrpcProtocol {
     }
 
     fn method(&self, call: u64) -> Option<Method> {
-        self.calls.method(call)
+        self.calls.get(call).map(|call| call.method)
     }
 
-    fn send(&mut self, call: u64, response: Response) {
+    fn send(&mut self, call: u64, response: Response, permit: Option<Permit>) {
         if let Some(call) = self.calls.get_mut(call) {
-            call.send(response, None);
-        }
-    }
-
-    fn send_result(&mut self, call: u64, response: Response, permit: Permit) {
-        if let Some(call) = self.calls.get_mut(call) {
-            call.send(response, Some(permit));
+            call.send(response, permit);
         }
     }
 
@@ -362,7 +346,7 @@ impl Protocol for GrpcProtocol {
     }
 
     fn is_full(&self, call: u64) -> bool {
-        self.calls.is_full(call)
+        self.calls.get(call).is_some_and(|call| !call.reply.signal.has_capacity())
     }
 
     fn end_calls(&mut self, now: Instant, bytes: usize, victims: Victims) -> usize {

@@ -46,13 +46,10 @@ impl Subscriber for Recorder {
 
     fn event(&self, event: &Event<'_>) {
         event.record(&mut |_: &Field, message: &dyn Debug| {
-            FIRST.with_borrow_mut(|first| {
-                if first.is_none() {
-                    let is_violation =
-                        |text: &String| PREFIXES.iter().any(|prefix| text.starts_with(prefix));
-                    *first = Some(format!("{message:?}")).filter(is_violation);
-                }
-            });
+            if FIRST.with_borrow(Option::is_none) {
+                let text = format!("{message:?}");
+                FIRST.set(PREFIXES.iter().any(|prefix| text.starts_with(prefix)).then_some(text));
+            }
         });
     }
 

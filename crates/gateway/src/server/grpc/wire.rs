@@ -262,18 +262,13 @@ pub(super) fn message_length(
     } else {
         limit.protobuf_bytes()
     };
-    match flag {
-        _ if length as usize > limit => Err(routes::too_large(length.into(), limit)),
-        0 => Ok(Some(PREFIX_BYTES + length as usize)),
-        1 => Err(Status::new(
-            Code::INTERNAL,
-            "grpc: compressed flag set with identity or empty encoding",
-        )),
-        _ => Err(Status::new(
-            Code::INTERNAL,
-            format!("grpc: received unexpected payload format {flag}"),
-        )),
-    }
+    let message = match flag {
+        _ if length as usize > limit => return Err(routes::too_large(length.into(), limit)),
+        0 => return Ok(Some(PREFIX_BYTES + length as usize)),
+        1 => "grpc: compressed flag set with identity or empty encoding".to_owned(),
+        _ => format!("grpc: received unexpected payload format {flag}"),
+    };
+    Err(Status::new(Code::INTERNAL, message))
 }
 
 /// Decodes a request, without its prefix.

@@ -11,7 +11,6 @@ use bytes::BytesMut;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Certified};
 use kvstore_http::{Body, Head, Responder, Response as HttpResponse};
-use kvstore_protocol::client::users::Secret;
 
 pub(super) use self::splitter::Splitter;
 use super::limits::{
@@ -22,13 +21,15 @@ use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
 use super::pieces::Pieces;
 use super::protocol::{Event, JsonSlot, Protocol, Shared};
-use super::{node_connections, routes};
+use super::routes;
 use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallHead, Encoding, Input, SharedResponse};
 use crate::shares::Permit;
 
 /// How often a call that waits because of [`Shared::max_streams`] looks for a free slot.
 pub(super) const SLOT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// The headers that can carry a token. The first of them in a request counts.
+const TOKEN_HEADERS: [&str; 2] = ["authorization", "grpc-metadata-token"];
 
 /// What a request asks for.
 pub(super) enum Target {
@@ -168,14 +169,11 @@ impl JsonProtocol {
     /// Returns whether the node can serve a request for the live view now. It checks the `Origin`
     /// and the login itself.
     fn may_pass_to_node(&self, head: &Head) -> bool {
-        node_connections::is_for_view(head)
+        let Some(node) = &self.shared.node_connections else { return false };
+        self.shared.is_for_view(head)
             && self.output.is_empty()
             && check_host(&self.shared, head).is_ok()
-            && self
-                .shared
-                .node_connections
-                .as_ref()
-                .is_some_and(|node| node.check(self.caller.client).is_ok())
+            && node.check(self.caller.client).is_ok()
     }
 
     /// Returns the next event of the current exchange. The exchange may also end without one.
@@ -207,8 +205,12 @@ impl JsonProtocol {
             }
             return Ok(input.map(|input| Event::Call(number, input)));
         }
+        let limit = match exchange.target {
+            Target::Call(method) => max_body_bytes(method, self.shared.request_limit),
+            _ => MAX_HEAD_BYTES,
+        };
         let steps = exchange.content.len() / PROGRESS_BYTES;
-        if !exchange.read_whole_body(&mut self.input, self.shared.request_limit)? {
+        if !exchange.read_whole_body(&mut self.input, limit)? {
             if exchange.content.len() / PROGRESS_BYTES > steps {
                 self.deadline = Instant::MAX;
             }
@@ -218,7 +220,10 @@ impl JsonProtocol {
         self.deadline = Instant::MAX;
         match exchange.target {
             Target::Call(method) => {
-                Ok(Some(Event::Call(exchange.number, exchange.unary_input(method)?)))
+                let mut content = std::mem::take(&mut exchange.content);
+                exchange.in_flight_bytes = content.len();
+                let request = exchange.splitter.only_request(&mut content, method)?;
+                Ok(Some(Event::Call(exchange.number, Input::Request(request))))
             }
             Target::Page(page) => Ok(Some(Event::Page(page))),
             Target::Rejected(_) => {
@@ -271,19 +276,6 @@ impl JsonProtocol {
         self.has_work = !self.input.is_empty();
     }
 
-    /// Queues a response. See [`Pieces::take`] for `permit`.
-    fn queue(&mut self, call: u64, mut response: Response, permit: Option<Permit>) {
-        let Some(exchange) = &mut self.exchange else { return };
-        let Some(method) = exchange.method_of(call) else { return };
-        if method.is_streaming() {
-            response::stream_message(&mut exchange.responder, &response, &mut self.output);
-        } else if let Some(pieces) = Pieces::take(&mut response, Encoding::Json, permit) {
-            exchange.pieces = Some(Box::new(pieces));
-        } else {
-            exchange.reply = Some(response::success(&response));
-        }
-    }
-
     /// Returns the exchange of an open call.
     fn call(&mut self, number: u64) -> Option<&mut Exchange> {
         self.exchange.as_mut().filter(|exchange| exchange.method_of(number).is_some())
@@ -315,31 +307,16 @@ impl Exchange {
         result.map_err(|_| Status::new(Code::INVALID_ARGUMENT, "malformed chunked encoding"))
     }
 
-    /// Reads a body that is not a stream, and returns whether it is complete.
-    fn read_whole_body(
-        &mut self,
-        input: &mut BytesMut,
-        limit: RequestLimit,
-    ) -> Result<bool, Status> {
+    /// Reads a body of up to `limit` bytes, and returns whether it is complete.
+    fn read_whole_body(&mut self, input: &mut BytesMut, limit: usize) -> Result<bool, Status> {
         self.read_body(input)?;
         let announced =
             if let Body::Length(left) | Body::Chunk(left) = self.body { left } else { 0 };
         let length = announced.saturating_add(self.content.len() as u64);
-        let limit = match self.target {
-            Target::Call(method) => max_body_bytes(method, limit),
-            _ => MAX_HEAD_BYTES,
-        };
         if length > limit as u64 {
             return Err(routes::too_large(length, limit));
         }
         Ok(self.body == Body::Complete)
-    }
-
-    fn unary_input(&mut self, method: Method) -> Result<Input, Status> {
-        self.in_flight_bytes = self.content.len();
-        self.splitter
-            .only_request(&mut std::mem::take(&mut self.content), method)
-            .map(Input::Request)
     }
 
     fn next_stream_input(
@@ -375,7 +352,7 @@ fn check_host(shared: &Shared, head: &Head) -> Result<(), Status> {
 
 /// Returns what a request that is not gRPC asks for, or the error with which it is rejected.
 pub(super) fn route(shared: &Shared, head: &Head) -> Result<Target, Status> {
-    let is_for_view = shared.node_connections.is_some() && node_connections::is_for_view(head);
+    let is_for_view = shared.is_for_view(head);
     if head.header("origin").is_some() && !is_for_view {
         return Err(routes::from_browser());
     }
@@ -402,12 +379,13 @@ pub(super) fn call_head(
     caller: Caller,
     certified: &Certified,
 ) -> CallHead {
+    let token = head.headers.iter().find(|(name, _)| TOKEN_HEADERS.contains(&name.as_str()));
     CallHead {
         method,
         encoding: Encoding::Json,
         common_name: certified.user.clone(),
         address: None,
-        token: token(head),
+        token: token.map(|(_, value)| routes::token(value.as_bytes())),
         caller,
         deadline: None,
         requires_leader: head.header("grpc-metadata-hasleader") == Some("true"),
@@ -418,15 +396,6 @@ pub(super) fn call_head(
 /// able to fill the memory budget.
 pub(super) fn max_body_bytes(method: Method, limit: RequestLimit) -> usize {
     if method.is_auth() { MAX_HEAD_BYTES } else { limit.json_bytes() }
-}
-
-/// Returns the token in the first header that can carry one.
-fn token(head: &Head) -> Option<Secret> {
-    let (_, value) = head
-        .headers
-        .iter()
-        .find(|(name, _)| name == "authorization" || name == "grpc-metadata-token")?;
-    Some(routes::token(value.as_bytes()))
 }
 
 /// Returns the error for a body that ends in the middle of an object.
@@ -514,12 +483,16 @@ impl Protocol for JsonProtocol {
         self.exchange.as_ref()?.method_of(call)
     }
 
-    fn send(&mut self, call: u64, response: Response) {
-        self.queue(call, response, None);
-    }
-
-    fn send_result(&mut self, call: u64, response: Response, permit: Permit) {
-        self.queue(call, response, Some(permit));
+    fn send(&mut self, call: u64, mut response: Response, permit: Option<Permit>) {
+        let Some(exchange) = &mut self.exchange else { return };
+        let Some(method) = exchange.method_of(call) else { return };
+        if method.is_streaming() {
+            response::stream_message(&mut exchange.responder, &response, &mut self.output);
+        } else if let Some(pieces) = Pieces::take(&mut response, Encoding::Json, permit) {
+            exchange.pieces = Some(Box::new(pieces));
+        } else {
+            exchange.reply = Some(response::success(&response));
+        }
     }
 
     fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>) {

@@ -105,7 +105,7 @@ impl CheckingService {
             Input::Request(request) => {
                 assert!(!*has_ended, "a request follows the end of the requests");
                 self.requests.push(request);
-                self.protocol.send(call, PutResponse::default().into());
+                self.protocol.send(call, PutResponse::default().into(), None);
                 if !method.is_streaming() {
                     self.finish(call);
                 }

@@ -38,16 +38,16 @@ fn fragments() -> Vec<SharedResponse> {
 /// Returns the output of a watch stream that is sent the fragments between two other responses, and
 /// then fails.
 fn output(mut wire: Wire, is_shared: bool, window_updates: &[u8]) -> Vec<u8> {
-    wire.protocol.send(0, WatchResponse::default().into());
+    wire.protocol.send(0, WatchResponse::default().into(), None);
     if is_shared {
         wire.protocol.send_shared(0, fragments());
         assert!(
             !wire.protocol.has_capacity(0) && wire.protocol.held_bytes() < 2 * CALL_UNSENT_BYTES
         );
     } else {
-        fragments().into_iter().for_each(|fragment| wire.protocol.send(0, fragment.into()));
+        fragments().into_iter().for_each(|fragment| wire.protocol.send(0, fragment.into(), None));
     }
-    wire.protocol.send(0, WatchResponse::default().into());
+    wire.protocol.send(0, WatchResponse::default().into(), None);
     wire.protocol.finish(0, Err(Status::STOPPED));
     let mut output = wire.protocol.take_output(wire.now);
     assert_eq!(wire.protocol.large_progress().is_some_and(|bytes| bytes > 0), is_shared);
