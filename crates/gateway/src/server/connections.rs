@@ -156,11 +156,9 @@ impl Connections {
         if self.unauthenticated.len() >= self.unauthenticated_pool.limit(max_unauthenticated)
             && let Some(&oldest) = self.unauthenticated.first()
         {
-            self.log_rejection(
-                now,
-                oldest,
-                "it is the oldest of too many connections that have not completed a TLS handshake",
-            );
+            let reason =
+                "it is the oldest of too many connections that have not completed a TLS handshake";
+            self.log_rejection(now, oldest, reason);
             self.evict(now, oldest);
             return true;
         }
@@ -747,20 +745,14 @@ impl Connections {
         let [open, held_bytes, evicted, evicted_calls, received, sent] =
             self.sums.with(self.metrics());
         out.gauge("kv_gateway_connections", "Open connections from callers.", open);
-        out.gauge(
-            "kv_gateway_held_bytes",
-            "Memory held by requests and unsent responses.",
-            held_bytes,
-        );
+        let help = "Memory held by requests and unsent responses.";
+        out.gauge("kv_gateway_held_bytes", help, held_bytes);
         let help = "Connections closed to stay within a limit.";
         out.counter("kv_gateway_evicted_connections_total", help, evicted);
         let help = "Calls ended to free the memory of their requests and unread responses.";
         out.counter("kv_gateway_evicted_calls_total", help, evicted_calls);
-        out.counter(
-            "etcd_network_client_grpc_received_bytes_total",
-            "Bytes received from callers.",
-            received,
-        );
+        let help = "Bytes received from callers.";
+        out.counter("etcd_network_client_grpc_received_bytes_total", help, received);
         out.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to callers.", sent);
     }
 }
@@ -828,18 +820,8 @@ impl Output for TurnOutput<'_> {
 
     fn has_capacity(&mut self, call: CallKey) -> bool {
         let connections = &mut *self.connections;
-        // Writes and keep-alives never wait for the memory that other connections hold.
         if connections.must_wait(call.connection)
-            && matches!(
-                connections.method(call),
-                Some(
-                    Method::Watch
-                        | Method::Range
-                        | Method::RangeStream
-                        | Method::Leader
-                        | Method::Observe
-                )
-            )
+            && connections.method(call).is_some_and(waits_for_memory)
         {
             connections.starved.insert(call);
             return false;
@@ -869,4 +851,11 @@ impl Output for TurnOutput<'_> {
             protocol.pause_requests(call.number, is_paused)
         });
     }
+}
+
+/// Returns whether the responses of `method` wait for the memory that other connections hold.
+/// Writes and keep-alives never do.
+fn waits_for_memory(method: Method) -> bool {
+    use Method::{Leader, Observe, Range, RangeStream, Watch};
+    matches!(method, Watch | Range | RangeStream | Leader | Observe)
 }

@@ -314,11 +314,8 @@ impl EventLoop {
         let help = "When the first certificate of each kind expires, in seconds since 1970.";
         page.family("gauge", "kv_gateway_certificate_expiry_timestamp_seconds", help);
         for (kind, expiry) in certificates {
-            page.sample_of(
-                "certificate",
-                kind,
-                expiry.map_or("+Inf".to_owned(), |at| at.to_string()),
-            );
+            let expiry = expiry.map_or("+Inf".to_owned(), |at| at.to_string());
+            page.sample_of("certificate", kind, expiry);
         }
         self.connections.write_metrics(&mut page);
         self.service.write_metrics(now, &mut page);

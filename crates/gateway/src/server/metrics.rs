@@ -4,7 +4,7 @@
 //! etcd apply.
 
 use std::cell::Cell;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use kvstore_core::time::Instant;
 use kvstore_process::Exposition;
@@ -37,21 +37,10 @@ const CODE_NAMES: [&str; 17] = [
     "Unauthenticated",
 ];
 
-const MS: u64 = 1_000_000;
 /// The upper bounds of etcd's latency buckets, in nanoseconds.
-const LATENCY_BOUNDS: [u64; 11] = [
-    5 * MS,
-    10 * MS,
-    25 * MS,
-    50 * MS,
-    100 * MS,
-    250 * MS,
-    500 * MS,
-    1_000 * MS,
-    2_500 * MS,
-    5_000 * MS,
-    10_000 * MS,
-];
+static LATENCY_BOUNDS: LazyLock<[u64; 11]> = LazyLock::new(|| {
+    [5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000].map(|millis| millis * 1_000_000)
+});
 
 /// The calls of one method.
 #[derive(Clone, Debug)]
@@ -86,15 +75,10 @@ pub(super) struct CallTimer {
 
 impl Default for CallMetrics {
     fn default() -> Self {
-        let unused = MethodMetrics {
-            started: 0,
-            handled: [0; _],
-            latency: Histogram::with_bounds(&LATENCY_BOUNDS),
-        };
-        Self {
-            methods: Arc::new(Mutex::new(vec![unused; Method::ALL.len()])),
-            now: Cell::default(),
-        }
+        let latency = Histogram::with_bounds(&*LATENCY_BOUNDS);
+        let methods =
+            vec![MethodMetrics { started: 0, handled: [0; _], latency }; Method::ALL.len()];
+        Self { methods: Arc::new(Mutex::new(methods)), now: Cell::default() }
     }
 }
 
@@ -153,21 +137,15 @@ impl CallMetrics {
         for (labels, method) in &labelled {
             out.sample(format_args!("{{{labels}}}"), method.started);
         }
-        out.family(
-            "counter",
-            "grpc_server_handled_total",
-            "Calls that have ended, by gRPC status.",
-        );
+        let help = "Calls that have ended, by gRPC status.";
+        out.family("counter", "grpc_server_handled_total", help);
         for (labels, method) in &labelled {
             for (code, count) in CODE_NAMES.iter().zip(method.handled) {
                 out.sample(format_args!("{{grpc_code=\"{code}\",{labels}}}"), count);
             }
         }
-        out.family(
-            "histogram",
-            "grpc_server_handling_seconds",
-            "Time from the start of a call to its end.",
-        );
+        let help = "Time from the start of a call to its end.";
+        out.family("histogram", "grpc_server_handling_seconds", help);
         for (labels, method) in &labelled {
             out.histogram(labels, &method.latency);
         }

@@ -61,10 +61,8 @@ pub(super) fn shorten(text: &str) -> &str {
 /// Returns the error for a request with an `Origin` header. Browsers add it, and a web page must
 /// not be able to write through a gateway on the user's machine.
 pub(super) fn from_browser() -> Status {
-    Status::new(
-        Code::PERMISSION_DENIED,
-        "kvstore: requests that have an Origin header are rejected",
-    )
+    let message = "kvstore: requests that have an Origin header are rejected";
+    Status::new(Code::PERMISSION_DENIED, message)
 }
 
 /// Returns etcd's error for a request of `length` bytes where `limit` are allowed.
@@ -76,18 +74,12 @@ pub(super) fn too_large(length: u64, limit: usize) -> Status {
 /// Returns the error for a request that began to arrive, and then stalled.
 pub(super) fn incomplete() -> Status {
     let seconds = STALL_TIMEOUT.as_secs();
-    Status::new(
-        Code::DEADLINE_EXCEEDED,
-        format!("the request is incomplete, and has made no progress for {seconds} s"),
-    )
-    .at(FixedLimit::StalledCall)
+    let message = format!("the request is incomplete, and has made no progress for {seconds} s");
+    Status::new(Code::DEADLINE_EXCEEDED, message).at(FixedLimit::StalledCall)
 }
 
 /// Explains for the log why a large response has been abandoned.
 pub(super) fn unread_response() -> String {
-    format!(
-        "it read less than {} KiB of a large response in {} s",
-        PROGRESS_BYTES >> 10,
-        STALL_TIMEOUT.as_secs()
-    )
+    let (kibibytes, seconds) = (PROGRESS_BYTES >> 10, STALL_TIMEOUT.as_secs());
+    format!("it read less than {kibibytes} KiB of a large response in {seconds} s")
 }

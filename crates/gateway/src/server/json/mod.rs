@@ -131,9 +131,8 @@ impl JsonProtocol {
             return Ok(None);
         }
         let target = route(&self.shared, &head).unwrap_or_else(|error| {
-            self.shared
-                .metrics
-                .reject(routes::json_method(&head.path).and_then(Result::ok), error.code);
+            let method = routes::json_method(&head.path).and_then(Result::ok);
+            self.shared.metrics.reject(method, error.code);
             self.rejection = Some(error.message.to_string());
             Target::Rejected(response::failure(&error))
         });
@@ -423,10 +422,8 @@ impl Protocol for JsonProtocol {
                     Ok(None) => {}
                     Err(rejection @ HttpResponse { status, .. }) => {
                         Responder::LAST.respond(&rejection, &[], &mut self.output);
-                        self.rejection = Some(format!(
-                            "invalid HTTP/1.1: {status} {}",
-                            kvstore_http::reason(status)
-                        ));
+                        let reason = kvstore_http::reason(status);
+                        self.rejection = Some(format!("invalid HTTP/1.1: {status} {reason}"));
                         self.is_closed = true;
                     }
                 }

@@ -97,10 +97,8 @@ pub(in crate::server) fn success(response: &Response) -> HttpResponse {
 /// `message`.
 pub(in crate::server) fn failure(Status { code, message, .. }: &Status) -> HttpResponse {
     let message = quote(message);
-    HttpResponse::json(
-        code.http_status(),
-        format!(r#"{{"error":{message},"code":{},"message":{message}}}"#, code.0),
-    )
+    let body = format!(r#"{{"error":{message},"code":{},"message":{message}}}"#, code.0);
+    HttpResponse::json(code.http_status(), body)
 }
 
 pub(in crate::server) fn to_json(message: &impl Serialize) -> Vec<u8> {

@@ -33,10 +33,8 @@ impl Splitter {
         if self.scanned == 0 {
             content.advance(content.len() - content.trim_ascii_start().len());
             if let Some(first) = content.first().filter(|first| **first != b'{') {
-                let message = format!(
-                    "invalid character '{}' looking for a JSON object",
-                    first.escape_ascii()
-                );
+                let first = first.escape_ascii();
+                let message = format!("invalid character '{first}' looking for a JSON object");
                 return Err(Status::new(Code::INVALID_ARGUMENT, message));
             }
         }
