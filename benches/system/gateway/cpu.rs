@@ -45,18 +45,21 @@ enum Load {
     Get,
     NativeGet,
     Event,
+    /// An event to watchers whose ranges differ, so that they cannot share it.
+    UnsharedEvent,
     LargePut,
     LargeGet,
 }
 
 impl Load {
     /// All loads, in the order in which they run. Each get follows the put of its key.
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Idle,
         Self::Put,
         Self::Get,
         Self::NativeGet,
         Self::Event,
+        Self::UnsharedEvent,
         Self::LargePut,
         Self::LargeGet,
     ];
@@ -70,6 +73,7 @@ impl Load {
             Self::Get => ("get", 60_000, 1_024),
             Self::NativeGet => ("get in kvstore's protocol", 400_000, 1_024),
             Self::Event => ("event to 10,000 watchers", 10, 1),
+            Self::UnsharedEvent => ("event to 10,000 different ranges", 10, 1),
             Self::LargePut => ("put of 1 MB", 60, 4),
             Self::LargeGet => ("get of 1 MB", 400, 4),
         }
@@ -224,7 +228,9 @@ impl Round<'_> {
             Load::Put => self.call(&put("small", VALUE_BYTES), SMALL_CALLS, cost),
             Load::Get => self.call(&get("small"), SMALL_CALLS, cost),
             Load::NativeGet => self.get_natively(cost),
-            Load::Event => self.send_events(plan.size(10_000, 100), cost),
+            Load::Event | Load::UnsharedEvent => {
+                self.send_events(load, plan.size(10_000, 100), cost)
+            }
             Load::LargePut => self.call(&put("large", LARGE_VALUE_BYTES), LARGE_CALLS, cost),
             Load::LargeGet => self.call(&get("large"), LARGE_CALLS, cost),
         }
@@ -263,22 +269,25 @@ impl Round<'_> {
         cost.add(&self.processes, count, || bench(words))
     }
 
-    /// Creates watchers of one prefix. Then measures puts, each of which all watchers must receive
-    /// before the next.
-    fn send_events(&self, watchers: usize, cost: &mut Cost) -> Result<()> {
+    /// Creates watchers of one prefix, or of ranges that all contain it. Then measures puts, each
+    /// of which all watchers must receive before the next.
+    fn send_events(&self, load: Load, watchers: usize, cost: &mut Cost) -> Result<()> {
         let connect = || self.cluster.connect(self.leader).context("cannot connect to the leader");
-        let create = WatchCreateRequest {
-            key: "watched/".into(),
-            range_end: "watched0".into(),
-            ..WatchCreateRequest::default()
-        };
-        let create = WatchRequest { create_request: Some(create), ..WatchRequest::default() };
+        let mut creates = (0..).map(|number| {
+            let suffix = if load == Load::Event { String::new() } else { format!("/{number}") };
+            let create = WatchCreateRequest {
+                key: "watched/".into(),
+                range_end: format!("watched0{suffix}").into(),
+                ..WatchCreateRequest::default()
+            };
+            WatchRequest { create_request: Some(create), ..WatchRequest::default() }
+        });
         let per_stream = watchers / WATCH_CONNECTIONS;
         let mut streams = Vec::new();
         for _ in 0..WATCH_CONNECTIONS {
             let mut client = connect()?;
             let mut stream = client.open()?;
-            (0..per_stream).try_for_each(|_| client.send(&mut stream, &create))?;
+            creates.by_ref().take(per_stream).try_for_each(|it| client.send(&mut stream, &it))?;
             for _ in 0..per_stream {
                 let response = client.receive(&mut stream)?.context("a watch stream has ended")?;
                 ensure!(response.created && !response.canceled, "{response:?}");

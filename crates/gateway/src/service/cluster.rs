@@ -264,15 +264,17 @@ impl Cluster {
         self.reader.on_readiness(token, readiness);
     }
 
-    /// Gives both drivers a turn, and returns when the next is due.
+    /// Gives both drivers a turn, and returns when the next is due. If the local member
+    /// `is_relaying`, their connections lead to another machine.
     ///
     /// They build their requests only now. A serializable read therefore reflects every response
     /// that any loop had sent when the call arrived.
-    pub(super) fn turn(&mut self, now: Instant) -> Instant {
+    pub(super) fn turn(&mut self, now: Instant, is_relaying: bool) -> Instant {
         let known = lock(&self.knowledge);
         let has_new_members = !Arc::ptr_eq(&self.members, &known.members);
         self.members = Arc::clone(&known.members);
         for Driver { dispatcher, .. } in [&mut self.driver, &mut self.reader] {
+            dispatcher.skips_windows = self.local.is_some() && !is_relaying;
             if let Some(cluster) = &known.cluster {
                 dispatcher.use_cluster(cluster);
             }

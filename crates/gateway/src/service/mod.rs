@@ -344,7 +344,7 @@ impl Service {
             self.locks.intercept(turn, |turn| self.unary.start_queued(turn));
             self.snapshots.start_queued(turn);
         }
-        let mut due = self.cluster.turn(now);
+        let mut due = self.cluster.turn(now, self.is_relaying);
         self.dispatch_results(now, out);
         let successor = self.cluster.known().successor.clone();
         if let Some((successor, knowledge)) = successor {

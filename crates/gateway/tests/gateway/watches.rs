@@ -647,7 +647,8 @@ fn stalled_watch_waits_for_credit_on_its_node_until_another_stream_needs_progres
     let mut stalled = store.stream()?;
     let mut reading = store.stream()?;
     stalled.create(key("k"))?;
-    reading.create(key("k"))?;
+    // Identical watches would share their credit.
+    reading.create(all_keys())?;
     let mut puts = Vec::new();
     // This is more than the gateway holds for one stream.
     for _ in 0..64 {
@@ -862,8 +863,10 @@ fn stream_with_many_watches_resumes_in_50_mib_per_10_000_watches() -> Result<()>
     let mut stream = store.stream()?;
     // The unoptimised program's code takes much of its memory, and is no cost of the watches.
     let before = store.gateway.peak_mib()?;
-    for _ in 0..LIMIT / 256 {
-        (0..256).try_for_each(|_| stream.send_create(key("k")))?;
+    // Identical watches would share one watch of the node, and take less memory.
+    let distinct = |id| WatchCreateRequest { range_end: format!("l{id}").into(), ..key("k") };
+    for first in (0..LIMIT).step_by(256) {
+        (first..first + 256).try_for_each(|id| stream.send_create(distinct(id)))?;
         (0..256).try_for_each(|_| stream.next().map(|response| assert!(!response.canceled)))?;
     }
     let put = store.put("k", "")?;

@@ -153,6 +153,18 @@ fn changes_that_the_watches_of_a_stream_share_count_once_towards_its_limit() {
     assert_eq!(script.take_revisions(stream), [11; WATCHES]);
 }
 
+/// Otherwise every event would visit all of them, for as long as their shared bytes are few.
+#[test]
+fn many_watches_that_never_read_are_suspended_even_if_their_changes_are_small() {
+    let mut script = Script::start();
+    let stream = script.open(Method::Watch);
+    let watches = Vec::from_iter((0..1_000).map(|_| script.add(stream, watch_of("k", 0))));
+    script.set_full(stream, true);
+    (11..311).for_each(|revision| script.send_put(&watches[0], revision, 1));
+    script.set_full(stream, false);
+    assert_eq!(script.received::<16>().each_ref().map(start_of), [11; 16]);
+}
+
 #[test]
 fn revoked_permission_ends_every_watch_after_its_unread_changes() {
     let mut script = Script::start();

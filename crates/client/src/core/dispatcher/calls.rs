@@ -19,7 +19,7 @@ impl Wake {
     pub(super) const NOW: Wake = Wake { at: Instant::ZERO, on_link_change: false };
 }
 
-/// The calls in progress. To change a call, take it out and put it back.
+/// The calls in progress. To advance a call, take it out and put it back.
 ///
 /// Invariant: `timers` has exactly one item per call, and `link_waiters` has the calls that wake on
 /// a link change. Both match the call's `Wake`.

@@ -268,6 +268,9 @@ pub struct Dispatcher {
     /// The attempts without a response, by connection and request id.
     in_flight: BTreeMap<(LinkId, u64), InFlight>,
     queues: BTreeMap<LinkId, SendQueue>,
+    /// Whether attempts are written immediately, without an estimate of the bandwidth. Set it only
+    /// while the connection stays within this process, and limit the bytes of the calls instead.
+    pub skips_windows: bool,
     /// Whether the caller may retry a write with an unknown outcome, so that the cluster must keep
     /// its result.
     keeps_unknown_writes: bool,
@@ -309,6 +312,7 @@ impl Dispatcher {
             leader_probe: None,
             in_flight: BTreeMap::new(),
             queues: BTreeMap::new(),
+            skips_windows: false,
             keeps_unknown_writes: true,
             finished: VecDeque::new(),
             link_actions: VecDeque::new(),

@@ -39,12 +39,11 @@ impl Dispatcher {
 
     /// Declares that the dispatcher's one endpoint is a node in this process, and implies
     /// [`rely_on_relay`](Self::rely_on_relay). The owner must close the connection if that node
-    /// stops, and must limit the bytes of its calls.
+    /// stops.
     ///
-    /// - Requests are written immediately, because there is no bandwidth to estimate.
-    /// - Watches keep their connection while the node sends nothing, and calls wait for
-    ///   [`DEFAULT_TIMEOUT`] before they close it. Creating thousands of watches again on the same
-    ///   node would delay every other request.
+    /// Watches then keep their connection while the node sends nothing, and calls wait for
+    /// [`DEFAULT_TIMEOUT`] before they close it. Creating thousands of watches again on the same
+    /// node would delay every other request.
     pub fn use_local_node(&mut self) {
         self.rely_on_relay();
         self.watches.is_node_local = true;

@@ -165,7 +165,7 @@ impl Dispatcher {
     /// Sends an attempt to node `index` over `link`, or queues it behind that connection's window.
     fn send_attempt(&mut self, pending: &mut Pending, index: usize, link: LinkId, now: Instant) {
         let request = self.next_attempt(pending, index, link, now);
-        let unblocked = if self.watches.is_node_local {
+        let unblocked = if self.skips_windows {
             Some(request)
         } else {
             self.queue(link).push(now, request, pending.payload_bytes)

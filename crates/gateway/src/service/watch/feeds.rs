@@ -3,7 +3,8 @@
 //!
 //! A *feed* is a watch of the driver, and its *readers* are the watches of streams that it serves.
 //! Every reader starts with a feed of its own, because a node must check its permission and report
-//! the current revision. Once it has caught up, it [joins](Feeds::share) another feed of its topic.
+//! the current revision. It [joins](Feeds::share) another feed of its topic once both are at the
+//! same position. In a store that is being written, that may have to wait for its first event.
 //!
 //! The fastest reader takes changes from the driver. They stay in the feed until the slowest reader
 //! has taken them too, or has been suspended.
@@ -45,10 +46,13 @@ struct Reader {
     taken: Revision,
 }
 
-/// Invariant: `kept` is ordered by revision, and some reader still needs each of its entries.
+/// Invariants: `kept` is ordered by revision, and its first entry is the next one of some reader.
+/// Each reader is counted once: in its next entry, or else in `caught_up`.
 struct Feed {
     topic: Rc<Topic>,
     reader_count: usize,
+    /// The number of readers that have taken all of `kept`.
+    caught_up: usize,
     /// The readers that are not in [`Feeds::updated`].
     idle: BTreeSet<ReaderId>,
     kept: VecDeque<Kept>,
@@ -67,13 +71,19 @@ struct Kept {
     changes: Changes,
     /// The feed's `taken_bytes` before this revision.
     offset: u64,
-    readers_left: usize,
+    /// The number of readers that take this revision next.
+    readers: usize,
 }
 
 impl Feed {
     /// Returns the index in `kept` of the first revision after `taken`.
     fn index_after(&self, taken: Revision) -> usize {
         self.kept.partition_point(|kept| kept.changes.0 <= taken)
+    }
+
+    /// Returns the number of readers whose next revision has this index in `kept`.
+    fn readers_at(&mut self, index: usize) -> &mut usize {
+        self.kept.get_mut(index).map_or(&mut self.caught_up, |kept| &mut kept.readers)
     }
 }
 
@@ -110,6 +120,7 @@ impl Feeds {
         let feed = Feed {
             topic: Rc::new(Topic { keys, with_previous: options.previous, proof: head.proof() }),
             reader_count: 1,
+            caught_up: 1,
             idle: [id].into(),
             kept: VecDeque::new(),
             taken_bytes: 0,
@@ -142,9 +153,9 @@ impl Feeds {
         self.feeds[&self.source(id)].reader_count
     }
 
-    /// Returns the readers of the driver's watch `source` that have been told of all its changes.
-    pub(super) fn idle_readers(&self, source: WatchId) -> Vec<ReaderId> {
-        self.feeds.get(&source).iter().flat_map(|feed| &feed.idle).copied().collect()
+    /// Returns up to `max` readers of the driver's watch `source` that are not in `updated`.
+    pub(super) fn idle_readers(&self, source: WatchId, max: usize) -> Vec<ReaderId> {
+        self.feeds.get(&source).iter().flat_map(|feed| &feed.idle).copied().take(max).collect()
     }
 
     /// Returns the state that a reader would have as a watch of the driver.
@@ -160,8 +171,8 @@ impl Feeds {
     }
 
     /// Handles the driver's report that its watch `source` has something new. Returns `false`
-    /// without queueing the readers if there are several, and only their progress has risen. One
-    /// progress request would otherwise take as long as an event.
+    /// without queueing the readers if there are several, and no changes have arrived or been taken
+    /// since the last report. Every progress request would otherwise take as long as an event.
     pub(super) fn on_updated(&mut self, source: WatchId, dispatcher: &Dispatcher) -> bool {
         self.recount(source, dispatcher);
         let status = dispatcher.watches.status(source);
@@ -207,20 +218,22 @@ impl Feeds {
             feed.has_taken = true;
             feed.quiet_since = new.revision;
             let changes = (new.revision, new.events.into_iter().map(encode).collect());
-            feed.kept.push_back(Kept { changes, offset, readers_left: feed.reader_count });
+            let readers = std::mem::take(&mut feed.caught_up);
+            feed.kept.push_back(Kept { changes, offset, readers });
         }
-        let kept = &mut feed.kept[index];
-        let changes = kept.changes.clone();
+        let changes = feed.kept[index].changes.clone();
         reader.taken = changes.0;
-        kept.readers_left -= 1;
-        if kept.readers_left == 0 {
+        *feed.readers_at(index) -= 1;
+        *feed.readers_at(index + 1) += 1;
+        if feed.kept[0].readers == 0 {
             self.recount(source, dispatcher);
         }
         Ok(Some(changes))
     }
 
-    /// Moves a reader that has taken all its changes to the newest feed of its topic, if that has
-    /// the same changes ahead of it. If the reader is further on, its feed becomes the newest.
+    /// Moves a reader that has taken all its changes to the newest feed of its topic, if that feed
+    /// has reached the reader's position and has had no change after it. If the reader is further
+    /// on, its own feed becomes the newest.
     pub(super) fn share(&mut self, id: ReaderId, dispatcher: &mut Dispatcher) {
         let source = self.source(id);
         let newest = self.newest.get(&self.feeds[&source].topic).copied();
@@ -240,6 +253,7 @@ impl Feeds {
                     let is_idle = self.leave_feed(id, dispatcher);
                     let feed = self.feed_mut(newest);
                     feed.reader_count += 1;
+                    feed.caught_up += 1;
                     feed.idle.extend(is_idle.then_some(id));
                     let reader = self.readers.get_mut(&id).expect("the reader is open");
                     (reader.feed, reader.taken) = (newest, position);
@@ -262,9 +276,7 @@ impl Feeds {
         let feed = self.feed_mut(source);
         let is_idle = feed.idle.remove(&id);
         feed.reader_count -= 1;
-        for kept in feed.kept.range_mut(feed.index_after(taken)..) {
-            kept.readers_left -= 1;
-        }
+        *feed.readers_at(feed.index_after(taken)) -= 1;
         if feed.reader_count > 0 {
             self.recount(source, dispatcher);
         } else if let Some(feed) = self.feeds.remove(&source) {
@@ -280,7 +292,7 @@ impl Feeds {
     /// Drops the revisions that all readers of a feed have taken, and counts the bytes of the rest.
     fn recount(&mut self, source: WatchId, dispatcher: &Dispatcher) {
         let feed = self.feed_mut(source);
-        while feed.kept.pop_front_if(|kept| kept.readers_left == 0).is_some() {}
+        while feed.kept.pop_front_if(|kept| kept.readers == 0).is_some() {}
         if feed.kept.is_empty() {
             feed.kept.shrink_to(1);
         }

@@ -236,7 +236,10 @@ impl LargeRevisions {
         let Some(changes) = driver.dispatcher.watches.take_changes(source).transpose() else {
             return;
         };
-        let events = changes.map(|changes| Vec::from_iter(changes.events.into_iter().map(encode)));
+        let mut events =
+            changes.map(|changes| Vec::from_iter(changes.events.into_iter().map(encode)));
+        // The list would keep the larger allocation of the driver's events.
+        events.iter_mut().for_each(Vec::shrink_to_fit);
         let event_bytes = |event: &EncodedEvent| event.bytes().len() + EVENT_OVERHEAD_BYTES;
         let bytes: usize = events.iter().flatten().map(event_bytes).sum();
         let (_, scope, caller, proof) = self.fetch.take().expect("there is a fetch");

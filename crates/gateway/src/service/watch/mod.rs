@@ -16,9 +16,9 @@
 //!
 //! # Slow readers
 //!
-//! Changes are taken from the driver only while the transport has capacity. Those of a slow caller
-//! stay there, so the driver grants no further credit, the node stops sending, and the store's
-//! history holds the rest.
+//! A watch takes changes only while the transport has capacity. Those of a slow caller stay in the
+//! driver, which then grants no further credit. The node stops sending, and the store's history
+//! holds the rest. If a faster watch shares the feed, the changes wait there instead.
 //!
 //! Credit belongs to one watch and cannot be taken back. So in three cases a watch is also
 //! *suspended*: it leaves the driver's watch, and opens a new one from the same position once the
@@ -195,7 +195,7 @@ impl Watches {
         for (source, revision) in
             self.shared.large.find_receivers(&turn.cluster.driver, &self.shared.limits)
         {
-            for reader in self.shared.feeds.idle_readers(source) {
+            for reader in self.shared.feeds.idle_readers(source, UPDATES_PER_TURN) {
                 if let Some((call, Some(id))) = self.shared.feeds.owner(reader) {
                     self.serve(call, turn, |stream, context| {
                         stream.on_large_revision(id, revision, context)

@@ -12,6 +12,9 @@ use crate::service::watch::events::Batch;
 const MAX_UNREAD_BYTES: u64 = 4 << 20;
 /// The same limit for all streams together.
 const MAX_TOTAL_UNREAD_BYTES: usize = 32 << 20;
+/// The fewest bytes that new changes count as for a watch that leaves them unread. Each change
+/// visits all readers of its feed, so thousands of them that never read must reach their limit too.
+const VISIT_BYTES: u64 = 16;
 /// Changes of up to this many bytes do not wait for the memory that other callers hold.
 const SMALL_BYTES: u64 = 16 << 10;
 
@@ -138,7 +141,8 @@ impl Stream {
     fn leave_unread(&mut self, id: i64, source: ReaderId, context: &mut Context) {
         let status = context.status(source);
         let sharers = context.shared.feeds.sharers(source) as u64;
-        self.set_unread(id, status.unread_bytes.div_ceil(sharers));
+        let least = self.watches[&id].unread_bytes + VISIT_BYTES;
+        self.set_unread(id, status.unread_bytes.div_ceil(sharers).max(least));
         let max_total = context.shared.unread_pool.limit(MAX_TOTAL_UNREAD_BYTES);
         let is_total_used = context.shared.feeds.unread_bytes > max_total as u64;
         let max_bytes = if is_total_used { SMALL_BYTES } else { MAX_UNREAD_BYTES };

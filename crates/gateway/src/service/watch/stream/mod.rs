@@ -58,8 +58,8 @@ struct Watch {
     selection: Selection,
     _permits: Permits,
     source: Source,
-    /// Its part of the changes that it has left in its feed, in bytes. All readers of the feed have
-    /// equal parts.
+    /// The bytes that its unread changes count as: about their size, divided by the number of
+    /// readers that its feed had when the last of them arrived.
     unread_bytes: u64,
     /// The compacted revision when the watch was created. etcd no longer has the pairs that this
     /// revision replaced, and Kubernetes' tests rely on their absence.

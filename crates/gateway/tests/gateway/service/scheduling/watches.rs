@@ -11,12 +11,13 @@ use super::*;
 /// A value that leaves a watch some of its 1 MiB of credit.
 const LARGE: usize = 900 << 10;
 
-/// Returns the request for a watch of the keys that start with `k`.
+/// Returns the request for a watch of the keys that start with `k`. Those with different ids have
+/// different ranges, so that each has its own watch of the node.
 fn create(watch_id: i64) -> WatchCreateRequest {
     WatchCreateRequest {
         watch_id,
         key: "k".into(),
-        range_end: "l".into(),
+        range_end: format!("l{watch_id}").into(),
         ..WatchCreateRequest::default()
     }
 }
@@ -243,8 +244,8 @@ fn watches_beyond_the_unread_limit_of_their_stream_are_suspended_and_lose_nothin
 #[test]
 fn watches_beyond_the_unread_limit_of_all_streams_are_suspended() -> Result<()> {
     let mut fixture = Fixture::start()?;
-    for _ in 0..10 {
-        let stream = fixture.watch((1..=4).map(create))?;
+    for first_id in (1..=40).step_by(4) {
+        let stream = fixture.watch((first_id..first_id + 4).map(create))?;
         fixture.stall(stream);
     }
     fixture.native.put("k", vec![0; LARGE])?;
