@@ -30,19 +30,13 @@ pub(super) struct Selection {
 impl Command {
     /// Returns `None` for a request of an unknown kind, which etcd also ignores.
     pub(super) fn new(request: WatchRequest) -> Option<Self> {
-        match request {
-            WatchRequest { create_request: Some(create), .. } => {
-                Some(match Selection::new(&create) {
-                    Ok(selection) => {
-                        Self::Create(Some(create.watch_id).filter(|id| *id != 0), selection)
-                    }
-                    Err(reason) => Self::Reject(reason),
-                })
-            }
-            WatchRequest { cancel_request: Some(cancel), .. } => {
-                Some(Self::Cancel(cancel.watch_id))
-            }
-            WatchRequest { progress_request, .. } => progress_request.map(|_| Self::Progress),
+        if let Some(create) = request.create_request {
+            let id = Some(create.watch_id).filter(|id| *id != 0);
+            Some(Selection::new(&create).map_or_else(Self::Reject, |valid| Self::Create(id, valid)))
+        } else if let Some(cancel) = request.cancel_request {
+            Some(Self::Cancel(cancel.watch_id))
+        } else {
+            request.progress_request.map(|_| Self::Progress)
         }
     }
 }

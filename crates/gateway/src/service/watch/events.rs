@@ -2,7 +2,7 @@
 
 use kvstore_client::{Changes, Event, EventKind, Revision};
 
-use crate::api::{self, EventType, ResponseHeader, WatchResponse};
+use crate::api::{self, EventType, WatchResponse};
 use crate::call::{EncodedEvent, SharedEvents, SharedResponse};
 use crate::service::convert;
 
@@ -48,15 +48,12 @@ impl Batch {
         mut send: impl FnMut(SharedResponse<Vec<EncodedEvent>>),
     ) {
         let mut events = self.events;
-        if may_fragment && self.bytes > RESPONSE_BYTES {
-            let mut size = FragmentSize::default();
-            for event in std::mem::take(&mut events) {
-                if size.begins_next(&event) {
-                    let head = WatchResponse { fragment: true, ..head.clone() };
-                    send(SharedResponse { head, events: std::mem::take(&mut events) });
-                }
-                events.push(event);
-            }
+        let is_split = may_fragment && self.bytes > RESPONSE_BYTES;
+        while is_split
+            && let Some(count) = overflow_at(events.iter().map(|event| event.bytes().len()))
+        {
+            let head = WatchResponse { fragment: true, ..head.clone() };
+            send(SharedResponse { head, events: events.drain(..count).collect() });
         }
         send(SharedResponse { head, events });
     }
@@ -65,47 +62,35 @@ impl Batch {
 /// Like [`Batch::send`], for the events of a large revision. Returns nothing if there are
 /// none.
 pub(super) fn shared_responses(
-    watch_id: i64,
-    header: Option<ResponseHeader>,
+    head: WatchResponse,
     mut events: SharedEvents,
     may_fragment: bool,
 ) -> Vec<SharedResponse> {
-    let head = |fragment| WatchResponse {
-        header: header.clone(),
-        watch_id,
-        fragment,
-        ..Default::default()
-    };
     let mut responses = Vec::new();
     let mut rest = events.clone();
-    let mut size = FragmentSize::default();
-    while may_fragment && let Some(event) = rest.next() {
-        if size.begins_next(&event) {
-            let mut fragment = events.clone();
-            let index = rest.indexes.start - 1;
-            fragment.indexes.end = index;
-            events.indexes.start = index;
-            responses.push(SharedResponse { head: head(true), events: fragment });
-        }
+    while may_fragment && overflow_at(rest.by_ref().map(|it| it.bytes().len())).is_some() {
+        // That event begins the next fragment, so it is counted again.
+        rest.indexes.start -= 1;
+        let mut fragment = std::mem::replace(&mut events, rest.clone());
+        fragment.indexes.end = events.indexes.start;
+        let head = WatchResponse { fragment: true, ..head.clone() };
+        responses.push(SharedResponse { head, events: fragment });
     }
     if events.clone().next().is_some() {
-        responses.push(SharedResponse { head: head(false), events });
+        responses.push(SharedResponse { head, events });
     }
     responses
 }
 
-/// The bytes of the events in the current fragment.
-#[derive(Default)]
-struct FragmentSize(usize);
-
-impl FragmentSize {
-    /// Adds `event`, and returns whether it is the first of a further fragment.
-    fn begins_next(&mut self, event: &EncodedEvent) -> bool {
-        let bytes = event.bytes().len();
-        let is_full = self.0 > 0 && self.0 + bytes > RESPONSE_BYTES;
-        self.0 = if is_full { bytes } else { self.0 + bytes };
+/// Returns the position of the first event that does not fit in one response with those before it,
+/// given their `sizes`. A response has at least one event, however large that is.
+fn overflow_at(mut sizes: impl Iterator<Item = usize>) -> Option<usize> {
+    let mut total = 0;
+    sizes.position(|bytes| {
+        let is_full = total > 0 && total + bytes > RESPONSE_BYTES;
+        total += bytes;
         is_full
-    }
+    })
 }
 
 pub(super) fn bytes_of(changes: &Changes) -> usize {

@@ -44,17 +44,22 @@ struct Scope {
     with_previous: bool,
 }
 
-/// The result of a fetch.
-struct Fetched {
+/// What a fetch asks for, and for whom.
+struct Fetch {
     scope: Scope,
-    events: Result<Arc<Vec<EncodedEvent>>, Error>,
-    /// The indexes of the events, sorted by key.
-    by_key: Vec<usize>,
-    bytes: usize,
     /// The caller that caused the fetch.
     caller: Caller,
     /// That caller's user.
     proof: Proof,
+}
+
+/// The result of a fetch.
+struct Fetched {
+    fetch: Fetch,
+    events: Result<Arc<Vec<EncodedEvent>>, Error>,
+    /// The indexes of the events, sorted by key.
+    by_key: Vec<usize>,
+    bytes: usize,
     /// Since when no response has referred to `events`.
     unused_since: Option<Instant>,
 }
@@ -85,7 +90,7 @@ pub(super) struct LargeRevisions {
     line: Line,
     /// The bytes of the incomplete revisions in all loops.
     partial_pool: Pool,
-    fetch: Option<(WatchId, Scope, Caller, Proof)>,
+    fetch: Option<(WatchId, Fetch)>,
     /// The streams that may be able to take their revision.
     pub(super) ready: Queue<CallKey>,
     /// The streams that need a fetch, or wait for the one in flight.
@@ -126,7 +131,7 @@ impl LargeRevisions {
         limits: &Limits,
     ) -> Vec<(WatchId, Revision)> {
         let watches = &driver.dispatcher.watches;
-        let fetch = self.fetch.as_ref().map(|(source, ..)| *source);
+        let fetch = self.fetch.as_ref().map(|(source, _)| *source);
         let partial = || watches.partial_bytes().filter(|(source, _)| Some(*source) != fetch);
         let first_event = |source| {
             let changes = watches.partial_changes(source).expect("the watch is listed as partial");
@@ -160,7 +165,7 @@ impl LargeRevisions {
     }
 
     pub(super) fn is_fetch(&self, source: WatchId) -> bool {
-        self.fetch.as_ref().is_some_and(|(fetch, ..)| *fetch == source)
+        self.fetch.as_ref().is_some_and(|(fetch, _)| *fetch == source)
     }
 
     /// Returns the stream whose turn it is. The streams in `fetching` have turns only until one of
@@ -185,9 +190,9 @@ impl LargeRevisions {
         let (_, closest) = copies.fetched.range_mut(..=scope.start()).next_back()?;
         // A wider fetch may have failed only because it was too large, and another user's only
         // because it was denied.
-        let fetched = closest.iter_mut().find(|fetched| {
-            fetched.scope == scope && fetched.proof == head.proof()
-                || fetched.events.is_ok() && fetched.scope.covers(&scope)
+        let fetched = closest.iter_mut().find(|Fetched { fetch, events, .. }| {
+            fetch.scope == scope && fetch.proof == head.proof()
+                || events.is_ok() && fetch.scope.covers(&scope)
         })?;
         if fetched.events.is_ok() {
             fetched.unused_since = None;
@@ -225,13 +230,14 @@ impl LargeRevisions {
         // The history may have dropped the revision, which the nodes then retain only for resumed
         // watches.
         driver.dispatcher.watches.mark_reopened(source);
-        self.fetch = Some((source, Scope::new(revision, filter), head.caller, head.proof()));
+        let scope = Scope::new(revision, filter);
+        self.fetch = Some((source, Fetch { scope, caller: head.caller, proof: head.proof() }));
         true
     }
 
     /// Handles the driver's report that the fetch has something new.
     pub(super) fn on_updated(&mut self, driver: &mut Driver) {
-        let Some((source, ..)) = self.fetch else { return };
+        let Some((source, _)) = self.fetch else { return };
         // A watch has seen events of the revision in this range, so they are the first changes.
         let Some(changes) = driver.dispatcher.watches.take_changes(source).transpose() else {
             return;
@@ -242,10 +248,10 @@ impl LargeRevisions {
         events.iter_mut().for_each(Vec::shrink_to_fit);
         let event_bytes = |event: &EncodedEvent| event.bytes().len() + EVENT_OVERHEAD_BYTES;
         let bytes: usize = events.iter().flatten().map(event_bytes).sum();
-        let (_, scope, caller, proof) = self.fetch.take().expect("there is a fetch");
+        let (_, fetch) = self.fetch.take().expect("there is a fetch");
         driver.dispatcher.cancel_watch(source);
-        let bytes = bytes + size_of::<Fetched>() + scope.keys.payload_bytes();
-        self.insert(Fetched::new(scope, events, bytes, caller, proof));
+        let bytes = bytes + size_of::<Fetched>() + fetch.scope.keys.payload_bytes();
+        self.insert(Fetched::new(fetch, events, bytes));
         self.line.leave();
         // The stream that has caused the fetch must not wait for the next loop's fetch, during
         // which its copy could be dropped.
@@ -268,14 +274,14 @@ impl LargeRevisions {
 
     fn insert(&mut self, fetched: Fetched) {
         let copies = &mut *lock(&self.copies);
-        copies.holdings.add(fetched.caller, fetched.bytes);
-        let list = copies.fetched.entry(fetched.scope.start());
+        copies.holdings.add(fetched.fetch.caller, fetched.bytes);
+        let list = copies.fetched.entry(fetched.fetch.scope.start());
         list.or_insert_with(|| Vec::with_capacity(1)).push(fetched);
         copies.changes += 1;
     }
 
     pub(super) fn cancel_fetch(&mut self, driver: &mut Driver) {
-        if let Some((source, ..)) = self.fetch.take() {
+        if let Some((source, _)) = self.fetch.take() {
             driver.dispatcher.cancel_watch(source);
         }
     }
@@ -297,7 +303,7 @@ impl LargeRevisions {
         let Copies { fetched, holdings, changes } = &mut *shared;
         fetched.retain(|_, copies| {
             for copy in copies.extract_if(.., |copy| !is_needed(copy)) {
-                holdings.remove(copy.caller, copy.bytes);
+                holdings.remove(copy.fetch.caller, copy.bytes);
                 dropped.push(copy);
                 *changes += 1;
             }
@@ -325,25 +331,11 @@ impl LargeRevisions {
 }
 
 impl Fetched {
-    fn new(
-        scope: Scope,
-        events: Result<Vec<EncodedEvent>, Error>,
-        bytes: usize,
-        caller: Caller,
-        proof: Proof,
-    ) -> Self {
+    fn new(fetch: Fetch, events: Result<Vec<EncodedEvent>, Error>, bytes: usize) -> Self {
         let all = events.as_deref().unwrap_or_default();
         let mut by_key = Vec::from_iter(0..all.len());
         by_key.sort_by_key(|index| all[*index].key());
-        Self {
-            scope,
-            events: events.map(Arc::new),
-            by_key,
-            bytes,
-            caller,
-            proof,
-            unused_since: None,
-        }
+        Self { fetch, events: events.map(Arc::new), by_key, bytes, unused_since: None }
     }
 
     /// Returns the events that `filter` selects. Their indexes reach only from the first to the
@@ -421,7 +413,8 @@ mod tests {
     fn fetched(events: Result<Vec<EncodedEvent>, Error>) -> LargeRevisions {
         let mut large = LargeRevisions::new(100, &Pools::new(1), Arc::default());
         let scope = scope(KeyRange::between("b", "d"), false);
-        large.insert(Fetched::new(scope, events, 100, Caller::NONE, Proof::Missing));
+        let fetch = Fetch { scope, caller: Caller::NONE, proof: Proof::Missing };
+        large.insert(Fetched::new(fetch, events, 100));
         large
     }
 

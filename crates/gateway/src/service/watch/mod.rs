@@ -110,8 +110,8 @@ impl Shared {
 impl Context<'_> {
     /// Sends `response`, with `revision` in its header.
     fn send(&mut self, call: CallKey, revision: Revision, response: WatchResponse) {
-        self.out
-            .send(call, WatchResponse { header: self.cluster.header(revision), ..response }.into());
+        let header = self.cluster.header(revision);
+        self.out.send(call, WatchResponse { header, ..response }.into());
     }
 
     /// Returns the position and state of `reader`.
@@ -192,9 +192,8 @@ impl Watches {
             let Some((call, id)) = self.shared.feeds.next_updated() else { break };
             self.serve(call, turn, |stream, context| stream.on_updated(id, context));
         }
-        for (source, revision) in
-            self.shared.large.find_receivers(&turn.cluster.driver, &self.shared.limits)
-        {
+        let receivers = self.shared.large.find_receivers(&turn.cluster.driver, &self.shared.limits);
+        for (source, revision) in receivers {
             for reader in self.shared.feeds.idle_readers(source, UPDATES_PER_TURN) {
                 if let Some((call, Some(id))) = self.shared.feeds.owner(reader) {
                     self.serve(call, turn, |stream, context| {

@@ -16,7 +16,7 @@ mod suspended;
 
 use std::collections::BTreeMap;
 
-use kvstore_client::{KeyRange, Revision, WatchOptions};
+use kvstore_client::{Revision, WatchOptions};
 
 use self::backlog::Backlog;
 use self::progress::Progress;
@@ -139,9 +139,8 @@ impl Stream {
     /// last call.
     pub(super) fn notify_idle_watches(&mut self, context: &mut Context) {
         let may_notify = self.may_notify(context);
-        for (&id, watch) in
-            self.watches.iter_mut().filter(|(_, watch)| watch.selection.with_progress)
-        {
+        let subscribed = self.watches.iter_mut().filter(|(_, watch)| watch.selection.with_progress);
+        for (&id, watch) in subscribed {
             let position = watch.position(context);
             // A client would resume from a revision below the start, and get events that it did not
             // ask for.
@@ -170,44 +169,29 @@ impl Stream {
         for create in &self.requests.creating {
             close_source(create.source, context);
         }
-        match self.progress {
-            Progress::Idle => {}
-            Progress::Probing(probe) => close_source(probe, context),
-            Progress::Barrier { .. } => {
-                context.shared.awaiting_progress.remove(&self.call);
-            }
+        if let Progress::Probing(probe) = self.progress {
+            close_source(probe, context);
         }
         for watch in self.watches.values() {
             watch.source.close(context);
         }
-        if self.suspended.is_queued {
-            context.shared.large.remove(self.call);
-        }
+        context.shared.awaiting_progress.remove(&self.call);
+        context.shared.large.remove(self.call);
     }
 
-    fn open_watch(
-        &self,
-        id: i64,
-        selection: &Selection,
-        from: Revision,
-        context: &mut Context,
-    ) -> ReaderId {
-        let options =
-            WatchOptions::default().with_from(from).with_previous(selection.filter.with_previous);
-        self.open_source(Some(id), selection.filter.keys.clone(), options, context)
-    }
-
-    /// Opens a reader for the watch `id`, or for a probe.
+    /// Opens a reader for the watch `id`, or for a probe. It starts at `from`, or after the current
+    /// revision if that is 0.
     fn open_source(
         &self,
         id: Option<i64>,
-        keys: KeyRange,
-        options: WatchOptions,
+        filter: &EventFilter,
+        from: Revision,
         context: &mut Context,
     ) -> ReaderId {
         context.shared.has_opened = true;
+        let options = WatchOptions::default().with_from(from).with_previous(filter.with_previous);
         let (feeds, dispatcher) = context.feeds();
-        feeds.open(((self.call, id), &self.head), keys, options, dispatcher)
+        feeds.open(((self.call, id), &self.head), filter.keys.clone(), options, dispatcher)
     }
 
     fn watch_mut(&mut self, id: i64) -> &mut Watch {

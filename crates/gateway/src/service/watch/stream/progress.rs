@@ -13,10 +13,11 @@
 //! If a watch is suspended or fails meanwhile, the request starts again later. Further requests
 //! that arrive during a suspension share its response. etcd ignores them while a watch is behind.
 
-use kvstore_client::{KeyRange, Revision, WatchOptions};
+use kvstore_client::{KeyRange, Revision};
 
 use super::{Context, NO_WATCH, ReaderId, Source, Stream, close_source};
 use crate::api::WatchResponse;
+use crate::call::EventFilter;
 
 /// The step that the oldest progress request is at.
 #[derive(PartialEq)]
@@ -37,13 +38,10 @@ impl Stream {
         // watches is.
         let first = self.watches.values().next();
         let key = first.map(|watch| watch.selection.filter.keys.start.clone()).unwrap_or_default();
-        let probe = self.open_source(
-            None,
-            KeyRange::between(key.clone(), key),
-            WatchOptions::default(),
-            context,
-        );
-        self.progress = Progress::Probing(probe);
+        let keys = KeyRange::between(key.clone(), key);
+        let filter =
+            EventFilter { keys, with_previous: false, omits_puts: true, omits_deletes: true };
+        self.progress = Progress::Probing(self.open_source(None, &filter, Revision(0), context));
     }
 
     /// Sets the barrier once a node has created the probe.
@@ -60,9 +58,8 @@ impl Stream {
         let revision = status.revision.map(|current| positions.fold(current, Revision::max));
         // A client would resume a watch that starts in the future from this lower revision. etcd
         // also does not respond then.
-        match revision.filter(|revision| {
-            self.watches.values().all(|watch| watch.selection.start <= *revision)
-        }) {
+        let latest_start = self.watches.values().map(|watch| watch.selection.start).max();
+        match revision.filter(|revision| latest_start <= Some(*revision)) {
             None => self.requests.wants_progress = false,
             Some(_) if !self.suspended.is_empty() => {}
             Some(revision) => {
@@ -81,11 +78,8 @@ impl Stream {
         let mut unchecked = self.watches.range(lagging.unwrap_or(i64::MIN)..);
         let Some((&id, watch)) = unchecked.find(|(_, watch)| watch.position(context) < revision)
         else {
-            context.send(
-                self.call,
-                revision,
-                WatchResponse { watch_id: NO_WATCH, ..Default::default() },
-            );
+            let response = WatchResponse { watch_id: NO_WATCH, ..Default::default() };
+            context.send(self.call, revision, response);
             self.requests.wants_progress = false;
             return self.remove_barrier(context);
         };
@@ -94,12 +88,8 @@ impl Stream {
         if let Source::Open(source) = watch.source
             && *lagging != Some(id)
         {
-            context
-                .cluster
-                .driver
-                .dispatcher
-                .watches
-                .request_progress(context.shared.feeds.source(source));
+            let (feeds, dispatcher) = context.feeds();
+            dispatcher.watches.request_progress(feeds.source(source));
         }
         *lagging = Some(id);
     }

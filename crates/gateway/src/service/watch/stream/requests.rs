@@ -110,7 +110,7 @@ impl Stream {
             Err(reason) => return self.reject(reason, context),
         };
         let id = id.unwrap_or_else(|| self.take_free_id());
-        let source = self.open_watch(id, &selection, Revision(0), context);
+        let source = self.open_source(Some(id), &selection.filter, Revision(0), context);
         self.requests.creating.push_back(Create { id, selection, permits, source, current: None });
     }
 
@@ -138,7 +138,8 @@ impl Stream {
             (Some(current), _, error) if status.is_created || error.is_some() => current,
             (None, Some(current), _) if (Revision(1)..=current).contains(&selection.start) => {
                 close_source(source, context);
-                create.source = self.open_watch(id, selection, selection.start, context);
+                create.source =
+                    self.open_source(Some(id), &selection.filter, selection.start, context);
                 create.current = Some(current);
                 self.requests.creating.push_front(create);
                 return false;
@@ -193,12 +194,9 @@ impl Stream {
 
     /// Responds to a create request that has created no watch.
     fn reject(&mut self, reason: Status, context: &mut Context) {
-        let response = WatchResponse {
-            watch_id: NO_WATCH,
-            created: true,
-            canceled: true,
-            ..cancellation(reason, context)
-        };
+        let reason = cancellation(reason, context);
+        let response =
+            WatchResponse { watch_id: NO_WATCH, created: true, canceled: true, ..reason };
         context.send(self.call, context.cluster.revision(), response);
         self.end_if_json();
     }
@@ -231,11 +229,8 @@ impl Stream {
     fn cancel(&mut self, id: i64, response: WatchResponse, context: &mut Context) {
         let Some(watch) = self.watches.remove(&id) else { return };
         let revision = watch.position(context).max(context.cluster.revision());
-        context.send(
-            self.call,
-            revision,
-            WatchResponse { watch_id: id, canceled: true, ..response },
-        );
+        let response = WatchResponse { watch_id: id, canceled: true, ..response };
+        context.send(self.call, revision, response);
         watch.source.close(context);
         self.suspended.reopening.remove(&id);
         self.backlog.bytes -= watch.unread_bytes;

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use kvstore_client::Revision;
 
 use super::{Context, Source, Stream, Watch};
+use crate::api::WatchResponse;
 use crate::queue::Queue;
 use crate::service::watch::Shared;
 use crate::service::watch::events::shared_responses;
@@ -119,12 +120,9 @@ impl Stream {
             Err(error) => return self.fail(id, &error, context),
         };
         let watch = self.watches.get_mut(&id).expect("a suspended watch exists");
-        let responses = shared_responses(
-            id,
-            context.cluster.header(revision),
-            events,
-            watch.selection.may_fragment,
-        );
+        let header = context.cluster.header(revision);
+        let head = WatchResponse { header, watch_id: id, ..WatchResponse::default() };
+        let responses = shared_responses(head, events, watch.selection.may_fragment);
         if !responses.is_empty() {
             watch.is_idle = false;
             context.out.send_shared(self.call, responses);
@@ -148,8 +146,8 @@ impl Stream {
         {
             self.suspended.ready.remove(id);
             let watch = &self.watches[&id];
-            let source =
-                self.open_watch(id, &watch.selection, watch.position(context).next(), context);
+            let next = watch.position(context).next();
+            let source = self.open_source(Some(id), &watch.selection.filter, next, context);
             let (feeds, dispatcher) = context.feeds();
             dispatcher.watches.mark_reopened(feeds.source(source));
             self.watch_mut(id).source = Source::Open(source);
