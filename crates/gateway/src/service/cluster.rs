@@ -204,11 +204,6 @@ impl Cluster {
         self.known().availability.is_ready(now)
     }
 
-    /// Returns whether a probe has failed since the leader was last reached.
-    pub(super) fn is_failing(&self) -> bool {
-        self.known().availability.is_failing()
-    }
-
     /// Returns whether no leader has been reachable for about 3 seconds.
     pub(super) fn is_leaderless(&self, now: Instant) -> bool {
         self.known().availability.is_leaderless(now)

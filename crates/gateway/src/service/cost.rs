@@ -37,11 +37,9 @@ fn scans_and_items(txn: &TxnRequest) -> (usize, usize) {
     let mut scans = txn.compare.iter().filter(|compare| !compare.range_end.is_empty()).count();
     let mut items = txn.compare.len();
     for op in txn.success.iter().chain(&txn.failure) {
-        let is_scan = op
-            .request_range
-            .as_ref()
-            .is_some_and(|range| !range.range_end.is_empty() || range.revision > 0)
-            || op.request_delete_range.as_ref().is_some_and(|delete| !delete.range_end.is_empty());
+        let (range, delete) = (op.request_range.as_ref(), op.request_delete_range.as_ref());
+        let is_scan = range.is_some_and(|range| !range.range_end.is_empty() || range.revision > 0)
+            || delete.is_some_and(|delete| !delete.range_end.is_empty());
         let (nested_scans, nested_items) =
             op.request_txn.as_deref().map_or((0, 0), scans_and_items);
         scans += usize::from(is_scan) + nested_scans;

@@ -39,6 +39,15 @@ pub(super) struct Lane {
     pools: [Pool; 2],
 }
 
+/// What a call takes of its lane while it is at the nodes.
+#[derive(Clone, Copy)]
+pub(super) struct Claim {
+    /// The caller whose turns and places the call takes.
+    pub(super) caller: Caller,
+    pub(super) places: usize,
+    pub(super) request_bytes: usize,
+}
+
 /// Accounts that take turns.
 #[derive(Default)]
 struct Rotation<T> {
@@ -158,13 +167,13 @@ impl Lane {
         }
     }
 
-    pub(super) fn add_started(&mut self, caller: Caller, places: usize, request_bytes: usize) {
+    pub(super) fn add_started(&mut self, Claim { caller, places, request_bytes }: Claim) {
         self.started.add(caller, places);
         self.request_bytes += request_bytes;
         self.publish();
     }
 
-    pub(super) fn remove_started(&mut self, caller: Caller, places: usize, request_bytes: usize) {
+    pub(super) fn remove_started(&mut self, Claim { caller, places, request_bytes }: Claim) {
         self.started.remove(caller, places);
         self.request_bytes -= request_bytes;
         self.publish();
@@ -207,7 +216,7 @@ mod tests {
             let caller = caller(1 + call.connection / 100, call.connection);
             lane.remove_queued(caller, call);
             lane.pass_turn(caller);
-            lane.add_started(caller, 1, 0);
+            lane.add_started(Claim { caller, places: 1, request_bytes: 0 });
             Some(call.connection)
         };
         std::iter::from_fn(start).collect()
@@ -228,7 +237,7 @@ mod tests {
         assert!(!lane.has_spare_place(caller(1, 1)));
         assert_eq!(start_all(&mut lane).len(), 6);
         assert!(lane.has_spare_place(caller(1, 1)));
-        lane.add_started(caller(1, 1), 1, 0);
+        lane.add_started(Claim { caller: caller(1, 1), places: 1, request_bytes: 0 });
         assert!(!lane.has_spare_place(caller(1, 1)));
         lane.on_result(100 << 10);
         assert!(lane.has_spare_place(caller(1, 1)));

@@ -270,22 +270,19 @@ impl Service {
 
     /// Handles one input of a call. Ignores the inputs of a call that has ended.
     pub fn on_input(&mut self, now: Instant, call: CallKey, input: Input, out: &mut dyn Output) {
-        let part = match &input {
-            Input::Opened(head)
-                if (head.method.is_streaming() || head.method.is_waiter())
-                    && self.is_shutting_down =>
-            {
+        if let Input::Opened(CallHead { method, .. }) = input {
+            if (method.is_streaming() || method.is_waiter()) && self.is_shutting_down {
                 return out.finish(call, Err(Status::STOPPED));
             }
-            Input::Opened(head)
-                if head.method.changes_members() && self.config.member.is_none() =>
-            {
-                let path = head.method.grpc_path();
+            if method.changes_members() && self.config.member.is_none() {
+                let path = method.grpc_path();
                 let message = format!(
                     "kvstore: a gateway does not serve {path}; change the members at a node"
                 );
                 return out.finish(call, Err(Status::new(Code::UNIMPLEMENTED, message)));
             }
+        }
+        let part = match &input {
             Input::Opened(head) => Part::of(head.method),
             Input::Request(request) => Part::of(request.method()),
             // The steps of these calls are in other parts too, under the same key.
@@ -334,9 +331,7 @@ impl Service {
             self.next_expiry = now + CHECK_INTERVAL;
         }
         turn.cluster.start_probes(now);
-        if let Some(publication) = &mut self.publication
-            && !self.is_relaying
-        {
+        if let Some(publication) = &mut self.publication {
             publication.start_if_due(now, turn.cluster);
         }
         if turn.cluster.is_identified() {
@@ -346,10 +341,7 @@ impl Service {
         }
         let mut due = self.cluster.turn(now, self.is_relaying);
         self.dispatch_results(now, out);
-        let successor = self.cluster.known().successor.clone();
-        if let Some((successor, knowledge)) = successor {
-            self.follow_new_cluster(now, &successor, knowledge, out);
-        }
+        self.follow_successor(now, out);
         self.health.set_ready(self.is_ready(now), out);
         self.unary.release_abandoned(&self.cluster);
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
@@ -371,9 +363,7 @@ impl Service {
         if self.has_calls_that_expire() {
             due = due.min(self.next_expiry);
         }
-        if let Some(publication) = &self.publication
-            && !self.is_relaying
-        {
+        if let Some(publication) = &self.publication {
             due = due.min(publication.due(&self.cluster).max(now));
         }
         due.min(self.cluster.next_probe())
@@ -404,16 +394,11 @@ impl Service {
         }
     }
 
-    /// Starts again with new drivers, because another cluster has taken the place of the old one.
-    /// Its history differs, so all calls end, and callers see a new cluster id when they retry.
-    fn follow_new_cluster(
-        &mut self,
-        now: Instant,
-        successor: &Successor,
-        knowledge: SharedKnowledge,
-        out: &mut dyn Output,
-    ) {
-        let (id, address) = successor;
+    /// Starts again with new drivers if another cluster has taken the place of the old one. Its
+    /// history differs, so all calls end, and callers see a new cluster id when they retry.
+    fn follow_successor(&mut self, now: Instant, out: &mut dyn Output) {
+        let Some((successor, knowledge)) = self.cluster.known().successor.clone() else { return };
+        let (id, address) = &successor;
         if self.is_first {
             log::warn!(
                 "the cluster was replaced by cluster {id} at {address}; ending all calls and \
@@ -427,7 +412,7 @@ impl Service {
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
         let Self { config, registration, generation, rng, .. } = self;
-        let drivers = connect(config, registration, *generation, Some(successor), rng)
+        let drivers = connect(config, registration, *generation, Some(&successor), rng)
             .expect("the first drivers accepted these endpoints");
         self.cluster = Cluster::new(drivers, &self.config, knowledge, self.is_first);
         self.watches = Watches::new(now, &self.config, &self.cluster);
@@ -466,10 +451,11 @@ impl Service {
 
     /// Records whether another member serves the calls in place of the local node.
     pub fn set_relaying(&mut self, is_relaying: bool) {
-        self.is_relaying = is_relaying;
+        let has_changed = std::mem::replace(&mut self.is_relaying, is_relaying) != is_relaying;
         // The client would otherwise retry a request of the publication through the other member.
-        if is_relaying && let Some(publication) = &mut self.publication {
-            publication.reset(&mut self.cluster);
+        if has_changed && let Some(publication) = &mut self.publication {
+            let restart_at = if is_relaying { Instant::MAX } else { Instant::ZERO };
+            publication.reset(restart_at, &mut self.cluster);
         }
     }
 

@@ -121,7 +121,7 @@ impl Succession {
             Error::DifferentClusters { addresses: [first, second], .. } => {
                 Err(Obstacle::Conflict(first.clone(), second.clone()))
             }
-            _ => judge(dispatcher.cluster()?, seen, voters, &absences)?,
+            _ => judge(dispatcher.cluster_and_address()?.0, seen, voters, &absences)?,
         };
         let obstacle = match verdict {
             Err(obstacle) => obstacle,

@@ -51,7 +51,7 @@ use rustc_hash::FxHashMap;
 
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::handler::Handler;
-use super::lane::Lane;
+use super::lane::{Claim, Lane};
 use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout_status};
 use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
 use crate::call::{CallHead, CallKey, Input};
@@ -173,10 +173,8 @@ struct Call {
     handler: Handler,
     stage: Stage,
     class: Class,
-    /// The caller whose turns and places the call takes in its lane.
-    lane_caller: Caller,
-    /// The places that the call takes in a lane for scans: one, or [`MANY_SCANS_PLACES`].
-    places: usize,
+    /// The call's claim in any lane except that of [`Class::LargeRead`].
+    claim: Claim,
     /// The class to which the call returns, while it has borrowed a place of [`Class::LargeRead`].
     own_class: Option<Class>,
     /// When the call fails. If the caller gave no deadline, each page of a result moves it. So do
@@ -196,20 +194,10 @@ struct Call {
     at_nodes: Duration,
     /// The total size of their results.
     result_bytes: usize,
-    request_bytes: usize,
     /// The call's shares of [`Limit::Calls`] and [`Limit::RequestBytes`].
     _permits: [Permit; 2],
     /// Its share of [`Limit::ResultBytes`].
     result_permit: Permit,
-}
-
-/// A call that has ended, but whose request a node may still be working on.
-struct Abandoned {
-    id: RequestId,
-    caller: Caller,
-    class: Class,
-    places: usize,
-    request_bytes: usize,
 }
 
 /// All open unary calls. To change a call, [`take`](Self::take) it out and [`put`](Self::put) it
@@ -226,7 +214,8 @@ pub(super) struct UnaryCalls {
     /// The places that all lanes for writes share.
     write_places: Places,
     started: FxHashMap<RequestId, CallKey>,
-    abandoned: Vec<Abandoned>,
+    /// The requests of calls that have ended, which a node may still be working on.
+    abandoned: Vec<(RequestId, Class, Claim)>,
     call_quota: Quota,
     request_quota: Quota,
     result_quota: Quota,
@@ -275,8 +264,9 @@ impl UnaryCalls {
             Input::Opened(head) => _ = self.opened.insert(key, head),
             Input::Request(request) => {
                 let Some(head) = self.opened.remove(&key) else { return };
-                if let Err(status) = self.accept(turn.now, key, head, request, turn.cluster) {
-                    turn.out.finish(key, Err(status));
+                match self.accept(head, request, turn) {
+                    Ok(call) => self.put(key, Box::new(call), Stage::Queued),
+                    Err(status) => turn.out.finish(key, Err(status)),
                 }
             }
             Input::Writable => {
@@ -292,14 +282,9 @@ impl UnaryCalls {
         }
     }
 
-    fn accept(
-        &mut self,
-        now: Instant,
-        key: CallKey,
-        head: CallHead,
-        request: Request,
-        cluster: &Cluster,
-    ) -> Result<(), Status> {
+    /// Checks a request, and returns its call with the shares that it needs.
+    fn accept(&self, head: CallHead, request: Request, turn: &Turn) -> Result<Call, Status> {
+        let Turn { now, ref cluster, .. } = *turn;
         let scans = cost::scans(&request);
         let key_prefix = KeyPrefix::of(first_key(&request).unwrap_or_default());
         let handler = Handler::new(request, head.caller, self.tuning.max_txn_ops)?;
@@ -322,15 +307,13 @@ impl UnaryCalls {
         let deadline = head.deadline.unwrap_or(now + timeout);
         // A member has no other node to try, so one failed probe shows that a linearizable attempt
         // would only wait.
-        let is_cut_off = cluster.local.is_some() && cluster.is_failing();
+        let is_cut_off = cluster.local.is_some() && cluster.known().availability.is_failing();
         let may_fall_back =
             handler.has_stale_fallback(cluster.local.is_some()) && !head.requires_leader;
         let is_stale = (is_leaderless || is_cut_off) && may_fall_back;
-        let (lane_caller, places) = lane_caller(head.caller, &handler, scans);
-        let call = Call {
+        Ok(Call {
             class: Class::of(&handler, scans),
-            lane_caller,
-            places,
+            claim: claim(head.caller, &handler, scans, request_bytes),
             head,
             handler,
             stage: Stage::Queued,
@@ -343,12 +326,9 @@ impl UnaryCalls {
             started_at: Instant::MAX,
             at_nodes: Duration::ZERO,
             result_bytes: 0,
-            request_bytes,
             _permits,
             result_permit,
-        };
-        self.put(key, Box::new(call), Stage::Queued);
-        Ok(())
+        })
     }
 
     /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
@@ -380,13 +360,11 @@ impl UnaryCalls {
         let Turn { now, ref mut cluster, ref mut out } = *turn;
         while let Some(key) = self.next_to_start() {
             let mut call = self.take(key);
-            self.lanes[call.class as usize].pass_turn(call.lane_caller);
+            self.lanes[call.class as usize].pass_turn(call.claim.caller);
             if call.deadline <= now {
                 self.log_if_slow(now, &call, false, cluster);
-                out.finish(
-                    key,
-                    Err(call.handler.failure(timeout_status(cluster.is_leaderless(now)))),
-                );
+                let status = timeout_status(cluster.is_leaderless(now));
+                out.finish(key, Err(call.handler.failure(status)));
                 continue;
             }
             let needs_capacity =
@@ -397,8 +375,8 @@ impl UnaryCalls {
             }
             // A read with many scans could keep the place for too long.
             if call.class.is_small_read()
-                && call.places == 1
-                && self.lanes[Class::LargeRead as usize].has_spare_place(call.lane_caller)
+                && call.claim.places == 1
+                && self.lanes[Class::LargeRead as usize].has_spare_place(call.claim.caller)
                 && out.has_capacity(key)
             {
                 call.own_class = Some(std::mem::replace(&mut call.class, Class::LargeRead));
@@ -540,7 +518,7 @@ impl UnaryCalls {
             }
             if matches!(call.stage, Stage::Paused) {
                 call.stage = Stage::Queued;
-                self.lanes[call.class as usize].add_queued(call.lane_caller, *key);
+                self.lanes[call.class as usize].add_queued(call.claim.caller, *key);
             }
             if matches!(call.stage, Stage::Blocked(_))
                 && (turn.out.is_reading(*key)
@@ -551,12 +529,9 @@ impl UnaryCalls {
             }
         }
         let is_leaderless = turn.cluster.is_leaderless(turn.now);
-        let failed: Vec<_> = self
-            .calls
-            .iter()
-            .filter_map(|(key, call)| Some((*key, call.expiry(turn.now, is_leaderless)?)))
-            .collect();
-        for (key, status) in failed {
+        let expiry = |call: &Call| call.expiry(turn.now, is_leaderless);
+        let failed = self.calls.iter().filter_map(|(key, call)| Some((*key, expiry(call)?)));
+        for (key, status) in failed.collect::<Vec<_>>() {
             self.fail(key, status, turn);
         }
     }
@@ -612,8 +587,7 @@ impl UnaryCalls {
     /// gateway knows its caller. The line also names any slow member. The call's status cannot do
     /// that, because etcd's clients recognise an error by its exact text.
     fn log_if_slow(&mut self, now: Instant, call: &Call, is_ok: bool, cluster: &Cluster) {
-        let Call { head, key_prefix, arrived_at, started_at, request_bytes, result_bytes, .. } =
-            call;
+        let Call { head, key_prefix, arrived_at, started_at, result_bytes, .. } = call;
         if !self.slow_log.is_slow(now.since(*arrived_at)) {
             return;
         }
@@ -621,7 +595,7 @@ impl UnaryCalls {
             let caller = describe_caller(head.common_name.as_deref(), head.address);
             let total = now.since(*arrived_at).as_millis();
             let at_nodes = (call.at_nodes + now.since(*started_at)).as_millis().min(total);
-            let method = head.method;
+            let (method, request_bytes) = (head.method, call.claim.request_bytes);
             let queue = total - at_nodes;
             let took = if is_ok { "took" } else { "failed after" };
             let cause = cluster.diagnosis();
@@ -635,20 +609,14 @@ impl UnaryCalls {
     /// Keeps the request `id` in its lane until [`release_abandoned`](Self::release_abandoned)
     /// finds it finished.
     fn abandon(&mut self, id: RequestId, call: &Call) {
-        let Call { class, request_bytes, lane_caller: caller, .. } = *call;
-        let places = call.places_in_lane();
-        self.lanes[class as usize].add_started(caller, places, request_bytes);
-        self.abandoned.push(Abandoned { id, caller, class, places, request_bytes });
+        self.lanes[call.class as usize].add_started(call.claim_in_lane());
+        self.abandoned.push((id, call.class, call.claim_in_lane()));
     }
 
     /// Frees the places of the ended calls that no node is working on any more.
     pub(super) fn release_abandoned(&mut self, cluster: &Cluster) {
-        for call in self.abandoned.extract_if(.., |call| !cluster.is_abandoned(call.id)) {
-            self.lanes[call.class as usize].remove_started(
-                call.caller,
-                call.places,
-                call.request_bytes,
-            );
+        for (_, class, claim) in self.abandoned.extract_if(.., |it| !cluster.is_abandoned(it.0)) {
+            self.lanes[class as usize].remove_started(claim);
         }
     }
 
@@ -656,11 +624,11 @@ impl UnaryCalls {
         call.stage = stage;
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
-            Stage::Queued => lane.add_queued(call.lane_caller, key),
+            Stage::Queued => lane.add_queued(call.claim.caller, key),
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.insert(started.id, key);
-                lane.add_started(call.lane_caller, call.places_in_lane(), call.request_bytes);
+                lane.add_started(call.claim_in_lane());
             }
         }
         self.calls.insert(key, call);
@@ -670,11 +638,11 @@ impl UnaryCalls {
         let call = self.calls.remove(&key).expect("the call is open and has its request");
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
-            Stage::Queued => lane.remove_queued(call.lane_caller, key),
+            Stage::Queued => lane.remove_queued(call.claim.caller, key),
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.remove(&started.id);
-                lane.remove_started(call.lane_caller, call.places_in_lane(), call.request_bytes);
+                lane.remove_started(call.claim_in_lane());
             }
         }
         call
@@ -682,10 +650,10 @@ impl UnaryCalls {
 }
 
 impl Call {
-    /// Returns the number of places that the call takes in its current lane. The lane for large
-    /// reads has so few that a call with many scans would otherwise fill it alone.
-    fn places_in_lane(&self) -> usize {
-        if self.class == Class::LargeRead { 1 } else { self.places }
+    /// Returns the call's claim in its current lane. The lane for large reads has so few places
+    /// that a call with many scans would otherwise fill it alone.
+    fn claim_in_lane(&self) -> Claim {
+        if self.class == Class::LargeRead { Claim { places: 1, ..self.claim } } else { self.claim }
     }
 
     /// Returns the next request to the nodes.
@@ -744,23 +712,23 @@ impl Call {
     }
 }
 
-/// Returns the caller whose turns a call of `caller` with this many `scans` takes in its lane, and
-/// the number of its places there.
-fn lane_caller(caller: Caller, handler: &Handler, scans: usize) -> (Caller, usize) {
+/// Returns the claim of a new call of `caller` that has this many `scans`.
+fn claim(caller: Caller, handler: &Handler, scans: usize, request_bytes: usize) -> Claim {
     // Behind a proxy, all programs share a connection. The calls that could hold up the others
     // there take turns with them, as if they had a connection of their own.
     let apart = |group| Caller { connection: caller.with_client(group).connection, ..caller };
-    if scans > MAX_FEW_SCANS {
+    let (caller, places) = if scans > MAX_FEW_SCANS {
         // These calls count as those of another client, so that a lock overtakes a flood of them.
         let client = Account::named(&format!("scans/{}", caller.client.0));
         (caller.with_client(client), MANY_SCANS_PLACES)
     } else if let Some((name, _)) = handler.login() {
         (apart(Account::of_user(name)), 1)
-    } else if handler.request_bytes() > SMALL_BYTES as usize {
+    } else if request_bytes > SMALL_BYTES as usize {
         (apart(Account::named("large requests")), 1)
     } else {
         (caller, 1)
-    }
+    };
+    Claim { caller, places, request_bytes }
 }
 
 fn deadline(head: &CallHead, now: Instant) -> Instant {

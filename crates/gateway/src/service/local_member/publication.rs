@@ -29,7 +29,8 @@ pub(crate) struct Publication {
     change: Option<Change>,
     /// The next request for the history's age limit, once `change` is complete.
     history_request: Option<NodeRequest>,
-    /// When to start the next request, or [`Instant::MAX`] while one is in flight.
+    /// When to start the next request, or [`Instant::MAX`] while one is in flight or another
+    /// member serves the calls.
     due: Instant,
     started: Option<RequestId>,
 }
@@ -68,12 +69,13 @@ impl Publication {
         }
     }
 
-    /// Cancels the request in flight, and forgets what earlier requests have found.
-    pub(in crate::service) fn reset(&mut self, cluster: &mut Cluster) {
+    /// Cancels the request in flight, and forgets what earlier requests have found. The
+    /// publication starts again at `due`.
+    pub(in crate::service) fn reset(&mut self, due: Instant, cluster: &mut Cluster) {
         if let Some(id) = self.started.take() {
             cluster.cancel(id);
         }
-        (self.change, self.history_request, self.due) = (None, None, Instant::ZERO);
+        (self.change, self.history_request, self.due) = (None, None, due);
     }
 
     /// Returns whether the request `id` belongs to this publication.

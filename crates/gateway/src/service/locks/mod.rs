@@ -114,28 +114,24 @@ impl Locks {
             Input::Cancelled => return self.abandon(turn.now, key, unary.is_sent(key)),
         };
         let Some(head) = self.opened.remove(&key) else { return };
-        if let Err(status) = self.accept(key, head, request, turn) {
-            turn.out.finish(key, Err(status));
+        match self.accept(head, request, turn) {
+            Ok(call) => {
+                self.calls.insert(key, call);
+                self.changed.insert(key);
+            }
+            Err(status) => turn.out.finish(key, Err(status)),
         }
     }
 
-    fn accept(
-        &mut self,
-        key: CallKey,
-        head: CallHead,
-        request: Request,
-        turn: &Turn,
-    ) -> Result<(), Status> {
+    /// Checks a request, and returns its call with the share that it needs.
+    fn accept(&self, head: CallHead, request: Request, turn: &Turn) -> Result<Call, Status> {
         if head.requires_leader && turn.cluster.is_leaderless(turn.now) {
             return Err(Status::NO_LEADER);
         }
         let recipe = Recipe::new(request)?;
         let permit =
             head.method.is_waiter().then(|| self.waiters.take(head.caller, 1)).transpose()?;
-        let call = Call { head, recipe, starts_at: Some(turn.now), has_ended: false, permit };
-        self.calls.insert(key, call);
-        self.changed.insert(key);
-        Ok(())
+        Ok(Call { head, recipe, starts_at: Some(turn.now), has_ended: false, permit })
     }
 
     /// Cancels the steps that are over, and starts those that are due. Returns whether there were
