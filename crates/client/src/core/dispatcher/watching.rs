@@ -41,12 +41,8 @@ impl Dispatcher {
         while let Some(link) = self.watches.take_silent_link(now) {
             self.known.on_unresponsive(link, now);
         }
-        while let Some((watch, link, body)) = self.watches.next_request() {
-            let is_progress = body == RequestBody::WatchProgress;
-            let request = self.send_untracked(link, body);
-            if is_progress {
-                self.watches.on_progress_requested(watch, link, request);
-            }
+        while let Some((link, body)) = self.watches.next_request(self.next_request) {
+            self.send_untracked(link, body);
         }
         while let Some((watch, body, deadline)) = self.watches.next_call(now) {
             self.begin_as(watch.into(), now, deadline.unwrap_or(now + DEFAULT_TIMEOUT), body);
@@ -72,7 +68,7 @@ impl Dispatcher {
             // Another attempt has created the watch's stream first, or the watch was cancelled
             // meanwhile.
             ResponseBody::WatchCreated { .. } => {
-                _ = self.send_untracked(link, RequestBody::CancelWatch { watch: response.id })
+                self.send_untracked(link, RequestBody::CancelWatch { watch: response.id });
             }
             // A node that has been removed may name a leader that joined after this client
             // connected.
@@ -89,11 +85,9 @@ impl Dispatcher {
         }
     }
 
-    /// Queues a request that belongs to no call, and returns its id.
-    fn send_untracked(&mut self, link: LinkId, body: RequestBody) -> u64 {
+    /// Queues a request that belongs to no call. It takes the id `next_request`.
+    fn send_untracked(&mut self, link: LinkId, body: RequestBody) {
         let request = self.untracked_request(body);
-        let id = request.id;
         self.link_actions.push_back(Action::Send { link, request });
-        id
     }
 }

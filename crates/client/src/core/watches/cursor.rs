@@ -75,13 +75,8 @@ impl Cursor {
         let credit = self.free_bytes();
         self.credit = credit.into();
         let from = self.complete.map_or(Revision(0), Revision::next);
-        RequestBody::Watch {
-            keys: self.keys.clone(),
-            from,
-            previous: self.previous,
-            credit,
-            resumed,
-        }
+        let keys = self.keys.clone();
+        RequestBody::Watch { keys, from, previous: self.previous, credit, resumed }
     }
 
     /// Records that a node created the stream when its store was at `revision`.

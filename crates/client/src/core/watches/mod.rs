@@ -53,10 +53,15 @@ pub(super) struct StreamId {
     pub(super) request: u64,
 }
 
+/// Invariant: a watch with an `error` has no `stream`. If it has neither, a call to create a stream
+/// is due or in progress.
 #[derive(Debug)]
 struct Watch {
     cursor: Cursor,
-    source: Source,
+    /// The stream that delivers the next events.
+    stream: Option<StreamId>,
+    /// The error that has ended the watch.
+    error: Option<Box<Error>>,
     /// The identity on whose behalf every stream is requested, if any.
     caller: Requester,
     /// The time by which the first stream must be created. `None` once it has been, or if there is
@@ -74,15 +79,6 @@ struct Watch {
     awaits_progress: bool,
 }
 
-/// Where a watch's next events come from.
-#[derive(Debug)]
-enum Source {
-    /// A call to create a stream is due or in progress.
-    Pending,
-    Stream(StreamId),
-    Failed(Error),
-}
-
 /// The streams of one connection.
 #[derive(Debug, Default)]
 struct LinkStreams {
@@ -97,7 +93,7 @@ struct LinkStreams {
 
 /// All watches of a dispatcher.
 ///
-/// Invariant: `links` lists exactly the watches whose source is a stream, and has no empty entry.
+/// Invariant: `links` lists exactly the watches that have a stream, and has no empty entry.
 #[derive(Debug, Default)]
 pub struct Watches {
     all: FxHashMap<WatchId, Box<Watch>>,
@@ -132,7 +128,8 @@ impl Watches {
     ) {
         let watch = Watch {
             cursor: Cursor::new(keys, options),
-            source: Source::Pending,
+            stream: None,
+            error: None,
             caller: Requester::default(),
             create_by,
             oldest: None,
@@ -183,7 +180,7 @@ impl Watches {
     pub fn take_changes(&mut self, id: WatchId) -> Result<Option<Changes>> {
         let watch = self.get_mut(id);
         let changes = watch.cursor.take();
-        if let (None, Source::Failed(error)) = (&changes, &watch.source) {
+        if let (None, Some(error)) = (&changes, watch.error.as_deref()) {
             return Err(error.clone());
         }
         if watch.cursor.partial().is_some() {
@@ -198,7 +195,7 @@ impl Watches {
     pub fn request_progress(&mut self, id: WatchId) {
         let watch = self.get_mut(id);
         watch.awaits_progress = true;
-        if let Source::Stream(stream) = watch.source {
+        if let Some(stream) = watch.stream {
             self.outbox.push_back((id, stream.link, RequestBody::WatchProgress));
         }
     }
@@ -216,13 +213,9 @@ impl Watches {
             has_credit: watch.cursor.has_credit(),
             is_created: watch.oldest.is_some(),
             oldest: watch.oldest.unwrap_or_default(),
-            is_connected: matches!(watch.source, Source::Stream(_)),
+            is_connected: watch.stream.is_some(),
             awaits_progress: watch.awaits_progress,
-            error: if let Source::Failed(error) = &watch.source {
-                Some(error.clone())
-            } else {
-                None
-            },
+            error: watch.error.as_deref().cloned(),
         }
     }
 
@@ -311,9 +304,14 @@ impl Watches {
         self.calling.remove(&id);
     }
 
-    /// Returns the next request to send outside a call, with its watch and connection.
-    pub(super) fn next_request(&mut self) -> Option<(WatchId, LinkId, RequestBody)> {
-        self.outbox.pop_front()
+    /// Returns the next request to send outside a call, with its connection. The dispatcher must
+    /// send it under the id `request`.
+    pub(super) fn next_request(&mut self, request: u64) -> Option<(LinkId, RequestBody)> {
+        let (id, link, body) = self.outbox.pop_front()?;
+        if body == RequestBody::WatchProgress {
+            self.progress_requests.insert((link, request), id);
+        }
+        Some((link, body))
     }
 
     pub(super) fn caller(&self, id: WatchId) -> Requester {
@@ -324,11 +322,6 @@ impl Watches {
     #[must_use]
     pub fn has_requests(&self) -> bool {
         !self.outbox.is_empty()
-    }
-
-    /// Records the id under which the watch's progress request was sent.
-    pub(super) fn on_progress_requested(&mut self, id: WatchId, link: LinkId, request: u64) {
-        self.progress_requests.insert((link, request), id);
     }
 
     pub(super) fn contains(&self, id: WatchId) -> bool {
@@ -372,19 +365,19 @@ impl Watches {
         oldest: Revision,
     ) {
         self.calling.remove(&id);
-        let watch = self.get_mut(id);
-        watch.cursor.on_created(revision);
-        watch.oldest.get_or_insert(oldest);
-        watch.source = Source::Stream(stream);
-        watch.create_by = None;
-        if watch.awaits_progress {
-            self.request_progress(id);
-        }
         let empty = LinkStreams { heard_at: now, ..LinkStreams::default() };
         let streams = self.links.entry(stream.link).or_insert(empty);
         streams.by_request.insert(stream.request, id);
         let notices_before = streams.notices.count;
-        self.get_mut(id).notices_before = notices_before;
+        let watch = self.get_mut(id);
+        watch.cursor.on_created(revision);
+        watch.oldest.get_or_insert(oldest);
+        watch.stream = Some(stream);
+        watch.notices_before = notices_before;
+        watch.create_by = None;
+        if watch.awaits_progress {
+            self.request_progress(id);
+        }
         self.updated.insert(id);
         self.grant(id);
     }
@@ -437,20 +430,14 @@ impl Watches {
                     Err(EventsError::OutOfOrder) => None,
                 }
             }
-            // The call that resumes the watch logs in again, or fails.
-            ResponseBody::Error(RequestError::Store(StoreError::Auth(error)))
-                if error.needs_login() =>
-            {
-                self.cancel_stream(id);
-                self.resume(id);
-                return false;
-            }
             ResponseBody::Error(RequestError::Store(error)) => Some(Error::Store(error)),
             _ => None,
         };
         self.cancel_stream(id);
         let is_node_at_fault = failure.is_none();
         match failure {
+            // The call that resumes the watch logs in again, or fails.
+            Some(Error::Store(StoreError::Auth(error))) if error.needs_login() => self.resume(id),
             Some(error) => self.fail(id, error),
             None => self.resume(id),
         }
@@ -494,7 +481,7 @@ impl Watches {
 
     /// Records whether the watch holds part of a revision from its current stream, if it has one.
     fn update_partial(&mut self, id: WatchId) {
-        let Watch { cursor, source: Source::Stream(stream), .. } = &*self.all[&id] else { return };
+        let Watch { cursor, stream: Some(stream), .. } = &*self.all[&id] else { return };
         let streams = self.links.get_mut(&stream.link);
         let partial = &mut streams.expect("every stream is listed under its link").partial;
         if cursor.partial().is_some() {
@@ -506,7 +493,7 @@ impl Watches {
 
     fn grant(&mut self, id: WatchId) {
         let watch = self.get_mut(id);
-        if let Source::Stream(StreamId { link, request }) = watch.source
+        if let Some(StreamId { link, request }) = watch.stream
             && let Some(bytes) = watch.cursor.grant()
         {
             self.outbox.push_back((id, link, RequestBody::WatchCredit { watch: request, bytes }));
@@ -516,46 +503,36 @@ impl Watches {
     /// Forgets the watch's stream, if it has one, and asks the node to end it.
     fn cancel_stream(&mut self, id: WatchId) {
         self.apply_notices(id);
-        let Some(Watch { source: Source::Stream(StreamId { link, request }), .. }) =
-            self.all.get(&id).map(Box::as_ref)
-        else {
-            return;
-        };
-        self.outbox.push_back((id, *link, RequestBody::CancelWatch { watch: *request }));
-        let streams = self.links.get_mut(link).expect("every stream is listed under its link");
-        streams.by_request.remove(request);
+        let stream = self.all.get_mut(&id).and_then(|watch| watch.stream.take());
+        let Some(StreamId { link, request }) = stream else { return };
+        self.outbox.push_back((id, link, RequestBody::CancelWatch { watch: request }));
+        let streams = self.links.get_mut(&link).expect("every stream is listed under its link");
+        streams.by_request.remove(&request);
         streams.partial.remove(&id);
         if streams.by_request.is_empty() {
-            self.links.remove(link);
+            self.links.remove(&link);
         }
     }
 
     fn resume(&mut self, id: WatchId) {
         let watch = self.get_mut(id);
-        watch.source = Source::Pending;
+        watch.stream = None;
         let at = watch.next_call;
         self.due.insert((at, id));
     }
 
     fn fail(&mut self, id: WatchId, error: Error) {
-        self.get_mut(id).source = Source::Failed(error);
+        self.get_mut(id).error = Some(Box::new(error));
         self.updated.insert(id);
     }
 
     fn link_of(&self, id: WatchId) -> Option<LinkId> {
-        if let Source::Stream(stream) = self.all.get(&id)?.source {
-            Some(stream.link)
-        } else {
-            None
-        }
+        Some(self.all.get(&id)?.stream?.link)
     }
 
     fn watches_on(&self, link: LinkId) -> Vec<WatchId> {
-        self.links
-            .get(&link)
-            .into_iter()
-            .flat_map(|streams| streams.by_request.values().copied())
-            .collect()
+        let Some(streams) = self.links.get(&link) else { return Vec::new() };
+        streams.by_request.values().copied().collect()
     }
 
     fn owner_of(&self, stream: StreamId) -> Option<WatchId> {

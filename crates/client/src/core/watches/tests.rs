@@ -67,10 +67,7 @@ impl Script {
 
     fn sent(&mut self) -> Vec<RequestBody> {
         let mut sent = Vec::new();
-        while let Some((id, link, body)) = self.watches.next_request() {
-            if body == RequestBody::WatchProgress {
-                self.watches.on_progress_requested(id, link, SENT_ID);
-            }
+        while let Some((_, body)) = self.watches.next_request(SENT_ID) {
             sent.push(body);
         }
         sent
