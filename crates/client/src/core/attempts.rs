@@ -83,6 +83,7 @@ pub(super) enum RetryDecision {
 /// One transmission of a request that is waiting for its response.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Attempt {
+    /// The request id, which is unique among all connections of the dispatcher.
     pub(super) request: u64,
     pub(super) link: LinkId,
     pub(super) sent_at: Instant,
@@ -136,22 +137,17 @@ impl Attempts {
 
     /// Removes an attempt that was not completely written, so no node can have received it. Returns
     /// `false` if the attempt is not in flight.
-    pub(super) fn on_not_sent(&mut self, request: u64, link: LinkId) -> bool {
-        let was_ours = self.take(request, link).is_some();
+    pub(super) fn on_not_sent(&mut self, request: u64) -> bool {
+        let was_ours = self.take(request).is_some();
         self.sent -= u32::from(was_ours);
         was_ours
     }
 
-    /// Removes and returns the attempt that got a response on `link`, or returns `None` if it is
-    /// not in flight.
-    pub(super) fn on_answered(
-        &mut self,
-        request: u64,
-        link: LinkId,
-        response_is_definite: bool,
-    ) -> Option<Attempt> {
-        let attempt = self.take(request, link)?;
-        self.perhaps_logged |= !response_is_definite;
+    /// Removes and returns the attempt that got a response, or returns `None` if it is not in
+    /// flight. `is_definite` says whether the response shows what became of the attempt.
+    pub(super) fn on_answered(&mut self, request: u64, is_definite: bool) -> Option<Attempt> {
+        let attempt = self.take(request)?;
+        self.perhaps_logged |= !is_definite;
         Some(attempt)
     }
 
@@ -199,10 +195,8 @@ impl Attempts {
         self.perhaps_logged || !self.in_flight.is_empty()
     }
 
-    fn take(&mut self, request: u64, link: LinkId) -> Option<Attempt> {
-        self.in_flight
-            .extract_if(.., |attempt| attempt.request == request && attempt.link == link)
-            .next()
+    fn take(&mut self, request: u64) -> Option<Attempt> {
+        self.in_flight.extract_if(.., |attempt| attempt.request == request).next()
     }
 }
 
@@ -331,9 +325,9 @@ mod tests {
             attempts.perhaps_applied()
         };
         assert!(after(|_| {}), "the attempt is still in flight");
-        assert!(!after(|attempts| assert!(attempts.on_not_sent(1, LinkId(1)))));
-        assert!(!after(|attempts| assert!(attempts.on_answered(1, LinkId(1), true).is_some())));
-        assert!(after(|attempts| assert!(attempts.on_answered(1, LinkId(1), false).is_some())));
+        assert!(!after(|attempts| assert!(attempts.on_not_sent(1))));
+        assert!(!after(|attempts| assert!(attempts.on_answered(1, true).is_some())));
+        assert!(after(|attempts| assert!(attempts.on_answered(1, false).is_some())));
         assert!(after(|attempts| assert!(attempts.on_link_lost(LinkId(1)))));
     }
 }

@@ -81,7 +81,7 @@ struct ClassQueue {
 }
 
 /// The attempts on one connection that its node is not known to have received.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct SendQueue {
     classes: [ClassQueue; 3],
     /// The total bytes that have been written, and that have been confirmed.
@@ -106,18 +106,7 @@ pub(super) struct SendQueue {
 
 impl SendQueue {
     pub(super) fn new() -> Self {
-        Self {
-            classes: Default::default(),
-            written: 0,
-            confirmed: 0,
-            confirmed_at: Instant::ZERO,
-            rate: FIRST_RATE,
-            written_at_slowdown: 0,
-            round_trip: Duration::ZERO,
-            receipt: None,
-            abandoned: BTreeSet::new(),
-            abandoned_timeout: Instant::MAX,
-        }
+        Self { rate: FIRST_RATE, abandoned_timeout: Instant::MAX, ..Self::default() }
     }
 
     /// Returns `request` if it may be written now, and otherwise keeps it for [`pop`](Self::pop).
@@ -215,11 +204,9 @@ impl SendQueue {
     /// has. For a waiting request, it is the time until the window has emptied.
     pub(super) fn delivery_time(&self, request: u64) -> Option<Duration> {
         let is_waiting = || self.classes.iter().any(|class| class.waiting.contains_key(&request));
-        let end = self
-            .find(request)
-            .map(|found| found.written)
-            .or_else(|| is_waiting().then_some(self.written));
-        end.map(|end| self.time_to_confirm(end))
+        let written = self.find(request).map(|found| found.written);
+        let end = written.or_else(|| is_waiting().then_some(self.written))?;
+        Some(self.time_to_confirm(end))
     }
 
     /// Returns a generous estimate of how long the node needs to receive everything that has been
@@ -241,9 +228,8 @@ impl SendQueue {
 
     /// Returns twice the time that the bytes up to the offset `end` take at the measured rate.
     fn time_to_confirm(&self, end: u64) -> Duration {
-        Duration::from_millis(
-            2 * (end - self.confirmed).saturating_sub(SMALL_BYTES) * 1_000 / self.rate,
-        )
+        let bytes = (end - self.confirmed).saturating_sub(SMALL_BYTES);
+        Duration::from_millis(2 * bytes * 1_000 / self.rate)
     }
 
     fn has_capacity(&self, class: usize) -> bool {

@@ -38,7 +38,8 @@ pub struct NodeConnection<S> {
     /// The requests that are not completely written yet, as (end offset in the output stream,
     /// request id).
     unsent: VecDeque<(u64, u64)>,
-    has_server_hello: bool,
+    /// Whether the server hello has arrived, which ends the dial.
+    pub(super) has_server_hello: bool,
 }
 
 impl<S: Socket> NodeConnection<S> {
@@ -63,10 +64,7 @@ impl<S: Socket> NodeConnection<S> {
         let result = self.stream.flush();
         let written = self.stream.written();
         while self.unsent.pop_front_if(|(end, _)| *end <= written).is_some() {}
-        match result {
-            Ok(taken) => Ok(taken > 0),
-            Err(_) => Err(self.take_unsent()),
-        }
+        result.map(|taken| taken > 0).map_err(|_| self.take_unsent())
     }
 
     /// Returns the ids of the requests that were not completely written. Call this only before
@@ -74,11 +72,8 @@ impl<S: Socket> NodeConnection<S> {
     /// applied.
     pub fn take_unsent(&mut self) -> Vec<u64> {
         let written = self.stream.written();
-        self.unsent
-            .drain(..)
-            .filter(|(end, _)| written < *end)
-            .map(|(_, request)| request)
-            .collect()
+        let unsent = self.unsent.drain(..).filter(|(end, _)| written < *end);
+        unsent.map(|(_, request)| request).collect()
     }
 
     /// Decodes the next message from the input buffer, or returns `None` if no complete frame has
@@ -87,29 +82,26 @@ impl<S: Socket> NodeConnection<S> {
     /// # Errors
     /// Fails if the frame is malformed or unexpected, or if the node rejects the connection.
     pub fn next_said(&mut self) -> io::Result<Option<ServerFrame>> {
-        let Some(frame) =
-            frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES).map_err(frame_error)?
-        else {
+        let frame = frame::cut(&mut self.stream.input, MAX_CLIENT_FRAME_BYTES);
+        let Some(frame) = frame.map_err(frame_error)? else {
             self.stream.compact();
             return Ok(None);
         };
-        match frame.kind {
+        let decoded = match frame.kind {
             FrameKind::ServerHello if !self.has_server_hello => {
                 self.has_server_hello = true;
-                let server_hello =
-                    ServerHello::decode(&mut Reader::new(frame.payload)).map_err(protocol_error)?;
-                Ok(Some(ServerFrame::ServerHello(server_hello)))
+                ServerHello::decode(&mut Reader::new(frame.payload)).map(ServerFrame::ServerHello)
             }
-            FrameKind::Response if self.has_server_hello => Ok(Some(ServerFrame::Response(
-                Response::decode(frame.payload).map_err(protocol_error)?,
-            ))),
+            FrameKind::Response if self.has_server_hello => {
+                Response::decode(frame.payload).map(ServerFrame::Response)
+            }
             FrameKind::Reject => {
-                let rejection =
-                    Reject::decode(&mut Reader::new(frame.payload)).map_err(protocol_error)?;
-                Err(io::Error::other(rejection))
+                let rejection = Reject::decode(&mut Reader::new(frame.payload));
+                return Err(rejection.map_or_else(protocol_error, io::Error::other));
             }
-            kind => Err(io::Error::other(format!("unexpected frame {kind:?}"))),
-        }
+            kind => return Err(io::Error::other(format!("unexpected frame {kind:?}"))),
+        };
+        decoded.map(Some).map_err(protocol_error)
     }
 
     /// Returns the request id with which the partly received response begins. Returns 0, which no

@@ -94,8 +94,6 @@ struct Open {
     limit: Duration,
     /// When to try the next address, if there is one.
     give_up_at: Instant,
-    /// Whether a whole frame has arrived, which ends the dial.
-    is_greeted: bool,
 }
 
 impl Dialler {
@@ -135,14 +133,8 @@ impl Dialler {
             match self.registration.registry.connect(token, address) {
                 Ok(socket) => {
                     let connection = NodeConnection::new(Stream::dialled(socket));
-                    let open = Open {
-                        connection,
-                        untried,
-                        address,
-                        limit,
-                        give_up_at: now + limit,
-                        is_greeted: false,
-                    };
+                    let give_up_at = now + limit;
+                    let open = Open { connection, untried, address, limit, give_up_at };
                     let stage = Stage::Open(Box::new(open));
                     return Ok(Link { name, token, has_event: false, stage });
                 }
@@ -285,13 +277,12 @@ impl Open {
             self.untried.clear();
         }
         while let Some(frame) = self.connection.next_said()? {
-            self.is_greeted = true;
             report(LinkEvent::Frame(frame));
         }
         if read? == 0 {
             return Ok(());
         }
-        if !self.is_greeted {
+        if !self.connection.has_server_hello {
             report(LinkEvent::Progress(None));
         } else if self.connection.stream.arriving() > 0 {
             report(LinkEvent::Progress(Some(self.connection.arriving_id())));

@@ -188,19 +188,14 @@ impl AsyncClient {
     }
 
     pub(super) fn new(options: Options, mode: Mode) -> Result<Self> {
-        let handle = Arc::new(Handle::new(&options.endpoints, options.tls, mode)?);
-        if let Some((name, password)) = options.user {
+        let Options { endpoints, timeout, tls, user } = options;
+        let handle = Arc::new(Handle::new(&endpoints, tls, mode)?);
+        if let Some((name, password)) = user {
             #[expect(clippy::disallowed_methods, reason = "tokens must be unpredictable")]
             handle.shared.lock().driver.dispatcher.set_user(name, password, rand::random());
         }
         let consistency = Consistency::default();
-        Ok(Self {
-            handle,
-            timeout: options.timeout,
-            consistency,
-            write_id: None,
-            error_callback: None,
-        })
+        Ok(Self { handle, timeout, consistency, write_id: None, error_callback: None })
     }
 
     /// Returns a clone that has this time limit for each call, including retries and failover.

@@ -95,7 +95,9 @@ impl Dispatcher {
             self.member_refresh.last = Some(now);
             self.member_refresh.is_running = true;
             let id = self.calls.take_id();
-            self.begin_call(id, now, now + CALL_TIMEOUT, Call::MemberRefresh, None);
+            let deadline = now + CALL_TIMEOUT;
+            let refresh = Pending::new(id, Call::MemberRefresh, None, now, deadline, &self.known);
+            self.calls.begin(refresh);
         }
     }
 

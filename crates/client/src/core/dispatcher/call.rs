@@ -128,7 +128,7 @@ impl Pending {
         identity: Option<WriteId>,
         began: Instant,
         deadline: Instant,
-        round: Round,
+        known: &KnownNodes,
     ) -> Self {
         let named_by = match &asked {
             Call::Other(_) | Call::MemberRefresh => NamedBy::Unnamed,
@@ -148,7 +148,7 @@ impl Pending {
             deadline,
             untaken_since: None,
             attempts: Attempts::default(),
-            round,
+            round: known.begin_round(|_| false),
             fan_out: false,
             has_living_leader: false,
             probe_at: Instant::MAX,
@@ -196,7 +196,8 @@ impl Pending {
     ) -> Option<usize> {
         let is_usable =
             |node: &KnownNode| self.may_try(node) && !node.is_blocked(now, skip_dialling);
-        known.best(self.route, now, is_usable)
+        let usable = (0..known.nodes.len()).filter(|index| is_usable(&known.nodes[*index]));
+        usable.min_by_key(|index| known.rank(*index, self.route, now))
     }
 
     /// Records that the connection to `node` broke with an attempt of this call on it.

@@ -47,6 +47,11 @@ impl Calls {
         self.calls.get_mut(&id).map(|(_, pending)| &mut **pending)
     }
 
+    /// Adds a new call, which is due immediately.
+    pub(super) fn begin(&mut self, pending: Pending) {
+        self.put(Box::new(pending), Wake::NOW);
+    }
+
     pub(super) fn put(&mut self, pending: Box<Pending>, wake: Wake) {
         self.timers.insert((wake.at, pending.id));
         if wake.on_link_change {

@@ -62,7 +62,7 @@ impl Dispatcher {
     pub(super) fn withdraw_waiting(&mut self, pending: &mut Pending) {
         for attempt in pending.attempts.in_flight.clone() {
             if self.withdraw(attempt.link, attempt.request) {
-                pending.attempts.on_not_sent(attempt.request, attempt.link);
+                pending.attempts.on_not_sent(attempt.request);
                 pending.rejection.get_or_insert(Error::TimedOut);
                 self.known.on_not_awaited(attempt.link);
             }
@@ -110,11 +110,8 @@ impl Dispatcher {
     fn stalls(&self) -> impl Iterator<Item = (LinkId, Instant)> {
         self.queues.iter().filter_map(|(&link, queue)| {
             let progress_at = self.known.nodes[self.known.by_link(link)?].progress_at;
-            Some((
-                link,
-                queue.abandoned_timeout.max(progress_at + self.stall_timeout())
-                    + queue.drain_time() * 2,
-            ))
+            let stalls_at = queue.abandoned_timeout.max(progress_at + self.stall_timeout());
+            Some((link, stalls_at + queue.drain_time() * 2))
         })
     }
 }

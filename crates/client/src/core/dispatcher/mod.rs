@@ -121,7 +121,7 @@ use rand::rngs::StdRng;
 use self::background::MemberRefresh;
 pub use self::call::CallId;
 use self::call::{Call, Pending};
-use self::calls::{Calls, Wake};
+use self::calls::Calls;
 pub use self::locks::{Contender, LockRequest, Standing};
 use self::login::Login;
 use super::cluster_clock::ClusterClock;
@@ -337,7 +337,9 @@ impl Dispatcher {
         identity: Option<WriteId>,
     ) -> CallId {
         let id = self.calls.take_id();
-        self.begin_call(id, now, deadline, Call::Write(operation), identity)
+        let write = Call::Write(operation);
+        self.calls.begin(Pending::new(id, write, identity, now, deadline, &self.known));
+        id
     }
 
     /// Starts a request other than a write.
@@ -350,7 +352,8 @@ impl Dispatcher {
             "writes must use begin_write, which assigns their id"
         );
         let id = self.calls.take_id();
-        self.begin_call(id, now, deadline, Call::Other(body), None)
+        self.begin_as(id, now, deadline, body);
+        id
     }
 
     /// Sends every attempt of a call that has just begun on behalf of `caller`.
@@ -369,7 +372,7 @@ impl Dispatcher {
 
     /// Starts a request other than a write, under an id that no call in progress has.
     fn begin_as(&mut self, id: CallId, now: Instant, deadline: Instant, body: RequestBody) {
-        self.begin_call(id, now, deadline, Call::Other(body), None);
+        self.calls.begin(Pending::new(id, Call::Other(body), None, now, deadline, &self.known));
     }
 
     /// Records a dial of node `index`, and queues the action that performs it.
@@ -435,15 +438,10 @@ impl Dispatcher {
     /// Reports that a dial succeeded and the node sent its server hello.
     pub fn on_connected(&mut self, now: Instant, link: LinkId, server_hello: &ServerHello) {
         let Some(index) = self.known.by_link(link) else { return };
-        let Some(is_news) = self.known.on_connected(link, index, server_hello) else {
-            return match server_hello.cluster {
-                Some(cluster) => self.give_up(
-                    now,
-                    link,
-                    LastError::in_other_cluster(cluster, server_hello.revision),
-                ),
-                None => self.on_empty_node(now, index),
-            };
+        let Some(is_news) = self.known.on_connected(index, server_hello) else {
+            let Some(cluster) = server_hello.cluster else { return self.on_empty_node(now, index) };
+            let why = LastError::in_other_cluster(cluster, server_hello.revision);
+            return self.give_up(now, link, why);
         };
         self.queues.entry(link).or_insert_with(SendQueue::new);
         if server_hello.cluster.is_some() {
@@ -473,9 +471,8 @@ impl Dispatcher {
         for request in self.queues.remove(&link).into_iter().flat_map(SendQueue::into_waiting) {
             self.on_not_sent(now, link, request);
         }
-        for (_, InFlight { call, session }) in
-            self.in_flight.extract_if((link, 0)..=(link, u64::MAX), |_, _| true)
-        {
+        let lost = self.in_flight.extract_if((link, 0)..=(link, u64::MAX), |_, _| true);
+        for (_, InFlight { call, session }) in lost {
             if let Some(session) = session {
                 self.ephemeral.on_attempt_ended(session, false);
             }
@@ -529,7 +526,7 @@ impl Dispatcher {
             self.ephemeral.on_attempt_ended(session, true);
         }
         self.calls.wake(call, |pending| {
-            if pending.attempts.on_not_sent(request, link) {
+            if pending.attempts.on_not_sent(request) {
                 pending.on_disconnected(&self.known.nodes[index]);
                 self.known.on_not_awaited(link);
                 self.known.on_broken(index, now);
@@ -579,8 +576,7 @@ impl Dispatcher {
             return self.on_stream_frame(now, index, link, response);
         }
         let mut pending = self.calls.take(sent.call).expect("the call is in progress");
-        let attempt =
-            pending.attempts.on_answered(response.id, link, settles).expect("it is in flight");
+        let attempt = pending.attempts.on_answered(response.id, settles).expect("it is in flight");
         self.known.on_not_awaited(link);
         // This node was in no cluster when it sent its server hello. Close the connection, because
         // only a new server hello can show which cluster the node joins.
@@ -603,30 +599,22 @@ impl Dispatcher {
             }
             self.advance_watches(now);
             self.begin_background_calls(now);
-            if let Some(action) =
-                self.link_actions.pop_front().or_else(|| self.finished.pop_front())
-            {
+            let action = self.link_actions.pop_front().or_else(|| self.finished.pop_front());
+            if let Some(action) = action {
                 return action;
             }
-            let Some(pending) = self.calls.take_due(now) else {
-                // Waiting attempts come last, so that those of calls that are ending now are not
-                // sent.
-                if let Some(action) = self.next_queued(now).or_else(|| self.ask_for_receipt(now)) {
-                    return action;
-                }
-                if self.close_stalled_link(now) {
-                    continue;
-                }
-                let until = self
-                    .calls
-                    .next_due()
-                    .min(self.known.next_dial_timeout())
-                    .min(self.next_stall());
-                return Action::Wait {
-                    until: until.min(self.watches.next_due()).min(self.next_background_call()),
-                };
-            };
-            self.advance(pending, now);
+            // Waiting attempts come after the calls that are due, so that those of calls that are
+            // ending now are not sent.
+            if let Some(pending) = self.calls.take_due(now) {
+                self.advance(pending, now);
+            } else if let Some(send) = self.next_queued(now).or_else(|| self.ask_for_receipt(now)) {
+                return send;
+            } else if !self.close_stalled_link(now) {
+                let calls_due = self.calls.next_due().min(self.next_background_call());
+                let links_due = self.known.next_dial_timeout().min(self.next_stall());
+                let until = calls_due.min(links_due).min(self.watches.next_due());
+                return Action::Wait { until };
+            }
         }
     }
 
@@ -690,20 +678,6 @@ impl Dispatcher {
     /// Returns the error from the last failed dial or request to the first endpoint.
     pub(crate) fn first_error(&self) -> LastError {
         self.known.nodes[0].last_error.clone().unwrap_or_else(|| "no response".into())
-    }
-
-    fn begin_call(
-        &mut self,
-        id: CallId,
-        now: Instant,
-        deadline: Instant,
-        asked: Call,
-        identity: Option<WriteId>,
-    ) -> CallId {
-        let round = self.known.begin_round(|_| false);
-        let pending = Pending::new(id, asked, identity, now, deadline, round);
-        self.calls.put(Box::new(pending), Wake::NOW);
-        id
     }
 }
 

@@ -60,12 +60,6 @@ impl Dispatcher {
         self.local_after = self.local_after.max(Some(index));
     }
 
-    /// Returns the cluster that the dispatcher uses, once it has reached one.
-    #[must_use]
-    pub fn cluster(&self) -> Option<ClusterId> {
-        self.known.cluster.as_ref().map(|(id, _)| *id)
-    }
-
     /// Updates the known addresses from a list of all members.
     pub fn learn_members(&mut self, members: &[MemberAddress]) {
         self.known.learn(members);

@@ -162,20 +162,6 @@ impl Dispatcher {
             .then_some(Step::Wait(Wake { at: until.min(pending.deadline), on_link_change: true }))
     }
 
-    /// Sends an attempt to node `index` over `link`, or queues it behind that connection's window.
-    fn send_attempt(&mut self, pending: &mut Pending, index: usize, link: LinkId, now: Instant) {
-        let request = self.next_attempt(pending, index, link, now);
-        let unblocked = if self.skips_windows {
-            Some(request)
-        } else {
-            self.queue(link).push(now, request, pending.payload_bytes)
-        };
-        self.link_actions.extend(unblocked.map(|request| Action::Send { link, request }));
-        if pending.route == Route::Any {
-            self.recheck_preferred(index, now);
-        }
-    }
-
     /// Checks whether a node that reads would prefer to node `used` can serve them again, if a
     /// check is due. No call waits for the result.
     fn recheck_preferred(&mut self, used: usize, now: Instant) {
@@ -254,26 +240,14 @@ impl Dispatcher {
         let on_link_change = pending.pause_until.is_none()
             && (!within_hedge_delay || self.known.nodes.iter().any(is_expected));
         let dial_due = if on_link_change { self.known.next_dial_due(now) } else { Instant::MAX };
-        let due = pending
-            .attempts
-            .next_due()
-            .min(pending.probe_at)
-            .min(dial_due)
-            .min(pending.ends_at(now));
-        Step::Wait(Wake {
-            at: due.min(pending.pause_until.unwrap_or(Instant::MAX)),
-            on_link_change,
-        })
+        let attempt_due = pending.attempts.next_due().min(pending.probe_at);
+        let call_due = pending.ends_at(now).min(pending.pause_until.unwrap_or(Instant::MAX));
+        Step::Wait(Wake { at: dial_due.min(attempt_due).min(call_due), on_link_change })
     }
 
-    /// Builds the next attempt of a call for node `index`, and records it as in flight.
-    fn next_attempt(
-        &mut self,
-        pending: &mut Pending,
-        index: usize,
-        link: LinkId,
-        now: Instant,
-    ) -> Request {
+    /// Records the next attempt of a call as in flight. Sends it to node `index` over `link`, or
+    /// queues it behind that connection's window.
+    fn send_attempt(&mut self, pending: &mut Pending, index: usize, link: LinkId, now: Instant) {
         let id = self.take_request_id();
         let body = self.next_body(pending, now);
         let body = self.login.wrap(pending.requester.clone(), body);
@@ -313,11 +287,16 @@ impl Dispatcher {
         }
         self.in_flight.insert((link, id), InFlight { call: pending.id, session });
         let time_left = pending.deadline.since(now).as_millis().max(1);
-        Request {
-            id,
-            time_left_ms: u32::try_from(time_left).unwrap_or(u32::MAX),
-            unresponsive_leader: reported,
-            body,
+        let time_left_ms = u32::try_from(time_left).unwrap_or(u32::MAX);
+        let request = Request { id, time_left_ms, unresponsive_leader: reported, body };
+        let unblocked = if self.skips_windows {
+            Some(request)
+        } else {
+            self.queue(link).push(now, request, pending.payload_bytes)
+        };
+        self.link_actions.extend(unblocked.map(|request| Action::Send { link, request }));
+        if pending.route == Route::Any {
+            self.recheck_preferred(index, now);
         }
     }
 
@@ -378,17 +357,12 @@ impl Dispatcher {
         let class = SizeClass::of(pending.payload_bytes);
         let route = pending.route;
         let mut stalled = None;
-        for attempt in
-            pending.attempts.in_flight.iter_mut().filter(|attempt| attempt.hedge_at <= now)
-        {
+        let attempts = pending.attempts.in_flight.iter_mut();
+        for attempt in attempts.filter(|attempt| attempt.hedge_at <= now) {
             let index =
                 self.known.by_link(attempt.link).expect("a lost link has no attempts in flight");
-            let KnownNode {
-                last_response: (request, answered_at),
-                progress_at,
-                call_progress_at,
-                ..
-            } = self.known.nodes[index];
+            let KnownNode { progress_at, call_progress_at, .. } = self.known.nodes[index];
+            let (request, answered_at) = self.known.nodes[index].last_response;
             let delivery = self.queues[&attempt.link].delivery_time(attempt.request);
             // A node that is still receiving or working through earlier requests is busy, not
             // unresponsive.

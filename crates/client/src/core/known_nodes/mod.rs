@@ -173,22 +173,11 @@ impl KnownNodes {
         known
     }
 
-    /// Returns the index of the preferred node among those that are usable.
-    pub(super) fn best(
-        &self,
-        route: Route,
-        now: Instant,
-        is_usable: impl Fn(&KnownNode) -> bool,
-    ) -> Option<usize> {
-        let usable = (0..self.nodes.len()).filter(|index| is_usable(&self.nodes[*index]));
-        usable.min_by_key(|index| self.rank(*index, route, now))
-    }
-
     /// Returns the sort key that decides which node is tried first; lower is better. Prefers nodes
     /// that have not failed recently. For a leader-only request, it then prefers the leader. Next
     /// come the nodes that are not avoided and, for a leader-only request, those that are
     /// connected. During a detour, the leader comes last.
-    fn rank(&self, index: usize, route: Route, now: Instant) -> impl Ord {
+    pub(super) fn rank(&self, index: usize, route: Route, now: Instant) -> impl Ord {
         let node = &self.nodes[index];
         let to_leader = route == Route::Leader;
         let is_leader = to_leader && self.is_leader(index);
@@ -286,16 +275,11 @@ impl KnownNodes {
     /// Records a completed handshake, and returns whether it revealed a newer leader. Returns
     /// `None` if the node is not in the client's cluster, in which case the caller must close the
     /// link.
-    pub(super) fn on_connected(
-        &mut self,
-        link: LinkId,
-        index: usize,
-        server_hello: &ServerHello,
-    ) -> Option<bool> {
+    pub(super) fn on_connected(&mut self, index: usize, hello: &ServerHello) -> Option<bool> {
         let KnownNode { address, needs_check, .. } = &self.nodes[index];
-        match (&self.cluster, server_hello.cluster) {
+        match (&self.cluster, hello.cluster) {
             (Some((ours, first)), Some(theirs))
-                if *ours != theirs || *needs_check && self.follows_rival(server_hello) =>
+                if *ours != theirs || *needs_check && self.follows_rival(hello) =>
             {
                 if *needs_check {
                     let addresses = [first.clone(), address.clone()];
@@ -306,25 +290,25 @@ impl KnownNodes {
             }
             (Some(_), None) => return None,
             (None, None) if self.is_proxy => return None,
-            (None, Some(cluster)) => self.adopt_cluster(cluster, address.clone(), server_hello),
+            (None, Some(cluster)) => self.adopt_cluster(cluster, address.clone(), hello),
             (Some(_), Some(_)) | (None, None) => {}
         }
         self.displaced_since = None;
         let node = &mut self.nodes[index];
         node.needs_check = false;
-        node.link = LinkState::Up { link };
-        node.id = Some(server_hello.node);
-        node.named_cluster = server_hello.cluster.is_some();
-        node.follows = server_hello.leader;
-        if server_hello.leader.is_some() {
+        node.link = LinkState::Up { link: node.link.id().expect("the node has been dialled") };
+        node.id = Some(hello.node);
+        node.named_cluster = hello.cluster.is_some();
+        node.follows = hello.leader;
+        if hello.leader.is_some() {
             // The dial may have been the first half of a recheck.
             node.recheck_at = Instant::ZERO;
         }
-        node.hides.take_if(|hidden| *hidden == server_hello.node);
+        node.hides.take_if(|hidden| *hidden == hello.node);
         node.failed_dial = None;
         self.on_heard(index);
-        self.learn(&server_hello.members);
-        Some(server_hello.leader.is_some_and(|leader| self.on_leader(server_hello.term, leader)))
+        self.learn(&hello.members);
+        Some(hello.leader.is_some_and(|leader| self.on_leader(hello.term, leader)))
     }
 
     /// Restricts the client to `cluster`, which the node at `address` was the first to name. Marks
@@ -634,11 +618,8 @@ impl KnownNodes {
     /// Returns the error to report when no node could be reached.
     pub(super) fn none_reachable(&self) -> Error {
         let unresponsive = LastError::from("no response");
-        let errors = self
-            .nodes
-            .iter()
-            .map(|node| (&node.address, node.last_error.as_ref().unwrap_or(&unresponsive)));
-        none_reachable(errors)
+        let errors = self.nodes.iter().map(|node| (&node.address, node.last_error.as_ref()));
+        none_reachable(errors.map(|(address, error)| (address, error.unwrap_or(&unresponsive))))
     }
 
     /// Updates the known addresses from a node's member list. Drops addresses that are no longer

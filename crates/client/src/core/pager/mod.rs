@@ -176,9 +176,8 @@ impl Pager {
 
     fn restart(&mut self) -> Result<()> {
         if self.restarts == MAX_RESTARTS {
-            return Err(
-                Rejection::Busy.error("the history was compacted while the result was being read")
-            );
+            let message = "the history was compacted while the result was being read";
+            return Err(Rejection::Busy.error(message));
         }
         self.first = None;
         self.restarts += 1;

@@ -130,12 +130,7 @@ impl TxnPager {
             }
             let Some(Access { read, written }) = self.later.pop_front() else { return };
             match read {
-                Some(range) if range.revision != Revision(0) => {
-                    self.current = Some(RangePager::new(range))
-                }
-                Some(range) => {
-                    self.current = Some(RangePager::of_parts(self.parts(&range.keys), range))
-                }
+                Some(range) => self.current = Some(RangePager::of_parts(self.parts(&range), range)),
                 None => self.results.push_back(RangeResult::default()),
             }
             if let Some(written) = written {
@@ -161,8 +156,12 @@ impl TxnPager {
         }
     }
 
-    /// Splits `keys` at the writes so far, and leaves out what they deleted.
-    fn parts(&self, keys: &KeyRange) -> Vec<Part> {
+    /// Splits the keys of a range at the writes so far, and leaves out what they deleted. The
+    /// writes do not affect a range that names its revision.
+    fn parts(&self, Range { keys, revision, .. }: &Range) -> Vec<Part> {
+        if *revision != Revision(0) {
+            return vec![Part { keys: keys.clone(), revision: *revision }];
+        }
         let mut parts = Vec::new();
         let mut rest = keys.clone();
         let first =
