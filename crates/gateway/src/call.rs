@@ -104,23 +104,38 @@ pub enum Input {
     Cancelled,
 }
 
+/// One or more responses of a call, in the form in which the service has them.
+pub enum Payload {
+    /// One response. The last one of a unary call may come with a permit. A very large response
+    /// keeps that until it has been sent, and counts against it instead of the memory budget.
+    Response(Response, Option<Permit>),
+    /// One response of a watch. A transport encodes it immediately.
+    Events(SharedResponse<Vec<EncodedEvent>>),
+    /// The responses of a watch for one large revision. A transport encodes them as the caller
+    /// reads, and the call has no capacity until then.
+    Revision(Vec<SharedResponse>),
+}
+
+impl Payload {
+    /// Passes each response to `handle`, with its events decoded.
+    pub fn for_each(self, mut handle: impl FnMut(Response)) {
+        match self {
+            Self::Response(response, _) => handle(response),
+            Self::Events(response) => handle(response.into()),
+            Self::Revision(responses) => responses.into_iter().map(Response::from).for_each(handle),
+        }
+    }
+}
+
 /// How the service responds. All methods ignore a call that has ended.
 pub trait Output {
-    /// Queues a response. It is never rejected, so a handler that sends many must check
+    /// Queues `payload`. It is never rejected, so a handler that sends many must check
     /// [`has_capacity`](Self::has_capacity) before each.
-    fn send(&mut self, call: CallKey, response: Response);
+    fn send_payload(&mut self, call: CallKey, payload: Payload);
 
-    /// Queues a response of a watch, like [`send`](Self::send).
-    fn send_events(&mut self, call: CallKey, response: SharedResponse<Vec<EncodedEvent>>) {
-        self.send(call, response.into());
-    }
-
-    /// Queues the responses of a watch for one large revision. A transport encodes them as the
-    /// caller reads, and the call has no capacity until then.
-    fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
-        for response in responses {
-            self.send(call, response.into());
-        }
+    /// Queues one response, like [`send_payload`](Self::send_payload).
+    fn send(&mut self, call: CallKey, response: Response) {
+        self.send_payload(call, Payload::Response(response, None));
     }
 
     /// Queues the last response of a unary call, and ends the call. `permit` has counted the

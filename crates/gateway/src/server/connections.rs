@@ -23,7 +23,7 @@ use super::metrics::Traffic;
 use super::protocol::{Protocol, Shared, Survey, Victims};
 use super::{routes, tls};
 use crate::api::{Method, Response, Status};
-use crate::call::{CallKey, EncodedEvent, Input, Output, SharedResponse};
+use crate::call::{CallKey, Input, Output, Payload};
 use crate::pool::{Pool, Sums, lock};
 use crate::shares::{Limit, Permit, Quota};
 
@@ -781,28 +781,15 @@ impl TurnOutput<'_> {
 }
 
 impl Output for TurnOutput<'_> {
-    fn send(&mut self, call: CallKey, response: Response) {
+    fn send_payload(&mut self, call: CallKey, payload: Payload) {
         self.connections
-            .with_protocol(call.connection, |protocol| protocol.send(call.number, response, None));
-        self.enforce_budget();
-    }
-
-    fn send_events(&mut self, call: CallKey, response: SharedResponse<Vec<EncodedEvent>>) {
-        self.connections
-            .with_protocol(call.connection, |protocol| protocol.send_events(call.number, response));
-        self.enforce_budget();
-    }
-
-    fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
-        self.connections.with_protocol(call.connection, |protocol| {
-            protocol.send_shared(call.number, responses)
-        });
+            .with_protocol(call.connection, |protocol| protocol.send(call.number, payload));
         self.enforce_budget();
     }
 
     fn respond(&mut self, call: CallKey, response: Response, permit: Permit) {
         self.connections.with_protocol(call.connection, |protocol| {
-            protocol.send(call.number, response, Some(permit));
+            protocol.send(call.number, Payload::Response(response, Some(permit)));
             protocol.finish(call.number, Ok(()));
         });
         self.enforce_budget();

@@ -20,9 +20,9 @@ use super::limits::RequestLimit;
 use super::metrics::CallMetrics;
 use super::node_connections::NodeConnections;
 use super::pages::Page;
-use crate::api::{Method, Response, Status};
-use crate::call::{EncodedEvent, Input, SharedResponse};
-use crate::shares::{Limit, Limits, Permit};
+use crate::api::{Method, Status};
+use crate::call::{Input, Payload};
+use crate::shares::{Limit, Limits};
 
 /// The bytes with which every HTTP/2 connection begins.
 pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -158,17 +158,8 @@ pub trait Protocol {
     /// Returns the method of an open call.
     fn method(&self, call: u64) -> Option<Method>;
 
-    /// Queues a response. The last response of a unary call may come with a `permit`. A very large
-    /// one keeps that until it has been sent, and counts against it instead of the memory budget.
-    fn send(&mut self, call: u64, response: Response, permit: Option<Permit>);
-
-    /// Queues a response of a watch.
-    fn send_events(&mut self, call: u64, response: SharedResponse<Vec<EncodedEvent>>) {
-        self.send(call, response.into(), None);
-    }
-
-    /// Queues the responses of a watch for one large revision.
-    fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>);
+    /// Queues one or more responses.
+    fn send(&mut self, call: u64, payload: Payload);
 
     /// Ends a call after its queued responses.
     fn finish(&mut self, call: u64, result: Result<(), Status>);

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kv_gateway::api::{LeaseKeepAliveRequest, Method, Request, Response, Status};
-use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output, SharedResponse};
+use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output, Payload};
 use kv_gateway::service::{LocalMember, Service, ServiceConfig, Tuning};
 use kv_gateway::shares::Limits;
 use kvstore_client::Revision;
@@ -40,12 +40,8 @@ struct Callers {
 }
 
 impl Output for Callers {
-    fn send(&mut self, call: CallKey, response: Response) {
-        self.responses.entry(call).or_default().push(response);
-    }
-
-    fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
-        responses.into_iter().for_each(|response| self.send(call, response.into()));
+    fn send_payload(&mut self, call: CallKey, payload: Payload) {
+        payload.for_each(|response| self.responses.entry(call).or_default().push(response));
     }
 
     fn finish(&mut self, call: CallKey, result: Result<(), Status>) {

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use kv_gateway::api::{Response, Status};
-use kv_gateway::call::{self, CallKey, Input};
+use kv_gateway::call::{self, CallKey, Input, Payload};
 use kv_gateway::service::{Service, ServiceConfig, Tuning};
 use kv_gateway::shares::Limits;
 use kvstore::client::nonblocking::{Network, Registration};
@@ -88,8 +88,8 @@ pub(super) enum Output {
 struct Outputs(Vec<(CallKey, Output)>);
 
 impl call::Output for Outputs {
-    fn send(&mut self, call: CallKey, response: Response) {
-        self.0.push((call, Output::Response(response)));
+    fn send_payload(&mut self, call: CallKey, payload: Payload) {
+        payload.for_each(|response| self.0.push((call, Output::Response(response))));
     }
 
     fn finish(&mut self, call: CallKey, result: Result<(), Status>) {

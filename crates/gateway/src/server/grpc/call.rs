@@ -10,15 +10,14 @@ use kvstore_core::time::Instant;
 
 use super::reply::Reply;
 use super::wire::{self, GRPC_CONTENT_TYPE, Outgoing, PREFIX_BYTES};
-use crate::api::{Method, Request, Response, Status};
-use crate::call::{CallHead, EncodedEvent, Encoding, SharedResponse};
+use crate::api::{Method, Request, Status};
+use crate::call::{CallHead, Encoding, Payload};
 use crate::server::json::{self, Splitter, response};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::metrics::CallTimer;
 use crate::server::pieces::Pieces;
 use crate::server::protocol::JsonSlot;
 use crate::server::routes;
-use crate::shares::Permit;
 
 /// An open call.
 ///
@@ -182,46 +181,14 @@ impl Call {
         if self.splitter.is_some() { json::truncated() } else { wire::truncated() }
     }
 
-    /// Queues a response. See [`Pieces::take`] for `permit`.
-    pub(super) fn send(&mut self, mut response: Response, permit: Option<Permit>) {
-        let message = if self.splitter.is_none() {
-            wire::encode(response, permit)
-        } else if self.method.is_streaming() {
-            let mut bytes = Vec::new();
-            response::stream_message(&mut response::body_only(), &response, &mut bytes);
-            bytes.into()
-        } else if let Some(pieces) = Pieces::take(&mut response, Encoding::Json, permit) {
-            Outgoing::in_pieces(pieces.json_len(), pieces)
-        } else {
-            Vec::from(response::success(&response).body).into()
+    /// Queues one or more responses.
+    pub(super) fn send(&mut self, payload: Payload) {
+        let (content_type, part) = match self.splitter {
+            None => (GRPC_CONTENT_TYPE, wire::encode(payload)),
+            Some(_) => (response::CONTENT_TYPE, encode_json(self.method, payload)),
         };
-        self.send_encoded(message);
-    }
-
-    /// Queues a response of a watch.
-    pub(super) fn send_events(&mut self, response: SharedResponse<Vec<EncodedEvent>>) {
-        match self.splitter {
-            None => self.send_encoded(wire::encode_events(response)),
-            Some(_) => self.send(response.into(), None),
-        }
-    }
-
-    /// Queues the responses of a watch for one large revision.
-    pub(super) fn send_shared(&mut self, responses: Vec<SharedResponse>) {
-        if self.splitter.is_none() {
-            return self.send_encoded(wire::encode_shared(responses));
-        }
-        let mut pieces = Pieces::default();
-        for shared in responses {
-            response::shared_message(&mut response::body_only(), shared, &mut pieces);
-        }
-        self.send_encoded(Outgoing::in_pieces(pieces.json_len(), pieces));
-    }
-
-    fn send_encoded(&mut self, message: Outgoing) {
-        let is_json = self.splitter.is_some();
-        self.reply.begin(200, if is_json { response::CONTENT_TYPE } else { GRPC_CONTENT_TYPE });
-        self.reply.send(message, false);
+        self.reply.begin(200, content_type);
+        self.reply.send(part, false);
     }
 
     /// Queues the end of the response.
@@ -242,6 +209,28 @@ impl Call {
                 self.reply.begin(status, response::CONTENT_TYPE);
                 self.reply.send(rest.into(), true);
             }
+        }
+    }
+}
+
+/// Returns `payload` as a part of the body of a JSON call.
+fn encode_json(method: Method, payload: Payload) -> Outgoing {
+    let responder = &mut response::body_only();
+    let in_pieces = |pieces: Pieces| Outgoing::in_pieces(pieces.json_len(), pieces);
+    match payload {
+        Payload::Response(mut response, permit) if !method.is_streaming() => {
+            let pieces = Pieces::take(&mut response, Encoding::Json, permit);
+            pieces.map_or_else(|| response::to_json(&response).into(), in_pieces)
+        }
+        Payload::Revision(responses) => {
+            let mut pieces = Pieces::default();
+            response::stream_revision(responder, responses, &mut pieces);
+            in_pieces(pieces)
+        }
+        payload => {
+            let mut bytes = Vec::new();
+            response::stream(responder, payload, &mut bytes);
+            bytes.into()
         }
     }
 }

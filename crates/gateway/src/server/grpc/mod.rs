@@ -33,9 +33,8 @@ use super::json::{self, Target};
 use super::limits::MAX_HEAD_BYTES;
 use super::protocol::{Event, JsonSlot, Protocol, Shared, Victims};
 use super::routes;
-use crate::api::{Method, Response, Status};
-use crate::call::{EncodedEvent, SharedResponse};
-use crate::shares::Permit;
+use crate::api::{Method, Status};
+use crate::call::Payload;
 
 /// The bytes that a caller may send on one stream before the gateway asks for more.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
@@ -263,21 +262,9 @@ impl Protocol for GrpcProtocol {
         self.calls.get(call).map(|call| call.method)
     }
 
-    fn send(&mut self, call: u64, response: Response, permit: Option<Permit>) {
+    fn send(&mut self, call: u64, payload: Payload) {
         if let Some(call) = self.calls.get_mut(call) {
-            call.send(response, permit);
-        }
-    }
-
-    fn send_events(&mut self, call: u64, response: SharedResponse<Vec<EncodedEvent>>) {
-        if let Some(call) = self.calls.get_mut(call) {
-            call.send_events(response);
-        }
-    }
-
-    fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>) {
-        if let Some(call) = self.calls.get_mut(call) {
-            call.send_shared(responses);
+            call.send(payload);
         }
     }
 

@@ -16,7 +16,7 @@ use prost::Message;
 use prost::encoding::bytes as bytes_field;
 
 use crate::api::{Code, Method, Request, Response, Status};
-use crate::call::{CallHead, EncodedEvent, Encoding, SharedResponse};
+use crate::call::{CallHead, EncodedEvent, Encoding, Payload, SharedResponse};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::pieces::Pieces;
 use crate::server::routes;
@@ -195,8 +195,17 @@ impl Buf for Outgoing {
     }
 }
 
+/// Returns the responses in `payload`, each with its prefix.
+pub(super) fn encode(payload: Payload) -> Outgoing {
+    match payload {
+        Payload::Response(response, permit) => encode_response(response, permit),
+        Payload::Events(response) => encode_events(response),
+        Payload::Revision(responses) => encode_revision(responses),
+    }
+}
+
 /// Returns a response with its prefix. See [`Pieces::take`] for `permit`.
-pub(super) fn encode(mut response: Response, permit: Option<Permit>) -> Outgoing {
+fn encode_response(mut response: Response, permit: Option<Permit>) -> Outgoing {
     let length = response.protobuf_len();
     let rest = Pieces::take(&mut response, Encoding::Grpc, permit).map(Box::new);
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + if rest.is_some() { 0 } else { length });
@@ -208,8 +217,7 @@ pub(super) fn encode(mut response: Response, permit: Option<Permit>) -> Outgoing
 }
 
 /// Returns a response of a watch with its prefix.
-pub(super) fn encode_events(response: SharedResponse<Vec<EncodedEvent>>) -> Outgoing {
-    let SharedResponse { head, events } = response;
+fn encode_events(SharedResponse { head, events }: SharedResponse<Vec<EncodedEvent>>) -> Outgoing {
     let length = head.encoded_len() + events.iter().map(event_field_len).sum::<usize>();
     let mut bytes = Vec::with_capacity(PREFIX_BYTES + length);
     put_prefix(length, &mut bytes);
@@ -226,7 +234,7 @@ fn event_field_len(event: &EncodedEvent) -> usize {
 }
 
 /// Returns the responses for a large revision, each with its prefix. There must be at least one.
-pub(super) fn encode_shared(responses: Vec<SharedResponse>) -> Outgoing {
+fn encode_revision(responses: Vec<SharedResponse>) -> Outgoing {
     let mut pieces = Pieces::default();
     let mut remaining = 0;
     for SharedResponse { head, events } in responses {

@@ -12,6 +12,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Certified};
 use kvstore_http::{Body, Head, Responder, Response as HttpResponse};
 
+use self::response::to_json;
 pub(super) use self::splitter::Splitter;
 use super::limits::{
     CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, PROGRESS_BYTES, RequestLimit,
@@ -22,9 +23,8 @@ use super::pages::Page;
 use super::pieces::Pieces;
 use super::protocol::{Event, JsonSlot, Protocol, Shared};
 use super::routes;
-use crate::api::{Code, Method, Response, Status};
-use crate::call::{CallHead, Encoding, Input, SharedResponse};
-use crate::shares::Permit;
+use crate::api::{Code, Method, Status};
+use crate::call::{CallHead, Encoding, Input, Payload};
 
 /// How often a call that waits because of [`Shared::max_streams`] looks for a free slot.
 pub(super) const SLOT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -480,27 +480,22 @@ impl Protocol for JsonProtocol {
         self.exchange.as_ref()?.method_of(call)
     }
 
-    fn send(&mut self, call: u64, mut response: Response, permit: Option<Permit>) {
+    fn send(&mut self, call: u64, payload: Payload) {
         let Some(exchange) = &mut self.exchange else { return };
         let Some(method) = exchange.method_of(call) else { return };
-        if method.is_streaming() {
-            response::stream_message(&mut exchange.responder, &response, &mut self.output);
-        } else if let Some(pieces) = Pieces::take(&mut response, Encoding::Json, permit) {
-            exchange.pieces = Some(Box::new(pieces));
-        } else {
-            exchange.reply = Some(response::success(&response));
-        }
-    }
-
-    fn send_shared(&mut self, call: u64, responses: Vec<SharedResponse>) {
-        if let Some(exchange) = &mut self.exchange
-            && exchange.method_of(call).is_some()
-        {
-            let pieces = self.revision.get_or_insert_default();
-            pieces.tail.append(&mut self.output);
-            for shared in responses {
-                response::shared_message(&mut exchange.responder, shared, pieces);
+        match payload {
+            Payload::Response(mut response, permit) if !method.is_streaming() => {
+                match Pieces::take(&mut response, Encoding::Json, permit) {
+                    Some(pieces) => exchange.pieces = Some(Box::new(pieces)),
+                    None => exchange.reply = Some(HttpResponse::json(200, to_json(&response))),
+                }
             }
+            Payload::Revision(responses) => {
+                let pieces = self.revision.get_or_insert_default();
+                pieces.tail.append(&mut self.output);
+                response::stream_revision(&mut exchange.responder, responses, pieces);
+            }
+            payload => response::stream(&mut exchange.responder, payload, &mut self.output),
         }
     }
 

@@ -4,7 +4,7 @@ use kvstore_http::{Responder, Response as HttpResponse};
 use serde::Serialize;
 
 use crate::api::{Code, Event, Method, Response, Status, WatchResponse};
-use crate::call::SharedResponse;
+use crate::call::{Payload, SharedResponse};
 use crate::server::pieces::{Pieces, event_len};
 
 pub(in crate::server) const CONTENT_TYPE: &str = "application/json";
@@ -31,36 +31,32 @@ pub(in crate::server) fn begin_stream(responder: &mut Responder, status: u16, ou
     responder.begin_stream(status, CONTENT_TYPE, &[], out);
 }
 
-/// Writes one message of a stream.
-pub(in crate::server) fn stream_message(
-    responder: &mut Responder,
-    response: &Response,
-    out: &mut Vec<u8>,
-) {
+/// Writes the responses in `payload` as messages of a stream.
+pub(in crate::server) fn stream(responder: &mut Responder, payload: Payload, out: &mut Vec<u8>) {
     begin_stream(responder, 200, out);
-    chunk(*responder, to_json(&Message { result: response }), out);
+    payload.for_each(|response| chunk(*responder, to_json(&Message { result: &response }), out));
 }
 
-/// Like [`stream_message`], but leaves the events to be encoded by `pieces`.
-pub(in crate::server) fn shared_message(
+/// Like [`stream`], but leaves the events to be encoded by `pieces`.
+pub(in crate::server) fn stream_revision(
     responder: &mut Responder,
-    response: SharedResponse,
+    responses: Vec<SharedResponse>,
     pieces: &mut Pieces,
 ) {
     // The events are the last field, and an empty one marks their place.
     const END: &[u8] = b"]}}\n";
-    let SharedResponse { head, events } = response;
-    let mut start = to_json(&Message {
-        result: &WatchResponse { events: vec![Event::default()], ..head }.into(),
-    });
-    start.truncate(start.len() - "{}]}}".len());
-    let with_commas: usize = events.clone().map(|event| event_len(event) + 1).sum();
-    begin_stream(responder, 200, &mut pieces.tail);
-    responder.begin_part(start.len() + with_commas - 1 + END.len(), &mut pieces.tail);
-    pieces.tail.append(&mut start);
-    pieces.add_events(events, None);
-    pieces.tail.extend_from_slice(END);
-    responder.end_part(&mut pieces.tail);
+    for SharedResponse { head, events } in responses {
+        let marked = WatchResponse { events: vec![Event::default()], ..head };
+        let mut start = to_json(&Message { result: &marked.into() });
+        start.truncate(start.len() - "{}]}}".len());
+        let with_commas: usize = events.clone().map(|event| event_len(event) + 1).sum();
+        begin_stream(responder, 200, &mut pieces.tail);
+        responder.begin_part(start.len() + with_commas - 1 + END.len(), &mut pieces.tail);
+        pieces.tail.append(&mut start);
+        pieces.add_events(events, None);
+        pieces.tail.extend_from_slice(END);
+        responder.end_part(&mut pieces.tail);
+    }
 }
 
 /// Ends a stream, with a last message for the error if there is one.
@@ -86,11 +82,6 @@ pub(in crate::server) fn end_stream(
 fn chunk(responder: Responder, mut message: Vec<u8>, out: &mut Vec<u8>) {
     message.push(b'\n');
     responder.part(&message, out);
-}
-
-/// Returns the reply to a unary call that succeeded.
-pub(in crate::server) fn success(response: &Response) -> HttpResponse {
-    HttpResponse::json(200, to_json(response))
 }
 
 /// Returns the reply to a call that failed. Patroni 3.0 reads `error`, and newer clients read

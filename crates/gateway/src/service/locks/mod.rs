@@ -23,7 +23,7 @@ use super::Turn;
 use super::unary::UnaryCalls;
 use super::watch::Watches;
 use crate::api::{Code, Method, ObserveRequest, Request, Response, Status};
-use crate::call::{CallHead, CallKey, EncodedEvent, Input, Output, SharedResponse};
+use crate::call::{CallHead, CallKey, Input, Output, Payload};
 use crate::pool::lock;
 use crate::shares::{Limit, Limits, Permit, Quota};
 
@@ -337,30 +337,13 @@ impl Intercept<'_> {
 }
 
 impl Output for Intercept<'_> {
-    fn send(&mut self, key: CallKey, response: Response) {
-        if self.locks.calls.contains_key(&key) {
+    fn send_payload(&mut self, key: CallKey, payload: Payload) {
+        if !self.locks.calls.contains_key(&key) {
+            return self.out.send_payload(key, payload);
+        }
+        payload.for_each(|response| {
             self.deliver(key, |recipe, send| recipe.on_response(response, send));
-        } else {
-            self.out.send(key, response);
-        }
-    }
-
-    fn send_events(&mut self, key: CallKey, response: SharedResponse<Vec<EncodedEvent>>) {
-        if self.locks.calls.contains_key(&key) {
-            self.send(key, response.into());
-        } else {
-            self.out.send_events(key, response);
-        }
-    }
-
-    fn send_shared(&mut self, key: CallKey, responses: Vec<SharedResponse>) {
-        if self.locks.calls.contains_key(&key) {
-            for response in responses {
-                self.send(key, response.into());
-            }
-        } else {
-            self.out.send_shared(key, responses);
-        }
+        });
     }
 
     fn respond(&mut self, key: CallKey, response: Response, permit: Permit) {

@@ -7,7 +7,7 @@ use kv_gateway::api::{
     KeyValue, LeaseResponse, Method, PutResponse, RangeRequest, RangeResponse, RangeStreamRequest,
     Response,
 };
-use kv_gateway::call::Input;
+use kv_gateway::call::{Input, Payload};
 use kv_gateway::server::limits::*;
 use kv_gateway::server::protocol::{Shared, Victims};
 use kv_gateway::shares::{Limit, Limits};
@@ -50,7 +50,7 @@ fn respond_to_all(wire: &mut Wire, response: &Response) -> usize {
     let mut count = 0;
     while let requests @ [_, ..] = &wire.take_requests()[..] {
         for (call, _) in requests {
-            wire.protocol.send(*call, response.clone(), None);
+            wire.protocol.send(*call, Payload::Response(response.clone(), None));
             wire.protocol.finish(*call, Ok(()));
         }
         count += requests.len();
@@ -82,7 +82,7 @@ fn a_bandwidth_ping_is_acknowledged_after_100_ms_or_a_large_response_and_others_
     let respond = |wire: &mut Wire, stream, value_bytes| {
         wire.write(&call(stream, &RangeRequest::default()));
         let (number, _) = wire.take_requests().remove(0);
-        wire.protocol.send(number, range_response(value_bytes), None);
+        wire.protocol.send(number, Payload::Response(range_response(value_bytes), None));
         acknowledgements(wire)
     };
     let wire = &mut Wire::http2();
@@ -210,7 +210,7 @@ fn a_congested_connection_holds_back_other_results_but_not_keep_alives() {
     for call in 0..10 {
         assert_eq!(wire.protocol.has_capacity(call), call < 6);
         if call < 6 {
-            wire.protocol.send(call, response.clone(), None);
+            wire.protocol.send(call, Payload::Response(response.clone(), None));
             wire.protocol.finish(call, Ok(()));
         }
     }
@@ -221,7 +221,7 @@ fn a_congested_connection_holds_back_other_results_but_not_keep_alives() {
         &[open(4_001, Method::LeaseKeepAlive), frame(DATA, 0, 4_001, &prefixed(&[8, 1]))].concat(),
     );
     assert_eq!(wire.take_requests().len(), 1);
-    wire.protocol.send(2_000, LeaseResponse::default().into(), None);
+    wire.protocol.send(2_000, Payload::Response(LeaseResponse::default().into(), None));
     assert!(wire.protocol.has_capacity(2_000));
 
     wire.write(&streams(6).flat_map(reset).collect::<Vec<_>>());
@@ -236,7 +236,7 @@ fn a_watch_that_is_not_read_has_no_capacity_until_it_is() {
     let events = vec![Event { kv: Some(pair(10_000)), ..Event::default() }];
     let response = WatchResponse { events, ..WatchResponse::default() };
     while wire.protocol.has_capacity(0) {
-        wire.protocol.send(0, response.clone().into(), None);
+        wire.protocol.send(0, Payload::Response(response.clone().into(), None));
         wire.read();
         assert!(wire.protocol.held_bytes() < 2 * CALL_UNSENT_BYTES);
     }
@@ -266,7 +266,7 @@ fn unread_streams_of_any_method_hold_back_no_other_call() {
         for (number, id) in (0..).zip(streams(40)) {
             wire.write(&open(id, method));
             assert!(wire.protocol.has_capacity(number), "{method:?} {number}");
-            wire.protocol.send(number, range_response(MIB), None);
+            wire.protocol.send(number, Payload::Response(range_response(MIB), None));
             assert!(wire.protocol.is_full(number));
             if method == Method::Range {
                 wire.protocol.finish(number, Ok(()));
@@ -275,7 +275,7 @@ fn unread_streams_of_any_method_hold_back_no_other_call() {
         }
         wire.write(&call(81, &RangeStreamRequest::default()));
         assert!(wire.take_requests().len() == 1 && wire.protocol.has_capacity(40));
-        wire.protocol.send(40, range_response(0), None);
+        wire.protocol.send(40, Payload::Response(range_response(0), None));
         assert_eq!(streams_with(DATA, &mut wire), [81]);
     }
 }
@@ -287,7 +287,7 @@ fn memory_is_freed_by_resetting_the_streams_that_are_not_read() {
     wire.write(&[1, 3, 5].map(|id| open(id, Method::Watch)).concat());
     wire.write(&call(7, &RangeRequest::default()));
     for number in [0, 2, 3] {
-        wire.protocol.send(number, range_response(MIB), None);
+        wire.protocol.send(number, Payload::Response(range_response(MIB), None));
     }
     wire.protocol.finish(3, Ok(()));
     wire.read();
@@ -376,7 +376,7 @@ fn many_large_puts_take_turns_and_all_arrive() {
         assert!(sent > 0, "the uploads are deadlocked");
         assert!(wire.protocol.held_bytes() < 8 * MIB);
         for (call, _) in wire.take_requests() {
-            wire.protocol.send(call, PutResponse::default().into(), None);
+            wire.protocol.send(call, Payload::Response(PutResponse::default().into(), None));
             wire.protocol.finish(call, Ok(()));
             arrived += 1;
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use kv_gateway::api::{Method, PutResponse, Request};
-use kv_gateway::call::Input;
+use kv_gateway::call::{Input, Payload};
 use kv_gateway::server::limits::STALL_TIMEOUT;
 use kv_gateway::server::protocol::{self, Event, HTTP2_PREFACE, Protocol};
 use kvstore_core::time::Instant;
@@ -105,7 +105,7 @@ impl CheckingService {
             Input::Request(request) => {
                 assert!(!*has_ended, "a request follows the end of the requests");
                 self.requests.push(request);
-                self.protocol.send(call, PutResponse::default().into(), None);
+                self.protocol.send(call, Payload::Response(PutResponse::default().into(), None));
                 if !method.is_streaming() {
                     self.finish(call);
                 }

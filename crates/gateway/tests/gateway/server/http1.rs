@@ -6,7 +6,7 @@ use std::time::Duration;
 use kv_gateway::api::{
     KeyValue, PutResponse, RangeResponse, Request, ResponseHeader, Status, WatchResponse,
 };
-use kv_gateway::call::Input;
+use kv_gateway::call::{Input, Payload};
 use kv_gateway::server::limits::{CALL_UNSENT_BYTES, PROGRESS_BYTES, STALL_TIMEOUT};
 use kv_gateway::server::protocol::Shared;
 
@@ -35,7 +35,7 @@ fn pipelined_requests_are_served_one_at_a_time() {
         &[post("/v3/kv/put", r#"{"key":"YQ=="}"#), post("/v3alpha/kv/put?x=1", "")].concat(),
     );
     assert!(matches!(&wire.take_requests()[..], [(0, Request::Put(put))] if put.key == "a"));
-    wire.protocol.send(0, PutResponse::default().into(), None);
+    wire.protocol.send(0, Payload::Response(PutResponse::default().into(), None));
     wire.protocol.finish(0, Ok(()));
     assert_eq!(
         text(&mut wire),
@@ -90,7 +90,7 @@ fn a_large_range_is_encoded_as_it_is_read_and_precedes_the_next_request() {
     let (range, json) = large_range();
     let mut wire = Wire::new(&post("/v3/kv/range", "{}").repeat(2));
     assert_eq!(wire.take_requests().len(), 1);
-    wire.protocol.send(0, range.into(), None);
+    wire.protocol.send(0, Payload::Response(range.into(), None));
     wire.protocol.finish(0, Ok(()));
     let first = String::from_utf8(wire.protocol.take_output(wire.now)).unwrap();
     assert!(
@@ -110,7 +110,7 @@ fn a_large_range_is_encoded_as_it_is_read_and_precedes_the_next_request() {
 fn an_http_1_0_connection_closes_only_after_a_large_range() {
     let (range, json) = large_range();
     let mut wire = Wire::new(b"POST /v3/kv/range HTTP/1.0\r\n\r\n");
-    wire.protocol.send(0, range.into(), None);
+    wire.protocol.send(0, Payload::Response(range.into(), None));
     wire.protocol.finish(0, Ok(()));
     assert!(!wire.protocol.is_closed());
     assert!(text(&mut wire).ends_with(&format!("Connection: close\r\n\r\n{json}")));
@@ -139,7 +139,7 @@ fn a_stream_has_many_requests_and_one_message_per_chunk() {
     ));
     assert_eq!(wire.count(|input| matches!(input, Input::RequestsEnded)), 1);
     assert_eq!(wire.take_requests().len(), 2);
-    wire.protocol.send(0, created(), None);
+    wire.protocol.send(0, Payload::Response(created(), None));
     wire.protocol.finish(0, Err(Status::NO_LEADER));
     let error = concat!(
         r#"{"grpc_code":14,"http_code":503,"message":"etcdserver: no leader","#,
@@ -156,7 +156,7 @@ fn a_stream_has_many_requests_and_one_message_per_chunk() {
 fn a_stream_that_is_not_read_takes_no_more_events_or_requests() {
     let mut wire = Wire::new(CHUNKED_WATCH);
     while wire.protocol.has_capacity(0) {
-        wire.protocol.send(0, created(), None);
+        wire.protocol.send(0, Payload::Response(created(), None));
         assert!(wire.protocol.held_bytes() < 2 * CALL_UNSENT_BYTES);
     }
     assert!(wire.write(&b"2\r\n{}\r\n".repeat(100_000)) <= 64 << 10);

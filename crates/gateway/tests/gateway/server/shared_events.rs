@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use kv_gateway::api::{Event, KeyValue, Method, ResponseHeader, Status, WatchResponse};
-use kv_gateway::call::{EventFilter, SharedEvents, SharedResponse};
+use kv_gateway::call::{EventFilter, Payload, SharedEvents, SharedResponse};
 use kv_gateway::server::limits::CALL_UNSENT_BYTES;
 use kvstore_client::KeyRange;
 
@@ -38,16 +38,18 @@ fn fragments() -> Vec<SharedResponse> {
 /// Returns the output of a watch stream that is sent the fragments between two other responses, and
 /// then fails.
 fn output(mut wire: Wire, is_shared: bool, window_updates: &[u8]) -> Vec<u8> {
-    wire.protocol.send(0, WatchResponse::default().into(), None);
+    wire.protocol.send(0, Payload::Response(WatchResponse::default().into(), None));
     if is_shared {
-        wire.protocol.send_shared(0, fragments());
+        wire.protocol.send(0, Payload::Revision(fragments()));
         assert!(
             !wire.protocol.has_capacity(0) && wire.protocol.held_bytes() < 2 * CALL_UNSENT_BYTES
         );
     } else {
-        fragments().into_iter().for_each(|fragment| wire.protocol.send(0, fragment.into(), None));
+        fragments()
+            .into_iter()
+            .for_each(|fragment| wire.protocol.send(0, Payload::Response(fragment.into(), None)));
     }
-    wire.protocol.send(0, WatchResponse::default().into(), None);
+    wire.protocol.send(0, Payload::Response(WatchResponse::default().into(), None));
     wire.protocol.finish(0, Err(Status::STOPPED));
     let mut output = wire.protocol.take_output(wire.now);
     assert_eq!(wire.protocol.large_progress().is_some_and(|bytes| bytes > 0), is_shared);

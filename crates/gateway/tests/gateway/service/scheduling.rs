@@ -14,7 +14,7 @@ use kv_gateway::api::{
     Code, Compare, LeaseKeepAliveRequest, LockRequest, PutRequest, RangeRequest, RangeResponse,
     RangeStreamRequest, Request, Response, Rpc, SnapshotRequest, Status, TxnRequest,
 };
-use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output, SharedResponse};
+use kv_gateway::call::{CallHead, CallKey, Encoding, Input, Output, Payload};
 use kv_gateway::service::{Service, ServiceConfig, Tuning};
 use kv_gateway::shares::Limits;
 use kvstore_client::Client;
@@ -53,14 +53,12 @@ struct Callers {
 }
 
 impl Output for Callers {
-    fn send(&mut self, call: CallKey, response: Response) {
-        self.responded.push(call);
-        self.responses.entry(call).or_default().push(response);
-    }
-
-    fn send_shared(&mut self, call: CallKey, responses: Vec<SharedResponse>) {
-        self.shared += 1;
-        responses.into_iter().for_each(|response| self.send(call, response.into()));
+    fn send_payload(&mut self, call: CallKey, payload: Payload) {
+        self.shared += usize::from(matches!(payload, Payload::Revision(_)));
+        payload.for_each(|response| {
+            self.responded.push(call);
+            self.responses.entry(call).or_default().push(response);
+        });
     }
 
     fn finish(&mut self, call: CallKey, result: Result<(), Status>) {

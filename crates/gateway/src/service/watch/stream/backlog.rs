@@ -5,6 +5,7 @@ use kvstore_client::{Error, StoreError};
 
 use super::{Context, Progress, ReaderId, Source, Stream, Watch};
 use crate::api::WatchResponse;
+use crate::call::Payload;
 use crate::queue::Queue;
 use crate::service::watch::events::Batch;
 
@@ -122,7 +123,7 @@ impl Stream {
         let header = context.cluster.header(revision);
         let head = WatchResponse { header, watch_id: id, ..WatchResponse::default() };
         batch.send(head, watch.selection.may_fragment, |response| {
-            context.out.send_events(self.call, response)
+            context.out.send_payload(self.call, Payload::Events(response))
         });
     }
 

@@ -7,6 +7,7 @@ use kvstore_client::Revision;
 
 use super::{Context, Source, Stream, Watch};
 use crate::api::WatchResponse;
+use crate::call::Payload;
 use crate::queue::Queue;
 use crate::service::watch::Shared;
 use crate::service::watch::events::shared_responses;
@@ -125,7 +126,7 @@ impl Stream {
         let responses = shared_responses(head, events, watch.selection.may_fragment);
         if !responses.is_empty() {
             watch.is_idle = false;
-            context.out.send_shared(self.call, responses);
+            context.out.send_payload(self.call, Payload::Revision(responses));
         }
         watch.source = Source::Suspended(revision.next());
         self.suspended.awaiting_large.remove(id);
