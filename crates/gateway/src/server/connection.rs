@@ -8,11 +8,10 @@ use std::rc::Rc;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller, Certified};
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_net::{Readiness, Socket, Stream, TcpSocket};
+use kvstore_net::{Socket, Stream, TcpSocket};
 use kvstore_tls::{FIRST_BYTE, Tls};
 
 use super::limits::{PROGRESS_BYTES, READING_TIME, STALL_TIMEOUT};
-use super::metrics::Traffic;
 use super::node_connections::{self, NodeConnections};
 use super::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
 use super::tls::PROTOCOLS;
@@ -47,7 +46,7 @@ pub(super) struct Connection {
     pub(super) caller: Caller,
     /// The caller's address and port, unless it reset the connection before it was accepted.
     pub(super) peer: Option<SocketAddr>,
-    stream: Stream<TcpSocket>,
+    pub(super) stream: Stream<TcpSocket>,
     phase: Phase,
     /// Whether the next byte is the first, and may begin a TLS handshake.
     may_start_tls: bool,
@@ -65,8 +64,9 @@ pub(super) struct Connection {
     /// Whether the listener has accepted the caller, with a certificate or because it requires
     /// none.
     pub(super) is_accepted: bool,
-    /// The traffic since the last call of `report_traffic`.
-    traffic: Traffic,
+    /// The bytes exchanged with the caller that the metrics do not include yet.
+    pub(super) received_bytes: usize,
+    pub(super) sent_bytes: usize,
 }
 
 impl Connection {
@@ -86,14 +86,9 @@ impl Connection {
             reading: (Instant::ZERO, 0),
             is_authenticated: false,
             is_accepted: false,
-            traffic: Traffic::default(),
+            received_bytes: 0,
+            sent_bytes: 0,
         }
-    }
-
-    /// Adds the traffic since the last call to `total`.
-    pub(super) fn report_traffic(&mut self, total: &mut Traffic) {
-        total.received += std::mem::take(&mut self.traffic.received);
-        total.sent += std::mem::take(&mut self.traffic.sent);
     }
 
     /// Returns whether the caller's certificate is no longer accepted.
@@ -111,10 +106,6 @@ impl Connection {
     /// Returns whether the caller has sent a TLS hello, and the handshake is not complete.
     pub(super) fn is_in_handshake(&self) -> bool {
         self.stream.tls().is_some_and(Tls::is_costly)
-    }
-
-    pub(super) fn on_event(&mut self, readiness: Readiness) {
-        self.stream.on_event(readiness);
     }
 
     pub(super) fn protocol(&mut self) -> Option<&mut (dyn Protocol + 'static)> {
@@ -187,7 +178,7 @@ impl Connection {
             self.phase = Phase::Open(protocol);
         }
         let bytes = std::mem::take(&mut self.stream.input);
-        self.traffic.received += bytes.len();
+        self.received_bytes += bytes.len();
         match &mut self.phase {
             Phase::Open(protocol) => protocol.receive(now, bytes),
             Phase::Closing { quiet_since: Some(since), .. } => *since = now,
@@ -234,10 +225,6 @@ impl Connection {
         }
     }
 
-    pub(super) fn into_stream(self) -> Stream<TcpSocket> {
-        self.stream
-    }
-
     fn wants_input(&self) -> bool {
         !self.is_held && !matches!(&self.phase, Phase::Open(protocol) if !protocol.wants_input())
     }
@@ -264,7 +251,7 @@ impl Connection {
                 break;
             }
             written += output.len();
-            self.traffic.sent += output.len();
+            self.sent_bytes += output.len();
             self.stream.output().put_owned(output);
             self.stream.flush()?;
         }
@@ -364,7 +351,7 @@ mod tests {
     use std::os::unix::net::UnixStream;
 
     use kvstore_core::wire::Writer;
-    use kvstore_net::ConnectionId;
+    use kvstore_net::{ConnectionId, Readiness};
     use mio::Poll;
     use mio::net::UnixListener;
 
@@ -388,11 +375,11 @@ mod tests {
         frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
         for bytes in [hello.as_slice(), b"a request"] {
             client.write_all(bytes)?;
-            connection.on_event(Readiness { readable: true, ..Readiness::default() });
+            connection.stream.on_event(Readiness { readable: true, ..Readiness::default() });
             connection.read(Instant::ZERO, &mut [0; 100], &shared)?;
         }
         assert!(connection.is_for_node());
-        assert!(connection.into_stream().input.starts_with(hello.as_slice()));
+        assert!(connection.stream.input.starts_with(hello.as_slice()));
         Ok(())
     }
 }

@@ -19,7 +19,6 @@ use super::limits::{
 };
 use super::listener::{NewConnection, Security};
 use super::loops::Occupancy;
-use super::metrics::Traffic;
 use super::protocol::{Protocol, Shared, Survey, Victims};
 use super::{routes, tls};
 use crate::api::{Method, Response, Status};
@@ -70,11 +69,11 @@ impl Entry {
 pub(super) struct Connections {
     /// The index of the loop.
     index: usize,
+    /// The time of the current turn. The loop sets it first in each turn.
+    pub(super) now: Instant,
     shared: Rc<Shared>,
     entries: FxHashMap<u64, Box<Entry>>,
     quota: Quota,
-    /// The memory budget of all loops.
-    budget_bytes: usize,
     /// The `held_bytes` of all loops, each rounded down to a multiple of [`READ_BYTES`]. Small
     /// calls therefore seldom write to memory that the loops share.
     held_pool: Pool,
@@ -110,7 +109,9 @@ pub(super) struct Connections {
     /// The calls of closed connections, which have not been reported to the service yet.
     cancelled: VecDeque<CallKey>,
     evicted: usize,
-    traffic: Traffic,
+    /// The bytes exchanged with callers, including HTTP's framing but not that of TLS.
+    received_bytes: usize,
+    sent_bytes: usize,
     log: RateLimitedLog,
     read_buffer: Vec<u8>,
 }
@@ -120,12 +121,12 @@ impl Connections {
         let pools = &shared.limits.pools;
         Self {
             index,
+            now,
             quota: shared.limits.quota(Limit::Connections),
             held_pool: pools.join("held bytes"),
             open_pool: pools.join("open connections"),
             unauthenticated_pool: pools.join("unauthenticated connections"),
             sums: Sums::new(pools, "connections"),
-            budget_bytes: shared.budget_bytes(),
             shared,
             entries: FxHashMap::default(),
             scheduled: Vec::new(),
@@ -142,7 +143,8 @@ impl Connections {
             starved: BTreeSet::new(),
             cancelled: VecDeque::new(),
             evicted: 0,
-            traffic: Traffic::default(),
+            received_bytes: 0,
+            sent_bytes: 0,
             log: RateLimitedLog::default(),
             read_buffer: vec![0; READ_BYTES],
         }
@@ -151,15 +153,15 @@ impl Connections {
     /// Closes a connection if a new one needs its place: the oldest of too many unauthenticated
     /// ones, or else the one that has been idle longest if all loops are at the limit. Returns
     /// `false` if none is idle, so that the new one must be closed.
-    fn make_space(&mut self, now: Instant) -> bool {
-        let max_unauthenticated = max_unauthenticated(self.budget_bytes, self.quota.max);
+    fn make_space(&mut self) -> bool {
+        let max_unauthenticated = max_unauthenticated(self.shared.budget_bytes(), self.quota.max);
         if self.unauthenticated.len() >= self.unauthenticated_pool.limit(max_unauthenticated)
             && let Some(&oldest) = self.unauthenticated.first()
         {
             let reason =
                 "it is the oldest of too many connections that have not completed a TLS handshake";
-            self.log_rejection(now, oldest, reason);
-            self.evict(now, oldest);
+            self.log_rejection(oldest, reason);
+            self.evict(oldest);
             return true;
         }
         if self.entries.len() + self.open_pool.others() < self.shared.max_connections() {
@@ -171,22 +173,17 @@ impl Connections {
             "at the limit connections={limit} or the limit on open files: closing an idle or a new \
              one"
         );
-        self.log.warn(now, line);
+        self.log.warn(self.now, line);
         let oldest = self.idle.first().copied();
-        oldest.and_then(|(_, id)| self.remove(now, id)).is_some()
+        oldest.and_then(|(_, id)| self.remove(id)).is_some()
     }
 
     /// Registers and adds a connection, or closes it if there is no space.
-    pub(super) fn add(
-        &mut self,
-        now: Instant,
-        mut new: NewConnection,
-        registry: &Registry,
-    ) -> io::Result<()> {
+    pub(super) fn add(&mut self, mut new: NewConnection, registry: &Registry) -> io::Result<()> {
         let NewConnection { id, security, accepted_at, .. } = new;
         new.socket = new.socket.register(registry, Token(id as usize))?;
         let stream = new.open(&self.shared, &tls::PROTOCOLS)?;
-        if !self.make_space(now) {
+        if !self.make_space() {
             return Ok(());
         }
         // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to
@@ -233,7 +230,7 @@ impl Connections {
 
     pub(super) fn on_event(&mut self, id: u64, readiness: Readiness) {
         if let Some(entry) = self.schedule(id) {
-            entry.connection.on_event(readiness);
+            entry.connection.stream.on_event(readiness);
         }
     }
 
@@ -253,14 +250,15 @@ impl Connections {
     }
 
     /// Handles the timers that are due, and returns the connections that may have input.
-    pub(super) fn begin_turn(&mut self, now: Instant) -> Vec<u64> {
+    pub(super) fn begin_turn(&mut self) -> Vec<u64> {
+        let now = self.now;
         let mut fired = Vec::new();
         self.timers.advance(now, &mut fired);
         for (_, id) in fired {
             let Some(entry) = self.schedule(id) else { continue };
             entry.timer = None;
             let result = entry.connection.on_deadline(now);
-            self.close_after_error(now, id, result);
+            self.close_after_error(id, result);
         }
         self.scheduled.clone()
     }
@@ -276,18 +274,18 @@ impl Connections {
 
     /// Runs a few of the waiting handshake steps. Anyone who can connect can cause them, so they
     /// must not fill a turn.
-    pub(super) fn continue_handshakes(&mut self, now: Instant) {
+    pub(super) fn continue_handshakes(&mut self) {
         for _ in 0..HANDSHAKE_STEPS_PER_TURN {
             let Some(id) = self.handshakes.pop_front() else { return };
             if let Some(entry) = self.schedule(id) {
                 entry.is_queued = false;
-                self.read_now(now, id);
+                self.read_now(id);
             }
         }
     }
 
     /// Closes the connections whose certificates are no longer accepted.
-    pub(super) fn close_untrusted(&mut self, now: Instant) {
+    pub(super) fn close_untrusted(&mut self) {
         let untrusted = self.entries.iter().filter(|(_, entry)| entry.connection.is_untrusted());
         let untrusted: Vec<u64> = untrusted.map(|(id, _)| *id).collect();
         if !untrusted.is_empty() {
@@ -297,21 +295,21 @@ impl Connections {
             );
         }
         for id in untrusted {
-            self.remove(now, id);
+            self.remove(id);
         }
     }
 
     /// Reads from a connection, unless it must wait for a step of its handshake.
-    pub(super) fn read(&mut self, now: Instant, id: u64) {
+    pub(super) fn read(&mut self, id: u64) {
         if self.get(id).is_some_and(|connection| !connection.awaits_handshake_step()) {
-            self.read_now(now, id);
+            self.read_now(id);
         }
     }
 
-    fn read_now(&mut self, now: Instant, id: u64) {
+    fn read_now(&mut self, id: u64) {
         if let Some(entry) = self.entries.get_mut(&id) {
-            let result = entry.connection.read(now, &mut self.read_buffer, &self.shared);
-            self.close_after_error(now, id, result);
+            let result = entry.connection.read(self.now, &mut self.read_buffer, &self.shared);
+            self.close_after_error(id, result);
         }
     }
 
@@ -364,7 +362,7 @@ impl Connections {
     /// Returns the bytes that this loop may hold, if all loops together may hold `percent` of the
     /// memory budget.
     fn budget(&self, percent: u128) -> usize {
-        let bytes = self.budget_bytes as u128 * percent / 100;
+        let bytes = self.shared.budget_bytes() as u128 * percent / 100;
         self.held_pool.limit(bytes.try_into().unwrap_or(usize::MAX))
     }
 
@@ -401,32 +399,33 @@ impl Connections {
     }
 
     /// Writes the output of the whole turn, and then enforces the memory budget.
-    pub(super) fn end_turn(&mut self, now: Instant) {
+    pub(super) fn end_turn(&mut self) {
         for id in std::mem::take(&mut self.scheduled) {
             if let Some(reason) = self.protocol(id).and_then(Protocol::take_rejection) {
-                self.log_rejection(now, id, &reason);
+                self.log_rejection(id, &reason);
             }
             let Some(entry) = self.entries.get_mut(&id) else { continue };
             entry.is_scheduled = false;
             let mut cancelled = Vec::new();
-            let result = entry.connection.write(now, &mut cancelled);
+            let result = entry.connection.write(self.now, &mut cancelled);
             // Connections that only probe or scrape the gateway are not client traffic.
             if entry.has_been_busy {
-                entry.connection.report_traffic(&mut self.traffic);
+                self.received_bytes += std::mem::take(&mut entry.connection.received_bytes);
+                self.sent_bytes += std::mem::take(&mut entry.connection.sent_bytes);
             }
             self.cancel(id, cancelled);
-            self.close_after_error(now, id, result);
-            self.update(now, id);
+            self.close_after_error(id, result);
+            self.update(id);
         }
         if self.is_over_budget() {
             if self.eviction_at.is_none() {
-                self.schedule_eviction(now);
+                self.schedule_eviction();
             }
-            if self.survey_at.take_if(|at| *at <= now).is_some() {
-                self.publish_survey(now);
+            if self.survey_at.take_if(|at| *at <= self.now).is_some() {
+                self.publish_survey();
             }
-            if self.eviction_at <= Some(now) || self.is_far_over_budget() {
-                self.evict_largest(now);
+            if self.eviction_at <= Some(self.now) || self.is_far_over_budget() {
+                self.evict_largest();
             }
         } else {
             self.cancel_eviction();
@@ -440,9 +439,9 @@ impl Connections {
 
     /// Gives the callers [`OVER_BUDGET_GRACE`] to read. A survey visits all connections, so it
     /// follows only if there are other loops, and this one stays above its budget for a moment.
-    fn schedule_eviction(&mut self, now: Instant) {
-        self.eviction_at = Some(now + OVER_BUDGET_GRACE);
-        self.survey_at = self.shared.limits.pools.next_check(now);
+    fn schedule_eviction(&mut self) {
+        self.eviction_at = Some(self.now + OVER_BUDGET_GRACE);
+        self.survey_at = self.shared.limits.pools.next_check(self.now);
     }
 
     fn cancel_eviction(&mut self) {
@@ -454,10 +453,10 @@ impl Connections {
         }
     }
 
-    fn publish_survey(&self, now: Instant) {
+    fn publish_survey(&self) {
         let mut survey = Survey::default();
         for Entry { connection, held_bytes, .. } in self.entries.values().map(Box::as_ref) {
-            if connection.is_reading(now) {
+            if connection.is_reading(self.now) {
                 survey.reading += held_bytes;
             } else {
                 *survey.stalled.entry(connection.caller.client).or_default() += held_bytes;
@@ -497,7 +496,7 @@ impl Connections {
     }
 
     /// Brings the table's records of a connection up to date.
-    fn update(&mut self, now: Instant, id: u64) {
+    fn update(&mut self, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
         entry.recount(&mut self.held_bytes);
 
@@ -506,12 +505,12 @@ impl Connections {
             .zip(entry.large_progress)
             .is_none_or(|(bytes, (last, _))| bytes >= last + PROGRESS_BYTES)
         {
-            entry.large_progress = progress.map(|bytes| (bytes, now + STALL_TIMEOUT));
+            entry.large_progress = progress.map(|bytes| (bytes, self.now + STALL_TIMEOUT));
         }
         let stalled_at = entry.large_progress.map_or(Instant::MAX, |(_, at)| at);
-        if stalled_at <= now {
-            self.log_rejection(now, id, &routes::unread_response());
-            return self.evict(now, id);
+        if stalled_at <= self.now {
+            self.log_rejection(id, &routes::unread_response());
+            return self.evict(id);
         }
 
         if entry.has_been_busy
@@ -523,8 +522,8 @@ impl Connections {
             entry.permit = None;
         }
         if entry.permit.is_none() && entry.idle_since.is_none() {
-            entry.idle_since = Some(now);
-            self.idle.insert((now, id));
+            entry.idle_since = Some(self.now);
+            self.idle.insert((self.now, id));
         }
 
         if entry.connection.is_accepted {
@@ -559,13 +558,14 @@ impl Connections {
     /// stalled calls, unless the table is far over its budget, or all clients have waited for
     /// [`READING_TIME`]. Fast readers free their memory well before that. A client that holds less
     /// than one in another loop is spared once, because that loop should end the other's calls.
-    fn evict_largest(&mut self, now: Instant) {
+    fn evict_largest(&mut self) {
+        let (now, budget_bytes) = (self.now, self.shared.budget_bytes());
         let elsewhere = self.survey_of_others();
         let is_urgent = self.is_far_over_budget();
         let may_defer = !std::mem::take(&mut self.has_deferred) && !is_urgent;
         let rival = elsewhere.stalled.values().copied().max().filter(|_| may_defer).unwrap_or(0);
         // Readers in other loops will free their memory too.
-        let goal = self.held_pool.limit_after(self.budget_bytes / 4 * 3, elsewhere.reading);
+        let goal = self.held_pool.limit_after(budget_bytes / 4 * 3, elsewhere.reading);
         let mut holders = self.rank(&elsewhere.stalled);
         let bytes_before = self.held_bytes;
         let calls_before = self.shared.evicted_calls.get();
@@ -583,12 +583,10 @@ impl Connections {
             let excess = held_before - reading_bytes - goal;
             let is_reading = self.entries[&id].connection.is_reading(now);
             if is_reading {
-                self.with_protocol(id, |protocol| {
-                    protocol.end_calls(now, excess, Victims::Stalled)
-                });
+                self.end_calls(id, excess, Victims::Stalled);
                 reading_bytes += self.entries[&id].held_bytes;
                 readers.push(id);
-            } else if self.free_memory(now, id, excess) {
+            } else if self.free_memory(id, excess) {
                 holders
                     .push((rank.saturating_sub(held_before.saturating_sub(self.held_bytes)), id));
             }
@@ -604,11 +602,11 @@ impl Connections {
         };
         for id in readers {
             while self.held_bytes >= max_bytes
-                && self.free_memory(now, id, self.held_bytes - max_bytes + 1)
+                && self.free_memory(id, self.held_bytes - max_bytes + 1)
             {}
         }
         if self.is_over_budget() {
-            self.schedule_eviction(now);
+            self.schedule_eviction();
         } else {
             self.cancel_eviction();
         }
@@ -621,46 +619,49 @@ impl Connections {
         let mebibytes = bytes_before.saturating_sub(self.held_bytes) >> 20;
         log::warn!(
             "ended {calls} calls and closed {connections} connections that held {mebibytes} MiB of \
-             requests and unread responses, to stay within the limit {}={}",
-            Limit::BufferBytes,
-            self.budget_bytes
+             requests and unread responses, to stay within the limit {}={budget_bytes}",
+            Limit::BufferBytes
         );
     }
 
     /// Ends large calls of a connection to free up to `bytes`. Closes the connection instead if it
     /// has none, or reads nothing at all. Returns whether it is still open.
-    fn free_memory(&mut self, now: Instant, id: u64, bytes: usize) -> bool {
+    fn free_memory(&mut self, id: u64, bytes: usize) -> bool {
         let connection = &self.entries[&id].connection;
-        let is_frozen = connection.is_blocked() && !connection.is_reading(now);
-        let end_calls =
-            |protocol: &mut dyn Protocol| protocol.end_calls(now, bytes, Victims::Large);
-        let stays_open = !is_frozen && self.with_protocol(id, end_calls) > Some(0);
+        let is_frozen = connection.is_blocked() && !connection.is_reading(self.now);
+        let stays_open = !is_frozen && self.end_calls(id, bytes, Victims::Large) > 0;
         if !stays_open {
-            self.evict(now, id);
+            self.evict(id);
         }
         stays_open
     }
 
-    fn close_after_error(&mut self, now: Instant, id: u64, result: io::Result<()>) {
+    /// Runs [`Protocol::end_calls`] on a connection.
+    fn end_calls(&mut self, id: u64, bytes: usize, victims: Victims) -> usize {
+        let now = self.now;
+        self.with_protocol(id, |protocol| protocol.end_calls(now, bytes, victims)).unwrap_or(0)
+    }
+
+    fn close_after_error(&mut self, id: u64, result: io::Result<()>) {
         let Err(error) = result else { return };
         if let Some(error) = net::tls_error(&error) {
             // Operators search their logs for the phrase with which etcd reports a failed
             // handshake.
             let reason =
                 format!("{} (rejected connection on client endpoint)", tls::explain(error));
-            self.log_rejection(now, id, &reason);
+            self.log_rejection(id, &reason);
         } else if self.get(id).is_some_and(Connection::is_in_handshake) {
             let reason = format!("its connection ended during the TLS handshake: {error}");
-            self.log_rejection(now, id, &reason);
+            self.log_rejection(id, &reason);
         } else {
             log::debug!("closing connection {id}: {error}");
         }
-        self.remove(now, id);
+        self.remove(id);
     }
 
     /// Logs why a connection or one of its requests was rejected. The line omits the caller's port,
     /// so that the rate limit recognises a caller that reconnects.
-    fn log_rejection(&mut self, now: Instant, id: u64, reason: &str) {
+    fn log_rejection(&mut self, id: u64, reason: &str) {
         let Some(connection) = self.get(id) else { return };
         let caller = connection
             .peer
@@ -668,27 +669,27 @@ impl Connections {
         let line =
             format!("rejected a caller at {caller}: {}", reason.replace(char::is_control, " "));
         if connection.is_authenticated {
-            self.log.warn(now, line);
+            self.log.warn(self.now, line);
         } else {
-            self.log.warn_of_unauthenticated(now, line);
+            self.log.warn_of_unauthenticated(self.now, line);
         }
     }
 
     /// Closes a connection to stay within a limit.
-    fn evict(&mut self, now: Instant, id: u64) {
+    fn evict(&mut self, id: u64) {
         self.evicted += 1;
-        self.remove(now, id);
+        self.remove(id);
     }
 
     /// Removes and returns a connection if the node must serve it from now on.
-    pub(super) fn take_for_node(&mut self, now: Instant, id: u64) -> Option<Connection> {
+    pub(super) fn take_for_node(&mut self, id: u64) -> Option<Connection> {
         let is_for_node = self.entries.get_mut(&id)?.connection.is_for_node();
-        if is_for_node { self.remove(now, id) } else { None }
+        if is_for_node { self.remove(id) } else { None }
     }
 
-    fn remove(&mut self, now: Instant, id: u64) -> Option<Connection> {
+    fn remove(&mut self, id: u64) -> Option<Connection> {
         let mut entry = self.entries.remove(&id)?;
-        self.cancel(id, entry.connection.abort(now));
+        self.cancel(id, entry.connection.abort(self.now));
         self.held_bytes -= entry.held_bytes;
         self.unauthenticated.remove(&id);
         if let Some(since) = entry.idle_since {
@@ -706,15 +707,15 @@ impl Connections {
     }
 
     /// Asks every caller to leave once its calls have ended.
-    pub(super) fn shut_down(&mut self, now: Instant) {
+    pub(super) fn shut_down(&mut self) {
         self.schedule_all();
         for entry in self.entries.values_mut() {
-            entry.connection.shut_down(now);
+            entry.connection.shut_down(self.now);
         }
     }
 
     /// Returns the time at which the next turn is due if no event arrives.
-    pub(super) fn next_turn(&self, now: Instant) -> Instant {
+    pub(super) fn next_turn(&self) -> Instant {
         if self.next_to_resume().is_some()
             || !self.scheduled.is_empty()
             || !self.cancelled.is_empty()
@@ -724,7 +725,7 @@ impl Connections {
         }
         // Other loops may free memory for the calls that wait.
         let recheck_at =
-            self.shared.limits.pools.next_check(now).filter(|_| !self.starved.is_empty());
+            self.shared.limits.pools.next_check(self.now).filter(|_| !self.starved.is_empty());
         let times = [self.timers.next_wake(), self.eviction_at, self.survey_at, recheck_at];
         times.into_iter().flatten().min().unwrap_or(Instant::MAX)
     }
@@ -735,7 +736,7 @@ impl Connections {
 
     /// Returns this loop's part of each metric.
     fn metrics(&self) -> [usize; 6] {
-        let Traffic { received, sent } = self.traffic;
+        let (received, sent) = (self.received_bytes, self.sent_bytes);
         let evicted_calls = self.shared.evicted_calls.get();
         [self.entries.len(), self.held_bytes, self.evicted, evicted_calls, received, sent]
     }
@@ -755,40 +756,31 @@ impl Connections {
         out.counter("etcd_network_client_grpc_received_bytes_total", help, received);
         out.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to callers.", sent);
     }
-}
 
-/// The connections as the service sees them during the turn at `now`.
-pub(super) struct TurnOutput<'a> {
-    pub(super) connections: &'a mut Connections,
-    pub(super) now: Instant,
-}
-
-impl TurnOutput<'_> {
     /// Responds to a connection's last request for a page. Over HTTP/2, anyone can ask for
     /// thousands of them at once.
     pub(super) fn send_page(&mut self, connection: u64, reply: kvstore_http::Response) {
-        self.connections.with_protocol(connection, |protocol| protocol.send_page(reply));
+        self.with_protocol(connection, |protocol| protocol.send_page(reply));
         self.enforce_budget();
     }
 
     /// One turn can produce any number of responses, so the limit on memory cannot wait for its
     /// end.
     fn enforce_budget(&mut self) {
-        if self.connections.is_far_over_budget() {
-            self.connections.evict_largest(self.now);
+        if self.is_far_over_budget() {
+            self.evict_largest();
         }
     }
 }
 
-impl Output for TurnOutput<'_> {
+impl Output for Connections {
     fn send_payload(&mut self, call: CallKey, payload: Payload) {
-        self.connections
-            .with_protocol(call.connection, |protocol| protocol.send(call.number, payload));
+        self.with_protocol(call.connection, |protocol| protocol.send(call.number, payload));
         self.enforce_budget();
     }
 
     fn respond(&mut self, call: CallKey, response: Response, permit: Permit) {
-        self.connections.with_protocol(call.connection, |protocol| {
+        self.with_protocol(call.connection, |protocol| {
             protocol.send(call.number, Payload::Response(response, Some(permit)));
             protocol.finish(call.number, Ok(()));
         });
@@ -799,18 +791,14 @@ impl Output for TurnOutput<'_> {
         if let Err(status) = &result
             && status.is_denial()
         {
-            self.connections.log_rejection(self.now, call.connection, &status.message);
+            self.log_rejection(call.connection, &status.message);
         }
-        self.connections
-            .with_protocol(call.connection, |protocol| protocol.finish(call.number, result));
+        self.with_protocol(call.connection, |protocol| protocol.finish(call.number, result));
     }
 
     fn has_capacity(&mut self, call: CallKey) -> bool {
-        let connections = &mut *self.connections;
-        if connections.must_wait(call.connection)
-            && connections.method(call).is_some_and(waits_for_memory)
-        {
-            connections.starved.insert(call);
+        if self.must_wait(call.connection) && self.method(call).is_some_and(waits_for_memory) {
+            self.starved.insert(call);
             return false;
         }
         self.has_own_capacity(call)
@@ -818,23 +806,19 @@ impl Output for TurnOutput<'_> {
 
     fn has_own_capacity(&mut self, call: CallKey) -> bool {
         // This does not schedule the connection, because it creates no output.
-        self.connections
-            .protocol(call.connection)
-            .is_some_and(|protocol| protocol.has_capacity(call.number))
+        self.protocol(call.connection).is_some_and(|protocol| protocol.has_capacity(call.number))
     }
 
     fn is_full(&mut self, call: CallKey) -> bool {
-        self.connections
-            .protocol(call.connection)
-            .is_some_and(|protocol| protocol.is_full(call.number))
+        self.protocol(call.connection).is_some_and(|protocol| protocol.is_full(call.number))
     }
 
     fn is_reading(&mut self, call: CallKey) -> bool {
-        self.connections.get(call.connection).is_some_and(|it| it.is_reading(self.now))
+        self.get(call.connection).is_some_and(|it| it.is_reading(self.now))
     }
 
     fn pause_requests(&mut self, call: CallKey, is_paused: bool) {
-        self.connections.with_protocol(call.connection, |protocol| {
+        self.with_protocol(call.connection, |protocol| {
             protocol.pause_requests(call.number, is_paused)
         });
     }

@@ -18,7 +18,7 @@ use kvstore_process::Exposition;
 use kvstore_tls::{Credential, generation};
 use mio::{Events, Poll, Token};
 
-use super::connections::{Connections, TurnOutput};
+use super::connections::Connections;
 use super::loops::Loops;
 use super::protocol::{Event, Shared};
 use super::{LocalNode, Page, pages};
@@ -175,6 +175,7 @@ impl EventLoop {
 
     /// Runs one turn.
     pub(super) fn turn(&mut self, now: Instant) {
+        self.connections.now = now;
         self.shared.metrics.begin_turn(now);
         self.metrics_page.take();
         if let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections) {
@@ -184,25 +185,24 @@ impl EventLoop {
         self.take_orders(now);
         let tls_generation = generation();
         if self.conditions.tls_generation != tls_generation {
-            self.connections.close_untrusted(now);
+            self.connections.close_untrusted();
         }
-        self.connections.continue_handshakes(now);
-        for id in self.connections.begin_turn(now) {
-            self.connections.read(now, id);
+        self.connections.continue_handshakes();
+        for id in self.connections.begin_turn() {
+            self.connections.read(id);
             self.deliver(now, id);
-            self.pass_to_node(now, id);
+            self.pass_to_node(id);
         }
-        let out = &mut TurnOutput { connections: &mut self.connections, now };
-        while let Some((call, input)) = out.connections.next_input() {
-            pass_input(call, input, &mut self.service, out);
+        while let Some((call, input)) = self.connections.next_input() {
+            self.pass_input(now, call, input);
         }
-        let service_due = self.service.turn(now, out);
+        let service_due = self.service.turn(now, &mut self.connections);
         for (connection, caller) in self.service.take_authenticated() {
             // A connection beyond its user's share stays unprotected, and its next call is
             // rejected.
             _ = self.connections.mark_busy(connection, caller);
         }
-        self.connections.end_turn(now);
+        self.connections.end_turn();
         if self.shared.is_starting.get() && self.service.has_started(now) {
             self.shared.is_starting.set(false);
             self.connections.schedule_all();
@@ -216,7 +216,7 @@ impl EventLoop {
         if std::mem::replace(&mut self.conditions, conditions) != conditions {
             self.loops.wake_others(self.index);
         }
-        self.next_turn = service_due.min(self.connections.next_turn(now)).min(self.exit_at);
+        self.next_turn = service_due.min(self.connections.next_turn()).min(self.exit_at);
     }
 
     /// Adds the connections that have been assigned to this loop, and follows the shutdown.
@@ -226,7 +226,7 @@ impl EventLoop {
         let assigned = self.loops.take_assigned(self.index);
         let has_new = !assigned.is_empty();
         for connection in assigned {
-            if let Err(error) = self.connections.add(now, connection, self.poll.registry()) {
+            if let Err(error) = self.connections.add(connection, self.poll.registry()) {
                 log::debug!("cannot register a connection: {error}");
             }
         }
@@ -235,15 +235,14 @@ impl EventLoop {
             self.loops.report(self.index, self.connections.occupancy());
         }
         self.exit_at = shutdown.exit_at;
-        let out = &mut TurnOutput { connections: &mut self.connections, now };
         if shutdown.is_removed && !std::mem::replace(&mut self.is_removed, true) {
-            self.service.on_member_removed(now, out);
+            self.service.on_member_removed(now, &mut self.connections);
         }
         if self.exit_at < Instant::MAX && !self.shared.is_stopping.replace(true) {
             // GOAWAY goes first, so that a client does not reopen its streams on the same
             // connection.
-            out.connections.shut_down(now);
-            self.service.shut_down(now, out);
+            self.connections.shut_down();
+            self.service.shut_down(now, &mut self.connections);
         }
     }
 
@@ -254,28 +253,37 @@ impl EventLoop {
         {
             match event {
                 Event::Call(number, input) => {
-                    let out = &mut TurnOutput { connections: &mut self.connections, now };
-                    pass_input(CallKey { connection, number }, input, &mut self.service, out);
+                    self.pass_input(now, CallKey { connection, number }, input);
                 }
-                Event::Page(page) => {
-                    let reply = self.render(page, now);
-                    TurnOutput { connections: &mut self.connections, now }
-                        .send_page(connection, reply);
-                }
+                Event::Page(page) => self.connections.send_page(connection, self.render(page, now)),
             }
         }
     }
 
+    /// Passes one input of a call to the service. Only the call of an authenticated caller protects
+    /// its connection from being closed for a new one.
+    fn pass_input(&mut self, now: Instant, call: CallKey, mut input: Input) {
+        let Self { service, connections, .. } = self;
+        if let Input::Opened(head) = &mut input {
+            head.address = connections.get(call.connection).and_then(|connection| connection.peer);
+            if !service.identify(now, call, head) {
+                connections.with_protocol(call.connection, |protocol| protocol.exempt(call.number));
+            } else if let Err(status) = connections.mark_busy(call.connection, head.caller) {
+                return connections.finish(call, Err(status));
+            }
+        }
+        service.on_input(now, call, input, connections);
+    }
+
     /// Gives a connection to the node, if that must serve it.
-    fn pass_to_node(&mut self, now: Instant, id: u64) {
+    fn pass_to_node(&mut self, id: u64) {
         let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections)
         else {
             return;
         };
-        let Some(connection) = self.connections.take_for_node(now, id) else { return };
+        let Some(connection) = self.connections.take_for_node(id) else { return };
         let slot = Box::new(node_connections.take_slot(connection.account()));
-        match connection.into_stream().map_socket(|socket| socket.deregister(self.poll.registry()))
-        {
+        match connection.stream.map_socket(|socket| socket.deregister(self.poll.registry())) {
             Ok(stream) => node.adopt(PassedConnection { stream, slot }),
             Err(error) => log::debug!("cannot pass connection {id} to the node: {error}"),
         }
@@ -325,18 +333,4 @@ impl EventLoop {
         }
         page.finish()
     }
-}
-
-/// Passes one input of a call to the service. Only the call of an authenticated caller protects its
-/// connection from being closed for a new one.
-fn pass_input(call: CallKey, mut input: Input, service: &mut Service, out: &mut TurnOutput) {
-    if let Input::Opened(head) = &mut input {
-        head.address = out.connections.get(call.connection).and_then(|connection| connection.peer);
-        if !service.identify(out.now, call, head) {
-            out.connections.with_protocol(call.connection, |protocol| protocol.exempt(call.number));
-        } else if let Err(status) = out.connections.mark_busy(call.connection, head.caller) {
-            return out.finish(call, Err(status));
-        }
-    }
-    service.on_input(out.now, call, input, out);
 }

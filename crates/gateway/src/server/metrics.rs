@@ -163,13 +163,6 @@ fn labels(method: Method) -> String {
     format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"")
 }
 
-/// The bytes exchanged with callers, including HTTP's framing but not that of TLS.
-#[derive(Default)]
-pub(super) struct Traffic {
-    pub(super) received: usize,
-    pub(super) sent: usize,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
