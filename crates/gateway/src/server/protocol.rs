@@ -116,6 +116,27 @@ impl Drop for JsonSlot {
     }
 }
 
+/// What a connection has shown about the caller of all its calls.
+pub(super) struct CallSource {
+    pub(super) caller: Caller,
+    /// See [`CallHead::common_name`](crate::call::CallHead::common_name).
+    pub(super) common_name: Option<Arc<str>>,
+}
+
+/// The state of an open call that is the same in both protocols.
+#[derive(Default)]
+pub(super) struct CallState {
+    /// The [slot](Shared::take_json_slot) of a JSON call, once it has one or is exempt.
+    pub(super) slot: Option<JsonSlot>,
+    /// Whether the service has been given everything that the caller will send.
+    pub(super) is_delivered: bool,
+    /// The size of a unary call's request in bytes, once the service works on it.
+    pub(super) in_flight_bytes: usize,
+    pub(super) is_paused: bool,
+    /// Whether the service waits for [`Input::Writable`].
+    pub(super) awaits_capacity: bool,
+}
+
 /// The calls that [`Protocol::end_calls`] may end.
 #[derive(Clone, Copy, Debug)]
 pub enum Victims {
@@ -231,11 +252,12 @@ pub fn detect(
     caller: Caller,
     certified: Certified,
 ) -> Option<Box<dyn Protocol>> {
+    let source = CallSource { caller, common_name: certified.user };
     if first_bytes.starts_with(HTTP2_PREFACE) {
-        Some(Box::new(GrpcProtocol::new(Rc::clone(shared), caller, certified)))
+        Some(Box::new(GrpcProtocol::new(Rc::clone(shared), source)))
     } else if HTTP2_PREFACE.starts_with(first_bytes) {
         None
     } else {
-        Some(Box::new(JsonProtocol::new(Rc::clone(shared), caller, certified)))
+        Some(Box::new(JsonProtocol::new(Rc::clone(shared), source)))
     }
 }

@@ -16,7 +16,7 @@ use crate::server::json::{self, Splitter, response};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::metrics::CallTimer;
 use crate::server::pieces::Pieces;
-use crate::server::protocol::JsonSlot;
+use crate::server::protocol::CallState;
 use crate::server::routes;
 
 /// An open call.
@@ -37,10 +37,7 @@ pub(super) struct Call {
     pub(super) inbox: BytesMut,
     /// Finds the requests in `inbox`, or `None` for a gRPC call.
     splitter: Option<Box<Splitter>>,
-    /// The [slot](crate::server::protocol::Shared::take_json_slot) of a JSON call, once it has one.
-    pub(super) slot: Option<JsonSlot>,
-    /// Whether the service has been given everything that the caller will send.
-    pub(super) is_delivered: bool,
+    pub(super) state: CallState,
     /// While the gateway waits for the rest of a request, the time of its last progress and the
     /// size of `inbox` at that time.
     pub(super) arriving: Option<(Instant, usize)>,
@@ -49,11 +46,6 @@ pub(super) struct Call {
     pub(super) may_upload: bool,
     /// The call's share of the connection's upload limit, in bytes.
     pub(super) upload_bytes: usize,
-    /// The size of a unary call's request, once the service works on it.
-    in_flight_bytes: usize,
-    pub(super) is_paused: bool,
-    /// Whether the service waits for `Input::Writable`.
-    pub(super) awaits_capacity: bool,
 }
 
 impl Call {
@@ -67,14 +59,10 @@ impl Call {
             reply,
             body: Some(body),
             inbox: BytesMut::new(),
-            slot: None,
-            is_delivered: false,
+            state: CallState::default(),
             arriving: None,
             may_upload: false,
             upload_bytes: 0,
-            in_flight_bytes: 0,
-            is_paused: false,
-            awaits_capacity: false,
         }
     }
 
@@ -98,7 +86,7 @@ impl Call {
 
     /// Returns whether the call is in JSON, and has no slot yet.
     pub(super) fn needs_slot(&self) -> bool {
-        self.splitter.is_some() && self.slot.is_none()
+        self.splitter.is_some() && self.state.slot.is_none()
     }
 
     /// Returns whether the caller may still send data.
@@ -115,7 +103,7 @@ impl Call {
 
     /// Returns the bytes of memory that the call's requests hold.
     pub(super) fn request_bytes(&self) -> usize {
-        self.inbox.len() + self.in_flight_bytes
+        self.inbox.len() + self.state.in_flight_bytes
     }
 
     /// Returns the size that the incomplete request of a unary call can reach, or `None` if it is
@@ -130,17 +118,20 @@ impl Call {
 
     /// Takes the next request from the inbox, or returns `None` if it is incomplete.
     pub(super) fn take_request(&mut self, limit: RequestLimit) -> Result<Option<Request>, Status> {
-        let inbox_bytes = self.inbox.len();
-        let request =
-            if self.splitter.is_some() { self.take_json(limit) } else { self.take_protobuf(limit) };
+        let (inbox_bytes, is_streaming) = (self.inbox.len(), self.method.is_streaming());
+        let request = match &mut self.splitter {
+            None => self.take_protobuf(limit),
+            Some(splitter) if is_streaming => splitter.next_request(&mut self.inbox, self.method),
+            Some(_) => self.take_unary_json(limit),
+        };
         let Some(request) = request? else { return Ok(None) };
         self.arriving = None;
-        if !self.method.is_streaming() {
+        if !is_streaming {
             self.body = None;
-            self.is_delivered = true;
-            self.in_flight_bytes = inbox_bytes;
+            self.state.is_delivered = true;
+            self.state.in_flight_bytes = inbox_bytes;
         }
-        if self.is_delivered || self.inbox.is_empty() {
+        if self.state.is_delivered || self.inbox.is_empty() {
             self.inbox = BytesMut::new();
         }
         Ok(Some(request))
@@ -163,17 +154,13 @@ impl Call {
         wire::decode(self.method, message).map(Some)
     }
 
-    fn take_json(&mut self, limit: RequestLimit) -> Result<Option<Request>, Status> {
+    fn take_unary_json(&mut self, limit: RequestLimit) -> Result<Option<Request>, Status> {
         let max_bytes = json::max_body_bytes(self.method, limit);
-        if !self.method.is_streaming() && self.inbox.len() > max_bytes {
+        if self.inbox.len() > max_bytes {
             return Err(routes::too_large(self.inbox.len() as u64, max_bytes));
         }
-        let splitter = self.splitter.as_mut().expect("the call is in JSON");
-        match (self.method.is_streaming(), &self.body) {
-            (true, _) => splitter.next_request(&mut self.inbox, self.method),
-            (false, None) => splitter.only_request(&mut self.inbox, self.method).map(Some),
-            (false, Some(_)) => Ok(None),
-        }
+        let is_complete = !self.is_receiving();
+        is_complete.then(|| json::only_request(&mut self.inbox, self.method)).transpose()
     }
 
     /// Returns the error for a request direction that has ended in the middle of a request.

@@ -176,8 +176,8 @@ impl Calls {
                 continue;
             }
             if is_announced && call.needs_slot() {
-                call.slot = self.shared.take_json_slot(call.method);
-                if call.slot.is_none() {
+                call.state.slot = self.shared.take_json_slot(call.method);
+                if call.state.slot.is_none() {
                     self.deadline = self.deadline.min(now + SLOT_RETRY_INTERVAL);
                     continue;
                 }
@@ -185,7 +185,7 @@ impl Calls {
             let input = match call.head.take() {
                 Some(head) => Ok(Some(Input::Opened(head))),
                 None if call.method.is_streaming() => self.advance_stream(now, number),
-                None if call.is_delivered => Ok(self.resume_unary(number)),
+                None if call.state.is_delivered => Ok(self.resume_unary(number)),
                 None => self.advance_unary(now, number),
             };
             match input {
@@ -316,10 +316,10 @@ impl Calls {
 
     /// Returns `Writable` for a unary call whose response has waited for capacity that it now has.
     fn resume_unary(&mut self, number: u64) -> Option<Input> {
-        if !self.call(number).awaits_capacity || !self.check_capacity(number) {
+        if !self.call(number).state.awaits_capacity || !self.check_capacity(number) {
             return None;
         }
-        self.call(number).awaits_capacity = false;
+        self.call(number).state.awaits_capacity = false;
         Some(Input::Writable)
     }
 
@@ -331,7 +331,7 @@ impl Calls {
             return Ok(None);
         }
         let call = self.call(number);
-        if !call.is_paused && !call.is_delivered {
+        if !call.state.is_paused && !call.state.is_delivered {
             if let Some(request) = self.take_request(number)? {
                 return Ok(Some(Input::Request(request)));
             }
@@ -341,11 +341,11 @@ impl Calls {
             } else if call.is_receiving() {
                 call.open_window();
             } else {
-                call.is_delivered = true;
+                call.state.is_delivered = true;
                 return Ok(Some(Input::RequestsEnded));
             }
         }
-        Ok(std::mem::take(&mut self.call(number).awaits_capacity).then_some(Input::Writable))
+        Ok(std::mem::take(&mut self.call(number).state.awaits_capacity).then_some(Input::Writable))
     }
 
     /// Lets the rest of an incomplete request arrive. Fails if it never will, or if it has stalled.
@@ -389,19 +389,17 @@ impl Calls {
             return false;
         }
         let has_capacity = self.check_capacity(number);
-        self.call(number).awaits_capacity |= !has_capacity;
+        self.call(number).state.awaits_capacity |= !has_capacity;
         has_capacity
     }
 
     pub(super) fn pause_requests(&mut self, number: u64, is_paused: bool) {
-        let Some(call) = self.open.get_mut(&number).filter(|call| call.is_paused != is_paused)
-        else {
-            return;
-        };
-        call.is_paused = is_paused;
-        call.arriving = None;
-        if !is_paused {
-            self.ready.push_back(number);
+        if let Some(call) = self.get_mut(number).filter(|call| call.state.is_paused != is_paused) {
+            call.state.is_paused = is_paused;
+            call.arriving = None;
+            if !is_paused {
+                self.ready.push_back(number);
+            }
         }
     }
 

@@ -22,7 +22,6 @@ use h2::server::{Builder, Connection, Handshake};
 use h2::{Reason, RecvStream};
 use http::request::Parts;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::account::{Caller, Certified};
 
 use self::authority::{AuthorityFilter, connection_window_increment};
 use self::bandwidth::{BANDWIDTH_PING, DelayedPing};
@@ -31,7 +30,7 @@ use self::pipe::{Buffers, CountedBuffer, Pipe};
 use self::reply::Reply;
 use super::json::{self, Target};
 use super::limits::MAX_HEAD_BYTES;
-use super::protocol::{Event, JsonSlot, Protocol, Shared, Victims};
+use super::protocol::{CallSource, Event, JsonSlot, Protocol, Shared, Victims};
 use super::routes;
 use crate::api::{Method, Status};
 use crate::call::Payload;
@@ -56,8 +55,7 @@ enum State {
 /// The server side of one HTTP/2 connection.
 pub(super) struct GrpcProtocol {
     shared: Rc<Shared>,
-    caller: Caller,
-    certified: Certified,
+    source: CallSource,
     buffers: Rc<RefCell<Buffers>>,
     /// `None` after an error, when all further input is discarded.
     filter: Option<AuthorityFilter>,
@@ -73,7 +71,7 @@ pub(super) struct GrpcProtocol {
 }
 
 impl GrpcProtocol {
-    pub(super) fn new(shared: Rc<Shared>, caller: Caller, certified: Certified) -> Self {
+    pub(super) fn new(shared: Rc<Shared>, source: CallSource) -> Self {
         let buffers = Rc::default();
         let mut builder = Builder::new();
         // A client makes its calls wait at this limit, so memory is protected by errors instead.
@@ -91,18 +89,15 @@ impl GrpcProtocol {
             // All calls are accepted after each read, which limits their number.
             .max_pending_accept_reset_streams(usize::MAX)
             .handshake(Pipe(Rc::clone(&buffers)));
-        let calls = Calls::new(Rc::clone(&shared));
-        let state = State::Handshake(Box::new(handshake));
         Self {
+            calls: Calls::new(Rc::clone(&shared)),
             shared,
-            caller,
-            certified,
+            source,
             buffers,
             filter: Some(AuthorityFilter::new()),
             ping: DelayedPing::default(),
             allowed_bytes: INITIAL_WINDOW_BYTES,
-            calls,
-            state,
+            state: State::Handshake(Box::new(handshake)),
             close_at: Instant::MAX,
             rejection: None,
         }
@@ -150,7 +145,7 @@ impl GrpcProtocol {
         if !wire::is_grpc(&request) {
             return self.accept_plain(&request, body, reply);
         }
-        let head = wire::read_head(now, &request, self.caller, self.certified.clone());
+        let head = wire::read_head(now, &request, &self.source);
         let error = match head.and_then(|head| self.calls.check_limit(head.method).map(|()| head)) {
             Ok(head) if head.method.is_streaming() && self.shared.is_stopping.get() => {
                 Status::STOPPED
@@ -179,7 +174,7 @@ impl GrpcProtocol {
         });
         match target {
             Ok(Target::Call(method)) => {
-                let head = json::call_head(method, &head, self.caller, &self.certified);
+                let head = json::call_head(method, &head, &self.source);
                 return self.calls.add(head, body, reply);
             }
             Ok(Target::Page(page)) => return self.calls.add_page(page, reply),
@@ -282,7 +277,7 @@ impl Protocol for GrpcProtocol {
 
     fn exempt(&mut self, call: u64) {
         if let Some(call) = self.calls.get_mut(call) {
-            call.slot = Some(JsonSlot::default());
+            call.state.slot = Some(JsonSlot::default());
         }
     }
 

@@ -9,7 +9,6 @@ use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
 use kvstore_core::time::Instant;
-use kvstore_core::types::account::{Caller, Certified};
 use kvstore_http::{Body, Head, Responder};
 use kvstore_protocol::client::MAX_TXN_ITEMS;
 use prost::Message;
@@ -19,6 +18,7 @@ use crate::api::{Code, Method, Request, Response, Status};
 use crate::call::{CallHead, EncodedEvent, Encoding, Payload, SharedResponse};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::pieces::Pieces;
+use crate::server::protocol::CallSource;
 use crate::server::routes;
 use crate::shares::{FixedLimit, Permit};
 
@@ -53,8 +53,7 @@ pub(super) fn is_grpc(request: &Parts) -> bool {
 pub(super) fn read_head(
     now: Instant,
     request: &Parts,
-    caller: Caller,
-    certified: Certified,
+    source: &CallSource,
 ) -> Result<CallHead, Status> {
     let headers = &request.headers;
     if headers.contains_key(ORIGIN) {
@@ -74,10 +73,10 @@ pub(super) fn read_head(
     Ok(CallHead {
         method,
         encoding: Encoding::Grpc,
-        common_name: certified.user,
+        common_name: source.common_name.clone(),
         address: None,
         token: token.map(|token| routes::token(token.as_bytes())),
-        caller,
+        caller: source.caller,
         deadline: timeout.transpose()?.map(|timeout| now + timeout),
         requires_leader: headers.get(&HAS_LEADER).is_some_and(|value| value == "true"),
     })

@@ -9,11 +9,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
-use kvstore_core::types::account::{Caller, Certified};
 use kvstore_http::{Body, Head, Responder, Response as HttpResponse};
 
 use self::response::to_json;
-pub(super) use self::splitter::Splitter;
+pub(super) use self::splitter::{Splitter, only_request};
 use super::limits::{
     CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, PROGRESS_BYTES, RequestLimit,
     STALL_TIMEOUT,
@@ -21,7 +20,7 @@ use super::limits::{
 use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
 use super::pieces::Pieces;
-use super::protocol::{Event, JsonSlot, Protocol, Shared};
+use super::protocol::{CallSource, CallState, Event, JsonSlot, Protocol, Shared};
 use super::routes;
 use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, Encoding, Input, Payload};
@@ -46,30 +45,22 @@ struct Exchange {
     target: Target,
     /// `None` unless the target is a call.
     timer: Option<CallTimer>,
-    /// The slot of the call, once it has one or is exempt.
-    slot: Option<JsonSlot>,
+    state: CallState,
     body: Body,
     /// The part of the body that has arrived and has not been decoded.
     content: BytesMut,
     splitter: Splitter,
     responder: Responder,
-    /// Whether everything that the caller will send has been passed on.
-    is_delivered: bool,
-    /// The size of a unary request that the service works on, in bytes.
-    in_flight_bytes: usize,
     /// The response to a unary call, until the call is finished.
     reply: Option<HttpResponse>,
     /// The same for a large range.
     pieces: Option<Box<Pieces>>,
-    is_paused: bool,
-    awaits_capacity: bool,
 }
 
 /// The server side of one HTTP/1.1 connection.
 pub(super) struct JsonProtocol {
     shared: Rc<Shared>,
-    caller: Caller,
-    certified: Certified,
+    source: CallSource,
     input: BytesMut,
     /// The output up to the end of a large revision, which precedes `output`.
     revision: Option<Box<Pieces>>,
@@ -93,11 +84,10 @@ pub(super) struct JsonProtocol {
 }
 
 impl JsonProtocol {
-    pub(super) fn new(shared: Rc<Shared>, caller: Caller, certified: Certified) -> Self {
+    pub(super) fn new(shared: Rc<Shared>, source: CallSource) -> Self {
         Self {
             shared,
-            caller,
-            certified,
+            source,
             input: BytesMut::new(),
             output: Vec::new(),
             rest: None,
@@ -137,7 +127,7 @@ impl JsonProtocol {
             Target::Rejected(response::failure(&error))
         });
         let call = match target {
-            Target::Call(method) => Some(call_head(method, &head, self.caller, &self.certified)),
+            Target::Call(method) => Some(call_head(method, &head, &self.source)),
             _ => None,
         };
         let limit = self.shared.request_limit.json_bytes() as u64;
@@ -149,17 +139,13 @@ impl JsonProtocol {
             number: self.next_number,
             target,
             timer: call.as_ref().map(|call| self.shared.metrics.begin(call.method, call.deadline)),
-            slot: None,
+            state: CallState::default(),
             body: head.body,
             content: BytesMut::new(),
             splitter: Splitter::default(),
             responder: head.responder,
-            is_delivered: false,
-            in_flight_bytes: 0,
             reply: None,
             pieces: None,
-            is_paused: false,
-            awaits_capacity: false,
         });
         self.next_number += 1;
         Ok(call)
@@ -172,21 +158,21 @@ impl JsonProtocol {
         self.shared.is_for_view(head)
             && self.output.is_empty()
             && check_host(&self.shared, head).is_ok()
-            && node.check(self.caller.client).is_ok()
+            && node.check(self.source.caller.client).is_ok()
     }
 
     /// Returns the next event of the current exchange. The exchange may also end without one.
     fn advance(&mut self, now: Instant) -> Result<Option<Event>, Status> {
         let Some(exchange) = &mut self.exchange else { return Ok(None) };
-        if exchange.is_delivered || exchange.is_paused {
+        if exchange.state.is_delivered || exchange.state.is_paused {
             self.deadline = Instant::MAX;
             return Ok(None);
         }
-        if exchange.slot.is_none()
+        if exchange.state.slot.is_none()
             && let Target::Call(method) = exchange.target
         {
-            exchange.slot = self.shared.take_json_slot(method);
-            if exchange.slot.is_none() {
+            exchange.state.slot = self.shared.take_json_slot(method);
+            if exchange.state.slot.is_none() {
                 self.deadline = now + SLOT_RETRY_INTERVAL;
                 return Ok(None);
             }
@@ -215,13 +201,13 @@ impl JsonProtocol {
             }
             return self.await_rest(now).map(|()| None);
         }
-        exchange.is_delivered = true;
+        exchange.state.is_delivered = true;
         self.deadline = Instant::MAX;
         match exchange.target {
             Target::Call(method) => {
                 let mut content = std::mem::take(&mut exchange.content);
-                exchange.in_flight_bytes = content.len();
-                let request = exchange.splitter.only_request(&mut content, method)?;
+                exchange.state.in_flight_bytes = content.len();
+                let request = only_request(&mut content, method)?;
                 Ok(Some(Event::Call(exchange.number, Input::Request(request))))
             }
             Target::Page(page) => Ok(Some(Event::Page(page))),
@@ -275,9 +261,10 @@ impl JsonProtocol {
         self.has_work = !self.input.is_empty();
     }
 
-    /// Returns the exchange of an open call.
-    fn call(&mut self, number: u64) -> Option<&mut Exchange> {
-        self.exchange.as_mut().filter(|exchange| exchange.method_of(number).is_some())
+    /// Returns the state of a call, unless it has ended.
+    fn call(&mut self, number: u64) -> Option<&mut CallState> {
+        let exchange = self.exchange.as_mut()?;
+        exchange.method_of(number).map(|_| &mut exchange.state)
     }
 
     fn is_below_unsent_limit(&self) -> bool {
@@ -332,7 +319,7 @@ impl Exchange {
         if request.is_some() || self.body != Body::Complete {
             return Ok(request.map(Input::Request));
         }
-        self.is_delivered = true;
+        self.state.is_delivered = true;
         if self.content.is_empty() { Ok(Some(Input::RequestsEnded)) } else { Err(truncated()) }
     }
 }
@@ -372,20 +359,15 @@ pub(super) fn route(shared: &Shared, head: &Head) -> Result<Target, Status> {
 }
 
 /// Returns what the headers of a JSON call say.
-pub(super) fn call_head(
-    method: Method,
-    head: &Head,
-    caller: Caller,
-    certified: &Certified,
-) -> CallHead {
+pub(super) fn call_head(method: Method, head: &Head, source: &CallSource) -> CallHead {
     let token = head.headers.iter().find(|(name, _)| TOKEN_HEADERS.contains(&name.as_str()));
     CallHead {
         method,
         encoding: Encoding::Json,
-        common_name: certified.user.clone(),
+        common_name: source.common_name.clone(),
         address: None,
         token: token.map(|(_, value)| routes::token(value.as_bytes())),
-        caller,
+        caller: source.caller,
         deadline: None,
         requires_leader: head.header("grpc-metadata-hasleader") == Some("true"),
     }
@@ -435,7 +417,7 @@ impl Protocol for JsonProtocol {
                 Ok(Some(event)) => return Some(event),
                 Ok(None) => {
                     let Some(exchange) = &mut self.exchange else { continue };
-                    if std::mem::take(&mut exchange.awaits_capacity) {
+                    if std::mem::take(&mut exchange.state.awaits_capacity) {
                         return Some(Event::Call(number, Input::Writable));
                     }
                     break;
@@ -507,21 +489,21 @@ impl Protocol for JsonProtocol {
 
     fn has_capacity(&mut self, call: u64) -> bool {
         let has_capacity = self.is_below_unsent_limit();
-        let Some(exchange) = self.call(call) else { return false };
-        exchange.awaits_capacity |= !has_capacity;
+        let Some(state) = self.call(call) else { return false };
+        state.awaits_capacity |= !has_capacity;
         has_capacity
     }
 
     fn pause_requests(&mut self, call: u64, is_paused: bool) {
-        if let Some(exchange) = self.call(call).filter(|exchange| exchange.is_paused != is_paused) {
-            exchange.is_paused = is_paused;
+        if let Some(state) = self.call(call).filter(|state| state.is_paused != is_paused) {
+            state.is_paused = is_paused;
             self.has_work = true;
         }
     }
 
     fn exempt(&mut self, call: u64) {
-        if let Some(exchange) = self.call(call) {
-            exchange.slot = Some(JsonSlot::default());
+        if let Some(state) = self.call(call) {
+            state.slot = Some(JsonSlot::default());
         }
     }
 
@@ -561,7 +543,7 @@ impl Protocol for JsonProtocol {
 
     fn held_bytes(&self) -> usize {
         let held = |exchange: &Exchange| {
-            CALL_OVERHEAD_BYTES + exchange.content.len() + exchange.in_flight_bytes
+            CALL_OVERHEAD_BYTES + exchange.content.len() + exchange.state.in_flight_bytes
         };
         let pieces = self.rest.iter().map(|(_, pieces)| pieces).chain(&self.revision);
         let rest: usize = pieces.map(|pieces| pieces.held_bytes()).sum();

@@ -62,20 +62,6 @@ impl Splitter {
         decode(method, &object).map(Some)
     }
 
-    /// Decodes the complete body of a unary call. As in etcd, an empty one means `{}`, and text
-    /// after the object is ignored.
-    pub(in crate::server) fn only_request(
-        &mut self,
-        content: &mut BytesMut,
-        method: Method,
-    ) -> Result<Request, Status> {
-        match self.next_request(content, method)? {
-            Some(request) => Ok(request),
-            None if content.is_empty() => decode(method, b"{}"),
-            None => Err(super::truncated()),
-        }
-    }
-
     /// Scans to the end of the object or of the content, and returns whether the object is
     /// complete.
     fn scan(&mut self, content: &[u8]) -> bool {
@@ -100,6 +86,16 @@ impl Splitter {
             }
         }
         false
+    }
+}
+
+/// Decodes the complete body of a unary call. As in etcd, an empty one means `{}`, and text after
+/// the object is ignored.
+pub(crate) fn only_request(content: &mut BytesMut, method: Method) -> Result<Request, Status> {
+    match Splitter::default().next_request(content, method)? {
+        Some(request) => Ok(request),
+        None if content.is_empty() => decode(method, b"{}"),
+        None => Err(super::truncated()),
     }
 }
 
