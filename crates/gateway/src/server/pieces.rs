@@ -126,20 +126,18 @@ impl Pieces {
     }
 
     fn add_list(&mut self, list: List, field: Option<u32>) {
-        self.sections.push_back(Section {
-            head: take(&mut self.tail),
-            list,
-            field,
-            has_begun: false,
-        });
+        let head = take(&mut self.tail);
+        self.sections.push_back(Section { head, list, field, has_begun: false });
     }
 
     fn add_json(&mut self, response: &mut Response) {
-        // A pair that cannot exist marks the place of each list.
+        // A pair that cannot exist marks the place of each list. An empty list has no field.
         let marker = KeyValue { version: -1, ..KeyValue::default() };
         let mut lists = Vec::new();
         for_each_list(response, &mut |pairs| {
-            lists.push(std::mem::replace(pairs, vec![marker.clone()]))
+            if !pairs.is_empty() {
+                lists.push(std::mem::replace(pairs, vec![marker.clone()]));
+            }
         });
         let text = serde_json::to_string(response).expect("a response always serializes");
         let marker = serde_json::to_string(&marker).expect("a pair always serializes");
@@ -231,14 +229,8 @@ impl Iterator for Pieces {
     }
 }
 
-/// Calls `visit` with each list of pairs in `response` that is not empty, in the order of their
-/// encoding.
+/// Calls `visit` with each list of pairs in `response`, in the order of their encoding.
 fn for_each_list(response: &mut Response, visit: &mut dyn FnMut(&mut Vec<KeyValue>)) {
-    let visit = &mut |pairs: &mut Vec<KeyValue>| {
-        if !pairs.is_empty() {
-            visit(pairs);
-        }
-    };
     match response {
         Response::Range(range) => visit(&mut range.kvs),
         Response::DeleteRange(delete) => visit(&mut delete.prev_kvs),

@@ -8,8 +8,9 @@ use bytes::{Buf, Bytes, BytesMut};
 use h2::RecvStream;
 use kvstore_core::time::Instant;
 
+use super::pipe::Outgoing;
 use super::reply::Reply;
-use super::wire::{self, GRPC_CONTENT_TYPE, Outgoing, PREFIX_BYTES};
+use super::wire::{self, GRPC_CONTENT_TYPE, PREFIX_BYTES};
 use crate::api::{Method, Request, Status};
 use crate::call::{CallHead, Encoding, Payload};
 use crate::server::json::{self, Splitter, response};

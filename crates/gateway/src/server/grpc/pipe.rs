@@ -2,7 +2,7 @@
 //! waker that records which call to poll, and a buffer that counts its bytes while `h2` holds it.
 
 use std::cell::RefCell;
-use std::io;
+use std::io::{self, Cursor};
 use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::atomic::AtomicUsize;
@@ -13,8 +13,8 @@ use std::task::{Context, Poll, Wake};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use super::wire::Outgoing;
 use crate::server::limits::{CALL_UNSENT_BYTES, PROGRESS_BYTES};
+use crate::server::pieces::Pieces;
 
 /// The output at which writes block, in bytes. `h2` then stops reading frames that need a reply,
 /// such as pings.
@@ -172,6 +172,28 @@ impl Wake for CallSignal {
     }
 }
 
+/// The unsent part of a response. Invariant: `piece` has bytes left unless `remaining` is 0.
+pub(super) struct Outgoing {
+    pub(super) piece: Cursor<Vec<u8>>,
+    /// The further pieces of a large response, which is encoded as it is sent.
+    pub(super) rest: Option<Box<Pieces>>,
+    pub(super) remaining: usize,
+}
+
+impl From<Vec<u8>> for Outgoing {
+    fn from(bytes: Vec<u8>) -> Self {
+        Self { remaining: bytes.len(), piece: Cursor::new(bytes), rest: None }
+    }
+}
+
+impl Outgoing {
+    /// Returns a response whose `pieces` have `length` bytes in total.
+    pub(super) fn in_pieces(length: usize, mut pieces: Pieces) -> Self {
+        let piece = Cursor::new(pieces.next().unwrap_or_default());
+        Self { piece, rest: Some(Box::new(pieces)), remaining: length }
+    }
+}
+
 /// A response that counts as unsent until `h2` drops it. `h2` itself queues any amount of data.
 pub(super) struct CountedBuffer {
     bytes: Outgoing,
@@ -182,12 +204,13 @@ pub(super) struct CountedBuffer {
 
 impl CountedBuffer {
     pub(super) fn new(bytes: Outgoing, call: &Arc<CallSignal>) -> Self {
-        let cost = bytes.held_bytes() + FRAME_OVERHEAD_BYTES;
-        if call.unsent.fetch_add(cost, Relaxed) == 0 || bytes.is_large() {
+        let rest_bytes = bytes.rest.as_deref().map_or(0, Pieces::held_bytes);
+        let cost = bytes.piece.get_ref().len() + rest_bytes + FRAME_OVERHEAD_BYTES;
+        if call.unsent.fetch_add(cost, Relaxed) == 0 || bytes.rest.is_some() {
             call.report_move();
         }
         call.connection.unsent.fetch_add(cost, Relaxed);
-        if bytes.is_large() {
+        if bytes.rest.is_some() {
             call.large.fetch_add(1, Relaxed);
             call.connection.large.fetch_add(1, Relaxed);
         }
@@ -200,7 +223,7 @@ impl Drop for CountedBuffer {
         let had_capacity = self.call.has_capacity();
         self.call.unsent.fetch_sub(self.cost, Relaxed);
         self.call.connection.unsent.fetch_sub(self.cost, Relaxed);
-        if self.bytes.is_large() {
+        if self.bytes.rest.is_some() {
             self.call.large.fetch_sub(1, Relaxed);
             self.call.connection.large.fetch_sub(1, Relaxed);
         }
@@ -213,19 +236,25 @@ impl Drop for CountedBuffer {
 
 impl Buf for CountedBuffer {
     fn remaining(&self) -> usize {
-        self.bytes.remaining()
+        self.bytes.remaining
     }
 
     fn chunk(&self) -> &[u8] {
-        self.bytes.chunk()
+        self.bytes.piece.chunk()
     }
 
-    fn advance(&mut self, count: usize) {
-        let steps_left = self.remaining() / PROGRESS_BYTES;
-        self.bytes.advance(count);
+    fn advance(&mut self, mut count: usize) {
         self.call.connection.sent_bytes.fetch_add(count, Relaxed);
-        if self.remaining() / PROGRESS_BYTES < steps_left {
+        let Outgoing { piece, rest, remaining } = &mut self.bytes;
+        if (*remaining - count) / PROGRESS_BYTES < *remaining / PROGRESS_BYTES {
             self.call.report_move();
         }
+        *remaining -= count;
+        while count > piece.remaining() || count == piece.remaining() && *remaining > 0 {
+            count -= piece.remaining();
+            let next = rest.as_mut().and_then(Iterator::next);
+            *piece = Cursor::new(next.expect("the pieces add up to the length of the response"));
+        }
+        piece.advance(count);
     }
 }

@@ -10,8 +10,8 @@ use http::{HeaderMap, HeaderValue, StatusCode};
 use kvstore_core::time::Instant;
 use kvstore_http::Response as HttpResponse;
 
-use super::pipe::{CallSignal, CountedBuffer};
-use super::wire::{self, GRPC_CONTENT_TYPE, Outgoing};
+use super::pipe::{CallSignal, CountedBuffer, Outgoing};
+use super::wire::{self, GRPC_CONTENT_TYPE};
 use crate::api::Status;
 
 /// Writes the response of a call or a page. Sending fails only on a stream that was reset, which

@@ -4,7 +4,7 @@ use std::fmt::{Display, Write};
 use std::io::Cursor;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{BufMut, Bytes};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -14,6 +14,7 @@ use kvstore_protocol::client::MAX_TXN_ITEMS;
 use prost::Message;
 use prost::encoding::bytes as bytes_field;
 
+use super::pipe::Outgoing;
 use crate::api::{Code, Method, Request, Response, Status};
 use crate::call::{CallHead, EncodedEvent, Encoding, Payload, SharedResponse};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
@@ -138,60 +139,6 @@ pub(super) fn trailers(error: Option<&Status>) -> HeaderMap {
     trailers.insert(&GRPC_STATUS, code.0.into());
     trailers.insert(&GRPC_MESSAGE, encoded.try_into().expect("the text is printable ASCII"));
     trailers
-}
-
-/// The unsent part of a response. Invariant: `piece` has bytes left unless `remaining` is 0.
-pub(super) struct Outgoing {
-    piece: Cursor<Vec<u8>>,
-    rest: Option<Box<Pieces>>,
-    remaining: usize,
-}
-
-impl From<Vec<u8>> for Outgoing {
-    fn from(bytes: Vec<u8>) -> Self {
-        Self { remaining: bytes.len(), piece: Cursor::new(bytes), rest: None }
-    }
-}
-
-impl Outgoing {
-    /// Returns a response whose `pieces` have `length` bytes in total.
-    pub(super) fn in_pieces(length: usize, mut pieces: Pieces) -> Self {
-        let piece = Cursor::new(pieces.next().unwrap_or_default());
-        Self { piece, rest: Some(Box::new(pieces)), remaining: length }
-    }
-
-    /// Returns whether the response is encoded as it is sent.
-    pub(super) fn is_large(&self) -> bool {
-        self.rest.is_some()
-    }
-
-    /// Returns the memory that the response holds, in bytes.
-    pub(super) fn held_bytes(&self) -> usize {
-        self.piece.get_ref().len() + self.rest.as_deref().map_or(0, Pieces::held_bytes)
-    }
-}
-
-impl Buf for Outgoing {
-    fn remaining(&self) -> usize {
-        self.remaining
-    }
-
-    fn chunk(&self) -> &[u8] {
-        self.piece.chunk()
-    }
-
-    fn advance(&mut self, mut count: usize) {
-        self.remaining -= count;
-        while count > self.piece.remaining()
-            || count == self.piece.remaining() && self.remaining > 0
-        {
-            count -= self.piece.remaining();
-            let piece = self.rest.as_mut().and_then(Iterator::next);
-            self.piece =
-                Cursor::new(piece.expect("the pieces add up to the length of the response"));
-        }
-        self.piece.advance(count);
-    }
 }
 
 /// Returns the responses in `payload`, each with its prefix.
