@@ -1,13 +1,11 @@
 //! Amounts that the event loops of a gateway hold together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kvstore_core::time::{Duration, Instant};
-
-use crate::queue::Queue;
 
 /// How often a loop checks whether the others have released something that it waits for.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
@@ -24,8 +22,8 @@ pub(crate) struct Pools {
     /// The number of the gateway's event loops. It is at least 1.
     pub(crate) loops: usize,
     totals: Arc<Mutex<BTreeMap<String, Arc<AtomicUsize>>>>,
-    /// The members of the [`Line`] that have joined it, and the number of all its members.
-    line: Arc<Mutex<(Queue<usize>, usize)>>,
+    /// The tickets of the loops that are in the [`Line`].
+    line: Arc<Mutex<BTreeSet<u64>>>,
 }
 
 impl Pools {
@@ -46,9 +44,7 @@ impl Pools {
 
     /// Returns a new member of the gateway's one line. It has not joined yet.
     pub(crate) fn line(&self) -> Line {
-        let mut line = lock(&self.line);
-        line.1 += 1;
-        Line { shared: Arc::clone(&self.line), id: line.1, has_joined: false }
+        Line { tickets: Arc::clone(&self.line), ticket: None }
     }
 }
 
@@ -133,28 +129,29 @@ impl Places {
 /// One loop's place in a line, in which the loops take turns at work that only one may do at a
 /// time.
 pub(crate) struct Line {
-    shared: Arc<Mutex<(Queue<usize>, usize)>>,
-    id: usize,
-    has_joined: bool,
+    /// The tickets of all loops in the line. The lowest is first.
+    tickets: Arc<Mutex<BTreeSet<u64>>>,
+    /// This loop's ticket, while it is in the line.
+    ticket: Option<u64>,
 }
 
 impl Line {
     /// Joins the end of the line unless this loop is in it. Returns whether this loop is first.
     pub(crate) fn join(&mut self) -> bool {
-        self.has_joined = true;
-        let (queue, _) = &mut *lock(&self.shared);
-        queue.push_back(self.id);
-        queue.front() == Some(self.id)
+        let mut tickets = lock(&self.tickets);
+        let ticket = *self.ticket.get_or_insert(tickets.last().map_or(0, |last| last + 1));
+        tickets.insert(ticket);
+        tickets.first() == Some(&ticket)
     }
 
     /// Returns whether another loop is ahead of this one, or would be if this one joined.
     pub(crate) fn is_behind(&self) -> bool {
-        lock(&self.shared).0.front().is_some_and(|first| first != self.id)
+        lock(&self.tickets).first().is_some_and(|first| self.ticket != Some(*first))
     }
 
     pub(crate) fn leave(&mut self) {
-        if std::mem::take(&mut self.has_joined) {
-            lock(&self.shared).0.remove(self.id);
+        if let Some(ticket) = self.ticket.take() {
+            lock(&self.tickets).remove(&ticket);
         }
     }
 }

@@ -21,7 +21,7 @@ use mio::{Events, Poll, Token};
 use super::connections::Connections;
 use super::loops::Loops;
 use super::protocol::{Event, Shared};
-use super::{LocalNode, Page, pages};
+use super::{Page, pages};
 use crate::call::{CallKey, Input, Output};
 use crate::service::{Service, ServiceConditions};
 
@@ -39,16 +39,13 @@ pub(super) struct Setup {
     /// The clock, which has the same origin in all loops.
     pub(super) clock: Clock,
     pub(super) shared: Shared,
-    pub(super) node: Option<Arc<dyn LocalNode>>,
-    /// The credential for the nodes.
-    pub(super) credential: Option<Credential>,
 }
 
 impl Setup {
     /// Returns where the loop's service registers its connections to the nodes.
     pub(super) fn registration(&self) -> io::Result<Registration> {
         let registry = self.poll.registry().try_clone()?;
-        let registry = match &self.node {
+        let registry = match &self.loops.node {
             Some(node) => node.network(registry),
             None => Arc::new(registry),
         };
@@ -73,8 +70,6 @@ pub(super) struct EventLoop {
     events: Events,
     /// The time at which the next turn is due even without an event.
     next_turn: Instant,
-    node: Option<Arc<dyn LocalNode>>,
-    credential: Option<Credential>,
     /// The conditions on which this loop has last acted.
     conditions: Conditions,
     pub(super) shared: Rc<Shared>,
@@ -90,7 +85,7 @@ pub(super) struct EventLoop {
 
 impl EventLoop {
     pub(super) fn new(setup: Setup, service: Service) -> Self {
-        let Setup { index, loops, poll, clock, shared, node, credential } = setup;
+        let Setup { index, loops, poll, clock, shared } = setup;
         let shared = Rc::new(shared);
         Self {
             index,
@@ -98,8 +93,6 @@ impl EventLoop {
             poll,
             events: Events::with_capacity(1024),
             next_turn: Instant::ZERO,
-            node,
-            credential,
             conditions: Conditions { tls_generation: generation(), ..Conditions::default() },
             connections: Connections::new(clock.now(), index, Rc::clone(&shared)),
             clock,
@@ -178,8 +171,8 @@ impl EventLoop {
         self.connections.now = now;
         self.shared.metrics.begin_turn(now);
         self.metrics_page.take();
-        if let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections) {
-            node_connections.is_node_running.update(|was_running| was_running || node.is_running());
+        if let (Some(node), Some(passed)) = (&self.loops.node, &self.shared.node_connections) {
+            passed.is_node_running.update(|was_running| was_running || node.is_running());
             self.service.set_relaying(node.is_relaying());
         }
         self.take_orders(now);
@@ -277,10 +270,8 @@ impl EventLoop {
 
     /// Gives a connection to the node, if that must serve it.
     fn pass_to_node(&mut self, id: u64) {
-        let (Some(node), Some(node_connections)) = (&self.node, &self.shared.node_connections)
-        else {
-            return;
-        };
+        let Some(node) = &self.loops.node else { return };
+        let Some(node_connections) = &self.shared.node_connections else { return };
         let Some(connection) = self.connections.take_for_node(id) else { return };
         let slot = Box::new(node_connections.take_slot(connection.account()));
         match connection.stream.map_socket(|socket| socket.deregister(self.poll.registry())) {
@@ -291,7 +282,7 @@ impl EventLoop {
 
     /// Returns the response to a request for `page`.
     pub(super) fn render(&self, page: Page, now: Instant) -> kvstore_http::Response {
-        if let Some(node) = &self.node
+        if let Some(node) = &self.loops.node
             && let Some(reason) = node.restart_reason()
             && page.is_probe()
         {
@@ -301,7 +292,7 @@ impl EventLoop {
             return pages::unhealthy("ALARM CORRUPT");
         }
         // A member that relays has no vote, so a rollout must not go on to the next one.
-        let is_relaying = self.node.as_ref().is_some_and(|node| node.is_relaying());
+        let is_relaying = self.loops.node.as_ref().is_some_and(|node| node.is_relaying());
         page.render(self.is_ready() && !is_relaying, || {
             self.metrics_page.get_or_init(|| self.metrics(now).into()).clone()
         })
@@ -312,7 +303,7 @@ impl EventLoop {
         let expiry =
             |credential: &Option<Credential>| Some(credential.as_ref()?.first_to_expire()?.expires);
         let certificates = [
-            ("client", expiry(&self.credential)),
+            ("client", expiry(&self.shared.client_tls)),
             ("listener", expiry(&self.shared.tls)),
             ("ca", self.shared.tls.iter().flat_map(Credential::cas).map(|ca| ca.expires).min()),
         ];
@@ -328,7 +319,7 @@ impl EventLoop {
         self.connections.write_metrics(&mut page);
         self.service.write_metrics(now, &mut page);
         self.shared.metrics.write(&mut page);
-        if let Some(node) = &self.node {
+        if let Some(node) = &self.loops.node {
             node.write_metrics(&mut page);
         }
         page.finish()

@@ -1,11 +1,12 @@
 //! Coordinates the event loops of one gateway: chooses the loop for each new connection, wakes the
 //! loops, and tells them to shut down.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use kvstore_core::time::Instant;
 use kvstore_core::worker::Wake;
 
+use super::LocalNode;
 use super::limits::MAX_WAITING_HANDSHAKES;
 use super::listener::NewConnection;
 use crate::pool::lock;
@@ -44,16 +45,19 @@ struct Load {
     unreported: usize,
 }
 
-/// All loops, by their index.
+/// All loops, by their index, and what they have in common.
 pub(super) struct Loops {
+    /// The node in this process.
+    pub(super) node: Option<Arc<dyn LocalNode>>,
     wakers: Vec<Wake>,
     loads: Mutex<Vec<Load>>,
     shutdown: Mutex<Shutdown>,
 }
 
 impl Loops {
-    pub(super) fn new(wakers: Vec<Wake>) -> Self {
+    pub(super) fn new(wakers: Vec<Wake>, node: Option<Arc<dyn LocalNode>>) -> Self {
         Self {
+            node,
             loads: Mutex::new(wakers.iter().map(|_| Load::default()).collect()),
             wakers,
             shutdown: Mutex::new(Shutdown { exit_at: Instant::MAX, is_removed: false }),

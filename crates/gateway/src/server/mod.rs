@@ -274,10 +274,12 @@ fn prepare_loops(config: &Config) -> io::Result<Vec<Setup>> {
         // If the wake-up fails, the next turn collects the result.
         Ok(Arc::new(move || _ = waker.wake()))
     };
-    let loops = Arc::new(Loops::new(polls.iter().map(waker).collect::<io::Result<_>>()?));
+    let wakers = polls.iter().map(waker).collect::<io::Result<_>>()?;
+    let loops = Arc::new(Loops::new(wakers, config.node.clone()));
     let clock = Clock::start();
     let shared = Shared {
         tls: config.listen_tls.clone(),
+        client_tls: config.service.tls.clone(),
         hosts: config.hosts.clone(),
         max_streams: config.max_streams,
         request_limit: RequestLimit(config.service.tuning.max_write_bytes),
@@ -293,8 +295,6 @@ fn prepare_loops(config: &Config) -> io::Result<Vec<Setup>> {
         poll,
         clock: clock.clone(),
         shared: shared.clone(),
-        node: config.node.clone(),
-        credential: config.service.tls.clone(),
     };
     Ok(polls.into_iter().enumerate().map(setup).collect())
 }

@@ -33,6 +33,8 @@ pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 pub struct Shared {
     /// The listener's certificate, or `None` if it serves plain text.
     pub tls: Option<Credential>,
+    /// The credential for the nodes, whose expiry is a metric.
+    pub client_tls: Option<Credential>,
     /// The names that the `Host` header may hold besides loopback names, or `None` to accept any
     /// name.
     pub hosts: Option<Vec<String>>,
