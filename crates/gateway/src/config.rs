@@ -162,14 +162,11 @@ impl Flags {
         let hosts: Vec<_> =
             advertise.iter().map(|url| host_of(url, serves_tls)).collect::<Result<_>>()?;
         let default = Tuning::default();
+        let Self { max_request_bytes, watch_progress_notify_interval, .. } = self;
         let tuning = Tuning {
             max_txn_ops: self.max_txn_ops.map_or(default.max_txn_ops, |ops| ops as usize),
-            max_write_bytes: self
-                .max_request_bytes
-                .map_or(default.max_write_bytes, |bytes| bytes as usize),
-            progress_interval: self
-                .watch_progress_notify_interval
-                .unwrap_or(default.progress_interval),
+            max_write_bytes: max_request_bytes.map_or(default.max_write_bytes, |max| max as usize),
+            progress_interval: watch_progress_notify_interval.unwrap_or(default.progress_interval),
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
         };
         let limits = Limits::for_memory(self.max_memory_bytes, tuning.max_write_bytes)
@@ -182,12 +179,8 @@ impl Flags {
         // With TLS, a browser checks the name itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let security = if serves_tls { Security::Tls } else { Security::Plain };
-        let listen = Endpoint {
-            address: ListenAddress::Tcp(listen),
-            kind: ListenerKind::Main,
-            security,
-            option: "--listen",
-        };
+        let address = ListenAddress::Tcp(listen);
+        let listen = Endpoint { address, kind: ListenerKind::Main, security, option: "--listen" };
         Ok(Config {
             listen: [listen].into_iter().chain(http).collect(),
             listen_tls: self.listen_tls.open(Role::Gateway, Vec::new()).map_err(unavailable)?,
@@ -242,12 +235,8 @@ fn http_endpoint(text: &str, listen: SocketAddr) -> Result<Endpoint> {
         !shares_host || http.port() != listen.port(),
         "--http {text:?} is the port of --listen: choose another port"
     );
-    Ok(Endpoint {
-        address: ListenAddress::Tcp(http),
-        kind: ListenerKind::Http,
-        security: Security::Plain,
-        option: "--http",
-    })
+    let address = ListenAddress::Tcp(http);
+    Ok(Endpoint { address, kind: ListenerKind::Http, security: Security::Plain, option: "--http" })
 }
 
 /// Returns the address on which to listen for `name`, which is the `HOST:PORT` of `flag`.

@@ -5,6 +5,11 @@ use kvstore_http::{Head, Response};
 
 use crate::api::{API_VERSION, CLUSTER_VERSION};
 
+const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
+const NOT_READY: &str = "the cluster has no reachable leader, or the gateway is shutting down";
+/// The content type of Prometheus' text format.
+const METRICS_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+
 /// A page that is read with `GET`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Page {
@@ -47,25 +52,16 @@ impl Page {
     /// Returns the page. `is_ready` says whether the cluster serves requests, and `metrics` renders
     /// the metrics.
     pub fn render(self, is_ready: bool, metrics: impl FnOnce() -> Bytes) -> Response {
-        match (self, is_ready) {
-            (Self::Version, _) => Response::json(
+        match self {
+            Self::Health if !is_ready => unhealthy("RAFT NO LEADER"),
+            Self::Health | Self::LocalHealth => Response::json(200, HEALTHY),
+            Self::Ready if !is_ready => Response::line(503, NOT_READY),
+            Self::Ready | Self::Live => Response::line(200, "ok"),
+            Self::Version => Response::json(
                 200,
                 format!(r#"{{"etcdserver":"{API_VERSION}","etcdcluster":"{CLUSTER_VERSION}"}}"#),
             ),
-            (Self::LocalHealth, _) | (Self::Health, true) => {
-                Response::json(200, r#"{"health":"true","reason":""}"#)
-            }
-            (Self::Health, false) => unhealthy("RAFT NO LEADER"),
-            (Self::Live, _) | (Self::Ready, true) => Response::line(200, "ok"),
-            (Self::Ready, false) => Response::line(
-                503,
-                "the cluster has no reachable leader, or the gateway is shutting down",
-            ),
-            (Self::Metrics, _) => Response {
-                status: 200,
-                content_type: "text/plain; version=0.0.4; charset=utf-8",
-                body: metrics(),
-            },
+            Self::Metrics => Response { status: 200, content_type: METRICS_TYPE, body: metrics() },
         }
     }
 }

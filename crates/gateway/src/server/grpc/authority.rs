@@ -44,6 +44,7 @@ const HUFFMAN_AUTHORITY: &[u8] = &[0xb8, 0x3b, 0x53, 0x39, 0xec, 0x32, 0x7d, 0x7
 pub(super) type FrameError = (Reason, &'static str);
 
 /// Rewrites the header blocks of one connection, and copies all its other bytes.
+#[derive(Default)]
 pub(super) struct AuthorityFilter {
     /// The number of bytes to copy before the next frame begins.
     to_copy: usize,
@@ -75,12 +76,7 @@ struct Block {
 
 impl AuthorityFilter {
     pub(super) fn new() -> Self {
-        Self {
-            to_copy: HTTP2_PREFACE.len(),
-            incomplete: BytesMut::new(),
-            block: None,
-            authorities: 0,
-        }
+        Self { to_copy: HTTP2_PREFACE.len(), ..Self::default() }
     }
 
     /// Takes the next bytes of the connection, and appends those that are ready for `h2` to
@@ -138,13 +134,11 @@ impl AuthorityFilter {
         output: &mut BytesMut,
     ) -> Result<(), FrameError> {
         let (mut block, fields) = match self.block.take() {
-            None => (
-                Block { first: head, fields: Vec::new(), received_bytes: 0 },
-                strip_padding_and_priority(head.flags, payload).ok_or((
-                    Reason::PROTOCOL_ERROR,
-                    "a HEADERS frame is too short for its flags",
-                ))?,
-            ),
+            None => {
+                let error = (Reason::PROTOCOL_ERROR, "a HEADERS frame is too short for its flags");
+                let fields = strip_padding_and_priority(head.flags, payload).ok_or(error)?;
+                (Block { first: head, fields: Vec::new(), received_bytes: 0 }, fields)
+            }
             Some(block) if head.kind == CONTINUATION && head.stream == block.first.stream => {
                 (block, payload)
             }
@@ -161,12 +155,8 @@ impl AuthorityFilter {
             self.block = Some(block);
             return Ok(());
         }
-        let kept = self.filter_fields(&block.fields);
-        write_block(
-            block.first,
-            &kept.ok_or((Reason::COMPRESSION_ERROR, "invalid HPACK encoding"))?,
-            output,
-        );
+        let error = (Reason::COMPRESSION_ERROR, "invalid HPACK encoding");
+        write_block(block.first, &self.filter_fields(&block.fields).ok_or(error)?, output);
         Ok(())
     }
 
