@@ -1,6 +1,6 @@
 //! gRPC's conventions on top of HTTP/2: its headers, its trailers, and the prefix of each message.
 
-use std::fmt::{Display, Write};
+use std::fmt::Display;
 use std::io::Cursor;
 use std::time::Duration;
 
@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use kvstore_core::time::Instant;
 use kvstore_http::{Body, Head, Responder};
 use kvstore_protocol::client::MAX_TXN_ITEMS;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use prost::Message;
 use prost::encoding::bytes as bytes_field;
 
@@ -30,6 +31,8 @@ pub(super) const PREFIX_BYTES: usize = 5;
 /// The longest error text that is sent, in bytes before encoding. Clients limit the size of
 /// trailers.
 const MAX_ERROR_BYTES: usize = 1 << 10;
+/// The ASCII characters that are escaped in an error text. All bytes above 127 are escaped too.
+const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 /// The longest timeout. Longer ones are shortened, so that a deadline cannot overflow.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The deepest nesting of transactions that is scanned. `prost` rejects deeper ones as well.
@@ -129,13 +132,8 @@ pub(super) fn trailers(error: Option<&Status>) -> HeaderMap {
         trailers.insert(&GRPC_STATUS, HeaderValue::from_static("0"));
         return trailers;
     };
-    let mut encoded = String::new();
-    for byte in message[..message.floor_char_boundary(MAX_ERROR_BYTES)].trim().bytes() {
-        match byte {
-            b' '..=b'~' if byte != b'%' => encoded.push(char::from(byte)),
-            _ => _ = write!(encoded, "%{byte:02X}"),
-        }
-    }
+    let message = message[..message.floor_char_boundary(MAX_ERROR_BYTES)].trim();
+    let encoded = utf8_percent_encode(message, ESCAPED).to_string();
     trailers.insert(&GRPC_STATUS, code.0.into());
     trailers.insert(&GRPC_MESSAGE, encoded.try_into().expect("the text is printable ASCII"));
     trailers
