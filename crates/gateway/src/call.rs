@@ -20,7 +20,7 @@ use crate::api::{Event, EventType, Method, Request, Response, Status, WatchRespo
 use crate::shares::Permit;
 
 /// Identifies a call. A key is never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallKey {
     /// The connection that the call arrived on.
     pub connection: u64,
@@ -155,21 +155,15 @@ pub trait Output {
 
     /// Like [`has_capacity`](Self::has_capacity), but ignores the unsent bytes of other
     /// connections. A small response need not wait for callers that do not read.
-    fn has_own_capacity(&mut self, call: CallKey) -> bool {
-        self.has_capacity(call)
-    }
+    fn has_own_capacity(&mut self, call: CallKey) -> bool;
 
     /// Returns whether the call's own unread responses leave it without capacity, whatever other
     /// calls hold.
-    fn is_full(&mut self, _call: CallKey) -> bool {
-        false
-    }
+    fn is_full(&mut self, call: CallKey) -> bool;
 
     /// Returns whether the call's connection has recently taken responses, so that a wait for
     /// capacity will end.
-    fn is_reading(&mut self, _call: CallKey) -> bool {
-        false
-    }
+    fn is_reading(&mut self, call: CallKey) -> bool;
 
     /// Stops or resumes the delivery of a streaming call's requests. A handler uses it to limit the
     /// requests that it holds.
@@ -180,7 +174,7 @@ pub trait Output {
 /// encoding.
 #[derive(Clone, Debug)]
 pub struct EncodedEvent {
-    bytes: Bytes,
+    pub(crate) bytes: Bytes,
     /// The place of the key in `bytes`.
     key: Range<usize>,
     /// The length of the encoding without the previous pair, which is its last field.
@@ -204,10 +198,6 @@ impl From<Event> for EncodedEvent {
 }
 
 impl EncodedEvent {
-    pub(crate) fn bytes(&self) -> &Bytes {
-        &self.bytes
-    }
-
     pub(crate) fn key(&self) -> &[u8] {
         &self.bytes[self.key.clone()]
     }

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, value_parser};
-use http::Uri;
 use jiff::SignedDuration;
 use kvstore_cli::{DialFlags, ENDPOINTS_VARIABLE, ListenFlags, Nodes, find_nodes};
 use kvstore_core::wire::MAX_REQUEST_BYTES;
@@ -21,6 +20,7 @@ use thiserror::Error;
 use crate::server::{Endpoint, ListenAddress, LocalNode, MAX_LOOPS, Security};
 use crate::service::{ServiceConfig, Tuning};
 use crate::shares::Limits;
+use crate::url::Url;
 
 const LOCAL_HOST: &str = "127.0.0.1";
 
@@ -252,24 +252,15 @@ pub fn resolve(flag: &str, name: &str) -> Result<SocketAddr> {
 
 /// Checks an advertised URL, and returns its host.
 fn host_of(url: &str, serves_tls: bool) -> Result<String> {
-    let is_valid = |uri: &Uri| {
-        matches!(uri.scheme_str(), Some("http" | "https"))
-            && uri.port_u16().is_some()
-            && uri.path_and_query().is_none_or(|path| path == "/")
-    };
-    let host = url.parse().ok().filter(is_valid).and_then(|uri| uri.host().map(str::to_owned));
-    let host = host.with_context(|| {
-        format!("--advertise: {url:?} is neither http://HOST:PORT nor https://HOST:PORT")
-    })?;
-    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    let parsed: Url = url.parse().context("--advertise")?;
     ensure!(
-        !address.is_ok_and(|address| address.to_canonical().is_unspecified()),
+        !parsed.host().parse().is_ok_and(|address: IpAddr| address.is_unspecified()),
         "--advertise: clients cannot connect to the wildcard address in {url:?}: use the gateway's \
          name or address"
     );
     ensure!(
-        !serves_tls || url.to_ascii_lowercase().starts_with("https:"),
+        !serves_tls || parsed.is_https(),
         "--advertise: {url:?} is plain text, but the gateway serves only TLS: use https://"
     );
-    Ok(host)
+    Ok(parsed.host)
 }

@@ -6,16 +6,10 @@ use std::collections::BTreeMap;
 /// so a caller can cancel all of them in any order.
 ///
 /// Invariant: each map is the inverse of the other.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Queue<Id> {
     by_place: BTreeMap<u64, Id>,
     places: BTreeMap<Id, u64>,
-}
-
-impl<Id> Default for Queue<Id> {
-    fn default() -> Self {
-        Self { by_place: BTreeMap::new(), places: BTreeMap::new() }
-    }
 }
 
 impl<Id: Copy + Ord> Queue<Id> {

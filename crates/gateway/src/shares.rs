@@ -294,43 +294,38 @@ fn counts<L: ValueEnum + 'static>(reached: &[AtomicU64]) -> impl Iterator<Item =
 }
 
 /// Logs the limits that callers reach.
+#[derive(Default)]
 pub(crate) struct LimitLog {
-    /// The counts of [`Limits`] at the last check.
+    /// The counts of [`Limits`] at the last check, for each kind of limit.
     seen: Vec<u64>,
     seen_fixed: Vec<u64>,
     log: RateLimitedLog,
 }
 
 impl LimitLog {
-    pub(crate) fn new() -> Self {
-        Self {
-            seen: vec![0; Limit::value_variants().len()],
-            seen_fixed: vec![0; FixedLimit::value_variants().len()],
-            log: RateLimitedLog::default(),
-        }
-    }
-
     /// Warns of each limit that a caller has reached since the last check.
     pub(crate) fn check(&mut self, now: Instant, limits: &Limits) {
-        for ((limit, count), seen) in counts(&limits.reached).zip(&mut self.seen) {
-            if std::mem::replace(seen, count) != count {
-                let max = limits.get(limit);
-                let line = format!(
-                    "a caller has used its share of the limit {limit}={max}; if its load is \
-                     intended, give this process more memory or raise the limit"
-                );
-                self.log.warn(now, line);
-            }
+        for limit in newly_reached(&limits.reached, &mut self.seen) {
+            let max = limits.get(limit);
+            let line = format!(
+                "a caller has used its share of the limit {limit}={max}; if its load is intended, \
+                 give this process more memory or raise the limit"
+            );
+            self.log.warn(now, line);
         }
-        let fixed = counts::<FixedLimit>(&limits.reached_fixed);
-        for ((limit, count), seen) in fixed.zip(&mut self.seen_fixed) {
-            if std::mem::replace(seen, count) != count {
-                let explanation = limit.explanation();
-                self.log
-                    .warn(now, format!("a caller has reached the limit {limit}: {explanation}"));
-            }
+        for limit in newly_reached::<FixedLimit>(&limits.reached_fixed, &mut self.seen_fixed) {
+            let line = format!("a caller has reached the limit {limit}: {}", limit.explanation());
+            self.log.warn(now, line);
         }
     }
+}
+
+/// Returns the limits of one kind whose counts differ from those in `seen`, which it updates.
+fn newly_reached<L: ValueEnum + 'static>(reached: &[AtomicU64], seen: &mut Vec<u64>) -> Vec<L> {
+    seen.resize(reached.len(), 0);
+    let is_new =
+        |((limit, count), seen)| (std::mem::replace(seen, count) != count).then_some(limit);
+    counts(reached).zip(seen).filter_map(is_new).collect()
 }
 
 /// How much of a resource each client and each connection holds. Invariant: both have the same

@@ -18,7 +18,8 @@ use thiserror::Error;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     text: String,
-    host: String,
+    /// The host as an address has it, which is in brackets for IPv6.
+    pub(crate) host: String,
     port: u16,
 }
 

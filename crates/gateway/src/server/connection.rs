@@ -320,11 +320,6 @@ impl Connection {
         now < self.reading.0
     }
 
-    /// Returns whether the socket has refused output.
-    pub(super) fn is_blocked(&self) -> bool {
-        self.stream.unsent() > 0
-    }
-
     /// Returns [`Protocol::large_progress`] without the bytes that the socket has not taken. One
     /// piece of a response can have more bytes than a slow caller reads in a minute.
     pub(super) fn large_progress(&self) -> Option<usize> {

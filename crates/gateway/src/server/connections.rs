@@ -628,7 +628,7 @@ impl Connections {
     /// has none, or reads nothing at all. Returns whether it is still open.
     fn free_memory(&mut self, id: u64, bytes: usize) -> bool {
         let connection = &self.entries[&id].connection;
-        let is_frozen = connection.is_blocked() && !connection.is_reading(self.now);
+        let is_frozen = connection.stream.unsent() > 0 && !connection.is_reading(self.now);
         let stays_open = !is_frozen && self.end_calls(id, bytes, Victims::Large) > 0;
         if !stays_open {
             self.evict(id);

@@ -196,16 +196,14 @@ impl EventLoop {
             _ = self.connections.mark_busy(connection, caller);
         }
         self.connections.end_turn();
-        if self.shared.is_starting.get() && self.service.has_started(now) {
+        let service = self.service.conditions(now);
+        if self.shared.is_starting.get() && service.has_started {
             self.shared.is_starting.set(false);
             self.connections.schedule_all();
         }
         self.loops.report(self.index, self.connections.occupancy());
-        let conditions = Conditions {
-            service: self.service.conditions(now),
-            tls_generation,
-            is_over_budget: self.connections.is_over_budget(),
-        };
+        let is_over_budget = self.connections.is_over_budget();
+        let conditions = Conditions { service, tls_generation, is_over_budget };
         if std::mem::replace(&mut self.conditions, conditions) != conditions {
             self.loops.wake_others(self.index);
         }

@@ -305,7 +305,7 @@ fn spawn_loop(setup: Setup, sibling: Sibling, results: Sender<io::Result<()>>) -
     let builder = thread::Builder::new().name(format!("gateway-{}", setup.index));
     let run = move || {
         let service = sibling.start(setup.registration()?, rand::random(), setup.clock.now());
-        EventLoop::new(setup, service).run()
+        EventLoop::new(setup, service.map_err(io::Error::other)?).run()
     };
     let thread = builder.stack_size(STACK_BYTES).spawn(move || {
         let result = panic::catch_unwind(AssertUnwindSafe(run));

@@ -213,7 +213,7 @@ impl Iterator for Pieces {
                 && let Some(event) = events.next()
             {
                 match section.field {
-                    Some(field) => bytes::encode(field, event.bytes(), &mut piece),
+                    Some(field) => bytes::encode(field, &event.bytes, &mut piece),
                     None => section.encode(&event.decode(), &mut piece),
                 }
             } else if let List::Pairs(pairs) = &mut section.list

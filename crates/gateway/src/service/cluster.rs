@@ -114,7 +114,7 @@ pub(super) struct Cluster {
     /// The member whose node runs in this process, if any. The drivers then use no other node.
     pub(super) local: Option<LocalMember>,
     /// The writes that `driver` is working on.
-    writes: FxHashSet<CallId>,
+    pub(super) writes: FxHashSet<CallId>,
     /// The probes. Those of every loop except the first are never due.
     probes: [Probe; 2],
     /// The URLs that a standalone gateway reports as those of the members.
@@ -181,11 +181,6 @@ impl Cluster {
     pub(super) fn diagnosis(&self) -> String {
         let text = self.known().warnings.text();
         if text.is_empty() { text } else { format!("; {text}") }
-    }
-
-    /// Returns the number of this loop's writes that wait for the cluster.
-    pub(super) fn pending_writes(&self) -> usize {
-        self.writes.len()
     }
 
     /// Returns the number of bytes of requests that wait to be written to the nodes.

@@ -46,6 +46,8 @@ pub(super) struct Knowledge {
     /// The number of writes that the cluster did not confirm before their deadline or their
     /// cancellation.
     pub(super) failed_writes: u64,
+    /// Whether the cluster has the local member's name and client URLs, if there is such a member.
+    pub(super) is_published: bool,
     pub(super) verdicts: Verdicts,
     /// The large revisions of this cluster that have been read for watches.
     pub(super) copies: Arc<Mutex<Copies>>,

@@ -38,8 +38,6 @@ mod unary;
 mod watch;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
@@ -80,6 +78,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of successive pairs of drivers that get different poll tokens, so that none sees a
 /// late event of another.
 const DRIVER_GENERATIONS: usize = 512;
+
+type Result<T> = std::result::Result<T, Error>;
 
 /// How the service reaches the cluster, and how callers reach the gateways.
 #[derive(Clone, Debug)]
@@ -123,20 +123,44 @@ impl Default for Tuning {
     }
 }
 
-/// What the services in all loops of a gateway share. It starts the service of a further loop.
+/// What the services in all loops of a gateway share. It starts the service of one loop.
 #[derive(Clone)]
 pub struct Sibling {
     config: ServiceConfig,
     knowledge: SharedKnowledge,
     leaving: Leaving,
-    is_published: Arc<AtomicBool>,
+    is_first: bool,
 }
 
 impl Sibling {
-    /// Creates the service for a further loop. The arguments are those of [`Service::new`].
-    pub fn start(self, registration: Registration, seed: u64, now: Instant) -> Service {
-        Service::create(self, false, registration, seed, now)
-            .expect("the first loop's drivers accepted these endpoints")
+    /// Creates the service of a loop. The arguments and errors are those of [`Service::new`].
+    pub fn start(self, registration: Registration, seed: u64, now: Instant) -> Result<Service> {
+        let Self { config, knowledge, leaving, is_first } = self;
+        let mut rng = StdRng::seed_from_u64(seed);
+        let drivers = connect(&config, &registration, 0, None, &mut rng)?;
+        let member = config.member.clone().filter(|_| is_first);
+        let cluster = Cluster::new(drivers, &config, knowledge, is_first);
+        let watches = Watches::new(now, &config, &cluster);
+        Ok(Service {
+            is_first,
+            sums: Sums::new(&config.limits.pools, "service"),
+            basic: BasicCalls { unary: UnaryCalls::new(&config), watches },
+            keep_alives: KeepAlives::new(&config.limits),
+            cluster,
+            locks: Locks::new(&config.limits, leaving),
+            snapshots: Snapshots::new(&config.limits),
+            limit_log: LimitLog::default(),
+            callers: Callers::new(&config.limits),
+            health: Health::default(),
+            publication: member.map(Publication::new).transpose()?,
+            is_relaying: false,
+            config,
+            registration,
+            generation: 0,
+            rng,
+            next_expiry: now,
+            is_shutting_down: false,
+        })
     }
 }
 
@@ -146,7 +170,10 @@ impl Sibling {
 pub struct ServiceConditions {
     generation: usize,
     is_identified: bool,
-    has_started: bool,
+    /// Whether callers gain nothing from waiting any longer for a node that has just started: it
+    /// serves, or it has found no leader. In that case, operators need its status and its list of
+    /// members.
+    pub has_started: bool,
     is_ready: bool,
 }
 
@@ -164,9 +191,8 @@ pub struct Service {
     cluster: Cluster,
     callers: Callers,
     health: Health,
-    unary: UnaryCalls,
+    basic: BasicCalls,
     keep_alives: KeepAlives,
-    watches: Watches,
     locks: Locks,
     snapshots: Snapshots,
     /// Whether this is the service of the first loop, which probes the cluster, publishes the local
@@ -174,7 +200,6 @@ pub struct Service {
     is_first: bool,
     limit_log: LimitLog,
     publication: Option<Publication>,
-    is_published: Arc<AtomicBool>,
     sums: Sums<4>,
     /// Whether another member serves the calls. The local member may then be a clone, whose URLs
     /// must not replace those of the original, so the publication waits.
@@ -196,59 +221,17 @@ impl Service {
         registration: Registration,
         seed: u64,
         now: Instant,
-    ) -> Result<Self, Error> {
-        let shared = Sibling {
-            knowledge: Knowledge::shared(config.member.is_some()),
-            leaving: Leaving::default(),
-            is_published: Arc::new(config.member.is_none().into()),
-            config,
-        };
-        Self::create(shared, true, registration, seed, now)
+    ) -> Result<Self> {
+        let knowledge = Knowledge::shared(config.member.is_some());
+        let first = Sibling { config, knowledge, leaving: Leaving::default(), is_first: true };
+        first.start(registration, seed, now)
     }
 
     /// Returns what another thread needs to start the service of a further loop.
     pub fn sibling(&self) -> Sibling {
-        Sibling {
-            config: self.config.clone(),
-            knowledge: Arc::clone(&self.cluster.knowledge),
-            leaving: Arc::clone(&self.locks.leaving),
-            is_published: Arc::clone(&self.is_published),
-        }
-    }
-
-    fn create(
-        Sibling { config, knowledge, leaving, is_published }: Sibling,
-        is_first: bool,
-        registration: Registration,
-        seed: u64,
-        now: Instant,
-    ) -> Result<Self, Error> {
-        let mut rng = StdRng::seed_from_u64(seed);
-        let drivers = connect(&config, &registration, 0, None, &mut rng)?;
-        let member = config.member.clone().filter(|_| is_first);
-        let cluster = Cluster::new(drivers, &config, knowledge, is_first);
-        Ok(Self {
-            is_first,
-            is_published,
-            sums: Sums::new(&config.limits.pools, "service"),
-            unary: UnaryCalls::new(&config),
-            keep_alives: KeepAlives::new(&config.limits),
-            watches: Watches::new(now, &config, &cluster),
-            cluster,
-            locks: Locks::new(&config.limits, leaving),
-            snapshots: Snapshots::new(&config.limits),
-            limit_log: LimitLog::new(),
-            callers: Callers::new(&config.limits),
-            health: Health::default(),
-            publication: member.map(Publication::new).transpose()?,
-            is_relaying: false,
-            config,
-            registration,
-            generation: 0,
-            rng,
-            next_expiry: now,
-            is_shutting_down: false,
-        })
+        let knowledge = Arc::clone(&self.cluster.knowledge);
+        let leaving = Arc::clone(&self.locks.leaving);
+        Sibling { config: self.config.clone(), knowledge, leaving, is_first: false }
     }
 
     /// Records a poll event with one of the service's tokens, for the next turn.
@@ -288,7 +271,7 @@ impl Service {
             // The steps of these calls are in other parts too, under the same key.
             _ if self.locks.contains(call) => Part::Locks,
             _ if self.health.contains(call) => Part::Health,
-            _ if self.unary.contains(call) => Part::Unary,
+            _ if self.basic.unary.contains(call) => Part::Unary,
             _ if self.keep_alives.contains(call) => Part::KeepAlives,
             _ if self.snapshots.contains(call) => Part::Snapshots,
             _ => Part::Watches,
@@ -296,13 +279,13 @@ impl Service {
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         match part {
             Part::Health => self.health.on_input(call, input, out),
-            Part::Unary => self.unary.on_input(call, input, turn),
+            Part::Unary => self.basic.unary.on_input(call, input, turn),
             Part::KeepAlives => self.keep_alives.on_input(call, input, turn),
             Part::Snapshots => self.snapshots.on_input(call, input, turn),
-            Part::Watches => self.watches.on_input(call, input, turn),
+            Part::Watches => self.basic.watches.on_input(call, input, turn),
             Part::Locks => {
-                self.locks.on_input(call, input, &mut self.unary, &mut self.watches, turn);
-                self.locks.advance(&mut self.unary, &mut self.watches, turn);
+                self.locks.on_input(call, input, &mut self.basic, turn);
+                self.locks.advance(&mut self.basic, turn);
             }
         }
     }
@@ -310,11 +293,12 @@ impl Service {
     /// Sends the new requests to the nodes, and handles their responses. Returns when the next turn
     /// is due, even without an event or input.
     pub fn turn(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
+        let due = self.advance(now, out);
         if self.is_first {
             self.limit_log.check(now, &self.config.limits);
+            self.cluster.known().is_published = self.publication.is_none();
         }
-        let due = self.advance(now, out);
-        self.unary.publish();
+        self.basic.unary.publish();
         self.keep_alives.publish();
         self.sums.publish(self.metrics());
         due
@@ -323,9 +307,9 @@ impl Service {
     fn advance(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         if self.next_expiry <= now {
-            self.locks.intercept(turn, |turn| self.unary.expire(turn));
-            self.locks.expire(&self.unary, turn);
-            self.locks.advance(&mut self.unary, &mut self.watches, turn);
+            self.locks.intercept(turn, |turn| self.basic.unary.expire(turn));
+            self.locks.expire(&self.basic.unary, turn);
+            self.locks.advance(&mut self.basic, turn);
             self.keep_alives.expire(turn);
             self.snapshots.expire(turn);
             self.next_expiry = now + CHECK_INTERVAL;
@@ -336,25 +320,26 @@ impl Service {
         }
         if turn.cluster.is_identified() {
             self.keep_alives.start_queued(now, turn.cluster);
-            self.locks.intercept(turn, |turn| self.unary.start_queued(turn));
+            self.locks.intercept(turn, |turn| self.basic.unary.start_queued(turn));
             self.snapshots.start_queued(turn);
         }
         let mut due = self.cluster.turn(now, self.is_relaying);
         self.dispatch_results(now, out);
         self.follow_successor(now, out);
         self.health.set_ready(self.is_ready(now), out);
-        self.unary.release_abandoned(&self.cluster);
+        self.basic.unary.release_abandoned(&self.cluster);
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         self.snapshots.release_abandoned(turn);
         // Until the cluster id is known, the watches can only report that there is no leader.
         if turn.cluster.is_identified() || turn.cluster.is_leaderless(now) {
-            due = due.min(self.locks.intercept(turn, |turn| self.watches.turn(turn)));
+            due = due.min(self.locks.intercept(turn, |turn| self.basic.watches.turn(turn)));
         }
-        if self.locks.advance(&mut self.unary, &mut self.watches, turn) {
+        if self.locks.advance(&mut self.basic, turn) {
             return now;
         }
-        let can_start =
-            self.unary.can_start() || self.keep_alives.can_start() || self.snapshots.can_start();
+        let can_start = self.basic.unary.can_start()
+            || self.keep_alives.can_start()
+            || self.snapshots.can_start();
         if self.cluster.is_identified() && can_start
             || self.cluster.driver.dispatcher.watches.has_requests()
         {
@@ -377,17 +362,16 @@ impl Service {
                 continue;
             }
             if result.is_ok()
-                && let Some((name, token)) = self.unary.login(id)
+                && let Some((name, token)) = self.basic.unary.login(id)
             {
                 self.callers.on_login(now, name, token, turn.cluster);
             }
-            if self.unary.has_started(id) {
-                self.locks.intercept(turn, |turn| self.unary.on_finished(id, result, turn));
-            } else if let Some(call) = self.snapshots.owner(id) {
-                self.snapshots.on_finished(call, id, result, turn);
+            if self.basic.unary.has_started(id) {
+                self.locks.intercept(turn, |turn| self.basic.unary.on_finished(id, result, turn));
+            } else if self.snapshots.owner(id).is_some() {
+                self.snapshots.on_finished(id, result, turn);
             } else if let Some(publication) = self.publication.take_if(|it| it.has_started(id)) {
                 self.publication = publication.on_finished(now, result);
-                self.is_published.store(self.publication.is_none(), Relaxed);
             } else if !turn.cluster.on_finished(now, id, &result) {
                 self.keep_alives.on_finished(id, result, turn);
             }
@@ -407,15 +391,15 @@ impl Service {
         }
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         self.locks.end_all(&convert::CLUSTER_REPLACED, turn);
-        self.locks.advance(&mut self.unary, &mut self.watches, turn);
-        self.unary.end_all(&convert::CLUSTER_REPLACED, turn);
+        self.locks.advance(&mut self.basic, turn);
+        self.basic.unary.end_all(&convert::CLUSTER_REPLACED, turn);
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
         let Self { config, registration, generation, rng, .. } = self;
         let drivers = connect(config, registration, *generation, Some(&successor), rng)
             .expect("the first drivers accepted these endpoints");
         self.cluster = Cluster::new(drivers, &self.config, knowledge, self.is_first);
-        self.watches = Watches::new(now, &self.config, &self.cluster);
+        self.basic.watches = Watches::new(now, &self.config, &self.cluster);
         self.callers = Callers::new(&self.config.limits);
     }
 
@@ -423,7 +407,7 @@ impl Service {
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         self.keep_alives.end_all(&status, turn);
         self.snapshots.end_all(&status, turn);
-        self.watches.end_all(status, turn);
+        self.basic.watches.end_all(status, turn);
     }
 
     /// Ends all streams and waiters and rejects new ones, so that their callers resume at another
@@ -431,8 +415,8 @@ impl Service {
     pub fn shut_down(&mut self, now: Instant, out: &mut dyn Output) {
         self.is_shutting_down = true;
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
-        self.locks.shut_down(&self.unary, turn);
-        self.locks.advance(&mut self.unary, &mut self.watches, turn);
+        self.locks.shut_down(&self.basic.unary, turn);
+        self.locks.advance(&mut self.basic, turn);
         self.health.shut_down(out);
         self.end_streams(now, Status::STOPPED, out);
     }
@@ -440,13 +424,13 @@ impl Service {
     /// Reports that the local node has exited because it was removed, which completes the calls
     /// that asked for that.
     pub fn on_member_removed(&mut self, now: Instant, out: &mut dyn Output) {
-        self.unary.on_member_removed(&mut Turn { now, cluster: &mut self.cluster, out });
+        self.basic.unary.on_member_removed(&mut Turn { now, cluster: &mut self.cluster, out });
     }
 
     /// Returns whether the cluster has stored the local member's name and client URLs, or there is
     /// no member that may publish them.
     pub fn is_published(&self) -> bool {
-        self.is_published.load(Relaxed) || self.is_relaying
+        self.cluster.known().is_published || self.is_relaying
     }
 
     /// Records whether another member serves the calls in place of the local node.
@@ -461,11 +445,12 @@ impl Service {
 
     /// Returns whether no call is open, and no waiter is still leaving its queue.
     pub fn is_idle(&self) -> bool {
-        !self.has_calls_that_expire() && self.watches.stream_count() == 0
+        !self.has_calls_that_expire() && self.basic.watches.stream_count() == 0
     }
 
     fn has_calls_that_expire(&self) -> bool {
-        self.unary.len() + self.keep_alives.len() + self.locks.len() + self.snapshots.len() > 0
+        self.basic.unary.len() + self.keep_alives.len() + self.locks.len() + self.snapshots.len()
+            > 0
     }
 
     /// Closes the client's sessions, which the cluster would otherwise keep for ten minutes. Call
@@ -478,13 +463,6 @@ impl Service {
     /// has begun. The first loop makes such a request itself about twice per second.
     pub fn is_ready(&self, now: Instant) -> bool {
         self.cluster.is_ready(now) && !self.is_shutting_down
-    }
-
-    /// Returns whether callers gain nothing from waiting any longer for a node that has just
-    /// started: it serves, or it has found no leader. In that case, operators need its status and
-    /// its list of members.
-    pub fn has_started(&self, now: Instant) -> bool {
-        self.cluster.known().has_started(now)
     }
 
     /// Returns the conditions at `now`.
@@ -514,8 +492,8 @@ impl Service {
 
     /// Returns this loop's part of each metric that is a sum.
     fn metrics(&self) -> [usize; 4] {
-        let Self { unary, watches, cluster, .. } = self;
-        [unary.len(), watches.stream_count(), cluster.unsent_bytes(), cluster.pending_writes()]
+        let Self { basic: BasicCalls { unary, watches }, cluster, .. } = self;
+        [unary.len(), watches.stream_count(), cluster.unsent_bytes(), cluster.writes.len()]
     }
 
     /// Adds the metrics of the services in all loops, and those of their cluster, to `out`.
@@ -526,10 +504,20 @@ impl Service {
         out.gauge("etcd_server_proposals_pending", "Writes that wait for the cluster.", writes);
         out.gauge("kv_gateway_calls_in_flight", "Calls that wait for the cluster.", calls);
         out.gauge("kv_gateway_watch_streams", "Open watch streams.", streams);
-        out.gauge("kv_gateway_watches", "Watches on all streams.", self.watches.watch_count());
+        out.gauge(
+            "kv_gateway_watches",
+            "Watches on all streams.",
+            self.basic.watches.watch_count(),
+        );
         self.config.limits.write_metrics(out);
         self.cluster.known().write_metrics(now, out);
     }
+}
+
+/// The calls of the services that the Lock and Election services are built on.
+struct BasicCalls {
+    unary: UnaryCalls,
+    watches: Watches,
 }
 
 /// The current time and the two sides of the service, which a part needs to advance its calls.
@@ -556,12 +544,8 @@ impl Part {
             Method::LeaseKeepAlive => Self::KeepAlives,
             Method::Snapshot => Self::Snapshots,
             Method::Watch => Self::Watches,
-            Method::Lock | Method::Unlock => Self::Locks,
-            Method::Campaign
-            | Method::Proclaim
-            | Method::Leader
-            | Method::Observe
-            | Method::Resign => Self::Locks,
+            Method::Lock | Method::Unlock | Method::Campaign | Method::Proclaim => Self::Locks,
+            Method::Leader | Method::Observe | Method::Resign => Self::Locks,
             _ => Self::Unary,
         }
     }
@@ -575,8 +559,8 @@ fn connect(
     generation: usize,
     successor: Option<&Successor>,
     rng: &mut StdRng,
-) -> Result<[Driver; 2], Error> {
-    let mut driver = |number: usize| -> Result<Driver, Error> {
+) -> Result<[Driver; 2]> {
+    let mut driver = |number: usize| -> Result<Driver> {
         let first_token = Token(registration.first_token.0 + number * TOKENS_PER_DRIVER);
         let registration = Registration { first_token, ..registration.clone() };
         let mut driver =

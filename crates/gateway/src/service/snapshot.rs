@@ -140,14 +140,9 @@ impl Snapshots {
         downloads.find_map(|(key, download)| download.requests().any(|it| it == id).then_some(*key))
     }
 
-    /// Handles the result of the request `id`, which `key` waits for.
-    pub(super) fn on_finished(
-        &mut self,
-        key: CallKey,
-        id: RequestId,
-        result: CallResult,
-        turn: &mut Turn,
-    ) {
+    /// Handles the result of the request `id`, which must have an [`owner`](Self::owner).
+    pub(super) fn on_finished(&mut self, id: RequestId, result: CallResult, turn: &mut Turn) {
+        let key = self.owner(id).expect("a call waits for the request");
         let download = self.downloads.get_mut(&key).expect("the call is waiting");
         if download.fallback.take_if(|fallback| *fallback == id).is_some() {
             if result.is_ok() {

@@ -119,7 +119,7 @@ impl Script {
     fn switch_loop(&mut self) {
         let registry = Arc::new(self.node.clone());
         let registration = Registration { registry, first_token: Token(1 << 60) };
-        let service = self.service.sibling().start(registration, 2, self.now);
+        let service = self.service.sibling().start(registration, 2, self.now).unwrap();
         self.other = Some(std::mem::replace(&mut self.service, service));
     }
 

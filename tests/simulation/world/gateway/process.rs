@@ -100,6 +100,18 @@ impl call::Output for Outputs {
         true
     }
 
+    fn has_own_capacity(&mut self, _: CallKey) -> bool {
+        true
+    }
+
+    fn is_full(&mut self, _: CallKey) -> bool {
+        false
+    }
+
+    fn is_reading(&mut self, _: CallKey) -> bool {
+        false
+    }
+
     fn pause_requests(&mut self, _: CallKey, is_paused: bool) {
         assert!(!is_paused, "no stream has more than one request at a time");
     }

@@ -318,10 +318,10 @@ impl Watches {
         self.all[&id].caller.clone()
     }
 
-    /// Returns whether a watch has a request to send, such as credit for its node.
+    /// Returns whether a watch has a request to send: credit for its node, or its first call.
     #[must_use]
     pub fn has_requests(&self) -> bool {
-        !self.outbox.is_empty()
+        !self.outbox.is_empty() || self.next_call_at() <= self.latest_call
     }
 
     pub(super) fn contains(&self, id: WatchId) -> bool {

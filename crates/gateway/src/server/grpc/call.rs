@@ -186,7 +186,7 @@ impl Call {
         }
         match error {
             Some(error)
-                if !response::ends_as_stream(self.method, self.reply.has_begun(), error) =>
+                if !response::ends_as_stream(self.method, self.reply.sender.is_some(), error) =>
             {
                 self.reply.respond(&response::failure(error));
             }

@@ -24,7 +24,7 @@ pub(super) struct Reply {
     pub(super) omits_body: bool,
     responder: SendResponse<CountedBuffer>,
     /// `None` until the response's head has been sent.
-    sender: Option<SendStream<CountedBuffer>>,
+    pub(super) sender: Option<SendStream<CountedBuffer>>,
 }
 
 impl Reply {
@@ -44,11 +44,6 @@ impl Reply {
             Some(sender) => sender.poll_reset(context).is_ready(),
             None => self.responder.poll_reset(context).is_ready(),
         }
-    }
-
-    /// Returns whether the response's head has been queued.
-    pub(super) fn has_begun(&self) -> bool {
-        self.sender.is_some()
     }
 
     /// Queues the response's head, unless it has been queued.

@@ -167,14 +167,14 @@ fn encode_events(SharedResponse { head, events }: SharedResponse<Vec<EncodedEven
     put_prefix(length, &mut bytes);
     head.encode_raw(&mut bytes);
     for event in &events {
-        bytes_field::encode(EVENTS, event.bytes(), &mut bytes);
+        bytes_field::encode(EVENTS, &event.bytes, &mut bytes);
     }
     bytes.into()
 }
 
 /// Returns the length of `event` as a field. Protobuf frames a nested message like a byte string.
 fn event_field_len(event: &EncodedEvent) -> usize {
-    bytes_field::encoded_len(EVENTS, event.bytes())
+    bytes_field::encoded_len(EVENTS, &event.bytes)
 }
 
 /// Returns the responses for a large revision, each with its prefix. There must be at least one.

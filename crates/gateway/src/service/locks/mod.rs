@@ -19,9 +19,8 @@ use kvstore_client::nonblocking::Instant;
 use kvstore_protocol::client::users::ROOT;
 
 use self::recipe::{Next, Recipe, Responder};
-use super::Turn;
 use super::unary::UnaryCalls;
-use super::watch::Watches;
+use super::{BasicCalls, Turn};
 use crate::api::{Code, Method, ObserveRequest, Request, Response, Status};
 use crate::call::{CallHead, CallKey, Input, Output, Payload};
 use crate::pool::lock;
@@ -98,8 +97,7 @@ impl Locks {
         &mut self,
         key: CallKey,
         input: Input,
-        unary: &mut UnaryCalls,
-        watches: &mut Watches,
+        basic: &mut BasicCalls,
         turn: &mut Turn,
     ) {
         let request = match input {
@@ -110,8 +108,8 @@ impl Locks {
             Input::Request(request) => request,
             // As in etcd, an empty JSON body is an empty request.
             Input::RequestsEnded => ObserveRequest::default().into(),
-            Input::Writable => return self.pass_to_step(key, input, unary, watches, turn),
-            Input::Cancelled => return self.abandon(turn.now, key, unary.is_sent(key)),
+            Input::Writable => return self.pass_to_step(key, input, basic, turn),
+            Input::Cancelled => return self.abandon(turn.now, key, basic.unary.is_sent(key)),
         };
         let Some(head) = self.opened.remove(&key) else { return };
         match self.accept(head, request, turn) {
@@ -136,15 +134,10 @@ impl Locks {
 
     /// Cancels the steps that are over, and starts those that are due. Returns whether there were
     /// any.
-    pub(super) fn advance(
-        &mut self,
-        unary: &mut UnaryCalls,
-        watches: &mut Watches,
-        turn: &mut Turn,
-    ) -> bool {
+    pub(super) fn advance(&mut self, basic: &mut BasicCalls, turn: &mut Turn) -> bool {
         let has_changes = !self.changed.is_empty();
         while let Some(key) = self.changed.pop_first() {
-            self.pass_to_step(key, Input::Cancelled, unary, watches, turn);
+            self.pass_to_step(key, Input::Cancelled, basic, turn);
             let call = self.calls.get_mut(&key).expect("a changed call exists");
             let Some(requests) = call.recipe.requests() else {
                 let mut leaving = lock(&self.leaving);
@@ -171,9 +164,9 @@ impl Locks {
                 head.deadline = Some(Instant::MAX);
                 head.requires_leader = false;
             }
-            self.pass_to_step(key, Input::Opened(head), unary, watches, turn);
+            self.pass_to_step(key, Input::Opened(head), basic, turn);
             for request in requests {
-                self.pass_to_step(key, Input::Request(request), unary, watches, turn);
+                self.pass_to_step(key, Input::Request(request), basic, turn);
             }
         }
         has_changes
@@ -189,19 +182,18 @@ impl Locks {
         &mut self,
         key: CallKey,
         input: Input,
-        unary: &mut UnaryCalls,
-        watches: &mut Watches,
+        basic: &mut BasicCalls,
         turn: &mut Turn,
     ) {
         let is_unary = match &input {
             Input::Opened(head) => head.method != Method::Watch,
-            _ => unary.contains(key),
+            _ => basic.unary.contains(key),
         };
         self.intercept(turn, |turn| {
             if is_unary {
-                unary.on_input(key, input, turn);
+                basic.unary.on_input(key, input, turn);
             } else {
-                watches.on_input(key, input, turn);
+                basic.watches.on_input(key, input, turn);
             }
         });
     }

@@ -29,7 +29,7 @@ impl Batch {
     ) -> Option<Self> {
         let start = self.events.len();
         self.events.extend(events);
-        let bytes: usize = self.events[start..].iter().map(|event| event.bytes().len()).sum();
+        let bytes: usize = self.events[start..].iter().map(|event| event.bytes.len()).sum();
         if bytes > 0 && start > 0 && self.bytes + bytes > RESPONSE_BYTES {
             let events = self.events.split_off(start);
             return Some(std::mem::replace(self, Self { events, bytes, last: Some(revision) }));
@@ -50,7 +50,7 @@ impl Batch {
         let mut events = self.events;
         let is_split = may_fragment && self.bytes > RESPONSE_BYTES;
         while is_split
-            && let Some(count) = overflow_at(events.iter().map(|event| event.bytes().len()))
+            && let Some(count) = overflow_at(events.iter().map(|event| event.bytes.len()))
         {
             let head = WatchResponse { fragment: true, ..head.clone() };
             send(SharedResponse { head, events: events.drain(..count).collect() });
@@ -68,7 +68,7 @@ pub(super) fn shared_responses(
 ) -> Vec<SharedResponse> {
     let mut responses = Vec::new();
     let mut rest = events.clone();
-    while may_fragment && overflow_at(rest.by_ref().map(|it| it.bytes().len())).is_some() {
+    while may_fragment && overflow_at(rest.by_ref().map(|it| it.bytes.len())).is_some() {
         // That event begins the next fragment, so it is counted again.
         rest.indexes.start -= 1;
         let mut fragment = std::mem::replace(&mut events, rest.clone());

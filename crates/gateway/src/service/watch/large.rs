@@ -235,9 +235,8 @@ impl LargeRevisions {
         true
     }
 
-    /// Handles the driver's report that the fetch has something new.
-    pub(super) fn on_updated(&mut self, driver: &mut Driver) {
-        let Some((source, _)) = self.fetch else { return };
+    /// Handles the driver's report that its watch `source`, which is the fetch, has something new.
+    pub(super) fn on_updated(&mut self, source: WatchId, driver: &mut Driver) {
         // A watch has seen events of the revision in this range, so they are the first changes.
         let Some(changes) = driver.dispatcher.watches.take_changes(source).transpose() else {
             return;
@@ -246,7 +245,7 @@ impl LargeRevisions {
             changes.map(|changes| Vec::from_iter(changes.events.into_iter().map(encode)));
         // The list would keep the larger allocation of the driver's events.
         events.iter_mut().for_each(Vec::shrink_to_fit);
-        let event_bytes = |event: &EncodedEvent| event.bytes().len() + EVENT_OVERHEAD_BYTES;
+        let event_bytes = |event: &EncodedEvent| event.bytes.len() + EVENT_OVERHEAD_BYTES;
         let bytes: usize = events.iter().flatten().map(event_bytes).sum();
         let (_, fetch) = self.fetch.take().expect("there is a fetch");
         driver.dispatcher.cancel_watch(source);

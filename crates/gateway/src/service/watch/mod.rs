@@ -89,9 +89,6 @@ struct Shared {
     without_credit: BTreeSet<ReaderId>,
     /// The last stream in this turn whose progress request had to wait for the nodes.
     asking_nodes: Option<CallKey>,
-    /// Whether a watch of the driver has been opened since the driver's last turn, so that its
-    /// request is unsent.
-    has_opened: bool,
 }
 
 /// What a stream needs besides its own state.
@@ -145,7 +142,6 @@ impl Watches {
                 unread_pool: limits.pools.join("unread changes"),
                 without_credit: BTreeSet::new(),
                 asking_nodes: None,
-                has_opened: false,
             },
             next_check: now,
             notify_interval: tuning.progress_interval,
@@ -179,11 +175,10 @@ impl Watches {
     /// next turn is due.
     pub(super) fn turn(&mut self, turn: &mut Turn) -> Instant {
         let now = turn.now;
-        self.shared.has_opened = false;
         let mut checks_progress = self.next_check <= now;
         while let Some(source) = turn.cluster.driver.dispatcher.watches.next_updated() {
             if self.shared.large.is_fetch(source) {
-                self.shared.large.on_updated(&mut turn.cluster.driver);
+                self.shared.large.on_updated(source, &mut turn.cluster.driver);
             } else if !self.shared.feeds.on_updated(source, &turn.cluster.driver.dispatcher) {
                 checks_progress = true;
             }
@@ -230,10 +225,7 @@ impl Watches {
             }
         }
         let awaits_line = self.shared.large.update_line();
-        if self.shared.has_opened
-            || !self.shared.feeds.updated.is_empty()
-            || self.shared.large.next_ready().is_some()
-        {
+        if !self.shared.feeds.updated.is_empty() || self.shared.large.next_ready().is_some() {
             now
         } else if awaits_line && let Some(at) = self.shared.limits.pools.next_check(now) {
             at

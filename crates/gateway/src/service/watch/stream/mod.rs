@@ -188,7 +188,6 @@ impl Stream {
         from: Revision,
         context: &mut Context,
     ) -> ReaderId {
-        context.shared.has_opened = true;
         let options = WatchOptions::default().with_from(from).with_previous(filter.with_previous);
         let (feeds, dispatcher) = context.feeds();
         feeds.open(((self.call, id), &self.head), filter.keys.clone(), options, dispatcher)

@@ -105,12 +105,10 @@ impl Stream {
         let watch = &self.watches[&id];
         let revision = watch.position(context).next();
         let filter = watch.filter_at(revision);
-        let Shared { large, limits, has_opened, .. } = &mut *context.shared;
+        let Shared { large, limits, .. } = &mut *context.shared;
         let Some(result) = large.get(revision, &filter, &self.head) else {
             let driver = &mut context.cluster.driver;
-            if large.request(revision, &filter, (self.call, &self.head), driver) {
-                *has_opened = true;
-            } else {
+            if !large.request(revision, &filter, (self.call, &self.head), driver) {
                 limits.record_reached(Limit::EventBytes);
             }
             return;
