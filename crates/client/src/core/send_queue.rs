@@ -90,9 +90,10 @@ pub(super) struct SendQueue {
     /// When the transfer of the bytes after `confirmed` began: at the last confirmation, or when
     /// the connection stopped being idle.
     confirmed_at: Instant,
-    /// The moving average of the bytes that are confirmed per second while the connection is busy.
-    rate: u64,
-    /// The value of `written` when `rate` was last lowered.
+    /// The moving average of the bytes that are confirmed per second while the connection is busy,
+    /// once there is a measurement.
+    measured_rate: Option<u64>,
+    /// The value of `written` when that rate was last lowered.
     written_at_slowdown: u64,
     /// The moving average of the time until a response while it is not.
     round_trip: Duration,
@@ -101,14 +102,10 @@ pub(super) struct SendQueue {
     /// The unanswered attempts of calls that have failed or were cancelled, as (call, request id).
     abandoned: BTreeSet<(CallId, u64)>,
     /// The earliest time at which one of them would have timed out, since there last were none.
-    pub(super) abandoned_timeout: Instant,
+    pub(super) abandoned_timeout: Option<Instant>,
 }
 
 impl SendQueue {
-    pub(super) fn new() -> Self {
-        Self { rate: FIRST_RATE, abandoned_timeout: Instant::MAX, ..Self::default() }
-    }
-
     /// Returns `request` if it may be written now, and otherwise keeps it for [`pop`](Self::pop).
     pub(super) fn push(
         &mut self,
@@ -164,7 +161,7 @@ impl SendQueue {
     pub(super) fn on_response(&mut self, now: Instant, call: CallId, request: u64) {
         self.receipt.take_if(|receipt| *receipt == request);
         if self.abandoned.remove(&(call, request)) && self.abandoned.is_empty() {
-            self.abandoned_timeout = Instant::MAX;
+            self.abandoned_timeout = None;
         }
         let Some(Unconfirmed { at, written, confirmed, confirmed_at, .. }) = self.find(request)
         else {
@@ -183,7 +180,7 @@ impl SendQueue {
             self.round_trip = (self.round_trip * 3 + now.since(at).min(MAX_ROUND_TRIP)) / 4;
         } else {
             let rate = (bytes * 1_000 / millis(now.since(confirmed_at)).max(1)).max(MIN_RATE);
-            if rate < self.rate {
+            if rate < self.rate() {
                 // One stall of the node delays all requests in flight, and must not count once for
                 // each.
                 if written <= self.written_at_slowdown {
@@ -191,7 +188,7 @@ impl SendQueue {
                 }
                 self.written_at_slowdown = self.written;
             }
-            self.rate = self.rate.midpoint(rate);
+            self.measured_rate = Some(self.rate().midpoint(rate));
         }
     }
 
@@ -219,7 +216,7 @@ impl SendQueue {
     /// `timeout`.
     pub(super) fn abandon(&mut self, call: CallId, request: u64, timeout: Instant) {
         self.abandoned.insert((call, request));
-        self.abandoned_timeout = self.abandoned_timeout.min(timeout);
+        self.abandoned_timeout = Some(self.abandoned_timeout.unwrap_or(timeout).min(timeout));
     }
 
     pub(super) fn has_abandoned(&self, call: CallId) -> bool {
@@ -229,11 +226,16 @@ impl SendQueue {
     /// Returns twice the time that the bytes up to the offset `end` take at the measured rate.
     fn time_to_confirm(&self, end: u64) -> Duration {
         let bytes = (end - self.confirmed).saturating_sub(SMALL_BYTES);
-        Duration::from_millis(2 * bytes * 1_000 / self.rate)
+        Duration::from_millis(2 * bytes * 1_000 / self.rate())
+    }
+
+    /// Returns the bytes per second that the connection is assumed to carry.
+    fn rate(&self) -> u64 {
+        self.measured_rate.unwrap_or(FIRST_RATE)
     }
 
     fn has_capacity(&self, class: usize) -> bool {
-        let window = self.rate * millis(QUEUE_DELAY + self.round_trip * 2) / 1_000;
+        let window = self.rate() * millis(QUEUE_DELAY + self.round_trip * 2) / 1_000;
         self.classes[class].unconfirmed_bytes < window.clamp(MIN_WINDOW_BYTES, MAX_WINDOW_BYTES)
     }
 

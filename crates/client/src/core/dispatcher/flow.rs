@@ -106,11 +106,11 @@ impl Dispatcher {
         self.stalls().map(|(_, at)| at).min().unwrap_or(Instant::MAX)
     }
 
-    /// Returns each connection with the time at which its abandoned attempts time out.
+    /// Returns each connection that has abandoned attempts, with the time at which they time out.
     fn stalls(&self) -> impl Iterator<Item = (LinkId, Instant)> {
         self.queues.iter().filter_map(|(&link, queue)| {
             let progress_at = self.known.nodes[self.known.by_link(link)?].progress_at;
-            let stalls_at = queue.abandoned_timeout.max(progress_at + self.stall_timeout());
+            let stalls_at = queue.abandoned_timeout?.max(progress_at + self.stall_timeout());
             Some((link, stalls_at + queue.drain_time() * 2))
         })
     }

@@ -443,7 +443,7 @@ impl Dispatcher {
             let why = LastError::in_other_cluster(cluster, server_hello.revision);
             return self.give_up(now, link, why);
         };
-        self.queues.entry(link).or_insert_with(SendQueue::new);
+        self.queues.entry(link).or_default();
         if server_hello.cluster.is_some() {
             for link in self.known.links_without_cluster().collect::<Vec<_>>() {
                 self.give_up(now, link, NO_CLUSTER);
