@@ -211,7 +211,7 @@ impl LargeRevisions {
         driver: &mut Driver,
     ) -> bool {
         // A loop that leaves the line has counted its copy by then.
-        let may_fetch = self.fetch.is_none() && self.line.join();
+        let may_fetch = self.fetch.is_none() && self.line.join(1);
         if lock(&self.copies).holdings.allowance(head.caller, self.max_bytes) == 0 {
             self.remove(call);
             self.blocked.push_back(call);
@@ -267,7 +267,7 @@ impl LargeRevisions {
             self.line.leave();
             return false;
         }
-        self.line.join();
+        self.line.join(1);
         self.fetch.is_none()
     }
 
