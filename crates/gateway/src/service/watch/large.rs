@@ -44,7 +44,7 @@ struct Scope {
     with_previous: bool,
 }
 
-/// What a fetch asks for, and for whom.
+/// What a fetch asks for, and for which caller.
 struct Fetch {
     scope: Scope,
     /// The caller that caused the fetch.
