@@ -44,7 +44,7 @@ impl Pools {
 
     /// Returns a new member of the gateway's one line. It has not joined yet.
     pub(crate) fn line(&self) -> Line {
-        Line::new(&self.line)
+        Line { tickets: Arc::clone(&self.line), ticket: None }
     }
 }
 
@@ -126,30 +126,25 @@ impl Places {
     }
 }
 
-/// One party's place in a line, in which parties take turns at work that only a few may do at a
-/// time. A party is a loop or a call.
+/// One loop's place in a line, in which the loops take turns at work that only one may do at a
+/// time.
 pub(crate) struct Line {
-    /// The tickets of all parties in the line. The lowest is first.
+    /// The tickets of all loops in the line. The lowest is first.
     tickets: Arc<Mutex<BTreeSet<u64>>>,
-    /// This party's ticket, while it is in the line.
+    /// This loop's ticket, while it is in the line.
     ticket: Option<u64>,
 }
 
 impl Line {
-    pub(crate) fn new(tickets: &Arc<Mutex<BTreeSet<u64>>>) -> Self {
-        Self { tickets: Arc::clone(tickets), ticket: None }
-    }
-
-    /// Joins the end of the line unless this party is in it. Returns whether it is among the first
-    /// `count`.
-    pub(crate) fn join(&mut self, count: usize) -> bool {
+    /// Joins the end of the line unless this loop is in it. Returns whether this loop is first.
+    pub(crate) fn join(&mut self) -> bool {
         let mut tickets = lock(&self.tickets);
         let ticket = *self.ticket.get_or_insert(tickets.last().map_or(0, |last| last + 1));
         tickets.insert(ticket);
-        tickets.len() <= count || tickets.iter().take(count).any(|early| *early == ticket)
+        tickets.first() == Some(&ticket)
     }
 
-    /// Returns whether another party is ahead of this one, or would be if this one joined.
+    /// Returns whether another loop is ahead of this one, or would be if this one joined.
     pub(crate) fn is_behind(&self) -> bool {
         lock(&self.tickets).first().is_some_and(|first| self.ticket != Some(*first))
     }

@@ -2,8 +2,10 @@
 //! so tests and the fuzzer can run it on plain bytes.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::atomic::AtomicU32;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use bytes::BytesMut;
@@ -20,7 +22,6 @@ use super::node_connections::NodeConnections;
 use super::pages::Page;
 use crate::api::{Method, Status};
 use crate::call::{Input, Payload};
-use crate::pool::Line;
 use crate::shares::{Limit, Limits};
 
 /// The bytes with which every HTTP/2 connection begins.
@@ -41,8 +42,8 @@ pub struct Shared {
     pub max_streams: Option<u32>,
     /// The limit on the request of a unary call.
     pub request_limit: RequestLimit,
-    /// The tickets of the JSON calls that count against `max_streams`, or wait because of it.
-    pub json_line: Arc<Mutex<BTreeSet<u64>>>,
+    /// The number of JSON calls that count against `max_streams`.
+    pub json_slots: Arc<AtomicU32>,
     /// Whether the node in this process cannot serve yet. HTTP/2 connections then get no `SETTINGS`
     /// frame, without which a gRPC client keeps using its other endpoints, or waits. Closing them
     /// would make it back off for a second.
@@ -91,14 +92,29 @@ impl Shared {
             && ["/", "/events"].contains(&head.path.as_str())
     }
 
-    /// Gives a JSON call of `method` a slot, unless it must wait because of `max_streams`. Returns
-    /// whether it has one. Calls get slots in the order in which they first ask.
-    pub(super) fn take_json_slot(&self, method: Method, call: &mut CallState) -> bool {
+    /// Returns what a JSON call of `method` must hold until it ends, or `None` if it must wait
+    /// because of `max_streams`.
+    pub(super) fn take_json_slot(&self, method: Method) -> Option<JsonSlot> {
         // Public methods are exempt, so that a caller without credentials cannot occupy the slots.
-        call.has_slot = self.max_streams.filter(|_| !method.is_public()).is_none_or(|max| {
-            call.place.get_or_insert_with(|| Line::new(&self.json_line)).join(max as usize)
-        });
-        call.has_slot
+        if method.is_public() {
+            return Some(JsonSlot::default());
+        }
+        let max = self.max_streams.unwrap_or(u32::MAX);
+        let take = |used: u32| (used < max).then(|| used + 1);
+        self.json_slots.try_update(Relaxed, Relaxed, take).ok()?;
+        Some(JsonSlot(Some(Arc::clone(&self.json_slots))))
+    }
+}
+
+/// Counts a JSON call until it is dropped. The default belongs to a call that is exempt.
+#[derive(Default)]
+pub(super) struct JsonSlot(Option<Arc<AtomicU32>>);
+
+impl Drop for JsonSlot {
+    fn drop(&mut self) {
+        if let Some(used) = &self.0 {
+            used.fetch_sub(1, Relaxed);
+        }
     }
 }
 
@@ -112,10 +128,8 @@ pub(super) struct CallSource {
 /// The state of an open call that is the same in both protocols.
 #[derive(Default)]
 pub(super) struct CallState {
-    /// Whether a JSON call has a [slot](Shared::take_json_slot), or is exempt.
-    pub(super) has_slot: bool,
-    /// The place of a JSON call in the line for slots, which it keeps while it has one.
-    pub(super) place: Option<Line>,
+    /// The [slot](Shared::take_json_slot) of a JSON call, once it has one or is exempt.
+    pub(super) slot: Option<JsonSlot>,
     /// Whether the service has been given everything that the caller will send.
     pub(super) is_delivered: bool,
     /// The size of a unary call's request in bytes, once the service works on it.

@@ -87,7 +87,7 @@ impl Call {
 
     /// Returns whether the call is in JSON, and has no slot yet.
     pub(super) fn needs_slot(&self) -> bool {
-        self.splitter.is_some() && !self.state.has_slot
+        self.splitter.is_some() && self.state.slot.is_none()
     }
 
     /// Returns whether the caller may still send data.

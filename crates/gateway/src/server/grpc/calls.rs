@@ -175,10 +175,12 @@ impl Calls {
                 }
                 continue;
             }
-            let needs_slot = is_announced && call.needs_slot();
-            if needs_slot && !self.shared.take_json_slot(call.method, &mut call.state) {
-                self.deadline = self.deadline.min(now + SLOT_RETRY_INTERVAL);
-                continue;
+            if is_announced && call.needs_slot() {
+                call.state.slot = self.shared.take_json_slot(call.method);
+                if call.state.slot.is_none() {
+                    self.deadline = self.deadline.min(now + SLOT_RETRY_INTERVAL);
+                    continue;
+                }
             }
             let input = match call.head.take() {
                 Some(head) => Ok(Some(Input::Opened(head))),

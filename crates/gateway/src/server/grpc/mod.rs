@@ -30,7 +30,7 @@ use self::pipe::{Buffers, CountedBuffer, Pipe};
 use self::reply::Reply;
 use super::json::{self, Target};
 use super::limits::MAX_HEAD_BYTES;
-use super::protocol::{CallSource, Event, Protocol, Shared, Victims};
+use super::protocol::{CallSource, Event, JsonSlot, Protocol, Shared, Victims};
 use super::routes;
 use crate::api::{Method, Status};
 use crate::call::Payload;
@@ -277,7 +277,7 @@ impl Protocol for GrpcProtocol {
 
     fn exempt(&mut self, call: u64) {
         if let Some(call) = self.calls.get_mut(call) {
-            (call.state.has_slot, call.state.place) = (true, None);
+            call.state.slot = Some(JsonSlot::default());
         }
     }
 

@@ -20,7 +20,7 @@ use super::limits::{
 use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
 use super::pieces::Pieces;
-use super::protocol::{CallSource, CallState, Event, Protocol, Shared};
+use super::protocol::{CallSource, CallState, Event, JsonSlot, Protocol, Shared};
 use super::routes;
 use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, Encoding, Input, Payload};
@@ -168,10 +168,11 @@ impl JsonProtocol {
             self.deadline = Instant::MAX;
             return Ok(None);
         }
-        if !exchange.state.has_slot
+        if exchange.state.slot.is_none()
             && let Target::Call(method) = exchange.target
         {
-            if !self.shared.take_json_slot(method, &mut exchange.state) {
+            exchange.state.slot = self.shared.take_json_slot(method);
+            if exchange.state.slot.is_none() {
                 self.deadline = now + SLOT_RETRY_INTERVAL;
                 return Ok(None);
             }
@@ -502,7 +503,7 @@ impl Protocol for JsonProtocol {
 
     fn exempt(&mut self, call: u64) {
         if let Some(state) = self.call(call) {
-            (state.has_slot, state.place) = (true, None);
+            state.slot = Some(JsonSlot::default());
         }
     }
 

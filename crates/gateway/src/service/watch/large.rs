@@ -211,7 +211,7 @@ impl LargeRevisions {
         driver: &mut Driver,
     ) -> bool {
         // A loop that leaves the line has counted its copy by then.
-        let may_fetch = self.fetch.is_none() && self.line.join(1);
+        let may_fetch = self.fetch.is_none() && self.line.join();
         if lock(&self.copies).holdings.allowance(head.caller, self.max_bytes) == 0 {
             self.remove(call);
             self.blocked.push_back(call);
@@ -267,7 +267,7 @@ impl LargeRevisions {
             self.line.leave();
             return false;
         }
-        self.line.join(1);
+        self.line.join();
         self.fetch.is_none()
     }
 

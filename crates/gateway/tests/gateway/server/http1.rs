@@ -68,8 +68,6 @@ fn a_call_beyond_max_streams_waits_until_another_ends() {
     assert_eq!(wires.each_mut().map(new_requests), [1, 1, 0, 0]);
 
     wires[0].protocol.finish(0, Err(Status::NO_LEADER));
-    // The later call does not overtake the earlier one, although it looks for a slot first.
-    assert_eq!(new_requests(&mut wires[3]), 0);
     assert_eq!(wires.each_mut().map(new_requests), [0, 0, 1, 0]);
 
     let [_, second, _, mut last] = wires;
