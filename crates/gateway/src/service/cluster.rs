@@ -439,7 +439,7 @@ impl Cluster {
 
     fn on_probe_failed(&mut self, now: Instant, error: &Error) {
         let begins_outage = self.known().availability.on_failure(now);
-        // A local node that is still starting logs itself what it is waiting for.
+        // While the node in this process is starting, its own log says what it is waiting for.
         if begins_outage && (self.is_identified() || self.local.is_none()) {
             // A warning outlasts its cause, so it must not replace the error.
             log::warn!("the cluster is unavailable: {error}{}", self.diagnosis());

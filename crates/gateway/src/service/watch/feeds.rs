@@ -104,8 +104,8 @@ pub(super) struct Feeds {
 }
 
 impl Feeds {
-    /// Opens a reader with a feed of its own, which waits through any outage. `head` is that of the
-    /// reader's call.
+    /// Opens a reader with a feed of its own, which waits through any outage of the cluster. `head`
+    /// identifies the caller and the user that the feed watches for.
     pub(super) fn open(
         &mut self,
         (owner, head): (Owner, &CallHead),

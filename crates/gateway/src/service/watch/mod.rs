@@ -56,8 +56,8 @@ use crate::call::{CallKey, Input, Output};
 use crate::pool::Pool;
 use crate::shares::{Limit, Limits, Quota};
 
-/// The most watches that one turn tells of new changes. One event can concern a million watches,
-/// which must not delay the other calls.
+/// The most watches whose new changes one turn of the loop handles. One event can concern a million
+/// watches, which must not delay the other calls.
 const UPDATES_PER_TURN: usize = 2048;
 
 /// All watch streams. A turn visits only the streams for which something has happened.

@@ -13,8 +13,9 @@ use crate::service::watch::events::Batch;
 const MAX_UNREAD_BYTES: u64 = 4 << 20;
 /// The same limit for all streams together.
 const MAX_TOTAL_UNREAD_BYTES: usize = 32 << 20;
-/// The fewest bytes that new changes count as for a watch that leaves them unread. Each change
-/// visits all readers of its feed, so thousands of them that never read must reach their limit too.
+/// The minimum by which new changes raise the unread bytes of a watch. Watches that share a feed
+/// split the size of a change, but each still costs time. Without a minimum, thousands of watches
+/// that never read would keep the loop busy long before they reached their limit.
 const VISIT_BYTES: u64 = 16;
 /// Changes of up to this many bytes do not wait for the memory that other callers hold.
 const SMALL_BYTES: u64 = 16 << 10;

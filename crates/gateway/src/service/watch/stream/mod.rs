@@ -58,8 +58,8 @@ struct Watch {
     selection: Selection,
     _permits: Permits,
     source: Source,
-    /// The bytes that its unread changes count as: about their size, divided by the number of
-    /// readers that its feed had when the last of them arrived.
+    /// This watch's share of the bytes that it has not read. All readers of a feed share one copy
+    /// of a change, so the size is divided by their number at the time of the latest change.
     unread_bytes: u64,
     /// The compacted revision when the watch was created. etcd no longer has the pairs that this
     /// revision replaced, and Kubernetes' tests rely on their absence.
