@@ -57,6 +57,12 @@ pub enum DecodeError {
     ClusterVersion(#[from] ClusterVersionError),
 }
 
+impl From<DecodeError> for io::Error {
+    fn from(error: DecodeError) -> Self {
+        Self::new(io::ErrorKind::InvalidData, error)
+    }
+}
+
 /// Decodes values from the front of a buffer. Byte strings share the buffer's memory instead of
 /// being copied.
 #[derive(Clone, Debug)]

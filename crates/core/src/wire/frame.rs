@@ -14,6 +14,8 @@
 //! match, (2) its kind is known, (3) its length is within the limit, and (4) its checksum matches.
 //! The first three conditions are checked on the header alone, without waiting for the payload.
 
+use std::io;
+
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::{Buf, Bytes, BytesMut};
 use thiserror::Error;
@@ -124,6 +126,12 @@ impl FrameError {
     /// [`FrameKind::Reject`].
     pub fn header_was_sound(&self) -> bool {
         matches!(self, FrameError::TooLarge { .. } | FrameError::Kind(_) | FrameError::Checksum)
+    }
+}
+
+impl From<FrameError> for io::Error {
+    fn from(error: FrameError) -> Self {
+        Self::new(io::ErrorKind::InvalidData, error)
     }
 }
 

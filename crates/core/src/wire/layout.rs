@@ -133,7 +133,7 @@ macro_rules! formats {
     };
     (@whole) => {
         /// Decodes a value that must fill all of `payload`.
-        pub fn decode(payload: bytes::Bytes) -> Result<Self, $crate::wire::DecodeError> {
+        pub fn decode(payload: $crate::wire::Bytes) -> Result<Self, $crate::wire::DecodeError> {
             $crate::wire::layout::take_whole(payload)
         }
     };
@@ -198,6 +198,8 @@ macro_rules! fields {
 }
 
 fields! {
+    u16: |value, out| out.put(&value.to_le_bytes()),
+        |bytes, name| take(bytes, name).map(u16::from_le_bytes);
     u32: |value, out| out.u32(*value), |bytes, _name| bytes.u32();
     u64: |value, out| out.u64(*value), |bytes, _name| bytes.u64();
     u128: |value, out| out.u128(*value), |bytes, _name| bytes.u128();

@@ -20,6 +20,8 @@ mod high_water_mark;
 pub mod layout;
 pub mod raft;
 
+// The functions of this module take and return these types.
+pub use bytes::{Bytes, BytesMut};
 pub use codec::{DecodeError, DecodeResult, Reader, Writer};
 
 /// The maximum length of a key, in bytes. Keys must not be empty.
