@@ -45,6 +45,7 @@ fn run(mut listener: TcpListener, idle_timeout: Duration) -> io::Result<()> {
     let mut buffer = [0; READ_BYTES];
 
     loop {
+        // ANCHOR: sleep
         // 1. Sleep until a socket is ready or the next timer is due. Events are edge-triggered: the
         //    kernel does not report the same input twice. So if the last turn left input unread, do
         //    not sleep at all.
@@ -54,6 +55,7 @@ fn run(mut listener: TcpListener, idle_timeout: Duration) -> io::Result<()> {
             Err(error) if error.kind() == ErrorKind::Interrupted => continue,
             result => result?,
         }
+        // ANCHOR_END: sleep
         let now = clock.now();
 
         // 2. Record the events. Each `Stream` remembers that it is ready until a read or write
@@ -94,6 +96,7 @@ fn run(mut listener: TcpListener, idle_timeout: Duration) -> io::Result<()> {
             served.is_ok()
         });
 
+        // ANCHOR: timers
         // 4. Fire timers last, so that a client whose input has just arrived is not mistaken for an
         //    idle one.
         let mut fired = Vec::new();
@@ -101,6 +104,7 @@ fn run(mut listener: TcpListener, idle_timeout: Duration) -> io::Result<()> {
         for (_, token) in fired {
             connections.remove(&token);
         }
+        // ANCHOR_END: timers
     }
 }
 
@@ -113,12 +117,14 @@ struct Connection {
 }
 
 impl Connection {
+    // ANCHOR: wants_to_read
     /// Returns whether to read in this turn. Back-pressure is the last condition: while a client
     /// does not read its responses, the server does not read its requests, and TCP eventually
     /// blocks the client's writes.
     fn wants_to_read(&self) -> bool {
         self.stream.is_readable() && !self.input_ended && self.stream.unsent() < MAX_UNSENT_BYTES
     }
+    // ANCHOR_END: wants_to_read
 
     /// Reads once, echoes the complete lines, and writes. Returns whether any bytes moved, or an
     /// error if the connection should be closed.
@@ -131,20 +137,24 @@ impl Connection {
             }
         }
 
+        // ANCHOR: lines
         // TCP has no message boundaries: one read may bring half a line, or many lines. An
         // incomplete line stays in `input` until the rest arrives.
         while let Some(end) = self.stream.input.iter().position(|byte| *byte == b'\n') {
             let line = self.stream.input.split_to(end + 1);
             self.stream.output().put(&line);
         }
+        // ANCHOR_END: lines
         self.stream.compact();
         if self.stream.input.len() > MAX_LINE_BYTES {
             return Err(ErrorKind::InvalidData.into());
         }
 
+        // ANCHOR: flush
         // The kernel may take only part of the output. The rest stays queued until the socket is
         // writable again.
         let sent = self.stream.flush()?;
+        // ANCHOR_END: flush
         if self.input_ended && !self.stream.has_output() {
             return Err(ErrorKind::UnexpectedEof.into());
         }

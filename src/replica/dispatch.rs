@@ -91,9 +91,11 @@ impl Replica {
         {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
+        // ANCHOR: redirect
         if is_for_leader && !self.raft.is_leader() {
             return Err(self.not_leader());
         }
+        // ANCHOR_END: redirect
         pending.awaits_authorization =
             timing != Timing::Read && self.authorize_on_arrival(&pending)?;
         match timing {
@@ -410,6 +412,7 @@ impl Replica {
 
         let new_keys =
             if let Operation::Txn(txn) = &write.operation { txn.item_count() as u64 } else { 0 };
+        // ANCHOR: propose
         let command = Command::write_from(waiter.account, pending.author.clone(), write);
         let timestamp = self.cluster_time(now);
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
@@ -425,6 +428,7 @@ impl Replica {
             }
             Err(ProposeError::Full) => Err(at_limit("uncommitted_bytes", LOG_FULL)),
         }
+        // ANCHOR_END: propose
     }
 
     /// Rejects the paced writes that have waited too long, and proposes those whose turn it is.

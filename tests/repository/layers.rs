@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use crate::docs::packages;
 
-/// Each crate in `crates/`, and the others that it may depend on. Its tests may also use the
+/// Each crate, and the others that it may depend on. Its tests may also use the
 /// testkit and a local cluster.
 const CRATES: &[(&str, &str)] = &[
     ("core", ""),
@@ -31,6 +31,7 @@ const CRATES: &[(&str, &str)] = &[
     ("local-cluster", "core protocol client"),
     ("gateway", "core protocol tls process net http client cli"),
     ("etcd", "core protocol tls process net http storage store client cli gateway node"),
+    ("small-node", "core"),
     // The testkit's gRPC client uses the gateway's messages.
     ("testkit", "core protocol tls net storage client local-cluster gateway"),
 ];

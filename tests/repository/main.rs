@@ -7,4 +7,5 @@ mod layers;
 mod messages;
 mod protocol_doc;
 mod public_api;
+mod quotations;
 mod readme;

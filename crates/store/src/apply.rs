@@ -294,6 +294,7 @@ impl StateMachine {
         let budget = plan.budget.rest();
         self.execute(index, timestamp, plan, |state| {
             let receipt = Receipt { revision, summary };
+            // ANCHOR: session
             match state.sessions.record_if_new(
                 caller.account,
                 &write,
@@ -308,6 +309,7 @@ impl StateMachine {
                 }
                 SessionCheck::Rejected(error) => Err(Applied::Rejected(error)),
             }
+            // ANCHOR_END: session
         })
     }
 

@@ -394,11 +394,13 @@ impl Leader {
     /// matchIndex[i] ≥ N, and log[N].term == currentTerm: set commitIndex = N" (Figure 2, sections
     /// 5.3 and 5.4). The leader counts itself only for entries that are on its disk.
     pub(super) fn advance_commit(&mut self, core: &mut Core, now: Instant) {
+        // ANCHOR: advance_commit
         let matched = self.voters().map(Progress::match_index);
         let reached = quorum::reached(matched.chain([core.log.stable()]));
         if reached <= core.log.committed() || !may_commit(core, reached) {
             return;
         }
+        // ANCHOR_END: advance_commit
         let configured = core.log.configuration_version();
         core.log.commit_to(reached);
         if core.log.configuration_version() != configured {

@@ -14,7 +14,7 @@
 //! the node keeps running and sends [`Raft::take_messages`].
 //!
 //! Commands are opaque bytes, so Raft knows nothing of keys or clients. This module exports the
-//! types that a caller needs, and `examples/three_nodes.rs` uses them to run a cluster in memory.
+//! types that a caller needs, and the repository's `examples/small-node` is a complete caller.
 //!
 //! # API
 //!

@@ -1,0 +1,27 @@
+//! Step 3 of `docs/learning/small-node.md`: runs only the network, and shows each change of a link.
+//! It takes the options of `small_node`.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use kvstore_core::time::Instant;
+use log::info;
+use small_node::network::{Event, Network};
+use small_node::options::{Options, start_logging};
+
+fn main() -> io::Result<()> {
+    start_logging();
+    let options = Options::from_command_line();
+    let mut network = Network::listen(options.id(), options.ports())?;
+    let mut states = BTreeMap::new();
+    loop {
+        for event in network.wait(Instant::MAX)? {
+            // A dead peer is reported at each attempt to dial it, so show only the changes.
+            if let Event::Link(peer, state) = event
+                && states.insert(peer, state) != Some(state)
+            {
+                info!("node {peer}: {state:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,305 @@
+//! All sockets of a node, and the poll that waits for them.
+//!
+//! A *link* is a connection on which two nodes have exchanged hellos. A node dials each peer to
+//! which it has no connection. If two nodes dial each other at the same moment, they get two links,
+//! which does no harm: they read from both, and send on one.
+
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
+use std::mem;
+
+use kvstore_core::raft::{LinkEvent, Message, NodeId};
+use kvstore_core::time::{Clock, Duration, Instant};
+use kvstore_core::timer_wheel::TimerWheel;
+use kvstore_core::wire::frame::{Frame, FrameKind};
+use kvstore_core::wire::layout::take_whole;
+use log::warn;
+use mio::net::{TcpListener, TcpStream};
+use mio::{Events, Interest, Poll, Token};
+
+use crate::connection::Connection;
+use crate::protocol::{Hello, Request, Response, address};
+
+const LISTENER: Token = Token(0);
+/// The pause before a peer is dialled again.
+const REDIAL: Duration = Duration::from_millis(50);
+/// How long a connection may stay open, unless it is a link.
+const LIFETIME: Duration = Duration::from_secs(30);
+/// The limit on connections. It keeps the node within the usual limits on open files.
+pub const MAX_CONNECTIONS: usize = 200;
+
+// ANCHOR: event
+/// Something that has happened on the network.
+#[derive(Debug)]
+pub enum Event {
+    /// The link to a peer is up or down, or the peer has refused a connection.
+    Link(NodeId, LinkEvent),
+    /// A peer has sent one of Raft's messages.
+    Message(NodeId, Message),
+    /// A client has sent a request on the connection with this token.
+    Request(Token, Request),
+}
+// ANCHOR_END: event
+
+/// What this node knows about the other end of a connection.
+#[derive(Clone, Copy, PartialEq)]
+enum Remote {
+    /// It has connected to this node, and has not sent a frame yet.
+    Unknown,
+    /// It is a client, and has sent its one request.
+    Client,
+    /// This node has dialled this peer, and waits for its hello.
+    Dialled(NodeId),
+    /// It is this peer, and has sent its hello.
+    Linked(NodeId),
+}
+
+enum Timer {
+    /// Dials a peer, unless there is a connection to it.
+    Dial(NodeId),
+    /// Closes a connection, unless it has become a link.
+    Expire(Token),
+}
+
+/// The listener, the connections and their timers.
+///
+/// Invariants:
+/// 1. A token is never reused, so a late timer or response cannot reach the wrong connection.
+/// 2. Each peer has a connection or a `Dial` timer, so a link that breaks always returns.
+pub struct Network {
+    hello: Hello,
+    clock: Clock,
+    poll: Poll,
+    listener: TcpListener,
+    /// The open connections, oldest first.
+    connections: BTreeMap<Token, (Remote, Connection)>,
+    last_token: Token,
+    timers: TimerWheel<Timer>,
+    /// The events that the next call of `wait` returns.
+    events: Vec<Event>,
+}
+
+impl Network {
+    /// Listens as node `id`. `ports` lists the ports of all nodes, in the order of their ids.
+    ///
+    /// # Errors
+    /// Fails if the port is in use.
+    ///
+    /// # Panics
+    /// If `id` is not from 1 to the number of ports.
+    pub fn listen(id: NodeId, ports: Vec<u16>) -> io::Result<Self> {
+        let hello = Hello { from: id, ports };
+        let mut listener = TcpListener::bind(address(hello.port_of(id).expect("a valid id")))?;
+        let poll = Poll::new()?;
+        poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
+        let clock = Clock::start();
+        let mut timers = TimerWheel::new(clock.now());
+        for peer in hello.peers() {
+            timers.insert(clock.now(), Timer::Dial(peer));
+        }
+        let (connections, events) = Default::default();
+        Ok(Self { hello, clock, poll, listener, connections, last_token: LISTENER, timers, events })
+    }
+
+    /// Returns the current time.
+    pub fn now(&self) -> Instant {
+        self.clock.now()
+    }
+
+    /// Returns the port of node `id`, or `None` if there is no such node.
+    pub fn port_of(&self, id: NodeId) -> Option<u16> {
+        self.hello.port_of(id)
+    }
+
+    /// Returns whether this node has a link to every peer.
+    pub fn is_linked_to_all(&self) -> bool {
+        self.hello.peers().all(|peer| self.has(Remote::Linked(peer)))
+    }
+
+    /// Queues a message for a peer. Without a link, it drops the message: Raft sends it again.
+    pub fn send(&mut self, to: NodeId, message: &Message) {
+        let link = self.connections.values_mut().find(|(remote, _)| *remote == Remote::Linked(to));
+        if let Some((_, connection)) = link {
+            connection.send(FrameKind::Message, message);
+        }
+    }
+
+    /// Queues the response to a request, unless the client has closed its connection.
+    pub fn respond(&mut self, client: Token, response: &Response) {
+        if let Some((_, connection)) = self.connections.get_mut(&client) {
+            connection.send(FrameKind::Response, response);
+        }
+    }
+
+    /// Writes the queued output of all connections, as far as the kernel accepts it.
+    pub fn flush(&mut self) {
+        self.for_each_connection(|network, token| network.connection(token).flush());
+    }
+
+    // ANCHOR: wait
+    /// Writes the queued output, sleeps until `deadline` at the latest, and returns what has
+    /// happened since the last call.
+    ///
+    /// # Errors
+    /// Fails only if the poll itself fails. An error on a connection closes that connection.
+    pub fn wait(&mut self, deadline: Instant) -> io::Result<Vec<Event>> {
+        self.flush();
+        for event in &self.sleep(deadline)? {
+            if event.token() == LISTENER {
+                self.accept();
+            } else if let Some((_, connection)) = self.connections.get_mut(&event.token()) {
+                connection.on_event();
+            }
+        }
+        self.for_each_connection(Self::receive);
+        self.fire_timers();
+        Ok(mem::take(&mut self.events))
+    }
+    // ANCHOR_END: wait
+
+    /// Sleeps until a socket is ready, a timer is due or `deadline` has come. Does not sleep if
+    /// work is left that no event would announce.
+    fn sleep(&mut self, deadline: Instant) -> io::Result<Events> {
+        let has_work = !self.events.is_empty()
+            || self.connections.values().any(|(_, connection)| connection.may_read());
+        let next_timer = self.timers.next_wake().unwrap_or(Instant::MAX);
+        let wake = if has_work { self.now() } else { deadline.min(next_timer) };
+        let mut ready = Events::with_capacity(MAX_CONNECTIONS + 1);
+        loop {
+            match self.poll.poll(&mut ready, Some(wake.since(self.now()))) {
+                // The process was stopped and continued. Poll again for what arrived meanwhile.
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                result => return result.map(|()| ready),
+            }
+        }
+    }
+
+    fn fire_timers(&mut self) {
+        let mut fired = Vec::new();
+        self.timers.advance(self.now(), &mut fired);
+        for (_, timer) in fired {
+            match timer {
+                Timer::Dial(peer) => self.dial(peer),
+                Timer::Expire(token) if self.is_expendable(token) => {
+                    self.close(token, &ErrorKind::TimedOut.into());
+                }
+                Timer::Expire(_) => {}
+            }
+        }
+    }
+
+    /// Accepts all waiting connections, because one event may stand for many. After an error, the
+    /// next connection raises a new event.
+    fn accept(&mut self) {
+        while let Ok((socket, _)) = self.listener.accept() {
+            if let Err(error) = self.add(socket, Remote::Unknown) {
+                warn!("cannot accept a connection: {error}");
+            }
+        }
+    }
+
+    fn dial(&mut self, peer: NodeId) {
+        if self.has(Remote::Dialled(peer)) || self.has(Remote::Linked(peer)) {
+            return;
+        }
+        let port = self.port_of(peer).expect("every peer has a port");
+        // `connect` does not wait. If the peer refuses the connection, the first read fails.
+        let socket = TcpStream::connect(address(port));
+        if let Err(error) = socket.and_then(|socket| self.add(socket, Remote::Dialled(peer))) {
+            self.on_closed(Remote::Dialled(peer), &error);
+        }
+    }
+
+    /// Adds a connection. At the limit, closes the oldest one that is not a link, so that idle
+    /// connections cannot lock out a new client or a peer.
+    fn add(&mut self, socket: TcpStream, remote: Remote) -> io::Result<()> {
+        self.last_token.0 += 1;
+        let mut connection = Connection::new(socket, self.poll.registry(), self.last_token)?;
+        if remote != Remote::Unknown {
+            connection.send(FrameKind::PeerHello, &self.hello);
+        }
+        self.connections.insert(self.last_token, (remote, connection));
+        self.timers.insert(self.now() + LIFETIME, Timer::Expire(self.last_token));
+        if self.connections.len() > MAX_CONNECTIONS {
+            let oldest = self.connections.keys().find(|token| self.is_expendable(**token));
+            let oldest = *oldest.expect("the new connection is not a link yet");
+            self.close(oldest, &ErrorKind::QuotaExceeded.into());
+        }
+        Ok(())
+    }
+
+    /// Reads from one connection, and turns its frames into events.
+    fn receive(&mut self, token: Token) -> io::Result<()> {
+        let frames = self.connection(token).receive()?;
+        frames.into_iter().try_for_each(|frame| self.on_frame(token, frame))
+    }
+
+    // ANCHOR: on_frame
+    fn on_frame(&mut self, token: Token, Frame { kind, payload }: Frame) -> io::Result<()> {
+        let (remote, connection) = self.connections.get_mut(&token).expect("it is open");
+        match (*remote, kind) {
+            (Remote::Unknown | Remote::Dialled(_), FrameKind::PeerHello) => {
+                let peer = self.hello.check(&take_whole(payload)?)?;
+                if mem::replace(remote, Remote::Linked(peer)) == Remote::Unknown {
+                    connection.send(FrameKind::PeerHello, &self.hello);
+                }
+                self.events.push(Event::Link(peer, LinkEvent::Up));
+            }
+            (Remote::Linked(peer), FrameKind::Message) => {
+                self.events.push(Event::Message(peer, take_whole(payload)?));
+            }
+            (Remote::Unknown, FrameKind::Request) => {
+                *remote = Remote::Client;
+                self.events.push(Event::Request(token, take_whole(payload)?));
+            }
+            _ => return Err(io::Error::new(ErrorKind::InvalidData, "unexpected frame")),
+        }
+        Ok(())
+    }
+    // ANCHOR_END: on_frame
+
+    /// Calls `act` with the token of each connection, and closes those for which it fails.
+    fn for_each_connection(&mut self, act: impl Fn(&mut Self, Token) -> io::Result<()>) {
+        for token in Vec::from_iter(self.connections.keys().copied()) {
+            if let Err(error) = act(self, token) {
+                self.close(token, &error);
+            }
+        }
+    }
+
+    fn close(&mut self, token: Token, error: &io::Error) {
+        if error.kind() == ErrorKind::InvalidData {
+            warn!("closing a connection: {error}");
+        }
+        // Dropping the socket closes it, and removes it from the poll.
+        let (remote, _) = self.connections.remove(&token).expect("it is open");
+        self.on_closed(remote, error);
+    }
+
+    // ANCHOR: on_closed
+    /// Reports the end of a connection to a peer, and sets the timer that dials it again.
+    fn on_closed(&mut self, remote: Remote, error: &io::Error) {
+        let (Remote::Dialled(peer) | Remote::Linked(peer)) = remote else { return };
+        if error.kind() == ErrorKind::ConnectionRefused {
+            // No process listens on the port, so Raft need not wait for the election timeout.
+            self.events.push(Event::Link(peer, LinkEvent::PeerDead));
+        } else if remote == Remote::Linked(peer) && !self.has(remote) {
+            self.events.push(Event::Link(peer, LinkEvent::Down));
+        }
+        self.timers.insert(self.now() + REDIAL, Timer::Dial(peer));
+    }
+    // ANCHOR_END: on_closed
+
+    fn connection(&mut self, token: Token) -> &mut Connection {
+        &mut self.connections.get_mut(&token).expect("it is open").1
+    }
+
+    fn has(&self, wanted: Remote) -> bool {
+        self.connections.values().any(|(remote, _)| *remote == wanted)
+    }
+
+    /// Returns whether this connection is open and is not a link.
+    fn is_expendable(&self, token: Token) -> bool {
+        self.connections.get(&token).is_some_and(|(remote, _)| !matches!(remote, Remote::Linked(_)))
+    }
+}

@@ -1,0 +1,10 @@
+//! The tests of the small node. Most run its real processes.
+
+mod bad_clients;
+mod faults;
+mod links;
+mod log_file;
+mod quest;
+mod setup;
+mod size;
+mod writes;
