@@ -13,7 +13,14 @@ use crate::status_json;
 
 /// The HTML page of the live cluster view. It contacts only cluster members and never interprets
 /// their data as HTML.
-const VIEW: &str = include_str!("view.html");
+const VIEW: &str = concat!(
+    include_str!("view/page.html"),
+    "<style>\n",
+    include_str!("view/view.css"),
+    "</style>\n<script>\n",
+    include_str!("view/view.js"),
+    "</script>\n",
+);
 /// How long the rendered metrics are cached. This keeps frequent scrapes cheap.
 const METRICS_PERIOD: Duration = Duration::from_millis(100);
 
@@ -149,9 +156,17 @@ impl Pages {
     }
 }
 
-/// Returns the page of the live view, which presents `ticket` to each member.
+/// Returns the live view as one self-contained HTML page, which presents `ticket` to each member.
+/// The ticket is empty if the cluster needs no login.
+///
+/// The page has no closing tags, so a caller can append a style and a script that extend it.
+pub fn view_html(ticket: &str) -> String {
+    VIEW.replacen("{ticket of the login}", ticket, 1)
+}
+
+/// Returns the response that carries [`view_html`].
 pub(crate) fn view_page(ticket: &str) -> HttpResponse {
-    HttpResponse::ok("text/html; charset=utf-8", VIEW.replacen("{ticket of the login}", ticket, 1))
+    HttpResponse::ok("text/html; charset=utf-8", view_html(ticket))
 }
 
 /// Returns whether an `Origin` header names a cluster member. For a loopback origin, only the port

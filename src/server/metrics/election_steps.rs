@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn view_has_text_for_each_election_step() {
-        let view = include_str!("../http/view.html");
+        let view = include_str!("../http/view/view.js");
         for what in [
             StepKind::LinkLost,
             StepKind::KnownDead,
