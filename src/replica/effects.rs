@@ -47,9 +47,9 @@ impl Replica {
         transport: &mut dyn Transport,
     ) -> WriteResult {
         let mut turn = self.begin_turn(now, clock);
-        self.send_entries_and_heartbeats(&mut turn, transport);
+        self.send_entries_and_heartbeats(&mut turn, clock, transport);
         self.apply_already_committed(&mut turn, clock, transport);
-        self.write_and_sync_log(&turn, clock)?;
+        self.write_and_sync_log(&turn, clock, transport)?;
         self.send_votes_and_acknowledgements(&mut turn, clock, transport);
         self.apply_newly_committed(&mut turn, clock, transport);
         self.do_background_work(turn.now, clock, transport)
@@ -81,7 +81,13 @@ impl Replica {
 
     /// Step 1: sends the messages that promise nothing about the disk, which also include pre-votes
     /// and read confirmations. Followers can then write their logs while this node writes its log.
-    fn send_entries_and_heartbeats(&self, turn: &mut Turn, transport: &mut dyn Transport) {
+    fn send_entries_and_heartbeats(
+        &self,
+        turn: &mut Turn,
+        clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
+    ) {
+        transport.begin_step("send_entries_and_heartbeats", clock);
         send(transport, std::mem::take(&mut turn.messages));
         if !self.leaves_flush_to_responses() {
             transport.flush();
@@ -97,6 +103,7 @@ impl Replica {
         clock: &mut dyn FnMut() -> Instant,
         transport: &mut dyn Transport,
     ) {
+        transport.begin_step("apply_already_committed", clock);
         let has_clients = self.requests.has_reads_or_writes()
             || self.leases.has_waiters()
             || !self.watches.is_empty();
@@ -116,7 +123,9 @@ impl Replica {
         &mut self,
         turn: &Turn,
         clock: &mut dyn FnMut() -> Instant,
+        transport: &mut dyn Transport,
     ) -> WriteResult {
+        transport.begin_step("write_and_sync_log", clock);
         let Some(Ready { hard_state, ref entries, mark, .. }) = turn.ready else { return Ok(()) };
         assert!(self.batch.is_none(), "only one batch may be in flight");
         let is_empty = hard_state.is_none() && entries.is_empty();
@@ -127,6 +136,7 @@ impl Replica {
         let marks = self.membership.members.take_unstored();
         let peers = marks.as_slice();
         let join_record = if entries.is_empty() { None } else { self.membership.join.unstored() };
+        transport.on_writing(entries.len());
         self.storage.begin_persist(&Batch { hard_state, join_record, entries, peers })?;
         if !entries.is_empty() {
             self.membership.join.on_stored();
@@ -142,6 +152,7 @@ impl Replica {
         clock: &mut dyn FnMut() -> Instant,
         transport: &mut dyn Transport,
     ) {
+        transport.begin_step("send_votes_and_acknowledgements", clock);
         if self.storage.is_writing() {
             return;
         }
@@ -149,7 +160,7 @@ impl Replica {
         if let Some(began) = batch.began {
             turn.now = turn.now.max(clock());
             self.counters.syncs.record(turn.now.since(began), 1);
-            transport.on_synced(turn.now);
+            transport.on_synced(turn.now, turn.now.since(began));
         }
         let promised = self.raft.advance(turn.now, batch.mark);
         self.slow_calls.observe(turn.now, self.raft.log());
@@ -165,6 +176,7 @@ impl Replica {
         clock: &mut dyn FnMut() -> Instant,
         transport: &mut dyn Transport,
     ) {
+        transport.begin_step("apply_newly_committed", clock);
         self.check_leader_change(turn.now);
         if turn.work_bytes < LONG_TURN_BYTES {
             let most = MAX_APPLY_ENTRIES
@@ -186,6 +198,7 @@ impl Replica {
         clock: &mut dyn FnMut() -> Instant,
         transport: &mut dyn Transport,
     ) -> WriteResult {
+        transport.begin_step("do_background_work", clock);
         self.membership.step(now, &mut self.raft, &self.space);
         self.manage_space(now);
         self.slowness.check(now, &mut self.raft, &self.space);

@@ -470,9 +470,10 @@ impl Replica {
         self.leadership_transfer.begin_shutdown(now, &mut self.raft, &self.membership);
     }
 
-    /// Fires all timers that are due at `now`.
-    pub fn tick(&mut self, now: Instant) {
+    /// Fires all timers that are due at `now`, and calls `on_fired` with the name of each.
+    pub fn tick(&mut self, now: Instant, mut on_fired: impl FnMut(&'static str)) {
         for (key, timer) in self.timers.advance(now) {
+            on_fired(timer.name());
             match timer {
                 ReplicaTimer::Raft => self.raft.tick(now),
                 ReplicaTimer::Parked { slot } => self.on_parking_timeout(now, slot, key),

@@ -12,6 +12,7 @@ use kvstore_protocol::client::Request;
 use kvstore_protocol::peer::{JoinRequest, PeerMessage};
 
 use super::http::HttpRoute;
+use super::metrics::{Activity, MessageKind, request_kind};
 use crate::replica::ClientConnection;
 
 /// Events that the node has not handled yet, in the order in which they happened.
@@ -56,4 +57,21 @@ pub enum Inbound {
     /// This node must exit, because it does not support the cluster version or runs on a cloned
     /// data directory. Carries the message for the operator.
     Unfit(String),
+}
+
+impl Inbound {
+    /// Returns how the trace of the turn shows this event, or `None` if it omits the event.
+    pub(super) fn activity(&self) -> Option<Activity> {
+        Some(match self {
+            Self::Message(from, message) => Activity::Received(MessageKind::of(message), from.id),
+            Self::Request(_, request) => Activity::Request(request_kind(&request.body)),
+            Self::ClientHello(..) => Activity::Changed("read a client's hello"),
+            Self::ClientGone(_) => Activity::Changed("a client disconnected"),
+            Self::LinkUp(..) => Activity::Changed("a link to a member was established"),
+            Self::LinkDown(_) => Activity::Changed("a link to a member was lost"),
+            Self::PeerDead(_) => Activity::Changed("a member is known to be dead"),
+            // The rest is bookkeeping, or HTTP, which would fill the live view with its own turns.
+            _ => return None,
+        })
+    }
 }

@@ -32,7 +32,7 @@
 //! | [`conn`] | all sockets, with their queues, timers and limits |
 //! | `encryption` | which connections are encrypted |
 //! | `handle` | access to the node for other threads of the process |
-//! | `metrics` | counters, election steps, and the Prometheus text |
+//! | `metrics` | counters, election steps, the trace of each turn, and the Prometheus text |
 //!
 //! `node` and the modules below it receive readiness and the time as arguments, so the simulator
 //! runs the same code.
@@ -58,11 +58,13 @@ use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
 use kvstore_net::{self as net, ConnectionId, ListenerKind, Resolver};
 use log::{info, warn};
+use mio::event::Event;
 use mio::{Events, Poll, Token};
 use signal_hook_mio::v1_0::Signals;
 
 pub use self::handle::NodeHandle;
 use self::housekeeping::Housekeeping;
+use self::metrics::Activity;
 pub use self::metrics::{NodeMetrics, PeerMetrics};
 use self::node::Node;
 pub use self::startup::{
@@ -174,7 +176,13 @@ impl Reactor {
             Err(error) => return Err(error.into()),
         }
         let now = clock.now();
+        if self.events.is_empty() {
+            let is_due = timeout == Some(Duration::ZERO);
+            let reason = if is_due { "work was already due" } else { "the timeout expired" };
+            node.bus.trace.note(|| Activity::Woken(reason));
+        }
         for event in &self.events {
+            node.bus.trace.note(|| Activity::Woken(describe(event)));
             match event.token() {
                 net::LISTENER => node.bus.on_listener_ready(ListenerKind::Main),
                 net::HTTP_LISTENER => node.bus.on_listener_ready(ListenerKind::Http),
@@ -203,6 +211,17 @@ impl Reactor {
             }
         }
         Ok(now)
+    }
+}
+
+/// Returns how the trace of a turn shows an event of the poll.
+fn describe(event: &Event) -> &'static str {
+    match event.token() {
+        net::LISTENER | net::HTTP_LISTENER => "a connection arrived",
+        SIGNALS => "a signal arrived",
+        WAKER => "another thread woke the loop",
+        _ if event.is_readable() => "a socket became readable",
+        _ => "a socket became writable",
     }
 }
 

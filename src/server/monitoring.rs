@@ -76,6 +76,7 @@ impl Node {
             let node = view(&self.replica, &self.bus, &self.turns);
             let news = self.pages.news(now, &node);
             if news.is_some() {
+                self.bus.trace.on_sent();
                 self.bus.close_viewers_unless(|visitor| is_admitted(&self.replica, visitor));
             }
             self.bus.http.update_viewers(
@@ -110,6 +111,7 @@ fn view<'a>(replica: &'a Replica, bus: &'a MessageBus, turns: &'a Turns) -> Node
         reached_limits: &bus.connections.reached_limits,
         traffic: &bus.links.peer_traffic,
         steps: &bus.steps,
+        trace: &bus.trace,
         turns,
     }
 }

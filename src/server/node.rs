@@ -16,6 +16,7 @@ use kvstore_storage::{WriteError, WriteResult};
 
 use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
+use super::metrics::Activity;
 use super::peers::MembershipView;
 use super::turns::Turns;
 use crate::replica::{ClientConnection, Replica, Transport};
@@ -71,6 +72,7 @@ impl Node {
         poll_again: impl FnOnce(&mut Self) -> Result<(), E>,
         clock: &mut dyn FnMut() -> Instant,
     ) -> Result<(), E> {
+        self.bus.begin_step("read_sockets", &mut || now);
         if let Some(began) = self.turns.paused_since(now) {
             self.replica.on_stalled(began, now);
         }
@@ -80,7 +82,7 @@ impl Node {
             poll_again(self)?;
             self.read_sockets(now);
         }
-        self.fire_timers(now);
+        self.fire_timers(now, clock);
         self.process_ready(now, clock)?;
         // Setting up and releasing connections comes last, so that it delays no response.
         self.bus.shake_hands(now, clock);
@@ -179,7 +181,8 @@ impl Node {
     /// Fires the timers that are due. An election is postponed in two cases: the connection from
     /// the leader has unread input, which shows that the leader is alive, or this node's data
     /// directory may have been cloned from a running node.
-    fn fire_timers(&mut self, now: Instant) {
+    fn fire_timers(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) {
+        self.bus.begin_step("fire_timers", clock);
         self.bus.fire_timers(now);
         self.deliver(now);
         let leader = self.replica.leader();
@@ -192,7 +195,7 @@ impl Node {
         }
         if self.replica.next_wake().is_some_and(|wake| wake <= now) {
             self.note_arriving_messages(now);
-            self.replica.tick(now);
+            self.replica.tick(now, |timer| self.bus.trace.note(|| Activity::Fired(timer)));
         }
     }
 
@@ -242,6 +245,7 @@ impl Node {
             self.replica.on_stalled(began, now);
         }
         self.replica.on_turn_end(now);
+        self.bus.trace.end_turn(now, self.bus.has_viewers());
         wake
     }
 

@@ -373,11 +373,11 @@ fn candidates_timeout_starts_after_the_sync() {
     node.clock_reads = 0;
     node.turn();
     assert_eq!(node.clock_reads, 2);
-    node.replica.tick(node.synced_at + Duration::from_millis(299));
+    node.replica.tick(node.synced_at + Duration::from_millis(299), |_| {});
     assert_eq!(node.turn(), [], "the slow sync did not shorten the election timeout");
     assert_eq!(node.clock_reads, 2, "nothing was synced");
     // After a slow vote, a candidate waits for three to six such syncs.
-    node.replica.tick(node.synced_at + Duration::from_millis(601));
+    node.replica.tick(node.synced_at + Duration::from_millis(601), |_| {});
     assert_eq!(node.turn(), [Sent("PreVote"), Sent("PreVote")]);
 }
 

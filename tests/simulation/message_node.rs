@@ -118,7 +118,7 @@ impl MessageNode {
         }
         self.note_unread(now);
         if self.replica.next_wake().is_some_and(|wake| wake <= now) {
-            self.replica.tick(now);
+            self.replica.tick(now, |_| {});
         }
         let before = disk.operations().1;
         let mut outbox = Outbox { disk, before, effects: &mut effects };

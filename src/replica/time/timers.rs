@@ -34,6 +34,26 @@ pub(crate) enum ReplicaTimer {
     Users,
 }
 
+impl ReplicaTimer {
+    /// Returns the timer's name in the trace of a turn.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Raft => "Raft",
+            Self::Parked { .. } => "parked request",
+            Self::Expiry => "session expiry",
+            Self::Watches => "watch",
+            Self::Leases => "lease",
+            Self::Pacing => "pacing",
+            Self::Passwords => "password",
+            Self::Users => "user upkeep",
+            Self::Defragmentation => "defragmentation",
+            Self::Integrity => "integrity",
+            Self::Announcements => "peer status",
+            Self::Snapshot => "snapshot",
+        }
+    }
+}
+
 /// The replica's timer wheel. Each request that waits for a leader has a timer; every other kind of
 /// [`ReplicaTimer`] exists at most once.
 pub(crate) struct Timers {

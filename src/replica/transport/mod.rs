@@ -3,7 +3,7 @@
 mod responses;
 mod trace;
 
-use kvstore_core::time::Instant;
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_protocol::peer::PeerMessage;
@@ -48,9 +48,14 @@ pub trait Transport {
     }
     /// Writes as much queued data as the sockets accept without blocking.
     fn flush(&mut self);
-    /// Passes the current time to the transport after a disk sync. A sync can be slow, so the time
-    /// read at the start of the event loop turn may be well out of date.
-    fn on_synced(&mut self, _now: Instant) {}
+    /// Reports that the step `name` of the turn begins. The transport reads `clock` only if it is
+    /// tracing the turn.
+    fn begin_step(&mut self, _name: &'static str, _clock: &mut dyn FnMut() -> Instant) {}
+    /// Reports that a log write with this many entries begins, for the trace of the turn.
+    fn on_writing(&mut self, _entries: usize) {}
+    /// Passes the current time to the transport after a disk sync, and how long the sync took. A
+    /// sync can be slow, so the time read at the start of the turn may be well out of date.
+    fn on_synced(&mut self, _now: Instant, _took: Duration) {}
     /// Returns the usage of the transport's limits, for `status`. The default is an empty list.
     fn resources(&self) -> Vec<ResourceUsage> {
         Vec::new()

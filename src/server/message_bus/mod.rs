@@ -23,7 +23,7 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
 use kvstore_core::raft::Raft;
-use kvstore_core::time::Instant;
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{HighWaterMark, Member};
@@ -47,7 +47,7 @@ use super::handle::NodeHandle;
 use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES, Visitor};
 pub use super::inbound::Inbound;
 use super::inbound::Inbox;
-use super::metrics::{ElectionSteps, NetworkMetrics};
+use super::metrics::{Activity, ElectionSteps, MessageKind, NetworkMetrics, TurnTrace};
 use super::peers::{Links, MembershipView, Peers};
 use crate::replica::{ClientConnection, Transport, resource_usage};
 
@@ -100,6 +100,8 @@ pub struct MessageBus {
     inbox: Inbox,
     /// The election events that the event stream shows.
     pub(super) steps: ElectionSteps,
+    /// The record of what the current and the latest turns did.
+    pub(super) trace: TurnTrace,
     /// The handle on whose behalf surveys get a response.
     pub(super) handle: Option<NodeHandle>,
     /// Bytes read from unidentified connections in this turn.
@@ -129,6 +131,7 @@ impl MessageBus {
             handshakes: Handshakes::default(),
             inbox: Inbox::new(),
             steps: ElectionSteps::default(),
+            trace: TurnTrace::default(),
             handle: None,
             unauthenticated_bytes: 0,
             fired: Vec::new(),
@@ -157,7 +160,7 @@ impl MessageBus {
 
     /// Takes the oldest event that the node has not handled yet.
     pub fn next_inbound(&mut self) -> Option<Inbound> {
-        self.inbox.pop_front()
+        self.inbox.pop_front().inspect(|inbound| self.trace.note(|| inbound.activity()))
     }
 
     /// Applies a change of the cluster's membership to the links.
@@ -311,6 +314,7 @@ impl MessageBus {
         self.connections.set_now(now);
         self.connections.timers.advance(now, &mut fired);
         for (key, timer) in fired.drain(..) {
+            self.trace.note(|| Activity::Fired(timer.name()));
             match timer {
                 ConnectionTimer::Connection(id) => self.on_connection_timer(id, key),
                 ConnectionTimer::Accept => self.connections.resume_accepting(),
@@ -705,6 +709,10 @@ impl MessageBus {
 
 impl Transport for MessageBus {
     fn send(&mut self, to: Member, message: &PeerMessage) {
+        self.trace.note(|| match self.links.peers.link(to) {
+            Some(_) => Activity::Sent(MessageKind::of(message), to.id),
+            None => Activity::Dropped(MessageKind::of(message), to.id),
+        });
         self.links.send(&mut self.connections, &mut self.steps, to, message);
     }
 
@@ -716,10 +724,12 @@ impl Transport for MessageBus {
         let hidden =
             if self.is_confined(client) { confinement::without_addresses(response) } else { None };
         let response = hidden.as_ref().unwrap_or(response);
+        self.trace.note(|| Activity::Responded);
         self.clients.respond(&mut self.connections, ConnectionId::from_u64(client.0), response);
     }
 
     fn stream(&mut self, client: ClientConnection, response: &Response) {
+        self.trace.note(|| Activity::Streamed);
         self.clients.stream(&mut self.connections, ConnectionId::from_u64(client.0), response);
     }
 
@@ -727,7 +737,16 @@ impl Transport for MessageBus {
         self.clients.may_stream(ConnectionId::from_u64(client.0))
     }
 
-    fn on_synced(&mut self, now: Instant) {
+    fn begin_step(&mut self, name: &'static str, clock: &mut dyn FnMut() -> Instant) {
+        self.trace.begin_step(name, clock);
+    }
+
+    fn on_writing(&mut self, entries: usize) {
+        self.trace.note(|| Activity::Writing(entries));
+    }
+
+    fn on_synced(&mut self, now: Instant, took: Duration) {
+        self.trace.note(|| Activity::Synced(took));
         self.connections.set_now(now);
     }
 

@@ -1,16 +1,18 @@
 //! A node's metrics and their Prometheus text format.
 //!
-//! `traffic` defines the counters, and `election_steps` records recent elections. Each is owned by
-//! the part of the server that updates it. A [`NodeRef`] borrows them all, and [`prometheus`]
-//! formats them.
+//! `traffic` defines the counters, `election_steps` records recent elections, and `turn_trace`
+//! records recent turns. Each is owned by the part of the server that updates it. A [`NodeRef`]
+//! borrows them all, and [`prometheus`] formats the counters.
 
 mod election_steps;
 pub(super) mod prometheus;
 mod traffic;
+mod turn_trace;
 mod view;
 
 pub(super) use self::election_steps::{Direction, ElectionSteps, StepKind};
 pub use self::prometheus::NodeMetrics;
 pub use self::traffic::PeerMetrics;
-pub(super) use self::traffic::{HandshakeCounts, PeerTraffic, RequestCounts};
+pub(super) use self::traffic::{HandshakeCounts, PeerTraffic, RequestCounts, request_kind};
+pub(super) use self::turn_trace::{Activity, MessageKind, TurnTrace};
 pub(super) use self::view::{NetworkMetrics, NodeRef, is_joining};

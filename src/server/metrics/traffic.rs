@@ -36,6 +36,31 @@ enum Kind {
     Other,
 }
 
+impl Kind {
+    fn of(body: &RequestBody) -> Self {
+        match body.properties().subject {
+            Subject::Write(Write { operation: Operation::Txn(_), .. }) | Subject::Txn(_) => {
+                Kind::Txn
+            }
+            Subject::Write(write) if write.operation.has(Effect::ManagesLease) => Kind::Lease,
+            Subject::Write(_) => Kind::Write,
+            Subject::Key(_) => Kind::Get,
+            Subject::Range(range) if range.keys.end == RangeEnd::Single => Kind::Get,
+            Subject::Range(_) | Subject::Page(_) => Kind::Scan,
+            Subject::Lease(..) | Subject::Leases | Subject::Renewal(_) | Subject::Renewals(_) => {
+                Kind::Lease
+            }
+            Subject::Watch(_) => Kind::Watch,
+            Subject::Status | Subject::Users(_) | Subject::Admin => Kind::Other,
+        }
+    }
+}
+
+/// Returns the label under which the metrics count a request.
+pub(crate) fn request_kind(body: &RequestBody) -> &'static str {
+    KINDS[Kind::of(body) as usize]
+}
+
 /// The results of a request, in the order of their labels in [`RESULTS`].
 enum Verdict {
     Ok,
@@ -57,22 +82,7 @@ pub(crate) struct RequestCounts {
 impl RequestCounts {
     /// Counts a client request by its kind.
     pub(crate) fn on_request(&mut self, body: &RequestBody) {
-        let kind = match body.properties().subject {
-            Subject::Write(Write { operation: Operation::Txn(_), .. }) | Subject::Txn(_) => {
-                Kind::Txn
-            }
-            Subject::Write(write) if write.operation.has(Effect::ManagesLease) => Kind::Lease,
-            Subject::Write(_) => Kind::Write,
-            Subject::Key(_) => Kind::Get,
-            Subject::Range(range) if range.keys.end == RangeEnd::Single => Kind::Get,
-            Subject::Range(_) | Subject::Page(_) => Kind::Scan,
-            Subject::Lease(..) | Subject::Leases | Subject::Renewal(_) | Subject::Renewals(_) => {
-                Kind::Lease
-            }
-            Subject::Watch(_) => Kind::Watch,
-            Subject::Status | Subject::Users(_) | Subject::Admin => Kind::Other,
-        };
-        self.requests[kind as usize] += 1;
+        self.requests[Kind::of(body) as usize] += 1;
     }
 
     /// Counts a response by its result.

@@ -6,7 +6,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
 use kvstore_protocol::client::NodeStatus;
 
-use super::{ElectionSteps, HandshakeCounts, PeerTraffic, RequestCounts};
+use super::{ElectionSteps, HandshakeCounts, PeerTraffic, RequestCounts, TurnTrace};
 use crate::replica::{Replica, Transport};
 use crate::server::turns::Turns;
 
@@ -29,6 +29,7 @@ pub(crate) struct NodeRef<'a> {
     pub(crate) reached_limits: &'a BTreeMap<String, u64>,
     pub(crate) traffic: &'a PeerTraffic,
     pub(crate) steps: &'a ElectionSteps,
+    pub(crate) trace: &'a TurnTrace,
     pub(crate) turns: &'a Turns,
 }
 

@@ -295,7 +295,7 @@ impl World {
         let now = self.now;
         self.network.sender = node;
         let replica = self.nodes[node].as_mut().unwrap();
-        replica.tick(now);
+        replica.tick(now, |_| {});
         replica.process_ready(now, &mut || now, &mut self.network).unwrap();
         replica.check_invariants();
     }
@@ -604,7 +604,7 @@ fn turn_with_slow_sync(world: &mut World, node: usize, end: Instant) {
     let mut times = [world.now].into_iter();
     world.network.sender = node;
     let replica = world.nodes[node].as_mut().unwrap();
-    replica.tick(now);
+    replica.tick(now, |_| {});
     replica.process_ready(now, &mut || times.next().unwrap_or(end), &mut world.network).unwrap();
     replica.on_stalled(now, end);
 }

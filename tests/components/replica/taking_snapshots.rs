@@ -251,7 +251,7 @@ impl World {
             for node in self.running() {
                 self.network.sender = node;
                 let replica = self.nodes[node].as_mut().unwrap();
-                replica.tick(now);
+                replica.tick(now, |_| {});
                 if let Err(error) = replica.process_ready(now, &mut || now, &mut self.network) {
                     return (node, error, offsets);
                 }

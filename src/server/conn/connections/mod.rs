@@ -51,6 +51,20 @@ pub(crate) enum ConnectionTimer {
     Bootstrap,
 }
 
+impl ConnectionTimer {
+    /// Returns the timer's name in the trace of a turn.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Connection(_) => "connection",
+            Self::Accept => "accept",
+            Self::WaitingClients => "waiting clients",
+            Self::Redial(_) => "redial",
+            Self::DialBack(_) => "dial-back",
+            Self::Bootstrap => "bootstrap",
+        }
+    }
+}
+
 /// All connections of a node, indexed by ID.
 ///
 /// Invariants:
