@@ -4,7 +4,7 @@
 use std::cell::OnceCell;
 use std::collections::VecDeque;
 
-use kvstore_core::raft::{Cause, Message, RaftEvent};
+use kvstore_core::raft::{Cause, Message, RaftEvent, Timeline};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, NodeId, Term};
 use kvstore_protocol::peer::PeerMessage;
@@ -41,7 +41,7 @@ pub(crate) enum StepKind {
     ElectionStarted(Cause),
     Elected,
     /// The new leader committed its first entry and can now serve clients.
-    FirstCommit,
+    FirstCommit(Timeline),
     NewLeader,
     SteppingDown,
     /// This node has a new snapshot, which replaces the start of its log.
@@ -73,7 +73,7 @@ impl StepKind {
             Self::VoteResponse(..) => "vote answered",
             Self::ElectionStarted(..) => "election started",
             Self::Elected => "elected",
-            Self::FirstCommit => "first commit",
+            Self::FirstCommit(_) => "first commit",
             Self::NewLeader => "new leader",
             Self::SteppingDown => "stepping down",
             Self::Snapshot => "snapshot",
@@ -142,8 +142,8 @@ impl ElectionSteps {
                 (now, StepKind::ElectionStarted(cause), local, term)
             }
             RaftEvent::Won { term } => (now, StepKind::Elected, local, term),
-            RaftEvent::Elected { term, committed, .. } => {
-                (committed, StepKind::FirstCommit, local, term)
+            RaftEvent::Elected { term, timeline, committed } => {
+                (committed, StepKind::FirstCommit(timeline), local, term)
             }
             RaftEvent::NewLeader { leader, term } => (now, StepKind::NewLeader, leader.id, term),
             RaftEvent::SteppingDown { to, .. } => (now, StepKind::SteppingDown, local, to),
@@ -185,7 +185,14 @@ impl ElectionSteps {
             }
             _ => (None, None),
         };
-        let cause = if let StepKind::ElectionStarted(cause) = what { Some(cause) } else { None };
+        let (cause, timeline) = match what {
+            StepKind::ElectionStarted(cause) => (Some(cause), None),
+            StepKind::FirstCommit(timeline) => (Some(timeline.cause), Some(timeline)),
+            _ => (None, None),
+        };
+        // These are the times in the log line `elected leader`.
+        let timeline =
+            timeline.map(|timeline| timeline.steps(at).map(|step| step.as_secs_f64() * 1e3));
         let data = json!({
             "at_us": self.micros_at(at),
             "what": what.name(),
@@ -194,6 +201,7 @@ impl ElectionSteps {
             "way": way.map(|way| if way == Direction::Out { "out" } else { "in" }),
             "granted": granted,
             "cause": cause.map(Cause::as_str),
+            "timeline_ms": timeline,
         });
         format!("event: step\nid: {}-{number}\ndata: {data}\n\n", self.boot).into()
     }
@@ -244,6 +252,8 @@ mod tests {
     #[test]
     fn view_has_text_for_each_election_step() {
         let view = include_str!("../http/view/view.js");
+        let at = Instant::ZERO;
+        let timeline = Timeline { cause: Cause::Timeout, last_heard: at, noticed: at, won: at };
         for what in [
             StepKind::LinkLost,
             StepKind::KnownDead,
@@ -253,7 +263,7 @@ mod tests {
             StepKind::VoteResponse(Direction::In, true),
             StepKind::ElectionStarted(Cause::Timeout),
             StepKind::Elected,
-            StepKind::FirstCommit,
+            StepKind::FirstCommit(timeline),
             StepKind::NewLeader,
             StepKind::SteppingDown,
         ] {

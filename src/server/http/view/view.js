@@ -118,7 +118,7 @@ function drawRing() {
   }));
   const nodes = members.map(({ id, votes }, index) => {
     const [x, y] = place(index), state = stateOf(id), asks = state?.role.endsWith("candidate");
-    const role = !state ? isSeen(id) ? "unresponsive" : "unreachable" : !state.cluster ? "waiting" : asks ? "candidate" : votes ? state.role : "non-voter";
+    const role = !state ? isSeen(id) ? "unresponsive" : "unreachable" : !state.cluster ? "waiting" : asks || votes ? state.role : "non-voter";
     const look = !state ? "gone" : asks ? "candidate" : state.role;
     const parts = [svg("circle", { cx: x, cy: y, r: radius, class: "node" })];
     if (state?.deadline_us) {
@@ -256,6 +256,8 @@ const CAUSE_TEXT = {
   "only voter": "it is the only voter",
 };
 const STEP_TEXT = {
+  "last heard": (s) => `Node ${nameOf(s.node)} hears nothing from a leader after this moment.`,
+  "detected": (s) => `Node ${nameOf(s.node)} suspects that the leader has failed: its election timer expired after ${s.waited.toFixed(1)} ms.`,
   "link lost": (s) => `Node ${nameOf(s.node)} has lost its connection to node ${nameOf(s.member)}.`,
   "known dead": (s) => `Node ${nameOf(s.node)} knows that node ${nameOf(s.member)} is dead: its process is no longer listening.`,
   "pre-vote asked": (s) => `Node ${nameOf(s.from)} asks node ${nameOf(s.to)} for a pre-vote: would you vote for me?`,
@@ -269,17 +271,28 @@ const STEP_TEXT = {
   "stepping down": (s) => `Node ${nameOf(s.node)} steps down.`,
 };
 
+// Returns the steps that precede the messages of a failover. The winner reports their times with its
+// first commit, counted as in its log: from its last contact with the old leader.
+function detection(served) {
+  if (!served?.timeline_ms || ["bootstrap", "only voter"].includes(served.cause)) return [];
+  const [waited, , committed] = served.timeline_ms, { node } = served;
+  // Start 2 µs early, so that rounding cannot sort these steps after the messages of the same turn.
+  const at = served.at - committed - .002;
+  const detected = served.cause === "timeout" ? [{ what: "detected", node, at: at + waited, waited }] : [];
+  return [{ what: "last heard", node, at }, ...detected];
+}
+
 function describeElection(group) {
   const error = align(group);
   // A follower learns of the leader only after the election, even if clock skew suggests otherwise.
-  const elected = group.findLast(({ what }) => what === "elected");
-  for (const step of group) if (elected && step.what === "new leader" && step.term === elected.term) step.at = Math.max(step.at, elected.at + .001);
+  const won = group.findLast(({ what }) => what === "elected");
+  for (const step of group) if (won && step.what === "new leader" && step.term === won.term) step.at = Math.max(step.at, won.at + .001);
   const exchanged = messages(group).map((m) => ({ ...m, at: m.sent ?? m.received }));
-  const rows = [...group.filter(({ what }) => !MESSAGES.includes(what)), ...exchanged].sort((a, b) => a.at - b.at);
-  const won = rows.findLast(({ what }) => what === "elected"), begin = rows[0].at;
-  const served = rows.find(({ what, term }) => what === "first commit" && term === won?.term);
+  const served = group.find(({ what, term }) => what === "first commit" && term === won?.term), earlier = detection(served);
+  const rows = [...earlier, ...group.filter(({ what }) => !MESSAGES.includes(what)), ...exchanged].sort((a, b) => a.at - b.at);
+  const begin = (earlier[0] ?? rows[0]).at;
   const started = rows.find(({ what, term }) => what === "election started" && term === won?.term);
-  const took = served ? `, ${millis(served.at - begin)} ms` : "";
+  const took = served ? `, ${(earlier.length ? served.timeline_ms[2] : served.at - begin).toFixed(1)} ms` : "";
   const title = won ? `Term ${won.term}: node ${nameOf(won.node)}${took}` : "No winner";
   return { key: won ? `term ${won.term}` : `at ${Math.round(group[0].at_us / 1e6)}`, title, rows, begin, error, cause: started?.cause };
 }
@@ -320,8 +333,7 @@ function drawElections() {
   byId("steps").style.setProperty("--lanes", `${laneWidth() * (members.length - 1) + 28}px`);
   const head = html("div", { class: "step" }, html("time"), html("div", {}, svg("svg", {}, members.map(({ id }, place) => svg("text", { x: 14 + laneWidth() * place, y: 20, ...fit(nameOf(id), 7.5, laneWidth() - 6) }, nameOf(id))))), html("span"));
   fill(byId("steps"), head, election.rows.slice(0, 80).map((row) => drawStep(row, election.begin)));
-  byId("accuracy").textContent = "When the leader fails, the other nodes elect a new one within milliseconds. These are the messages they exchanged." +
-    (election.error ? ` Times on different nodes may be off by up to ${millis(election.error)} ms.` : "");
+  byId("accuracy").textContent = election.error ? `Times on different nodes may be off by up to ${millis(election.error)} ms.` : "";
 }
 
 function start({ rows }, button) {
