@@ -16,8 +16,10 @@ const walker = document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT);
 while (walker.nextNode()) {
   const node = walker.currentNode, range = document.createRange();
   range.selectNodeContents(node);
+  // Warnings below the edge of their box are reached by scrolling.
+  const edge = node.parentElement.closest("#warnings")?.getBoundingClientRect().bottom ?? Infinity;
   for (const { left, top, right, bottom } of range.getClientRects())
-    if (node.data.trim() && right > left) texts.push({ text: node.data.trim().slice(0, 60), element: node.parentElement, left, top, right, bottom });
+    if (node.data.trim() && right > left && top < edge) texts.push({ text: node.data.trim().slice(0, 60), element: node.parentElement, left, top, right, bottom });
 }
 
 const faults = new Set();

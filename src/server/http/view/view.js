@@ -99,11 +99,15 @@ function overview() {
   return [spare ? "good" : "warn", `Node ${nameOf(leader)} leads term ${term}. ${spare + majority} of ${voters.length} ${nodes} are connected; ${may}.`];
 }
 
-// Several nodes may report the same warning.
+// Replaces the node ids in a text from a node with the members' names.
+const withNames = (text) => text.replace(/\bnode (\w+)/g, (all, id) => `node ${members.find((member) => String(member.id) === id)?.name ?? id}`);
+
+// Several nodes may report the same warning. Only two lines are visible, so corruption comes first.
 function drawWarnings() {
-  const withNames = (message) => members.reduce((text, { id }) => text.replaceAll(`node ${id} `, () => `node ${nameOf(id)} `), message);
   const kinds = new Map(fresh().flatMap((state) => state.warnings ?? []).map(({ kind, message }) => [message, kind]));
-  fill(byId("warnings"), [...kinds].map(([message, kind]) => html("p", { class: kind }, `Warning: ${withNames(message)}`)));
+  const sorted = [...kinds].sort(([, a], [, b]) => (b === "corrupt") - (a === "corrupt"));
+  const label = (place) => sorted.length > 1 ? `Warning ${place + 1} of ${sorted.length}` : "Warning";
+  fill(byId("warnings"), sorted.map(([message, kind], place) => html("p", { class: kind }, `${label(place)}: ${withNames(message)}`)));
 }
 
 function drawRing() {
@@ -299,7 +303,7 @@ function describeElection(group) {
 
 // A message was lost if its recipient has an event stream but did not report receiving it.
 const isLost = (row) => Boolean(row.from && !row.received && feeds.get(row.to)?.state);
-const laneWidth = () => innerWidth > 900 ? 64 : 30;
+const laneWidth = () => innerWidth > 900 ? 40 : 30;
 function drawStep(row, begin) {
   const ids = members.map(({ id }) => id), x = (id) => 14 + laneWidth() * Math.max(0, ids.indexOf(id));
   const lanes = ids.map((id) => svg("line", { x1: x(id), x2: x(id), y1: 0, y2: "100%", class: "lane" }));
