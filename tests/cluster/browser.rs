@@ -3,6 +3,7 @@
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
 use std::process::{Command, Stdio};
+use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
@@ -82,11 +83,11 @@ impl Browser {
         self.post("execute/sync", &json!({ "script": script, "args": [] }))
     }
 
-    /// Emulates a screen with this colour scheme and width, tall enough to show the whole page.
-    fn imitate(&self, scheme: &str, width: u32) -> Result<()> {
+    /// Emulates a screen with this colour scheme and size.
+    fn imitate(&self, scheme: &str, width: u32, height: u32) -> Result<()> {
         let colours = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
         let metrics =
-            json!({ "width": width, "height": 16_000, "deviceScaleFactor": 1, "mobile": false });
+            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
         for (command, params) in [
             ("Emulation.setEmulatedMedia", colours),
             ("Emulation.setDeviceMetricsOverride", metrics),
@@ -100,12 +101,23 @@ impl Browser {
     /// scheme.
     fn ensure_legible(&self) -> Result<()> {
         for (scheme, width) in [("light", 1280), ("light", 400), ("dark", 1280), ("dark", 400)] {
-            self.imitate(scheme, width)?;
+            self.imitate(scheme, width, 16_000)?; // tall enough to show the whole page
             self.run("drawElections()")?; // the page would redraw only after half a second
             let illegible = self.run(include_str!("illegible.js"))?;
             ensure!(illegible == json!([]), "{scheme}, {width} pixels wide: {illegible}");
         }
         Ok(())
+    }
+
+    /// Waits until the element with this `id` contains `expected`, and returns its text.
+    fn wait_for_text(&self, id: &str, expected: &str) -> Result<String> {
+        let mut seen = String::new();
+        eventually(expected, || {
+            let text = self.run(&format!("return byId('{id}').textContent")).ok()?;
+            seen = text.as_str()?.to_owned();
+            seen.contains(expected).then(|| seen.clone())
+        })
+        .with_context(|| format!("it says {seen}"))
     }
 
     /// Waits until the summary sentence at the top of the page starts with `expected`.
@@ -143,15 +155,12 @@ fn view_outlives_the_node_that_served_it_and_shows_an_election() -> Result<()> {
     cluster.wait_for_exit(0)?;
     let leader = cluster.wait_until_whole()? + 1;
     browser.wait_for(&format!("Node {leader} leads term 2. 2 of 3 nodes are connected;"))?;
-    let steps = "return document.getElementById('steps').textContent";
     for reported in [
         format!("Node {leader} knows that node 1 is dead"),
         format!("votes for node {leader}."),
         format!("Node {leader} wins a majority and leads term 2."),
     ] {
-        eventually(&reported, || {
-            browser.run(steps).ok()?.as_str()?.contains(&reported).then_some(())
-        })?;
+        browser.wait_for_text("steps", &reported)?;
     }
     browser.ensure_legible()?;
     browser.run("document.querySelector('button.play').click()")?;
@@ -178,9 +187,74 @@ fn view_describes_stopped_partitioned_and_non_voting_nodes() -> Result<()> {
         (reported[0] != "leader").then_some(reported)
     })?;
     ensure!(reported[1] == "No majority: writes are waiting for node 2 or 3.", "{reported}");
+    // Without a majority of pre-votes, the node never becomes a candidate.
+    browser.wait_for_text("ring", "pre-candidate")?;
     let wrong = browser.run(include_str!("sentences.js"))?;
     ensure!(wrong == json!([]), "{wrong:#}");
     Ok(())
+}
+
+#[test]
+fn failover_of_a_frozen_leader_takes_as_long_in_the_view_as_in_the_log() -> Result<()> {
+    let browser = Browser::open()?;
+    let mut cluster = bootstrapped(3)?;
+    let since = Instant::now();
+    stop(&cluster, 0)?;
+    let line =
+        cluster.wait_for(since, |line| line.node != 0 && line.text.contains("elected leader"))?;
+    let logged = |name| line.text.split(' ').find_map(|word| word.strip_prefix(name)).context(name);
+    browser.visit(&format!("http://{}/", cluster.endpoint(line.node)))?;
+    let (term, took) = (logged("term=")?, logged("first_commit_ms=")?);
+    browser.wait_for_text("choice", &format!("Term {term}: node {}, {took} ms", line.node + 1))?;
+    browser.run(&format!("chosen = 'term {term}'"))?;
+    browser
+        .wait_for_text("steps", &format!("timer expired after {} ms", logged("noticed_ms=")?))?;
+    Ok(())
+}
+
+#[test]
+fn warnings_leave_the_picture_and_play_on_the_screen_of_a_projector() -> Result<()> {
+    let browser = Browser::open()?;
+    let cluster = bootstrapped(5)?;
+    browser.imitate("light", 1280, 720)?;
+    browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
+    browser.wait_for_text("choice", "Play")?;
+    browser.wait_for("Node 1 leads term 1. 5 of 5 nodes are connected; two may fail.")?;
+    let bottom = browser.run(
+        "for (const feed of feeds.values()) feed.source.close();
+         const warning = (_, count) => ({ kind: 'slow', message: 'is slow '.repeat(30 + count) });
+         feeds.get(1).state.warnings = Array.from({ length: 12 }, warning);
+         drawWarnings();
+         const shown = [...document.querySelectorAll('#ring, #logs, button.play')];
+         return Math.max(...shown.map((element) => element.getBoundingClientRect().bottom))",
+    )?;
+    // The demo adds 100 pixels of controls.
+    ensure!(bottom.as_f64().is_some_and(|bottom| bottom <= 620.0), "they end at {bottom}");
+    browser.ensure_legible()
+}
+
+#[test]
+fn event_loop_panel_shows_the_turn_of_a_write_on_the_chosen_node() -> Result<()> {
+    let browser = Browser::open()?;
+    let cluster = bootstrapped(3)?;
+    browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
+    eventually("turns of all nodes", || {
+        let script = "return [1, 2, 3].every((id) => feeds.get(id)?.turns.length)";
+        (browser.run(script).ok()? == true).then_some(())
+    })?;
+    cluster.client()?.put("colour", "blue")?;
+    let turn = browser.wait_for_text("turn", "read a client's write request")?;
+    for expected in ["sent AppendEntries to node 2", "passed 1 entry to the log's thread"] {
+        ensure!(turn.contains(expected), "{turn}");
+    }
+    browser.ensure_legible()?;
+
+    browser.run("byId('loop-choice').children[1].click()")?;
+    browser.wait_for_text("turn", "read AppendEntries from node 1")?;
+    browser.run("byId('loop-choice').lastChild.click()")?;
+    browser.wait_for_text("turns", "read Heartbeat from node 1")?;
+    browser.run("byId('turns').firstChild.click()")?;
+    browser.wait_for_text("turn", "click it again to resume").map(drop)
 }
 
 #[test]

@@ -35,7 +35,7 @@ pub enum HttpRoute {
     Metrics,
     /// `/status`: this node's part of `kv_client status`, as JSON.
     Status,
-    /// `/events`: a stream of this node's state and election steps, for the live view.
+    /// `/events`: a stream of this node's state, turns and election steps, for the live view.
     Events(Viewer),
 }
 

@@ -23,10 +23,9 @@ const MAX_OTHER_TURNS: usize = 12;
 
 /// How much an activity says about the node's work. A turn is as notable as its most notable
 /// activity.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Interest {
     /// The turn is not reported. This hides the turns that only serve the live view.
-    #[default]
     None,
     /// An idle cluster does this too.
     Routine,
@@ -154,11 +153,16 @@ impl Step {
 #[derive(Debug, Default)]
 struct TurnRecord {
     number: u64,
-    interest: Interest,
+    /// The first of the turn's most notable activities.
+    summary: Option<Activity>,
     steps: Vec<Step>,
 }
 
 impl TurnRecord {
+    fn interest(&self) -> Interest {
+        self.summary.map_or(Interest::None, Activity::interest)
+    }
+
     fn end_step(&mut self, now: Instant) {
         if let Some(step) = self.steps.last_mut() {
             step.took = now.since(step.began);
@@ -169,7 +173,8 @@ impl TurnRecord {
         let step = |step: &Step| json!([step.name, step.took.as_micros(), step.describe()]);
         json!({
             "number": self.number,
-            "routine": self.interest == Interest::Routine,
+            "routine": self.interest() == Interest::Routine,
+            "summary": self.summary.map(|summary| summary.to_string()),
             "steps": self.steps.iter().map(step).collect::<Value>(),
         })
     }
@@ -218,7 +223,9 @@ impl TurnTrace {
     pub(crate) fn note<A: Into<Option<Activity>>>(&mut self, activity: impl FnOnce() -> A) {
         let Some(turn) = &mut self.current else { return };
         let Some((step, activity)) = turn.steps.last_mut().zip(activity().into()) else { return };
-        turn.interest = turn.interest.max(activity.interest());
+        if turn.summary.is_none_or(|summary| summary.interest() < activity.interest()) {
+            turn.summary = Some(activity);
+        }
         if let Some((_, count)) = step.activities.iter_mut().find(|(seen, _)| *seen == activity) {
             *count += 1;
         } else if step.activities.len() < MAX_ACTIVITIES {
@@ -232,7 +239,8 @@ impl TurnTrace {
     /// next turn, if a viewer or the log will show it.
     pub(crate) fn end_turn(&mut self, now: Instant, has_viewers: bool) {
         self.ended += 1;
-        if let Some(mut turn) = self.current.take().filter(|turn| turn.interest > Interest::None) {
+        if let Some(mut turn) = self.current.take().filter(|turn| turn.interest() > Interest::None)
+        {
             turn.end_step(now);
             trace!("{turn}");
             self.keep(turn);
@@ -249,8 +257,8 @@ impl TurnTrace {
     /// Queues `turn` for the viewers. At the limit, drops the oldest turn of the same interest.
     fn keep(&mut self, turn: TurnRecord) {
         let limit =
-            if turn.interest == Interest::Routine { MAX_ROUTINE_TURNS } else { MAX_OTHER_TURNS };
-        let is_alike = |other: &TurnRecord| other.interest == turn.interest;
+            if turn.interest() == Interest::Routine { MAX_ROUTINE_TURNS } else { MAX_OTHER_TURNS };
+        let is_alike = |other: &TurnRecord| other.interest() == turn.interest();
         if self.unsent.iter().filter(|other| is_alike(other)).count() == limit
             && let Some(oldest) = self.unsent.iter().position(is_alike)
         {
@@ -312,7 +320,9 @@ mod tests {
             ["poll", 30_000, ["woken"]],
             ["apply", 2_000, ["responded to a client (2 times)"]]
         ]);
-        assert_eq!(trace.unsent(), [json!({ "number": 2, "routine": false, "steps": steps })]);
+        let summary = "responded to a client";
+        let turn = json!({ "number": 2, "routine": false, "summary": summary, "steps": steps });
+        assert_eq!(trace.unsent(), [turn]);
     }
 
     #[test]

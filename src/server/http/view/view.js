@@ -35,7 +35,7 @@ const eventsOf = (id, address) => isProxied ? `${location.origin}${prefix}node/$
   : isViaClient ? `/events?of=${address}` : `${location.protocol}//${address}/events`;
 
 class Feed {
-  constructor(url) { this.url = url; this.steps = new Map(); this.offset = Infinity; this.updatedAt = -Infinity; this.open(); }
+  constructor(url) { this.url = url; this.steps = new Map(); this.turns = []; this.offset = Infinity; this.updatedAt = -Infinity; this.open(); }
   open() {
     // Other nodes may also require the browser's client certificate.
     this.source = new EventSource(withTicket(this.url), { withCredentials: location.protocol === "https:" });
@@ -48,11 +48,12 @@ class Feed {
       if (this.source.readyState === EventSource.CLOSED) setTimeout(() => this.open(), 2000);
     };
   }
-  onState({ at_us, state }) {
+  onState({ at_us, state, turns = [] }) {
     // Estimate the offset between the node's clock and the browser's as the smallest delay seen.
     this.offset = Math.min(this.offset, clock() - at_us / 1000);
     this.updatedAt = clock();
     this.state = state;
+    this.turns = latestTurns([...this.turns, ...turns]);
     if (!feeds.has(state.node)) feeds.set(state.node, this);
     // Use the member list of the node with the highest commit index, which is the most up to date.
     const states = [...feeds.values()].filter((feed) => feed.isFresh).map((feed) => feed.state);
@@ -208,6 +209,58 @@ function drawLimits() {
     html("div", {}, html("i", { style: `width:${Math.min(100, share * 100)}%` })))));
 }
 
+// The event loop. A step of a turn is [the function that performs it, microseconds, activities].
+const TURN_ROWS = 6;
+const loop = { node: null, showsRoutine: false, held: null, drawnChoice: "" };
+const hasWritten = ({ steps }) => steps.some(([name, , activities]) => name === "write_and_sync_log" && activities.length);
+// The first step is the poll, which only waits.
+const busyMicros = ({ steps }) => steps.slice(1).reduce((sum, [, micros]) => sum + micros, 0);
+
+// Returns the turns that the panel can show, so that heartbeats do not displace the last write.
+function latestTurns(turns) {
+  const kept = [...turns.slice(-TURN_ROWS), ...turns.filter(({ routine }) => !routine).slice(-TURN_ROWS), turns.findLast(hasWritten)];
+  return turns.filter((turn) => kept.includes(turn));
+}
+
+// A click is lost if its button is replaced between press and release, so the rows are reused.
+const turnRows = Array.from({ length: TURN_ROWS }, () => html("button", { class: "turn" }));
+fill(byId("turns"), turnRows);
+
+function drawLoopChoice(node) {
+  const mark = JSON.stringify([members.map(({ id }) => [id, nameOf(id)]), node, loop.showsRoutine]);
+  if (mark === loop.drawnChoice) return;
+  loop.drawnChoice = mark;
+  const option = (text, isPressed, change) => {
+    const button = html("button", { "aria-pressed": isPressed }, text);
+    button.onclick = () => { Object.assign(loop, change, { held: null }); isDirty = true; };
+    return button;
+  };
+  fill(byId("loop-choice"), members.map(({ id }) => option(`Node ${nameOf(id)}`, id === node, { node: id })),
+    option("Show heartbeats", loop.showsRoutine, { showsRoutine: !loop.showsRoutine }));
+}
+
+function drawLoop() {
+  const node = loop.held?.node ?? loop.node ?? fresh().find(({ role }) => role === "leader")?.node ?? members[0]?.id;
+  drawLoopChoice(node);
+  const all = feeds.get(node)?.turns ?? [];
+  const listed = loop.held?.listed ?? all.filter(({ routine }) => loop.showsRoutine || !routine).slice(-TURN_ROWS).reverse();
+  const shown = loop.held?.turn ?? all.findLast(hasWritten) ?? listed[0] ?? all.at(-1);
+  turnRows.forEach((row, place) => {
+    const turn = listed[place];
+    row.hidden = !turn;
+    if (!turn) return;
+    row.setAttribute("aria-pressed", turn === loop.held?.turn);
+    row.onclick = () => { loop.held = turn === loop.held?.turn ? null : { node, listed, turn }; isDirty = true; };
+    fill(row, html("time", {}, formatInteger(turn.number)), html("span", {}, withNames(turn.summary)), html("time", {}, `${millis(busyMicros(turn) / 1000)} ms`));
+  });
+  if (!shown) return fill(byId("turn"), html("p", {}, "This node has not reported a turn yet."));
+  const note = loop.held ? " (click it again to resume)" : hasWritten(shown) ? ", the last that wrote the log" : "";
+  fill(byId("turn"), html("h3", {}, `Turn ${formatInteger(shown.number)}${note}`), shown.steps.map(([name, micros, activities], place) => html("div", { class: "phase" },
+    html("code", {}, name), html("time", {}, `${millis(micros / 1000)} ms`),
+    html("i", { style: `width:${place ? 100 * micros / Math.max(1, busyMicros(shown)) : 0}%` }),
+    html("span", {}, withNames(activities.join(", "))))));
+}
+
 // Merges the election steps of all nodes. A gap of more than a second starts a new election.
 const MESSAGES = ["pre-vote asked", "pre-vote answered", "vote asked", "vote answered"];
 function elections() {
@@ -315,7 +368,7 @@ function drawStep(row, begin) {
   } else {
     marks.push(svg("circle", { cx: x(row.node), cy: "50%", r: 5.5, class: ["elected", "first commit"].includes(row.what) ? "dot won" : "dot" }));
   }
-  return html("div", { class: "step" }, html("time", {}, `${millis(row.at - begin)} ms`), html("div", {}, svg("svg", {}, lanes, marks)), html("span", {}, STEP_TEXT[row.what](row) + (isLost(row) ? " The message does not arrive in time." : "")));
+  return html("div", { class: "step" }, html("time", {}, `${(row.at - begin).toFixed(row.at - begin < 9.995 ? 2 : 1)} ms`), html("div", {}, svg("svg", {}, lanes, marks)), html("span", {}, STEP_TEXT[row.what](row) + (isLost(row) ? " The message does not arrive in time." : "")));
 }
 
 let drawn = "";
@@ -370,7 +423,7 @@ function draw() {
   const [severity, sentence] = overview();
   if (byId("sentence").textContent !== sentence) byId("sentence").textContent = sentence;
   byId("sentence").className = severity;
-  drawWarnings(); drawLogs(); drawMetrics(); drawLimits(); drawElections();
+  drawWarnings(); drawLogs(); drawMetrics(); drawLimits(); drawElections(); drawLoop();
 }
 byId("origin").textContent = isViaClient ? "This page receives updates from every node through `kv_client view`, and stops when that command exits."
   : isProxied ? `This page receives updates from every node through the proxy at ${location.host}.`
