@@ -2,22 +2,30 @@
 //! clients.
 
 use std::fs;
+use std::io::{BufRead, BufReader, Write as _};
+use std::net::TcpStream;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use base64::Engine;
+use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use kvstore::client::{Client, Error, KeyRange, Options, StoreError, UnknownReason, WatchOptions};
 use kvstore::replica::hash_password;
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{ClientId, Sequence};
+use kvstore_core::wire::entry::Payload;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::client::users::*;
 use kvstore_protocol::client::{Operation, Outcome, RequestBody, ResponseBody, Write};
+use kvstore_storage::FileDisk;
+use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::binary;
 use testkit::certificates::{certify, issue, listen_options};
 use testkit::setup::{CALM, ProcessOutput, eventually, kv, prepared, prepared_with, run};
 
+use crate::http::exchange;
 use crate::permissions::kv_as;
 use crate::raw::{self, Raw};
 use crate::restores::{kill, restore};
@@ -128,6 +136,90 @@ fn kv_with_variable(cluster: &Cluster, user: &str, words: &str) -> Result<Proces
 fn assert_verdict(output: &ProcessOutput, error: Option<AuthError>) {
     assert_eq!(output.status == 0, error.is_none(), "{output:?}");
     assert!(error.is_none_or(|error| output.stderr.contains(&error.to_string())), "{output:?}");
+}
+
+/// Returns the forms in which a log line or an event could contain `secret`.
+fn encodings(secret: &[u8]) -> Vec<String> {
+    let list = |separator, each: fn(&u8) -> String| {
+        Vec::from_iter(secret.iter().map(each)).join(separator)
+    };
+    let mut forms = vec![
+        secret.escape_ascii().to_string(),
+        list("", |byte| format!("{byte:02x}")),
+        list("", |byte| format!("{byte:02X}")),
+        list(",", u8::to_string),
+        list(", ", u8::to_string),
+    ];
+    // Within a longer text, the Base64 of a secret depends on its offset modulo 3.
+    for rest in (0..3).map(|skipped| &secret[skipped..]) {
+        let groups = &rest[..rest.len() / 3 * 3];
+        forms.extend([STANDARD.encode(groups), URL_SAFE.encode(groups)]);
+    }
+    forms
+}
+
+#[test]
+fn neither_the_trace_nor_the_event_stream_shows_data_or_secrets() -> Result<()> {
+    const KEY: &str = "marker-of-a-key";
+    const VALUE: &str = "marker-of-a-value";
+    const WRITE: &str = "read a client's write request";
+    let since = Instant::now();
+    // The warning about a slow call names its key, at every log level.
+    let mut cluster = prepared_with(3, &[&CALM[..], &["--slow-call-ms", "0"]].concat())?;
+    for node in 0..3 {
+        let mut command = with_root_password(&cluster, node, ROOT_PASSWORD)?;
+        command.env("RUST_LOG", "trace");
+        cluster.start_as(node, command)?;
+    }
+    let client = client_as(&cluster, ROOT, ROOT_PASSWORD)?;
+    client.get(KEY)?;
+    let login = STANDARD.encode(format!("{ROOT}:{ROOT_PASSWORD}"));
+    let request = format!("GET / HTTP/1.0\r\nAuthorization: Basic {login}\r\n\r\n");
+    let view = exchange(cluster.port(0), &request)?;
+    let ticket = view.split_once("const ticket = \"").and_then(|(_, rest)| rest.split('"').next());
+    let ticket = ticket.context("the view has no ticket")?;
+    let stream = TcpStream::connect(cluster.endpoint(0))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    write!(&stream, "GET /events?ticket={ticket} HTTP/1.1\r\nHost: localhost\r\n\r\n")?;
+    let mut stream = BufReader::new(stream);
+    let mut events = String::new();
+    let mut read_until = |marker: &str| {
+        let (start, deadline) = (events.len(), Instant::now() + TIMEOUT);
+        while !events[start..].contains(marker) {
+            ensure!(stream.read_line(&mut events)? > 0 && Instant::now() < deadline, "no {marker}");
+        }
+        Ok(())
+    };
+    read_until("event: state")?;
+
+    // Awaiting each request's turn keeps the later ones from displacing it.
+    client.put(KEY, VALUE)?;
+    read_until(WRITE)?;
+    client.get(KEY)?;
+    read_until("read a client's get request")?;
+    change_users(&cluster, 0, UserChange::AddRole(APP.into()))?;
+    read_until(WRITE)?;
+    for node in 0..3 {
+        cluster.signal(node, Signal::TERM)?;
+        cluster.wait_for_exit(node)?;
+    }
+    let trace: String =
+        cluster.lines_since(since, |_| true).into_iter().map(|line| line.text + "\n").collect();
+    for expected in [WRITE, "read AppendEntries from node 1", "the sync finished after"] {
+        ensure!(trace.contains(expected), "the trace lacks {expected}");
+    }
+
+    let log = kvstore_storage::inspect(&mut FileDisk::open(&cluster.data(0))?).recovered;
+    let secret = log.context("no log")?.entries.iter().find_map(|entry| match &entry.payload {
+        Payload::Configuration(configuration) => configuration.secret,
+        _ => None,
+    });
+    let secret = secret.context("the cluster has no secret")?.0;
+    let texts = [KEY, VALUE, ROOT_PASSWORD, ROOT_TOKEN, ticket].map(str::as_bytes);
+    for form in texts.into_iter().chain([&secret[..]]).flat_map(encodings) {
+        assert_eq!(trace.lines().chain(events.lines()).find(|line| line.contains(&form)), None);
+    }
+    Ok(())
 }
 
 #[test]
