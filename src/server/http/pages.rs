@@ -13,7 +13,14 @@ use crate::status_json;
 
 /// The HTML page of the live cluster view. It contacts only cluster members and never interprets
 /// their data as HTML.
-const VIEW: &str = include_str!("view.html");
+const VIEW: &str = concat!(
+    include_str!("view/page.html"),
+    "<style>\n",
+    include_str!("view/view.css"),
+    "</style>\n<script>\n",
+    include_str!("view/view.js"),
+    "</script>\n",
+);
 /// How long the rendered metrics are cached. This keeps frequent scrapes cheap.
 const METRICS_PERIOD: Duration = Duration::from_millis(100);
 
@@ -89,8 +96,8 @@ impl Pages {
         }
     }
 
-    /// Returns the node's state as JSON if the live view is due an update: at most every 100 ms
-    /// while the state changes, and otherwise once a second.
+    /// Returns the node's state and latest turns as JSON if the live view is due an update: at most
+    /// every 100 ms while either has changed, and otherwise once a second.
     pub(crate) fn news(&mut self, now: Instant, node: &NodeRef<'_>) -> Option<String> {
         if now < self.next_look {
             return None;
@@ -104,13 +111,15 @@ impl Pages {
         let is_reported = |(then, reported): &(Instant, _)| {
             *reported == state && now.since(*then) < VIEWER_UPDATE_PERIOD
         };
-        if self.last_sent.as_ref().is_some_and(is_reported) {
+        let turns = node.trace.unsent();
+        if turns.is_empty() && self.last_sent.as_ref().is_some_and(is_reported) {
             return None;
         }
         let (_, state) = self.last_sent.insert((now, state));
         // The browser uses the timestamp `at_us` to estimate this node's clock offset. The
         // timestamp is kept outside `state`, because `state` would otherwise differ at every check.
-        Some(format!("{{\"at_us\":{},\"state\":{state}}}", node.steps.micros_at(node.now)))
+        let (at_us, turns) = (node.steps.micros_at(node.now), serde_json::Value::from(turns));
+        Some(format!("{{\"at_us\":{at_us},\"state\":{state},\"turns\":{turns}}}"))
     }
 
     /// Returns whether the snapshot `index` has changed since the previous call.
@@ -149,9 +158,17 @@ impl Pages {
     }
 }
 
-/// Returns the page of the live view, which presents `ticket` to each member.
+/// Returns the live view as one self-contained HTML page, which presents `ticket` to each member.
+/// The ticket is empty if the cluster needs no login.
+///
+/// The page has no closing tags, so a caller can append a style and a script that extend it.
+pub fn view_html(ticket: &str) -> String {
+    VIEW.replacen("{ticket of the login}", ticket, 1)
+}
+
+/// Returns the response that carries [`view_html`].
 pub(crate) fn view_page(ticket: &str) -> HttpResponse {
-    HttpResponse::ok("text/html; charset=utf-8", VIEW.replacen("{ticket of the login}", ticket, 1))
+    HttpResponse::ok("text/html; charset=utf-8", view_html(ticket))
 }
 
 /// Returns whether an `Origin` header names a cluster member. For a loopback origin, only the port

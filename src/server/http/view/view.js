@@ -1,92 +1,3 @@
-<!doctype html>
-<html lang="en">
-<meta charset="utf-8">
-<meta name="viewport" content="width=device-width, initial-scale=1">
-<!-- The page loads no external resources. It connects only to the event streams of cluster members. -->
-<meta http-equiv="Content-Security-Policy" content="default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src http: https:; img-src data:; base-uri 'none'; form-action 'none'">
-<link rel="icon" href="data:,">
-<title>kvstore</title>
-<style>
-:root {
-  color-scheme: light dark;
-  --page: #f5f6f8; --card: #fff; --text: #1b2330; --soft: #5d6878; --line: #d5dae2; --faint: #eceff3;
-  --good: #12714a; --warn: #8a5a00; --bad: #b3261e; --lead: #2257c5; --on: #fff;
-  --t0: #2257c5; --t1: #b8560a; --t2: #1b7f5c; --t3: #8a3fb5; --t4: #a3264f; --t5: #5b6b00;
-}
-@media (prefers-color-scheme: dark) {
-  :root {
-    --page: #12161d; --card: #1b212b; --text: #e6eaf0; --soft: #9aa6b6; --line: #37414f; --faint: #262e3a;
-    --good: #58c796; --warn: #e5b04a; --bad: #ff8a80; --lead: #7fa8ff; --on: #0d1420;
-    --t0: #7fa8ff; --t1: #f0a25e; --t2: #5fcaa0; --t3: #cf9bef; --t4: #f48fb1; --t5: #c3d14f;
-  }
-}
-* { box-sizing: border-box; }
-body { margin: 0; background: var(--page); color: var(--text); font: 15px/1.45 system-ui, sans-serif; }
-main { max-width: 1180px; margin: 0 auto; padding: 16px; display: grid; gap: 16px; grid-template-columns: 400px minmax(0, 1fr); }
-header, #elections { grid-column: 1 / -1; }
-header { min-height: 62px; }
-h1 { margin: 0; font-size: 24px; line-height: 1.3; font-weight: 650; }
-h1.good { color: var(--good); } h1.warn { color: var(--warn); } h1.bad { color: var(--bad); }
-#warnings p { font-size: 15px; color: var(--warn); } #warnings p.corrupt { color: var(--bad); }
-h2 { margin: 0; font-size: 16px; }
-p { margin: 2px 0 10px; color: var(--soft); font-size: 13.5px; }
-section { background: var(--card); border: 1px solid var(--line); border-radius: 10px; padding: 14px 16px; min-width: 0; }
-svg { display: block; width: 100%; }
-svg text { fill: var(--text); font: 13px system-ui, sans-serif; text-anchor: middle; }
-svg text.id { font-size: 24px; font-weight: 650; }
-svg text.soft { fill: var(--soft); }
-svg text.label { paint-order: stroke; stroke: var(--card); stroke-width: 6px; stroke-linejoin: round; }
-.link { stroke: var(--soft); stroke-width: 1.5; } .link.lost { stroke: var(--line); stroke-dasharray: 3 6; }
-.node { fill: var(--card); stroke: var(--soft); stroke-width: 2; }
-.leader .node { fill: var(--lead); stroke: var(--lead); } .leader text.id { fill: var(--on); }
-.candidate .node { stroke: var(--warn); stroke-width: 3; }
-.gone .node { stroke-dasharray: 4 4; } .gone text { fill: var(--soft); }
-.timer { fill: none; stroke: var(--warn); stroke-width: 4; }
-.log { display: grid; grid-template-columns: 96px minmax(0, 1fr); gap: 2px 10px; margin-bottom: 12px; align-items: center; overflow-wrap: anywhere; }
-.log.gone { opacity: .4; }
-.cells { display: grid; grid-template-columns: repeat(24, minmax(0, 1fr)); gap: 2px; height: 20px; }
-.cells i { border-radius: 2px; background: var(--faint); border: 2px solid transparent; }
-.numbers { grid-column: 2; color: var(--soft); font-size: 12.5px; font-variant-numeric: tabular-nums; min-height: 18px; }
-.metrics { display: grid; grid-template-columns: 1fr 1fr; gap: 16px; }
-.metrics b { display: block; font-size: 20px; font-variant-numeric: tabular-nums; white-space: nowrap; }
-.metrics span { display: block; min-height: 38px; color: var(--soft); font-size: 13px; }
-.curve { height: 56px; border-bottom: 1px solid var(--line); margin-top: 6px; }
-.curve polyline { fill: none; stroke: var(--lead); stroke-width: 1.5; vector-effect: non-scaling-stroke; }
-.curve polyline.p99 { stroke: var(--t1); }
-.bound { display: grid; grid-template-columns: minmax(0, 1fr) auto; font-size: 13px; margin-bottom: 7px; }
-.bound span { color: var(--soft); font-variant-numeric: tabular-nums; }
-.bound div { grid-column: 1 / -1; height: 6px; border-radius: 3px; background: var(--faint); overflow: hidden; }
-.bound div i { display: block; height: 100%; background: var(--lead); }
-.bound.full div i { background: var(--bad); }
-.choice { display: flex; flex-wrap: wrap; gap: 8px; margin-bottom: 12px; min-height: 34px; }
-button { font: inherit; font-size: 13.5px; color: var(--text); background: var(--faint); border: 1px solid var(--line); border-radius: 7px; padding: 5px 11px; cursor: pointer; }
-button[aria-pressed=true] { border-color: var(--lead); color: var(--lead); }
-button.play { background: var(--lead); border-color: var(--lead); color: var(--on); }
-.step { display: grid; grid-template-columns: 74px var(--lanes) minmax(0, 1fr); column-gap: 12px; min-height: 32px; transition: opacity .15s; }
-.step > * { align-self: center; }
-.step time { text-align: right; color: var(--soft); font-size: 13px; font-variant-numeric: tabular-nums; }
-.step div { align-self: stretch; position: relative; }
-.step svg { position: absolute; inset: 0; height: 100%; overflow: visible; }
-.step.later { opacity: .12; } .step.current { background: var(--faint); border-radius: 6px; }
-.lane { stroke: var(--line); stroke-width: 2; } .arrow { stroke: var(--lead); stroke-width: 2; } .arrow.no { stroke: var(--bad); }
-.arrow.lost { stroke-dasharray: 3 4; } .head { fill: var(--lead); } .head.no { fill: var(--bad); } .dot { fill: var(--warn); } .dot.won { fill: var(--good); }
-@media (max-width: 500px) { h1 { min-height: 78px !important; } }
-@media (max-width: 900px) {
-  main { grid-template-columns: minmax(0, 1fr); padding: 10px; gap: 10px; }
-  h1 { font-size: 20px; min-height: 52px; }
-  .step { grid-template-columns: 58px var(--lanes) minmax(0, 1fr); column-gap: 8px; font-size: 14px; padding: 4px 0; }
-  .step div { margin: -4px 0; }
-}
-</style>
-<main>
-  <header><h1 id="sentence" aria-live="polite">Connecting to the nodes …</h1><div id="warnings"></div><p id="origin"></p></header>
-  <section><h2>Nodes</h2><p id="hint"></p><svg id="ring" viewBox="0 -8 368 290" role="img" aria-label="The nodes and their links"></svg></section>
-  <section><h2>Logs</h2><p>Each write is an entry in the leader's log, which the followers replicate. An entry is drawn as an outline until a majority has stored it and it is committed. Each term has a different colour.</p><div id="logs"></div></section>
-  <section><h2>Writes in the last minute</h2><p>Measured on the leader, from accepting a write to sending the response.</p><div class="metrics" id="metrics"></div></section>
-  <section><h2>Resource limits</h2><p>Every resource that clients or peers can consume has a limit. These are the closest to their limits.</p><div id="bounds"></div></section>
-  <section id="elections"><h2>Elections in slow motion</h2><p id="accuracy">When the leader fails, the other nodes elect a new one within milliseconds. These are the messages they exchanged.</p><div class="choice" id="choice"></div><div id="steps"></div></section>
-</main>
-<script>
 "use strict";
 // Data from nodes is never parsed as HTML: string children become text nodes.
 const fill = (parent, ...children) => { parent.replaceChildren(...children.flat()); return parent; };
@@ -124,7 +35,7 @@ const eventsOf = (id, address) => isProxied ? `${location.origin}${prefix}node/$
   : isViaClient ? `/events?of=${address}` : `${location.protocol}//${address}/events`;
 
 class Feed {
-  constructor(url) { this.url = url; this.steps = new Map(); this.offset = Infinity; this.updatedAt = -Infinity; this.open(); }
+  constructor(url) { this.url = url; this.steps = new Map(); this.turns = []; this.offset = Infinity; this.updatedAt = -Infinity; this.open(); }
   open() {
     // Other nodes may also require the browser's client certificate.
     this.source = new EventSource(withTicket(this.url), { withCredentials: location.protocol === "https:" });
@@ -137,11 +48,12 @@ class Feed {
       if (this.source.readyState === EventSource.CLOSED) setTimeout(() => this.open(), 2000);
     };
   }
-  onState({ at_us, state }) {
+  onState({ at_us, state, turns = [] }) {
     // Estimate the offset between the node's clock and the browser's as the smallest delay seen.
     this.offset = Math.min(this.offset, clock() - at_us / 1000);
     this.updatedAt = clock();
     this.state = state;
+    this.turns = latestTurns([...this.turns, ...turns]);
     if (!feeds.has(state.node)) feeds.set(state.node, this);
     // Use the member list of the node with the highest commit index, which is the most up to date.
     const states = [...feeds.values()].filter((feed) => feed.isFresh).map((feed) => feed.state);
@@ -188,11 +100,15 @@ function overview() {
   return [spare ? "good" : "warn", `Node ${nameOf(leader)} leads term ${term}. ${spare + majority} of ${voters.length} ${nodes} are connected; ${may}.`];
 }
 
-// Several nodes may report the same warning.
+// Replaces the node ids in a text from a node with the members' names.
+const withNames = (text) => text.replace(/\bnode (\w+)/g, (all, id) => `node ${members.find((member) => String(member.id) === id)?.name ?? id}`);
+
+// Several nodes may report the same warning. Only two lines are visible, so corruption comes first.
 function drawWarnings() {
-  const withNames = (message) => members.reduce((text, { id }) => text.replaceAll(`node ${id} `, () => `node ${nameOf(id)} `), message);
   const kinds = new Map(fresh().flatMap((state) => state.warnings ?? []).map(({ kind, message }) => [message, kind]));
-  fill(byId("warnings"), [...kinds].map(([message, kind]) => html("p", { class: kind }, `Warning: ${withNames(message)}`)));
+  const sorted = [...kinds].sort(([, a], [, b]) => (b === "corrupt") - (a === "corrupt"));
+  const label = (place) => sorted.length > 1 ? `Warning ${place + 1} of ${sorted.length}` : "Warning";
+  fill(byId("warnings"), sorted.map(([message, kind], place) => html("p", { class: kind }, `${label(place)}: ${withNames(message)}`)));
 }
 
 function drawRing() {
@@ -207,7 +123,7 @@ function drawRing() {
   }));
   const nodes = members.map(({ id, votes }, index) => {
     const [x, y] = place(index), state = stateOf(id), asks = state?.role.endsWith("candidate");
-    const role = !state ? isSeen(id) ? "unresponsive" : "unreachable" : !state.cluster ? "waiting" : asks ? "candidate" : votes ? state.role : "non-voter";
+    const role = !state ? isSeen(id) ? "unresponsive" : "unreachable" : !state.cluster ? "waiting" : asks || votes ? state.role : "non-voter";
     const look = !state ? "gone" : asks ? "candidate" : state.role;
     const parts = [svg("circle", { cx: x, cy: y, r: radius, class: "node" })];
     if (state?.deadline_us) {
@@ -293,6 +209,58 @@ function drawLimits() {
     html("div", {}, html("i", { style: `width:${Math.min(100, share * 100)}%` })))));
 }
 
+// The event loop. A step of a turn is [the function that performs it, microseconds, activities].
+const TURN_ROWS = 6;
+const loop = { node: null, showsRoutine: false, held: null, drawnChoice: "" };
+const hasWritten = ({ steps }) => steps.some(([name, , activities]) => name === "write_and_sync_log" && activities.length);
+// The first step is the poll, which only waits.
+const busyMicros = ({ steps }) => steps.slice(1).reduce((sum, [, micros]) => sum + micros, 0);
+
+// Returns the turns that the panel can show, so that heartbeats do not displace the last write.
+function latestTurns(turns) {
+  const kept = [...turns.slice(-TURN_ROWS), ...turns.filter(({ routine }) => !routine).slice(-TURN_ROWS), turns.findLast(hasWritten)];
+  return turns.filter((turn) => kept.includes(turn));
+}
+
+// A click is lost if its button is replaced between press and release, so the rows are reused.
+const turnRows = Array.from({ length: TURN_ROWS }, () => html("button", { class: "turn" }));
+fill(byId("turns"), turnRows);
+
+function drawLoopChoice(node) {
+  const mark = JSON.stringify([members.map(({ id }) => [id, nameOf(id)]), node, loop.showsRoutine]);
+  if (mark === loop.drawnChoice) return;
+  loop.drawnChoice = mark;
+  const option = (text, isPressed, change) => {
+    const button = html("button", { "aria-pressed": isPressed }, text);
+    button.onclick = () => { Object.assign(loop, change, { held: null }); isDirty = true; };
+    return button;
+  };
+  fill(byId("loop-choice"), members.map(({ id }) => option(`Node ${nameOf(id)}`, id === node, { node: id })),
+    option("Show heartbeats", loop.showsRoutine, { showsRoutine: !loop.showsRoutine }));
+}
+
+function drawLoop() {
+  const node = loop.held?.node ?? loop.node ?? fresh().find(({ role }) => role === "leader")?.node ?? members[0]?.id;
+  drawLoopChoice(node);
+  const all = feeds.get(node)?.turns ?? [];
+  const listed = loop.held?.listed ?? all.filter(({ routine }) => loop.showsRoutine || !routine).slice(-TURN_ROWS).reverse();
+  const shown = loop.held?.turn ?? all.findLast(hasWritten) ?? listed[0] ?? all.at(-1);
+  turnRows.forEach((row, place) => {
+    const turn = listed[place];
+    row.hidden = !turn;
+    if (!turn) return;
+    row.setAttribute("aria-pressed", turn === loop.held?.turn);
+    row.onclick = () => { loop.held = turn === loop.held?.turn ? null : { node, listed, turn }; isDirty = true; };
+    fill(row, html("time", {}, formatInteger(turn.number)), html("span", {}, withNames(turn.summary)), html("time", {}, `${millis(busyMicros(turn) / 1000)} ms`));
+  });
+  if (!shown) return fill(byId("turn"), html("p", {}, "This node has not reported a turn yet."));
+  const note = loop.held ? " (click it again to resume)" : hasWritten(shown) ? ", the last that wrote the log" : "";
+  fill(byId("turn"), html("h3", {}, `Turn ${formatInteger(shown.number)}${note}`), shown.steps.map(([name, micros, activities], place) => html("div", { class: "phase" },
+    html("code", {}, name), html("time", {}, `${millis(micros / 1000)} ms`),
+    html("i", { style: `width:${place ? 100 * micros / Math.max(1, busyMicros(shown)) : 0}%` }),
+    html("span", {}, withNames(activities.join(", "))))));
+}
+
 // Merges the election steps of all nodes. A gap of more than a second starts a new election.
 const MESSAGES = ["pre-vote asked", "pre-vote answered", "vote asked", "vote answered"];
 function elections() {
@@ -345,6 +313,8 @@ const CAUSE_TEXT = {
   "only voter": "it is the only voter",
 };
 const STEP_TEXT = {
+  "last heard": (s) => `Node ${nameOf(s.node)} hears nothing from a leader after this moment.`,
+  "detected": (s) => `Node ${nameOf(s.node)} suspects that the leader has failed: its election timer expired after ${s.waited.toFixed(1)} ms.`,
   "link lost": (s) => `Node ${nameOf(s.node)} has lost its connection to node ${nameOf(s.member)}.`,
   "known dead": (s) => `Node ${nameOf(s.node)} knows that node ${nameOf(s.member)} is dead: its process is no longer listening.`,
   "pre-vote asked": (s) => `Node ${nameOf(s.from)} asks node ${nameOf(s.to)} for a pre-vote: would you vote for me?`,
@@ -358,24 +328,35 @@ const STEP_TEXT = {
   "stepping down": (s) => `Node ${nameOf(s.node)} steps down.`,
 };
 
+// Returns the steps that precede the messages of a failover. The winner reports their times with its
+// first commit, counted as in its log: from its last contact with the old leader.
+function detection(served) {
+  if (!served?.timeline_ms || ["bootstrap", "only voter"].includes(served.cause)) return [];
+  const [waited, , committed] = served.timeline_ms, { node } = served;
+  // Start 2 µs early, so that rounding cannot sort these steps after the messages of the same turn.
+  const at = served.at - committed - .002;
+  const detected = served.cause === "timeout" ? [{ what: "detected", node, at: at + waited, waited }] : [];
+  return [{ what: "last heard", node, at }, ...detected];
+}
+
 function describeElection(group) {
   const error = align(group);
   // A follower learns of the leader only after the election, even if clock skew suggests otherwise.
-  const elected = group.findLast(({ what }) => what === "elected");
-  for (const step of group) if (elected && step.what === "new leader" && step.term === elected.term) step.at = Math.max(step.at, elected.at + .001);
+  const won = group.findLast(({ what }) => what === "elected");
+  for (const step of group) if (won && step.what === "new leader" && step.term === won.term) step.at = Math.max(step.at, won.at + .001);
   const exchanged = messages(group).map((m) => ({ ...m, at: m.sent ?? m.received }));
-  const rows = [...group.filter(({ what }) => !MESSAGES.includes(what)), ...exchanged].sort((a, b) => a.at - b.at);
-  const won = rows.findLast(({ what }) => what === "elected"), begin = rows[0].at;
-  const served = rows.find(({ what, term }) => what === "first commit" && term === won?.term);
+  const served = group.find(({ what, term }) => what === "first commit" && term === won?.term), earlier = detection(served);
+  const rows = [...earlier, ...group.filter(({ what }) => !MESSAGES.includes(what)), ...exchanged].sort((a, b) => a.at - b.at);
+  const begin = (earlier[0] ?? rows[0]).at;
   const started = rows.find(({ what, term }) => what === "election started" && term === won?.term);
-  const took = served ? `, ${millis(served.at - begin)} ms` : "";
+  const took = served ? `, ${(earlier.length ? served.timeline_ms[2] : served.at - begin).toFixed(1)} ms` : "";
   const title = won ? `Term ${won.term}: node ${nameOf(won.node)}${took}` : "No winner";
   return { key: won ? `term ${won.term}` : `at ${Math.round(group[0].at_us / 1e6)}`, title, rows, begin, error, cause: started?.cause };
 }
 
 // A message was lost if its recipient has an event stream but did not report receiving it.
 const isLost = (row) => Boolean(row.from && !row.received && feeds.get(row.to)?.state);
-const laneWidth = () => innerWidth > 900 ? 64 : 30;
+const laneWidth = () => innerWidth > 900 ? 40 : 30;
 function drawStep(row, begin) {
   const ids = members.map(({ id }) => id), x = (id) => 14 + laneWidth() * Math.max(0, ids.indexOf(id));
   const lanes = ids.map((id) => svg("line", { x1: x(id), x2: x(id), y1: 0, y2: "100%", class: "lane" }));
@@ -387,7 +368,7 @@ function drawStep(row, begin) {
   } else {
     marks.push(svg("circle", { cx: x(row.node), cy: "50%", r: 5.5, class: ["elected", "first commit"].includes(row.what) ? "dot won" : "dot" }));
   }
-  return html("div", { class: "step" }, html("time", {}, `${millis(row.at - begin)} ms`), html("div", {}, svg("svg", {}, lanes, marks)), html("span", {}, STEP_TEXT[row.what](row) + (isLost(row) ? " The message does not arrive in time." : "")));
+  return html("div", { class: "step" }, html("time", {}, `${(row.at - begin).toFixed(row.at - begin < 9.995 ? 2 : 1)} ms`), html("div", {}, svg("svg", {}, lanes, marks)), html("span", {}, STEP_TEXT[row.what](row) + (isLost(row) ? " The message does not arrive in time." : "")));
 }
 
 let drawn = "";
@@ -409,8 +390,7 @@ function drawElections() {
   byId("steps").style.setProperty("--lanes", `${laneWidth() * (members.length - 1) + 28}px`);
   const head = html("div", { class: "step" }, html("time"), html("div", {}, svg("svg", {}, members.map(({ id }, place) => svg("text", { x: 14 + laneWidth() * place, y: 20, ...fit(nameOf(id), 7.5, laneWidth() - 6) }, nameOf(id))))), html("span"));
   fill(byId("steps"), head, election.rows.slice(0, 80).map((row) => drawStep(row, election.begin)));
-  byId("accuracy").textContent = "When the leader fails, the other nodes elect a new one within milliseconds. These are the messages they exchanged." +
-    (election.error ? ` Times on different nodes may be off by up to ${millis(election.error)} ms.` : "");
+  byId("accuracy").textContent = election.error ? `Times on different nodes may be off by up to ${millis(election.error)} ms.` : "";
 }
 
 function start({ rows }, button) {
@@ -443,12 +423,10 @@ function draw() {
   const [severity, sentence] = overview();
   if (byId("sentence").textContent !== sentence) byId("sentence").textContent = sentence;
   byId("sentence").className = severity;
-  drawWarnings(); drawLogs(); drawMetrics(); drawLimits(); drawElections();
+  drawWarnings(); drawLogs(); drawMetrics(); drawLimits(); drawElections(); drawLoop();
 }
 byId("origin").textContent = isViaClient ? "This page receives updates from every node through `kv_client view`, and stops when that command exits."
   : isProxied ? `This page receives updates from every node through the proxy at ${location.host}.`
   : `This page was served by ${location.host}. It connects to every node directly, so it keeps working if that node fails.`;
 new Feed(`${location.origin}${prefix}events`);
 requestAnimationFrame(draw);
-</script>
-</html>
