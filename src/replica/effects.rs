@@ -46,6 +46,7 @@ impl Replica {
         clock: &mut dyn FnMut() -> Instant,
         transport: &mut dyn Transport,
     ) -> WriteResult {
+        // ANCHOR: process_ready
         let mut turn = self.begin_turn(now, clock);
         self.send_entries_and_heartbeats(&mut turn, clock, transport);
         self.apply_already_committed(&mut turn, clock, transport);
@@ -53,6 +54,7 @@ impl Replica {
         self.send_votes_and_acknowledgements(&mut turn, clock, transport);
         self.apply_newly_committed(&mut turn, clock, transport);
         self.do_background_work(turn.now, clock, transport)
+        // ANCHOR_END: process_ready
     }
 
     /// Gives Raft the last proposals and reads of this turn, and takes its output.

@@ -107,6 +107,7 @@ impl Server {
     /// See [`RunError`]. The process must then exit, because its state in memory may be ahead of
     /// the disk.
     pub fn run(mut self) -> Result<(), RunError> {
+        // ANCHOR: run
         loop {
             let now = self.poll()?;
             self.turn(now)?;
@@ -114,6 +115,7 @@ impl Server {
                 return Ok(());
             }
         }
+        // ANCHOR_END: run
     }
 
     /// Sleeps until a socket is ready or the next timer is due, or not at all if the last turn has

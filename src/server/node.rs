@@ -72,6 +72,7 @@ impl Node {
         poll_again: impl FnOnce(&mut Self) -> Result<(), E>,
         clock: &mut dyn FnMut() -> Instant,
     ) -> Result<(), E> {
+        // ANCHOR: turn
         self.bus.begin_step("read_sockets", &mut || now);
         if let Some(began) = self.turns.paused_since(now) {
             self.replica.on_stalled(began, now);
@@ -87,6 +88,7 @@ impl Node {
         // Setting up and releasing connections comes last, so that it delays no response.
         self.bus.shake_hands(now, clock);
         self.bus.reap();
+        // ANCHOR_END: turn
         Ok(())
     }
 

@@ -3,6 +3,8 @@
 import re
 
 FENCED_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.M | re.S)
+# tests/repository/quotations.rs checks these blocks.
+QUOTATION = re.compile(r"^<!-- \{\{#include [^\n]*\n```rust\n.*?^```$", re.M | re.S)
 # This matches a block as well, so that a comment in a block is not mistaken for a heading.
 BLOCK_OR_HEADING = re.compile(FENCED_BLOCK.pattern + r"|^#+ ([^\n]*)", re.M | re.S)
 
@@ -16,7 +18,7 @@ class Page:
 
     def __init__(self, path):
         self.path = path
-        text = path.read_text()
+        text = QUOTATION.sub("", path.read_text())
         self.prose = FENCED_BLOCK.sub("", text)
         other = re.search(r"^(    |\t|.*```|.*~~~).*", self.prose, re.M)
         assert not other, f"{path}: put this block between unindented ``` fences: {other[0]}"

@@ -73,6 +73,17 @@ class User:
             assert program, f"{name} is not installed in {os.defpath}"
             (links / name).symlink_to(program)
 
+    @contextlib.contextmanager
+    def edit(self, path, old, new):
+        """Replaces the first `old` in the clone's file `path` with `new`, and undoes that afterwards."""
+        source = self.clone / path
+        assert old in source.read_text(), f"{source} does not contain `{old}`"
+        source.write_text(source.read_text().replace(old, new, 1))
+        try:
+            yield
+        finally:
+            self.run(f"git checkout {path}")
+
     def start(self, command):
         """Starts `command` in a new terminal, and returns the terminal."""
         return Terminal(self, command)
@@ -154,6 +165,10 @@ class Terminal(contextlib.AbstractContextManager):
         return self.output()
 
     def __exit__(self, *_):
+        self.close()
+
+    def close(self):
+        """Kills the command and all that it started, unless it has exited."""
         if self.shell.returncode is not None:
             return
         os.killpg(self.shell.pid, signal.SIGKILL)
