@@ -16,8 +16,8 @@ const REQUEST: Message = Message::RequestVote(RequestVote {
 
 fn main() -> io::Result<()> {
     let options = Options::from_command_line();
-    let id = options.id();
-    let mut network = Network::listen(id, options.ports())?;
+    let id = options.members.id();
+    let mut network = Network::listen(options.members)?;
     loop {
         for event in network.wait(Instant::MAX)? {
             let result = match event {

@@ -4,17 +4,16 @@
 use std::io;
 
 use kvstore_core::raft::{Envelope, HardState, NodeId, Raft};
+use small_node::members::member;
 use small_node::network::{Event, Network};
 use small_node::node::log_events;
-use small_node::options::{Options, member, start_logging};
+use small_node::options::Options;
 
 fn main() -> io::Result<()> {
-    start_logging();
-    let options = Options::from_command_line();
-    let mut network = Network::listen(options.id(), options.ports())?;
-    let config = options.raft_config();
+    let Options { members, raft: config, .. } = Options::from_command_line();
+    let mut network = Network::listen(members.clone())?;
     let mut raft = Raft::new(config, HardState::default(), None, &[], Vec::new(), network.now());
-    let mut voters = options.voters().filter(|_| options.id() == NodeId(1));
+    let mut voters = (members.id() == NodeId(1)).then(|| members.voters());
 
     // ANCHOR: loop
     loop {
@@ -43,7 +42,7 @@ fn main() -> io::Result<()> {
         for Envelope { to, message } in ready.messages.into_iter().chain(promises) {
             network.send(to.id, &message);
         }
-        log_events(&mut raft, &network);
+        log_events(&mut raft, &members);
     }
     // ANCHOR_END: loop
 }

@@ -8,7 +8,8 @@ use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::layout::take_whole;
 use mio::{Events, Poll, Token};
 use small_node::connection::{Connection, encode};
-use small_node::protocol::{Request, address};
+use small_node::members::address;
+use small_node::protocol::Request;
 
 fn main() -> io::Result<()> {
     // The program connects to itself, on a port that the kernel chooses.
@@ -30,7 +31,7 @@ fn main() -> io::Result<()> {
         while !events.iter().any(|event| event.is_readable()) {
             poll.poll(&mut events, None)?;
         }
-        connection.on_event();
+        connection.mark_ready();
         while connection.may_read() {
             for frame in connection.receive()? {
                 println!("received {:?}", take_whole::<Request>(frame.payload)?);

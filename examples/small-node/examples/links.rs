@@ -7,12 +7,11 @@ use std::io;
 use kvstore_core::time::Instant;
 use log::info;
 use small_node::network::{Event, Network};
-use small_node::options::{Options, start_logging};
+use small_node::options::Options;
 
 fn main() -> io::Result<()> {
-    start_logging();
     let options = Options::from_command_line();
-    let mut network = Network::listen(options.id(), options.ports())?;
+    let mut network = Network::listen(options.members)?;
     let mut states = BTreeMap::new();
     loop {
         for event in network.wait(Instant::MAX)? {

@@ -41,13 +41,18 @@ impl Connection {
         registry.register(&mut socket, token, Interest::READABLE | Interest::WRITABLE)?;
         // By default, TCP delays a small message in the hope of sending it with the next one.
         socket.set_nodelay(true)?;
-        let (input, output) = Default::default();
-        Ok(Self { socket, input, output, may_read: false, may_write: false })
+        Ok(Self {
+            socket,
+            input: BytesMut::new(),
+            output: Vec::new(),
+            may_read: false,
+            may_write: false,
+        })
     }
 
     /// Records that the poll has reported an event for this socket. The next read and write find
     /// out what the event was, so errors and a closed socket need no code of their own.
-    pub fn on_event(&mut self) {
+    pub fn mark_ready(&mut self) {
         self.may_read = true;
         self.may_write = true;
     }

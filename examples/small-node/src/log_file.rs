@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::path::Path;
 
 use kvstore_core::layout;
-use kvstore_core::raft::{Entry, HardState, NodeId};
+use kvstore_core::raft::{Entry, HardState};
 use kvstore_core::wire::BytesMut;
 use kvstore_core::wire::entry::Entries;
 use kvstore_core::wire::frame::{self, FrameKind};
@@ -16,6 +16,10 @@ use kvstore_core::wire::layout::take_whole;
 use log::warn;
 
 use crate::connection::encode;
+
+/// The advice for a log that cannot be used. A node must never continue without its log, because it
+/// would forget its votes and acknowledgements.
+pub const START_AGAIN: &str = "to start a new cluster, delete the logs of all nodes";
 
 /// What one turn of the event loop has changed.
 struct Record {
@@ -42,14 +46,14 @@ pub struct LogFile {
 }
 
 impl LogFile {
-    /// Opens or creates the file of node `id` in `directory`, and returns it with its contents.
-    /// Removes the last record if a crash has torn it.
+    /// Opens or creates the file at `path`, and returns it with its contents. Removes invalid bytes
+    /// at its end, which are a record that a crash has torn.
     ///
     /// # Errors
-    /// Fails if the file cannot be opened, or is damaged before its last record.
-    pub fn open(directory: &Path, id: NodeId) -> io::Result<(Self, Recovered)> {
+    /// Fails if the file cannot be opened, or if a valid record follows an invalid one.
+    pub fn open(path: &Path) -> io::Result<(Self, Recovered)> {
+        let directory = path.parent().expect("a file is in a directory");
         fs::create_dir_all(directory)?;
-        let path = directory.join(format!("node-{id}.log"));
         let mut file = File::options().read(true).append(true).create(true).open(path)?;
         let mut contents = Vec::new();
         file.read_to_end(&mut contents)?;
@@ -107,7 +111,7 @@ fn replay(contents: &[u8]) -> io::Result<(Recovered, usize)> {
 fn ensure_last(mut rest: BytesMut, offset: usize) -> io::Result<()> {
     while !rest.is_empty() {
         if let Ok(Some(_)) = frame::cut(&mut rest, u32::MAX) {
-            let message = format!("the record at byte {offset} of the log is damaged");
+            let message = format!("the log is damaged at byte {offset}; {START_AGAIN}");
             return Err(io::Error::new(ErrorKind::InvalidData, message));
         }
         rest = rest.split_off(1);

@@ -18,13 +18,14 @@ use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 
 use crate::connection::Connection;
-use crate::protocol::{Hello, Request, Response, address};
+use crate::members::{Members, address};
+use crate::protocol::{Request, Response};
 
 const LISTENER: Token = Token(0);
 /// The pause before a peer is dialled again.
-const REDIAL: Duration = Duration::from_millis(50);
+const REDIAL_DELAY: Duration = Duration::from_millis(50);
 /// How long a connection may stay open, unless it is a link.
-const LIFETIME: Duration = Duration::from_secs(30);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// The limit on connections. It keeps the node within the usual limits on open files.
 pub const MAX_CONNECTIONS: usize = 200;
 
@@ -54,6 +55,12 @@ enum Remote {
     Linked(NodeId),
 }
 
+/// An open connection, and what is known about its other end.
+struct Slot {
+    connection: Connection,
+    remote: Remote,
+}
+
 enum Timer {
     /// Dials a peer, unless there is a connection to it.
     Dial(NodeId),
@@ -67,12 +74,12 @@ enum Timer {
 /// 1. A token is never reused, so a late timer or response cannot reach the wrong connection.
 /// 2. Each peer has a connection or a `Dial` timer, so a link that breaks always returns.
 pub struct Network {
-    hello: Hello,
+    members: Members,
     clock: Clock,
     poll: Poll,
     listener: TcpListener,
     /// The open connections, oldest first.
-    connections: BTreeMap<Token, (Remote, Connection)>,
+    slots: BTreeMap<Token, Slot>,
     last_token: Token,
     timers: TimerWheel<Timer>,
     /// The events that the next call of `wait` returns.
@@ -80,25 +87,29 @@ pub struct Network {
 }
 
 impl Network {
-    /// Listens as node `id`. `ports` lists the ports of all nodes, in the order of their ids.
+    /// Opens this node's port. The first call of [`Network::wait`] dials its peers.
     ///
     /// # Errors
     /// Fails if the port is in use.
-    ///
-    /// # Panics
-    /// If `id` is not from 1 to the number of ports.
-    pub fn listen(id: NodeId, ports: Vec<u16>) -> io::Result<Self> {
-        let hello = Hello { from: id, ports };
-        let mut listener = TcpListener::bind(address(hello.port_of(id).expect("a valid id")))?;
+    pub fn listen(members: Members) -> io::Result<Self> {
+        let mut listener = TcpListener::bind(address(members.port()))?;
         let poll = Poll::new()?;
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
         let clock = Clock::start();
         let mut timers = TimerWheel::new(clock.now());
-        for peer in hello.peers() {
+        for peer in members.peers() {
             timers.insert(clock.now(), Timer::Dial(peer));
         }
-        let (connections, events) = Default::default();
-        Ok(Self { hello, clock, poll, listener, connections, last_token: LISTENER, timers, events })
+        Ok(Self {
+            members,
+            clock,
+            poll,
+            listener,
+            slots: BTreeMap::new(),
+            last_token: LISTENER,
+            timers,
+            events: Vec::new(),
+        })
     }
 
     /// Returns the current time.
@@ -106,28 +117,27 @@ impl Network {
         self.clock.now()
     }
 
-    /// Returns the port of node `id`, or `None` if there is no such node.
-    pub fn port_of(&self, id: NodeId) -> Option<u16> {
-        self.hello.port_of(id)
+    /// Returns the nodes of the cluster.
+    pub fn members(&self) -> &Members {
+        &self.members
     }
 
     /// Returns whether this node has a link to every peer.
     pub fn is_linked_to_all(&self) -> bool {
-        self.hello.peers().all(|peer| self.has(Remote::Linked(peer)))
+        self.members.peers().all(|peer| self.has_connection(Remote::Linked(peer)))
     }
 
     /// Queues a message for a peer. Without a link, it drops the message: Raft sends it again.
     pub fn send(&mut self, to: NodeId, message: &Message) {
-        let link = self.connections.values_mut().find(|(remote, _)| *remote == Remote::Linked(to));
-        if let Some((_, connection)) = link {
-            connection.send(FrameKind::Message, message);
+        if let Some(slot) = self.slots.values_mut().find(|slot| slot.remote == Remote::Linked(to)) {
+            slot.connection.send(FrameKind::Message, message);
         }
     }
 
     /// Queues the response to a request, unless the client has closed its connection.
     pub fn respond(&mut self, client: Token, response: &Response) {
-        if let Some((_, connection)) = self.connections.get_mut(&client) {
-            connection.send(FrameKind::Response, response);
+        if let Some(slot) = self.slots.get_mut(&client) {
+            slot.connection.send(FrameKind::Response, response);
         }
     }
 
@@ -147,8 +157,8 @@ impl Network {
         for event in &self.sleep(deadline)? {
             if event.token() == LISTENER {
                 self.accept();
-            } else if let Some((_, connection)) = self.connections.get_mut(&event.token()) {
-                connection.on_event();
+            } else if let Some(slot) = self.slots.get_mut(&event.token()) {
+                slot.connection.mark_ready();
             }
         }
         self.for_each_connection(Self::receive);
@@ -160,8 +170,8 @@ impl Network {
     /// Sleeps until a socket is ready, a timer is due or `deadline` has come. Does not sleep if
     /// work is left that no event would announce.
     fn sleep(&mut self, deadline: Instant) -> io::Result<Events> {
-        let has_work = !self.events.is_empty()
-            || self.connections.values().any(|(_, connection)| connection.may_read());
+        let has_work =
+            !self.events.is_empty() || self.slots.values().any(|slot| slot.connection.may_read());
         let next_timer = self.timers.next_wake().unwrap_or(Instant::MAX);
         let wake = if has_work { self.now() } else { deadline.min(next_timer) };
         let mut ready = Events::with_capacity(MAX_CONNECTIONS + 1);
@@ -188,21 +198,23 @@ impl Network {
         }
     }
 
-    /// Accepts all waiting connections, because one event may stand for many. After an error, the
-    /// next connection raises a new event.
+    /// Accepts all waiting connections, because one event may stand for many.
     fn accept(&mut self) {
-        while let Ok((socket, _)) = self.listener.accept() {
-            if let Err(error) = self.add(socket, Remote::Unknown) {
-                warn!("cannot accept a connection: {error}");
+        loop {
+            match self.listener.accept().and_then(|(socket, _)| self.add(socket, Remote::Unknown)) {
+                Ok(()) => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
+                // The others stay queued until a further connection raises the next event.
+                Err(error) => return warn!("cannot accept a connection: {error}"),
             }
         }
     }
 
     fn dial(&mut self, peer: NodeId) {
-        if self.has(Remote::Dialled(peer)) || self.has(Remote::Linked(peer)) {
+        if self.has_connection(Remote::Dialled(peer)) || self.has_connection(Remote::Linked(peer)) {
             return;
         }
-        let port = self.port_of(peer).expect("every peer has a port");
+        let port = self.members.port_of(peer).expect("every peer has a port");
         // `connect` does not wait. If the peer refuses the connection, the first read fails.
         let socket = TcpStream::connect(address(port));
         if let Err(error) = socket.and_then(|socket| self.add(socket, Remote::Dialled(peer))) {
@@ -216,12 +228,12 @@ impl Network {
         self.last_token.0 += 1;
         let mut connection = Connection::new(socket, self.poll.registry(), self.last_token)?;
         if remote != Remote::Unknown {
-            connection.send(FrameKind::PeerHello, &self.hello);
+            connection.send(FrameKind::PeerHello, &self.members);
         }
-        self.connections.insert(self.last_token, (remote, connection));
-        self.timers.insert(self.now() + LIFETIME, Timer::Expire(self.last_token));
-        if self.connections.len() > MAX_CONNECTIONS {
-            let oldest = self.connections.keys().find(|token| self.is_expendable(**token));
+        self.slots.insert(self.last_token, Slot { connection, remote });
+        self.timers.insert(self.now() + CONNECTION_TIMEOUT, Timer::Expire(self.last_token));
+        if self.slots.len() > MAX_CONNECTIONS {
+            let oldest = self.slots.keys().find(|token| self.is_expendable(**token));
             let oldest = *oldest.expect("the new connection is not a link yet");
             self.close(oldest, &ErrorKind::QuotaExceeded.into());
         }
@@ -236,13 +248,18 @@ impl Network {
 
     // ANCHOR: on_frame
     fn on_frame(&mut self, token: Token, Frame { kind, payload }: Frame) -> io::Result<()> {
-        let (remote, connection) = self.connections.get_mut(&token).expect("it is open");
+        let Slot { connection, remote } = self.slots.get_mut(&token).expect("it is open");
         match (*remote, kind) {
-            (Remote::Unknown | Remote::Dialled(_), FrameKind::PeerHello) => {
-                let peer = self.hello.check(&take_whole(payload)?)?;
-                if mem::replace(remote, Remote::Linked(peer)) == Remote::Unknown {
-                    connection.send(FrameKind::PeerHello, &self.hello);
-                }
+            (Remote::Unknown, FrameKind::PeerHello) => {
+                let peer = self.members.check(&take_whole(payload)?)?;
+                connection.send(FrameKind::PeerHello, &self.members);
+                *remote = Remote::Linked(peer);
+                self.events.push(Event::Link(peer, LinkEvent::Up));
+            }
+            (Remote::Dialled(peer), FrameKind::PeerHello) => {
+                // Nodes with equal lists of ports also agree on which id has the dialled port.
+                self.members.check(&take_whole(payload)?)?;
+                *remote = Remote::Linked(peer);
                 self.events.push(Event::Link(peer, LinkEvent::Up));
             }
             (Remote::Linked(peer), FrameKind::Message) => {
@@ -260,7 +277,7 @@ impl Network {
 
     /// Calls `act` with the token of each connection, and closes those for which it fails.
     fn for_each_connection(&mut self, act: impl Fn(&mut Self, Token) -> io::Result<()>) {
-        for token in Vec::from_iter(self.connections.keys().copied()) {
+        for token in Vec::from_iter(self.slots.keys().copied()) {
             if let Err(error) = act(self, token) {
                 self.close(token, &error);
             }
@@ -272,8 +289,9 @@ impl Network {
             warn!("closing a connection: {error}");
         }
         // Dropping the socket closes it, and removes it from the poll.
-        let (remote, _) = self.connections.remove(&token).expect("it is open");
-        self.on_closed(remote, error);
+        if let Some(slot) = self.slots.remove(&token) {
+            self.on_closed(slot.remote, error);
+        }
     }
 
     // ANCHOR: on_closed
@@ -283,23 +301,23 @@ impl Network {
         if error.kind() == ErrorKind::ConnectionRefused {
             // No process listens on the port, so Raft need not wait for the election timeout.
             self.events.push(Event::Link(peer, LinkEvent::PeerDead));
-        } else if remote == Remote::Linked(peer) && !self.has(remote) {
+        } else if remote == Remote::Linked(peer) && !self.has_connection(remote) {
             self.events.push(Event::Link(peer, LinkEvent::Down));
         }
-        self.timers.insert(self.now() + REDIAL, Timer::Dial(peer));
+        self.timers.insert(self.now() + REDIAL_DELAY, Timer::Dial(peer));
     }
     // ANCHOR_END: on_closed
 
     fn connection(&mut self, token: Token) -> &mut Connection {
-        &mut self.connections.get_mut(&token).expect("it is open").1
+        &mut self.slots.get_mut(&token).expect("it is open").connection
     }
 
-    fn has(&self, wanted: Remote) -> bool {
-        self.connections.values().any(|(remote, _)| *remote == wanted)
+    fn has_connection(&self, wanted: Remote) -> bool {
+        self.slots.values().any(|slot| slot.remote == wanted)
     }
 
     /// Returns whether this connection is open and is not a link.
     fn is_expendable(&self, token: Token) -> bool {
-        self.connections.get(&token).is_some_and(|(remote, _)| !matches!(remote, Remote::Linked(_)))
+        self.slots.get(&token).is_some_and(|slot| !matches!(slot.remote, Remote::Linked(_)))
     }
 }

@@ -7,21 +7,22 @@ use std::collections::BTreeMap;
 use std::{io, mem};
 
 use kvstore_core::raft::{
-    ClusterTime, Configuration, Envelope, Instant, LogIndex, NodeId, Payload, Priority, Raft,
-    RaftEvent, ReadState, Term,
+    ClusterTime, Envelope, Instant, LogIndex, NodeId, Payload, Priority, Raft, RaftEvent,
+    ReadState, Term,
 };
 use kvstore_core::wire::layout::{take_whole, to_bytes};
 use log::{info, warn};
 use mio::Token;
 
-use crate::log_file::{LogFile, Recovered};
+use crate::log_file::{LogFile, Recovered, START_AGAIN};
+use crate::members::{Members, member};
 use crate::network::{Event, Network};
-use crate::options::{Options, member};
+use crate::options::Options;
 use crate::protocol::{Request, Response};
-use crate::store::{Store, Write};
+use crate::store::{Store, WriteRequest};
 
 /// A read that waits until the store is recent enough.
-struct Read {
+struct PendingRead {
     key: String,
     /// The index up to which the store must have applied the log, once Raft has confirmed it.
     index: Option<LogIndex>,
@@ -33,12 +34,11 @@ pub struct Node {
     raft: Raft,
     log_file: LogFile,
     store: Store,
-    voters: Configuration,
     /// The client that waits for each entry. An index alone does not identify an entry, because a
     /// later leader may put another one there.
     writes: BTreeMap<(LogIndex, Term), Token>,
     /// The read that each client waits for.
-    reads: BTreeMap<Token, Read>,
+    reads: BTreeMap<Token, PendingRead>,
 }
 
 impl Node {
@@ -46,19 +46,29 @@ impl Node {
     /// log once Raft knows which entries are committed.
     ///
     /// # Errors
-    /// Fails if there are too many nodes, or if the port or the log file cannot be opened.
+    /// Fails if the port or the log file cannot be opened, or if the log is from another cluster.
     pub fn start(options: &Options) -> io::Result<Self> {
-        let voters = options.voters().ok_or(io::Error::other("--peers lists too many nodes"))?;
-        let network = Network::listen(options.id(), options.ports())?;
-        let (log_file, Recovered { hard_state, entries }) =
-            LogFile::open(&options.data_dir, options.id())?;
-        info!("listening on port {}, with {} entries in the log", options.port, entries.len());
-        if entries.is_empty() {
-            info!("node 1 creates the cluster once all nodes have started");
+        let network = Network::listen(options.members.clone())?;
+        let (log_file, Recovered { hard_state, entries }) = LogFile::open(&options.log_path)?;
+        let raft = Raft::new(options.raft, hard_state, None, &[], entries, network.now());
+        // Raft counts its majorities among the voters in the log, whatever the command line says.
+        match raft.log().configuration() {
+            None => info!("node 1 creates the cluster once all nodes have started"),
+            Some(voters) if *voters == options.members.voters() => {}
+            Some(_) => {
+                let message = format!("--id or --peers has changed; {START_AGAIN}");
+                return Err(io::Error::other(message));
+            }
         }
-        let raft = Raft::new(options.raft_config(), hard_state, None, &[], entries, network.now());
-        let (store, writes, reads) = Default::default();
-        Ok(Self { network, raft, log_file, store, voters, writes, reads })
+        info!("listening on port {}", options.members.port());
+        Ok(Self {
+            network,
+            raft,
+            log_file,
+            store: Store::default(),
+            writes: BTreeMap::new(),
+            reads: BTreeMap::new(),
+        })
     }
 
     // ANCHOR: turn
@@ -84,7 +94,7 @@ impl Node {
         self.persist_and_send(now)?;
         self.apply_committed()?;
         self.finish_reads();
-        log_events(&mut self.raft, &self.network);
+        log_events(&mut self.raft, self.network.members());
         Ok(())
     }
     // ANCHOR_END: turn
@@ -100,7 +110,7 @@ impl Node {
     fn bootstrap_if_new(&mut self) {
         let is_new = self.raft.log().last_index() == LogIndex::ZERO;
         if is_new && self.raft.member().id == NodeId(1) && self.network.is_linked_to_all() {
-            self.raft.bootstrap(self.network.now(), self.voters.clone());
+            self.raft.bootstrap(self.network.now(), self.network.members().voters());
         }
     }
 
@@ -128,10 +138,11 @@ impl Node {
 
     // ANCHOR: write
     /// Appends a write to the leader's log. Any other node redirects the client to the leader.
-    fn propose(&mut self, client: Token, write: &Write) {
+    fn propose(&mut self, client: Token, write: &WriteRequest) {
         // Only a store that expires keys needs the entry's timestamp.
         match self.raft.propose(ClusterTime::ZERO, to_bytes(write), Priority::Normal) {
             Ok(index) => _ = self.writes.insert((index, self.raft.term()), client),
+            // A leader with too many uncommitted entries redirects the client to itself.
             Err(_) => self.redirect(client),
         }
     }
@@ -157,7 +168,7 @@ impl Node {
     // ANCHOR_END: write
 
     fn redirect(&mut self, client: Token) {
-        let port = self.raft.leader().and_then(|leader| self.network.port_of(leader.id));
+        let port = self.raft.leader().and_then(|leader| self.network.members().port_of(leader.id));
         self.network.respond(client, &Response::Retry(port));
     }
 
@@ -166,7 +177,7 @@ impl Node {
     /// leader may have been replaced without knowing it.
     fn begin_read(&mut self, client: Token, key: String) {
         self.raft.read_index(client.0 as u64);
-        self.reads.insert(client, Read { key, index: None });
+        self.reads.insert(client, PendingRead { key, index: None });
     }
 
     /// Responds to the reads whose index is confirmed and applied.
@@ -182,7 +193,8 @@ impl Node {
             }
         }
         let applied = self.raft.log().applied();
-        let is_due = |_: &Token, read: &mut Read| read.index.is_some_and(|index| index <= applied);
+        let is_due =
+            |_: &Token, read: &mut PendingRead| read.index.is_some_and(|index| index <= applied);
         for (client, read) in self.reads.extract_if(.., is_due) {
             self.network.respond(client, &Response::Value(self.store.get(&read.key)));
         }
@@ -191,9 +203,8 @@ impl Node {
 }
 
 /// Logs the elections and other events that `raft` has recorded since the last call.
-pub fn log_events(raft: &mut Raft, network: &Network) {
-    let id = raft.member().id;
-    let port = network.port_of(id).expect("this node has a port");
+pub fn log_events(raft: &mut Raft, members: &Members) {
+    let (id, port) = (members.id(), members.port());
     for event in raft.take_events() {
         match event {
             RaftEvent::ElectionStarted { term, cause } => {

@@ -1,56 +1,11 @@
-//! The payloads of the frames, apart from Raft's messages.
+//! The messages between a client and a node.
 //!
-//! Two nodes exchange a [`Hello`], and then Raft's messages. A client opens a connection for each
-//! [`Request`], and closes it when it has the [`Response`].
-
-use std::io::{self, ErrorKind};
-use std::net::{Ipv4Addr, SocketAddr};
+//! A client opens a connection for each [`Request`], and closes it once it has the [`Response`]. It
+//! gets no response if it shuts down its side of the connection earlier.
 
 use kvstore_core::layout;
-use kvstore_core::raft::NodeId;
 
-use crate::store::{Outcome, Write};
-
-/// Returns the address of the node with this port. All nodes run on one machine.
-pub fn address(port: u16) -> SocketAddr {
-    (Ipv4Addr::LOCALHOST, port).into()
-}
-
-/// The first frame that a node sends to another node.
-#[derive(Clone, Debug)]
-pub struct Hello {
-    /// The id of the sender.
-    pub from: NodeId,
-    /// The ports of all nodes, in the order of their ids.
-    pub ports: Vec<u16>,
-}
-
-layout! { struct Hello { from, ports } }
-
-impl Hello {
-    /// Returns the port of node `id`, or `None` if there is no such node.
-    pub fn port_of(&self, id: NodeId) -> Option<u16> {
-        self.ports.get(usize::try_from(id.0).ok()?.checked_sub(1)?).copied()
-    }
-
-    /// Returns the ids of all nodes except the sender.
-    pub fn peers(&self) -> impl Iterator<Item = NodeId> {
-        (1..).map(NodeId).take(self.ports.len()).filter(|id| *id != self.from)
-    }
-
-    /// Compares this node's hello with one that it has received, and returns the id of the sender.
-    ///
-    /// # Errors
-    /// Fails unless the sender is another node of the same cluster. Nodes that disagreed about the
-    /// members would count different majorities, and could elect two leaders.
-    pub fn check(&self, received: &Hello) -> io::Result<NodeId> {
-        if received.ports == self.ports && self.peers().any(|peer| peer == received.from) {
-            return Ok(received.from);
-        }
-        let message = format!("{received:?} does not fit {self:?}; compare --id and --peers");
-        Err(io::Error::new(ErrorKind::InvalidData, message))
-    }
-}
+use crate::store::{Outcome, WriteRequest};
 
 /// A client's request.
 #[derive(Clone, Debug)]
@@ -58,7 +13,7 @@ pub enum Request {
     /// Reads the value of this key. Any node can serve it.
     Get(String),
     /// Changes the keys. Only the leader can serve it.
-    Write(Write),
+    Write(WriteRequest),
 }
 
 layout! {

@@ -32,7 +32,7 @@ layout! {
 
 /// The contents of a log entry: a command, and an id that stays the same when the client retries.
 #[derive(Clone, Debug)]
-pub struct Write {
+pub struct WriteRequest {
     /// The id of the client.
     pub client: String,
     /// A number that the client increases for each new command, once the last one has its outcome.
@@ -41,9 +41,9 @@ pub struct Write {
     pub command: Command,
 }
 
-layout! { struct Write { client, sequence, command } }
+layout! { struct WriteRequest { client, sequence, command } }
 
-/// What became of a [`Write`].
+/// What became of a [`WriteRequest`].
 #[derive(Clone, Debug)]
 pub enum Outcome {
     /// The command was executed, and had this result.
@@ -71,20 +71,21 @@ struct Session {
 /// The keys, and the session of each client.
 #[derive(Default)]
 pub struct Store {
-    keys: BTreeMap<String, String>,
+    values: BTreeMap<String, String>,
     sessions: BTreeMap<String, Session>,
 }
 
 impl Store {
     /// Returns the value of `key`, or `None` if it has none.
     pub fn get(&self, key: &str) -> Option<String> {
-        self.keys.get(key).cloned()
+        self.values.get(key).cloned()
     }
 
     // ANCHOR: apply
     /// Applies a committed write. The log may hold several attempts of the same write, and only the
     /// first is executed.
-    pub fn apply(&mut self, Write { client, sequence, command }: Write) -> Outcome {
+    pub fn apply(&mut self, write: WriteRequest) -> Outcome {
+        let WriteRequest { client, sequence, command } = write;
         if let Some(session) = self.sessions.get(&client) {
             match sequence.cmp(&session.sequence) {
                 Ordering::Less => return Outcome::Superseded,
@@ -106,7 +107,7 @@ impl Store {
     fn execute(&mut self, command: Command) -> String {
         match command {
             Command::Put { key, value } => {
-                self.keys.insert(key, value);
+                self.values.insert(key, value);
                 "OK".to_owned()
             }
         }

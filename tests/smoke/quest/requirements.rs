@@ -113,7 +113,10 @@ fn stop_and_continue<C: Client>(cluster: &mut Cluster, leader: usize) -> Result<
     cluster.signal(leader, Signal::CONT)?;
     cluster.wait_for_line(leader, continued, |line| line.contains("stepping down"))?;
     wait_until_follows(cluster, leader, next, continued)?;
-    check_all::<C>(cluster, leader)?;
+    for node in 0..3 {
+        check_all::<C>(cluster, node)?;
+        ensure!(C::get_from(cluster, node, "key6")? == "value6", "node {} lacks key6", node + 1);
+    }
     ensure_no_election(cluster, continued)
 }
 

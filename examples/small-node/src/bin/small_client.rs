@@ -1,7 +1,7 @@
 //! Sends one request, and retries it until a node serves it. A client waits for only one socket, so
 //! it needs no event loop.
 
-use std::io::{self, ErrorKind, Read, Write as _};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::process::ExitCode;
 use std::thread;
@@ -12,8 +12,9 @@ use kvstore_core::wire::BytesMut;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::layout::{take_whole, to_bytes};
 use small_node::connection::{MAX_FRAME_BYTES, encode};
-use small_node::protocol::{Request, Response, address};
-use small_node::store::{Command, Outcome, Write};
+use small_node::members::address;
+use small_node::protocol::{Request, Response};
+use small_node::store::{Command, Outcome, WriteRequest};
 
 /// The pause between two attempts, which gives the nodes time to elect a leader.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -31,7 +32,8 @@ struct Options {
     /// The number of this write among the writes of the client.
     #[arg(long, requires = "client_id")]
     seq: Option<u64>,
-    /// How long to retry. One attempt may take a tenth of that time.
+    /// How long to retry. One attempt may take a tenth of that time. A write that times out may
+    /// still take effect.
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     #[arg(value_parser = value_parser!(u32).range(1..))]
     timeout: u32,
@@ -60,7 +62,7 @@ fn run(Options { ports, client_id, seq, timeout, action }: Options) -> io::Resul
         Action::Get { key } => Request::Get(key),
         Action::Write(command) => {
             let client = client_id.unwrap_or_else(|| format!("{:x}", rand::random::<u128>()));
-            Request::Write(Write { client, sequence: seq.unwrap_or(1), command })
+            Request::Write(WriteRequest { client, sequence: seq.unwrap_or(1), command })
         }
     };
     // A node would close the connection if it could not decode the request, so find out here.
@@ -86,8 +88,7 @@ fn call(ports: &[u16], request: &Request, timeout: Duration) -> io::Result<Strin
             Err(error) => error.to_string(),
         };
         if Instant::now() >= deadline {
-            let message =
-                format!("the outcome is unknown after {timeout:?}; port {port}: {problem}");
+            let message = format!("gave up after {timeout:?}; port {port}: {problem}");
             return Err(io::Error::other(message));
         }
         thread::sleep(PAUSE);

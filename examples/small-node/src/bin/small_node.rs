@@ -6,14 +6,13 @@ use std::process::ExitCode;
 
 use log::error;
 use small_node::node::Node;
-use small_node::options::{Options, start_logging};
+use small_node::options::Options;
 
 fn main() -> ExitCode {
-    start_logging();
     let options = Options::from_command_line();
     let Err(error) = run(&options);
-    let directory = options.data_dir.display();
-    error!("the node with port {} and directory {directory} has failed: {error}", options.port);
+    let (port, log) = (options.members.port(), options.log_path.display());
+    error!("the node with port {port} and log {log} has failed: {error}");
     ExitCode::FAILURE
 }
 

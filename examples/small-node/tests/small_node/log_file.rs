@@ -5,7 +5,7 @@ use std::path::Path;
 
 use kvstore_core::raft::{ClusterTime, Entry, HardState, LogIndex, NodeId, Payload, Term};
 use small_node::log_file::{LogFile, Recovered};
-use small_node::options::member;
+use small_node::members::member;
 use tempfile::TempDir;
 
 const FILE: &str = "node-1.log";
@@ -19,7 +19,7 @@ fn vote(term: u64) -> HardState {
 }
 
 fn open(directory: &Path) -> (LogFile, Recovered) {
-    LogFile::open(directory, NodeId(1)).unwrap()
+    LogFile::open(&directory.join(FILE)).unwrap()
 }
 
 /// Writes two records. Returns the contents of the file, and the length of its first record.
@@ -67,8 +67,8 @@ fn damage_before_the_last_record_is_an_error_and_changes_nothing() {
         let mut damaged = contents.clone();
         damaged[offset] ^= 0x40;
         fs::write(directory.path().join(FILE), &damaged).unwrap();
-        let error = LogFile::open(directory.path(), NodeId(1)).err().expect("an error");
-        assert_eq!(error.to_string(), "the record at byte 0 of the log is damaged");
+        let error = LogFile::open(&directory.path().join(FILE)).err().expect("an error");
+        assert!(error.to_string().starts_with("the log is damaged at byte 0;"), "{error}");
         assert_eq!(fs::read(directory.path().join(FILE)).unwrap(), damaged);
     }
 }

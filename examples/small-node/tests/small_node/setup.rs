@@ -5,6 +5,8 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::{Cluster, list_of_others};
+use rustix::process::Signal;
+use small_node::members::Members;
 
 /// Prepares a cluster without starting it. Its election timeouts are 3 to 5 s, so that a pause of
 /// the machine does not cause an election.
@@ -32,4 +34,16 @@ pub(crate) fn client(cluster: &Cluster, node: usize, words: &str) -> Result<Stri
         .output()?;
     ensure!(output.status.success(), "{words}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Kills a node, and waits until it has exited.
+pub(crate) fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
+    cluster.signal(node, Signal::KILL)?;
+    cluster.wait_for_exit(node).map(drop)
+}
+
+/// Returns the view that one of three nodes has, so that a test can pretend to be that node.
+pub(crate) fn members(cluster: &Cluster, node: usize) -> Members {
+    let peers = (0..3).filter(|other| *other != node).map(|other| cluster.port(other));
+    Members::new(node + 1, cluster.port(node), &Vec::from_iter(peers)).expect("valid ports")
 }
