@@ -35,8 +35,8 @@ fn main() -> io::Result<()> {
         }
         raft.tick(now);
 
-        // Send what Raft wants to send. `advance` claims that `ready` is on the disk, which is
-        // false until the next step.
+        // Send what Raft wants to send. `advance` claims that `ready` is on the disk, but this
+        // example has no disk. Step 5 adds it.
         let ready = raft.ready(now);
         let promises = raft.advance(now, ready.mark);
         for Envelope { to, message } in ready.messages.into_iter().chain(promises) {

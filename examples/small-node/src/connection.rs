@@ -10,9 +10,9 @@ use mio::{Interest, Registry, Token};
 
 /// The largest payload of a frame. It limits the input that a connection can make this node hold.
 pub const MAX_FRAME_BYTES: u32 = 64 << 10;
-/// The most output that may wait for a receiver that does not read.
+/// The most bytes of output that may wait for a receiver that does not read.
 pub const MAX_UNSENT_BYTES: usize = 1 << 20;
-/// The most that one call reads, so that a fast sender cannot starve the other connections.
+/// The most bytes that one call reads, so that a fast sender cannot starve the other connections.
 const READ_BYTES: usize = 16 << 10;
 
 /// Returns a frame whose payload is the encoding of `value`.
@@ -98,7 +98,7 @@ impl Connection {
     pub fn flush(&mut self) -> io::Result<()> {
         while self.may_write && !self.output.is_empty() {
             match self.socket.write(&self.output) {
-                Ok(count) => _ = self.output.drain(..count),
+                Ok(count) => drop(self.output.drain(..count)),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => self.may_write = false,
                 Err(error) => return Err(error),
             }

@@ -1,7 +1,8 @@
 //! The file in which Raft's term, vote and log entries survive a crash.
 //!
-//! The file only grows. Each append adds one record in a frame, and waits until it is on the disk.
-//! A crash can therefore tear only the last record, and the node has not acknowledged that one.
+//! The file only grows. Each append adds one record, and waits until it is on the disk. A crash can
+//! therefore leave only the last record incomplete (*torn*), and the node has not acknowledged that
+//! one. A record is framed like a message, which gives it a length and a checksum.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -25,10 +26,12 @@ pub const START_AGAIN: &str = "to start a new cluster, delete the logs of all no
 struct Record {
     /// The new term and vote, if either has changed.
     hard_state: Option<HardState>,
-    /// The new entries. They replace all earlier ones from the index of the first.
+    /// The new entries. If the first has index N, they replace all stored entries with an index of
+    /// N or higher.
     entries: Vec<Entry>,
 }
 
+// `Entries` is the encoding for a list of entries.
 layout! { struct Record { hard_state, entries: Entries } }
 
 /// The state that the records of a file add up to.
@@ -107,7 +110,8 @@ fn replay(contents: &[u8]) -> io::Result<(Recovered, usize)> {
 }
 
 /// Fails if a valid record follows the invalid one at the start of `rest`. The invalid record was
-/// then synced and acknowledged, so to remove it would lose data.
+/// then synced and acknowledged, so removing it would lose data. This tries every offset, because
+/// the length in the invalid record's header may be damaged too.
 fn ensure_last(mut rest: BytesMut, offset: usize) -> io::Result<()> {
     while !rest.is_empty() {
         if let Ok(Some(_)) = frame::cut(&mut rest, u32::MAX) {

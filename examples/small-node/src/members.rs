@@ -13,8 +13,8 @@ pub fn address(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-/// Returns Raft's name for the node `id`. The real node also names its data directory in the
-/// `incarnation`, so that a node that has lost its disk counts as another member.
+/// Returns Raft's name for the node `id`. The real node chooses a random `incarnation` for each new
+/// data directory, so that a node that has lost its disk counts as another member.
 pub fn member(id: NodeId) -> Member {
     Member { id, incarnation: Incarnation(0) }
 }

@@ -154,10 +154,10 @@ impl Network {
     /// Fails only if the poll itself fails. An error on a connection closes that connection.
     pub fn wait(&mut self, deadline: Instant) -> io::Result<Vec<Event>> {
         self.flush();
-        for event in &self.sleep(deadline)? {
-            if event.token() == LISTENER {
+        for ready in &self.sleep(deadline)? {
+            if ready.token() == LISTENER {
                 self.accept();
-            } else if let Some(slot) = self.slots.get_mut(&event.token()) {
+            } else if let Some(slot) = self.slots.get_mut(&ready.token()) {
                 slot.connection.mark_ready();
             }
         }
@@ -167,8 +167,8 @@ impl Network {
     }
     // ANCHOR_END: wait
 
-    /// Sleeps until a socket is ready, a timer is due or `deadline` has come. Does not sleep if
-    /// work is left that no event would announce.
+    /// Sleeps until a socket is ready, a timer is due or `deadline` has come, and returns the ready
+    /// sockets. Does not sleep if work is left that the poll would not report.
     fn sleep(&mut self, deadline: Instant) -> io::Result<Events> {
         let has_work =
             !self.events.is_empty() || self.slots.values().any(|slot| slot.connection.may_read());
@@ -302,6 +302,7 @@ impl Network {
             // No process listens on the port, so Raft need not wait for the election timeout.
             self.events.push(Event::Link(peer, LinkEvent::PeerDead));
         } else if remote == Remote::Linked(peer) && !self.has_connection(remote) {
+            // This was the last link to the peer.
             self.events.push(Event::Link(peer, LinkEvent::Down));
         }
         self.timers.insert(self.now() + REDIAL_DELAY, Timer::Dial(peer));

@@ -50,6 +50,7 @@ impl Node {
     pub fn start(options: &Options) -> io::Result<Self> {
         let network = Network::listen(options.members.clone())?;
         let (log_file, Recovered { hard_state, entries }) = LogFile::open(&options.log_path)?;
+        // `None` and `&[]` say that there is no snapshot, so `entries` is the whole log.
         let raft = Raft::new(options.raft, hard_state, None, &[], entries, network.now());
         // Raft counts its majorities among the voters in the log, whatever the command line says.
         match raft.log().configuration() {
@@ -99,7 +100,8 @@ impl Node {
     }
     // ANCHOR_END: turn
 
-    /// Returns when Raft needs the next turn, even if nothing happens on the network.
+    /// Returns when Raft needs the next turn, even if nothing happens on the network. That is now
+    /// if Raft already has something to store or send.
     fn deadline(&self) -> Instant {
         let now = self.network.now();
         if self.raft.status().has_ready(now) { now } else { self.raft.next_deadline() }
@@ -115,11 +117,12 @@ impl Node {
     }
 
     // ANCHOR: persist_and_send
-    /// Stores what Raft has changed in this turn, and sends its messages.
+    /// Stores what Raft has changed in this turn, and sends its messages. `ready.mark` identifies
+    /// what was stored. The clock is read again afterwards, because a sync takes time.
     fn persist_and_send(&mut self, now: Instant) -> io::Result<()> {
         let ready = self.raft.ready(now);
-        // These messages claim nothing about this node's disk. They leave first, so that the
-        // followers sync a new entry while their leader does.
+        // These messages claim nothing about this node's disk. They are sent first, so that the
+        // leader and its followers sync a new entry in parallel.
         self.send(ready.messages);
         self.log_file.append(ready.hard_state, ready.entries)?;
         // Votes and acknowledgements must stay true after a crash, so Raft releases them only now.
@@ -139,9 +142,11 @@ impl Node {
     // ANCHOR: write
     /// Appends a write to the leader's log. Any other node redirects the client to the leader.
     fn propose(&mut self, client: Token, write: &WriteRequest) {
-        // Only a store that expires keys needs the entry's timestamp.
+        // Only a store that expires keys needs the entry's timestamp, or an urgent priority.
         match self.raft.propose(ClusterTime::ZERO, to_bytes(write), Priority::Normal) {
-            Ok(index) => _ = self.writes.insert((index, self.raft.term()), client),
+            Ok(index) => {
+                self.writes.insert((index, self.raft.term()), client);
+            }
             // A leader with too many uncommitted entries redirects the client to itself.
             Err(_) => self.redirect(client),
         }
@@ -176,6 +181,7 @@ impl Node {
     /// Asks Raft how much of the log a read must see. This node's store may be behind, and even a
     /// leader may have been replaced without knowing it.
     fn begin_read(&mut self, client: Token, key: String) {
+        // Raft returns this number unchanged, as the `batch` of its result.
         self.raft.read_index(client.0 as u64);
         self.reads.insert(client, PendingRead { key, index: None });
     }
@@ -216,6 +222,9 @@ pub fn log_events(raft: &mut Raft, members: &Members) {
                 info!("elected leader id={id} port={port} term={term}");
             }
             RaftEvent::NewLeader { leader, term } => info!("new leader id={leader} term={term}"),
+            RaftEvent::SteppingDown { from, to, .. } if from == to => {
+                info!("stepping down, because no majority responds term={from}");
+            }
             RaftEvent::SteppingDown { from, to, .. } => {
                 info!("stepping down term={from} new_term={to}");
             }

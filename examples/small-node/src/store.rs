@@ -1,7 +1,8 @@
-//! The state machine. Every node applies the same writes in the same order, so every node has the
-//! same keys and the same sessions.
+//! The keys and sessions, which the Raft paper calls the *state machine*. Every node applies the
+//! same writes in the same order, so every node has the same keys and the same sessions.
 //!
-//! Keys, values and client ids are text of at most 256 bytes, without control characters.
+//! Keys, values and client ids are text of at most 256 bytes, without control characters. The
+//! decoder of a `String` enforces that.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -22,7 +23,8 @@ pub enum Command {
     },
 }
 
-// This generates the encoding: the number of the variant, and then its fields.
+// This generates the encoding: the number of the variant, and then its fields. The text in quotes
+// names the type in error messages.
 layout! {
     enum Command "command" {
         1 => Put { key, value },
