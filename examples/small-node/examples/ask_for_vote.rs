@@ -1,5 +1,5 @@
-//! Step 5 of `docs/learning/small-node.md`: pretends to be a candidate in term 1, and asks the first
-//! peer that it reaches for its vote. It takes the options of `small_node`.
+//! Step 5 of `docs/learning/small-node.md`: pretends to be a candidate in term 1, and asks the
+//! first peer that it reaches for its vote. It takes the options of `small_node`.
 
 use std::io;
 

@@ -76,8 +76,8 @@ impl Node {
     /// Runs one iteration of the event loop. It sleeps until there is something to do.
     ///
     /// # Errors
-    /// Fails if the poll or the disk fails, or if the log holds an unknown command. The process must
-    /// then exit.
+    /// Fails if the poll or the disk fails, or if the log holds an unknown command. The process
+    /// must then exit.
     pub fn turn(&mut self) -> io::Result<()> {
         self.bootstrap_if_new();
         let events = self.network.wait(self.deadline())?;

@@ -1,4 +1,4 @@
-//! Checks the eight requirements of the quest on `kvstore`, once with SIGKILL and once with SIGTERM.
+//! Checks the eight requirements of the quest on `kvstore`, with SIGKILL and with SIGTERM.
 
 mod requirements;
 
