@@ -3,7 +3,7 @@
 //!
 //! Used by `kvstore demo`, and by the tests and benchmarks that run real processes.
 //!
-//! [`Cluster`] starts and signals the nodes. [`proxy`] cuts one off from the others, [`cleanup`]
+//! [`Cluster`] starts and signals the nodes. [`proxy`] intercepts their messages, [`cleanup`]
 //! removes them if their parent is killed, and [`stall_detector`] notices when the machine pauses.
 //!
 //! This crate is not a stable API.

@@ -1,5 +1,5 @@
-//! `kvstore demo`: demonstrates and checks failover on three real processes, or starts an
-//! interactive cluster.
+//! `kvstore demo`: demonstrates and checks failover on three real processes, or starts the
+//! playground.
 
 /// Prints a line on standard output. Unlike `println!`, returns an error instead of panicking if
 /// the pipe is closed.
@@ -11,8 +11,8 @@ macro_rules! say {
 
 mod coordination;
 mod election;
+mod playground;
 mod quest;
-mod view;
 
 use std::fmt;
 use std::io::{self, ErrorKind, Write};
@@ -29,13 +29,13 @@ use thiserror::Error;
 /// The arguments of `kvstore demo`.
 #[derive(Debug, Args)]
 pub(crate) struct DemoFlags {
-    /// Runs an interactive three-node cluster: watch it in a browser, and kill, stop or partition
-    /// nodes from the terminal.
+    /// Runs a cluster that you control in a browser: write keys, kill or freeze nodes, cut links
+    /// and drop messages.
     #[arg(long)]
     view: bool,
     /// Makes heartbeats and election timeouts N times as long, so that you can follow them by eye.
-    #[arg(long, value_name = "N", default_value_t = 1, requires = "view")]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..=view::SLOWEST))]
+    #[arg(long, value_name = "N", default_value_t = 40, requires = "view")]
+    #[arg(value_parser = clap::value_parser!(u32).range(playground::SLOW_FACTORS))]
     slow: u32,
     /// Internal: waits for the parent demo to exit, then removes its directory.
     #[arg(long, value_name = "DIR", hide = true, exclusive = true)]
@@ -46,7 +46,7 @@ pub(crate) struct DemoFlags {
 pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
     let result = match &flags.remove {
         Some(directory) => cleanup::remove_after_demo(directory),
-        None if flags.view => view::play(flags.slow),
+        None if flags.view => playground::play(flags.slow),
         None => quest::play(),
     };
     match result {

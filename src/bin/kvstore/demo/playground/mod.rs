@@ -1,0 +1,92 @@
+//! `kvstore demo --view`: the playground, in which a browser controls a cluster of real processes.
+//!
+//! The page sends [`Action`]s through [`http`], and receives a snapshot of the [`Stage`] about 30
+//! times a second. The main thread owns all state, and the other threads only read and write
+//! sockets. The lecture's scenes and the history exist only in the page.
+
+mod action;
+mod connection;
+mod http;
+mod network;
+mod reports;
+mod stage;
+mod writes;
+
+use std::io::{BufRead, BufReader};
+use std::net::TcpListener;
+use std::ops::RangeInclusive;
+use std::sync::mpsc::{self, Sender, SyncSender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result};
+use kvstore_local_cluster::free_ports;
+use kvstore_process::stdin;
+
+use self::action::Action;
+use self::stage::Stage;
+
+/// The values of `--slow`. With less, [`TICK`] would be a large part of a heartbeat interval. With
+/// more, the nodes would reject the timeouts.
+pub(super) const SLOW_FACTORS: RangeInclusive<i64> = 5..=200;
+/// How often the messages between the nodes move.
+const TICK: Duration = Duration::from_millis(10);
+/// The shortest time between two snapshots for the page.
+const SNAPSHOT_PERIOD: Duration = Duration::from_millis(30);
+
+/// A request from another thread to the main thread.
+enum Command {
+    /// Performs an action, and sends back the number of the cluster or the reason for a failure.
+    Act(Action, Sender<Result<u64>>),
+    /// Sends snapshots to a new viewer.
+    Watch(SyncSender<String>),
+    Quit,
+}
+
+/// A page that receives snapshots.
+struct Viewer {
+    snapshots: SyncSender<String>,
+    /// The number of the first report that this page has not received.
+    next_report: u64,
+}
+
+/// Runs the playground until the user types `quit` or standard input is closed.
+pub(super) fn play(slow: u32) -> Result<()> {
+    let mut stage = Stage::start(1, 3, slow)?;
+    let ports = free_ports(1)?;
+    let address = ports[0].address();
+    let listener = TcpListener::bind(&address).context("cannot listen on a free port")?;
+    say!("open http://{address}/ in a browser")?;
+    say!("to stop the nodes and remove their data, press Ctrl-C or type quit")?;
+
+    let (sender, commands) = mpsc::channel();
+    let quit = sender.clone();
+    thread::spawn(move || http::serve(&listener, &sender));
+    thread::spawn(move || {
+        BufReader::new(stdin()).lines().map_while(Result::ok).find(|line| line.trim() == "quit");
+        quit.send(Command::Quit)
+    });
+
+    let mut viewers = Vec::new();
+    let mut published_at = Instant::now();
+    loop {
+        match commands.recv_timeout(TICK) {
+            Ok(Command::Act(action, result)) => {
+                // Sending fails only if the request's thread has ended.
+                _ = result.send(stage.act(action).map(|()| stage.number()));
+            }
+            Ok(Command::Watch(snapshots)) => viewers.push(Viewer { snapshots, next_report: 0 }),
+            Ok(Command::Quit) => return Ok(()),
+            Err(_) => {}
+        }
+        stage.tick()?;
+        if published_at.elapsed() >= SNAPSHOT_PERIOD {
+            published_at = Instant::now();
+            // A page that has fallen behind is disconnected. It then reconnects by itself.
+            viewers.retain_mut(|viewer| {
+                let snapshot = stage.snapshot(&mut viewer.next_report);
+                viewer.snapshots.try_send(snapshot.to_string()).is_ok()
+            });
+        }
+    }
+}

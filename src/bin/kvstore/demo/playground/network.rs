@@ -1,0 +1,254 @@
+//! The network between the nodes, in which Raft's messages travel slowly enough to be watched.
+//!
+//! A message moves from 0 at its sender to 1 at its receiver, and is written to the receiver's
+//! socket only then. From [`MIDPOINT`] on, a cut link or a [`Rule`] can drop or hold it. Raft
+//! tolerates both lost and reordered messages.
+//!
+//! Other frames are not shown and take no time. A cut link drops the nodes' status messages too,
+//! but not their handshakes, so it carries messages again as soon as it is healed.
+
+use std::collections::BTreeSet;
+use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::time::Duration;
+
+use kvstore_core::wire::frame::FrameKind;
+use kvstore_core::wire::raft::{AppendResult, Message};
+use kvstore_local_cluster::proxy::Packet;
+use kvstore_protocol::peer::PeerMessage;
+use serde_json::{Map, Value, json};
+
+/// The position from which a message can be dropped or held.
+const MIDPOINT: f64 = 0.5;
+/// The most messages in flight. Like a full router, the network drops any more.
+const MAX_MESSAGES: usize = 256;
+/// The initial travel time, in percent of the heartbeat interval. The nodes expect a round trip to
+/// fit into one interval.
+const TRAVEL_PERCENT: u64 = 40;
+
+/// What happens to a message in the middle of its link.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Fate {
+    Deliver,
+    /// The message waits until the rules change.
+    Hold,
+    Drop,
+}
+
+/// Decides the fate of certain messages. With rules, a scene does not depend on which timer happens
+/// to expire first.
+pub(super) struct Rule {
+    /// The rule applies to a message whose description has all these fields and values.
+    pub(super) pattern: Map<String, Value>,
+    pub(super) fate: Fate,
+}
+
+/// A Raft message in flight.
+struct InFlight {
+    id: u64,
+    packet: Packet,
+    /// The message's kind, sender, receiver and fields, as a JSON object.
+    description: Value,
+    position: f64,
+    fate: Fate,
+}
+
+/// The messages in flight, and the faults that affect them.
+pub(super) struct Network {
+    /// The proxies send their packets to clones of this.
+    pub(super) entrance: SyncSender<Packet>,
+    /// The first rule that applies to a message decides its fate.
+    pub(super) rules: Vec<Rule>,
+    /// The time that a message travels, in percent of the heartbeat interval.
+    pub(super) travel_percent: u64,
+    heartbeat: Duration,
+    packets: Receiver<Packet>,
+    messages: Vec<InFlight>,
+    /// The ends of connections, which must not overtake the messages that were sent before them.
+    /// Each has the id of the first message after it.
+    closes: Vec<(u64, Packet)>,
+    cuts: BTreeSet<[usize; 2]>,
+    next_id: u64,
+}
+
+impl Network {
+    /// Creates a network without faults, for nodes with this `heartbeat` interval.
+    pub(super) fn new(heartbeat: Duration) -> Self {
+        let (entrance, packets) = mpsc::sync_channel(MAX_MESSAGES);
+        Self {
+            entrance,
+            rules: Vec::new(),
+            travel_percent: TRAVEL_PERCENT,
+            heartbeat,
+            packets,
+            messages: Vec::new(),
+            closes: Vec::new(),
+            cuts: BTreeSet::new(),
+            next_id: 0,
+        }
+    }
+
+    /// Cuts or heals the link between two nodes, in both directions.
+    pub(super) fn set_cut(&mut self, [one, other]: [usize; 2], is_cut: bool) {
+        if is_cut {
+            self.cuts.insert(link(one, other));
+        } else {
+            self.cuts.remove(&link(one, other));
+        }
+    }
+
+    /// Drops the message with this `id`. Returns whether it was still in flight.
+    pub(super) fn drop_message(&mut self, id: u64) -> bool {
+        self.messages.extract_if(.., |message| message.id == id).count() > 0
+    }
+
+    /// Moves the messages for the time `elapsed`, delivers those that arrive, and accepts new ones.
+    pub(super) fn advance(&mut self, elapsed: Duration) {
+        let distance = elapsed.div_duration_f64(self.travel_time());
+        for mut message in std::mem::take(&mut self.messages) {
+            let next = message.position + distance;
+            message.fate = if next < MIDPOINT { Fate::Deliver } else { self.fate_of(&message) };
+            message.position = match message.fate {
+                Fate::Deliver => next,
+                Fate::Hold => message.position.max(MIDPOINT),
+                Fate::Drop => continue,
+            };
+            if message.position < 1.0 {
+                self.messages.push(message);
+            } else {
+                message.packet.deliver();
+            }
+        }
+        while let Ok(packet) = self.packets.try_recv() {
+            self.accept(packet);
+        }
+        self.deliver_closes();
+    }
+
+    fn accept(&mut self, packet: Packet) {
+        let Some(frame) = &packet.frame else { return self.closes.push((self.next_id, packet)) };
+        if frame.kind != FrameKind::Message {
+            return packet.deliver();
+        }
+        let Ok(PeerMessage::Raft(message)) = PeerMessage::decode(frame.payload.clone()) else {
+            if !self.is_cut(&packet) {
+                packet.deliver();
+            }
+            return;
+        };
+        if self.messages.len() < MAX_MESSAGES {
+            let mut description = describe(&message);
+            description["from"] = (packet.from + 1).into();
+            description["to"] = (packet.to + 1).into();
+            let (id, fate) = (self.next_id, Fate::Deliver);
+            self.messages.push(InFlight { id, packet, description, position: 0.0, fate });
+            self.next_id += 1;
+        }
+    }
+
+    fn deliver_closes(&mut self) {
+        self.closes.retain(|(next_id, close)| {
+            let must_wait = self.messages.iter().any(|InFlight { id, packet, fate, .. }| {
+                let is_same_way = (packet.from, packet.to) == (close.from, close.to);
+                is_same_way && id < next_id && *fate != Fate::Hold
+            });
+            if !must_wait {
+                close.deliver();
+            }
+            must_wait
+        });
+    }
+
+    fn fate_of(&self, message: &InFlight) -> Fate {
+        if self.is_cut(&message.packet) {
+            return Fate::Drop;
+        }
+        let applies = |rule: &&Rule| {
+            rule.pattern.iter().all(|(name, value)| message.description[name] == *value)
+        };
+        self.rules.iter().find(applies).map_or(Fate::Deliver, |rule| rule.fate)
+    }
+
+    fn is_cut(&self, packet: &Packet) -> bool {
+        self.cuts.contains(&link(packet.from, packet.to))
+    }
+
+    fn travel_time(&self) -> Duration {
+        self.heartbeat.mul_f64(self.travel_percent as f64 / 100.0)
+    }
+
+    /// Describes the network for the page.
+    pub(super) fn describe(&self) -> Value {
+        let messages = self.messages.iter().map(|message| {
+            json!({
+                "id": message.id,
+                "position": message.position,
+                "is_held": message.fate == Fate::Hold,
+                "fields": message.description,
+            })
+        });
+        let cuts = self.cuts.iter().map(|[one, other]| json!([one + 1, other + 1]));
+        json!({
+            "messages": messages.collect::<Value>(),
+            "cuts": cuts.collect::<Value>(),
+            "travel_percent": self.travel_percent,
+            "travel_ms": self.travel_time().as_millis(),
+        })
+    }
+}
+
+/// Returns the same pair for both directions of a link.
+fn link(one: usize, other: usize) -> [usize; 2] {
+    [one.min(other), one.max(other)]
+}
+
+/// Returns the kind and the fields of a message as a JSON object. Entries appear without their
+/// commands.
+fn describe(message: &Message) -> Value {
+    match message {
+        Message::PreVote(m) => json!({
+            "kind": "PreVote", "term": m.term.0, "round": m.round,
+            "last_log_index": m.last_log_index.0, "last_log_term": m.last_log_term.0,
+        }),
+        Message::PreVoteResponse(m) => json!({
+            "kind": "PreVoteResponse", "term": m.term.0, "round": m.round,
+            "vote_granted": m.vote_granted,
+        }),
+        Message::RequestVote(m) => json!({
+            "kind": "RequestVote", "term": m.term.0,
+            "last_log_index": m.last_log_index.0, "last_log_term": m.last_log_term.0,
+        }),
+        Message::RequestVoteResponse(m) => json!({
+            "kind": "RequestVoteResponse", "term": m.term.0, "vote_granted": m.vote_granted,
+        }),
+        Message::AppendEntries(m) => {
+            let entries = m.entries.iter().map(|e| json!({ "index": e.index.0, "term": e.term.0 }));
+            json!({
+                "kind": "AppendEntries", "term": m.term.0, "leader_commit": m.leader_commit.0,
+                "prev_log_index": m.prev_log_index.0, "prev_log_term": m.prev_log_term.0,
+                "entries": entries.collect::<Value>(),
+            })
+        }
+        Message::AppendEntriesResponse(m) => match m.result {
+            AppendResult::Match { match_index } => json!({
+                "kind": "AppendEntriesResponse", "term": m.term.0, "success": true,
+                "match_index": match_index.0,
+            }),
+            AppendResult::Conflict { hint_index, hint_term, .. } => json!({
+                "kind": "AppendEntriesResponse", "term": m.term.0, "success": false,
+                "hint_index": hint_index.0, "hint_term": hint_term.0,
+            }),
+        },
+        Message::Heartbeat(m) => json!({
+            "kind": "Heartbeat", "term": m.term.0, "round": m.round, "commit": m.commit.0,
+        }),
+        Message::HeartbeatResponse(m) => json!({
+            "kind": "HeartbeatResponse", "term": m.term.0, "round": m.round,
+        }),
+        // Only a client outside the playground can cause these.
+        Message::ReadIndex(_) => json!({ "kind": "ReadIndex" }),
+        Message::ReadIndexResponse(_) => json!({ "kind": "ReadIndexResponse" }),
+        Message::TimeoutNow(_) => json!({ "kind": "TimeoutNow" }),
+        Message::InstallSnapshot(_) => json!({ "kind": "InstallSnapshot" }),
+        Message::InstallSnapshotResponse(_) => json!({ "kind": "InstallSnapshotResponse" }),
+    }
+}

@@ -1,0 +1,56 @@
+//! Collects the events of each node's live view, so that the page needs only one connection. A
+//! browser allows six per port, which five nodes and the playground would use up.
+
+use std::collections::VecDeque;
+use std::io;
+
+use bytes::BytesMut;
+use serde_json::{Value, json};
+
+use super::connection::Connection;
+
+/// How many reports are kept for a page that connects later.
+const KEPT_REPORTS: usize = 500;
+
+/// The latest server-sent events of all nodes, numbered in the order of their arrival.
+#[derive(Default)]
+pub(super) struct Reports {
+    kept: VecDeque<Value>,
+    /// The number of the next report.
+    next: u64,
+}
+
+/// Requests the event stream of the node at `address`. With HTTP/1.0, it is not split into chunks.
+pub(super) fn subscribe(address: &str) -> io::Result<Connection> {
+    Connection::open(address, b"GET /events HTTP/1.0\r\n\r\n")
+}
+
+impl Reports {
+    /// Removes the complete events from `input`, the stream of the node with the index `node`.
+    pub(super) fn collect(&mut self, node: usize, input: &mut BytesMut) {
+        while let Some(end) = input.windows(2).position(|pair| pair == b"\n\n") {
+            let event = input.split_to(end + 2);
+            let event = String::from_utf8_lossy(&event);
+            let field = |name| event.lines().find_map(|line| line.strip_prefix(name));
+            // The head of the response has neither field.
+            let (Some(name), Some(data)) = (field("event: "), field("data: ")) else { continue };
+            if self.kept.len() == KEPT_REPORTS {
+                self.kept.pop_front();
+            }
+            let id = field("id: ").unwrap_or_default();
+            self.kept.push_back(json!({ "node": node + 1, "name": name, "id": id, "data": data }));
+            self.next += 1;
+        }
+    }
+
+    /// Discards the kept reports. The numbering continues, because the viewers remain.
+    pub(super) fn clear(&mut self) {
+        self.kept.clear();
+    }
+
+    /// Returns the kept reports from the number `next` on, and advances `next` past them.
+    pub(super) fn since(&self, next: &mut u64) -> Vec<&Value> {
+        let count = (self.next - std::mem::replace(next, self.next)) as usize;
+        self.kept.iter().skip(self.kept.len().saturating_sub(count)).collect()
+    }
+}

@@ -1,0 +1,204 @@
+//! The playground's cluster: its processes, their network and their client.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use kvstore::server::config::Timing;
+use kvstore_local_cluster::cleanup::{Cleaner, prepare};
+use kvstore_local_cluster::proxy::Proxy;
+use kvstore_local_cluster::{Cluster, Port, free_ports};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::action::Action;
+use super::connection::Connection;
+use super::network::Network;
+use super::reports::{self, Reports};
+use super::writes::Writes;
+use crate::demo::current_program;
+
+/// A node that has not been killed.
+struct Process {
+    /// A dead node has no proxy, so that connections to it are refused.
+    _proxy: Proxy,
+    events: Connection,
+    is_frozen: bool,
+}
+
+/// One cluster and everything that has been done to it. Only the main thread may use it, because
+/// Linux kills a node when the thread that started it exits.
+pub(super) struct Stage {
+    /// Counts the clusters, so that the page notices a new one.
+    number: u64,
+    slow: u32,
+    processes: Vec<Option<Process>>,
+    cluster: Cluster,
+    /// Declared after `cluster`, so that the nodes are killed before their directory is removed.
+    _cleaner: Cleaner,
+    proxy_ports: Vec<Port>,
+    network: Network,
+    writes: Writes,
+    reports: Reports,
+    is_paused: bool,
+    ticked_at: Instant,
+}
+
+impl Stage {
+    /// Starts a new cluster whose timeouts are `slow` times their defaults.
+    pub(super) fn start(number: u64, nodes: usize, slow: u32) -> Result<Self> {
+        let proxy_ports = free_ports(nodes)?;
+        let (cluster, cleaner) =
+            prepare(&current_program()?, nodes, |node, _| flags(node, &proxy_ports, slow))?;
+        let mut stage = Self {
+            number,
+            slow,
+            processes: (0..nodes).map(|_| None).collect(),
+            cluster,
+            _cleaner: cleaner,
+            proxy_ports,
+            network: Network::new(Timing::default().heartbeat * slow),
+            writes: Writes::default(),
+            reports: Reports::default(),
+            is_paused: false,
+            ticked_at: Instant::now(),
+        };
+        (0..nodes).try_for_each(|node| stage.start_node(node))?;
+        Ok(stage)
+    }
+
+    /// Returns the number of this cluster.
+    pub(super) fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Performs an action. Fails if it does not fit the current state.
+    pub(super) fn act(&mut self, action: Action) -> Result<()> {
+        match action {
+            Action::Reset(nodes) => {
+                let old = std::mem::replace(self, Self::start(self.number + 1, nodes, self.slow)?);
+                self.reports = old.reports;
+                self.reports.clear();
+            }
+            Action::Write { node, key } => self.writes.write(node, &self.address(node)?, key)?,
+            Action::Repeat(node) => self.writes.repeat(node, &self.address(node)?)?,
+            Action::Kill(node) => self.kill(node)?,
+            Action::Restart(node) => self.start_node(node)?,
+            Action::Freeze { node, is_frozen } => {
+                self.process(node)?.is_frozen = is_frozen;
+                self.stop_or_continue()?;
+            }
+            Action::Cut { ends, is_cut } => {
+                ends.iter().try_for_each(|node| self.ensure_exists(*node))?;
+                self.network.set_cut(ends, is_cut);
+            }
+            Action::Drop(id) => {
+                ensure!(self.network.drop_message(id), "the message is no longer in flight");
+            }
+            Action::Rules(rules) => self.network.rules = rules,
+            Action::Travel(percent) => self.network.travel_percent = percent,
+            Action::Pause(is_paused) => {
+                self.is_paused = is_paused;
+                self.stop_or_continue()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the messages, and reads what the nodes have sent to the playground.
+    pub(super) fn tick(&mut self) -> Result<()> {
+        let elapsed = std::mem::replace(&mut self.ticked_at, Instant::now()).elapsed();
+        self.network.advance(if self.is_paused { Duration::ZERO } else { elapsed });
+        self.writes.receive();
+        for node in 0..self.processes.len() {
+            let Some(Process { events, .. }) = &mut self.processes[node] else { continue };
+            if events.receive() {
+                self.reports.collect(node, &mut events.input);
+            } else if let Ok(again) = reports::subscribe(&self.cluster.endpoint(node)) {
+                *events = again;
+            } else {
+                // The process has exited, for example because it was killed from a terminal.
+                self.kill(node)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the state for a page, with the reports from `next_report` on, which it advances.
+    pub(super) fn snapshot(&self, next_report: &mut u64) -> Value {
+        let conditions = self.processes.iter().map(|process| match process {
+            None => "dead",
+            Some(Process { is_frozen: true, .. }) => "frozen",
+            Some(_) => "running",
+        });
+        json!({
+            "cluster": self.number,
+            "is_paused": self.is_paused,
+            "conditions": conditions.collect::<Value>(),
+            "network": self.network.describe(),
+            "writes": self.writes.describe(),
+            "reports": self.reports.since(next_report),
+        })
+    }
+
+    fn start_node(&mut self, node: usize) -> Result<()> {
+        let address = self.address(node)?;
+        ensure!(self.processes[node].is_none(), "node {} is already running", node + 1);
+        let packets = self.network.entrance.clone();
+        let proxy = Proxy::open(node, self.proxy_ports[node].address(), address.clone(), packets)
+            .context("cannot listen on a free port")?;
+        self.cluster.start(node)?;
+        let events = reports::subscribe(&address).context("cannot connect to a new node")?;
+        self.processes[node] = Some(Process { _proxy: proxy, events, is_frozen: false });
+        self.stop_or_continue()
+    }
+
+    fn kill(&mut self, node: usize) -> Result<()> {
+        self.process(node)?;
+        // Close the proxy first, so that the first redial of the other nodes is refused.
+        self.processes[node] = None;
+        self.cluster.signal(node, Signal::KILL)?;
+        self.cluster.wait_for_exit(node).map(drop)
+    }
+
+    /// Stops the processes that are frozen or paused, and continues the others. A node does not
+    /// count the time in which it was stopped against its peers, so a pause causes no election.
+    fn stop_or_continue(&self) -> Result<()> {
+        for (node, process) in self.processes.iter().enumerate() {
+            let Some(process) = process else { continue };
+            let is_stopped = self.is_paused || process.is_frozen;
+            self.cluster.signal(node, if is_stopped { Signal::STOP } else { Signal::CONT })?;
+        }
+        Ok(())
+    }
+
+    fn ensure_exists(&self, node: usize) -> Result<()> {
+        ensure!(node < self.processes.len(), "there is no node {}", node + 1);
+        Ok(())
+    }
+
+    /// Returns the address at which a node itself listens, behind its proxy.
+    fn address(&self, node: usize) -> Result<String> {
+        self.ensure_exists(node)?;
+        Ok(self.cluster.endpoint(node))
+    }
+
+    fn process(&mut self, node: usize) -> Result<&mut Process> {
+        self.ensure_exists(node)?;
+        self.processes[node].as_mut().with_context(|| format!("node {} is dead", node + 1))
+    }
+}
+
+/// Returns the flags that route a node's traffic through `proxies`, and set its heartbeat and
+/// election timeouts to `slow` times their defaults.
+fn flags(node: usize, proxies: &[Port], slow: u32) -> Vec<String> {
+    let mut peers: Vec<String> = proxies.iter().map(Port::address).collect();
+    let address = peers.remove(node);
+    let Timing { heartbeat, election_min, election_max } = Timing::default();
+    let millis = |default: Duration| (default * slow).as_millis();
+    vec![
+        format!("--peers={}", peers.join(",")),
+        format!("--advertise={address}"),
+        format!("--heartbeat-ms={}", millis(heartbeat)),
+        format!("--election-ms={}-{}", millis(election_min), millis(election_max)),
+    ]
+}
