@@ -35,7 +35,7 @@ const eventsOf = (id, address) => isProxied ? `${location.origin}${prefix}node/$
   : isViaClient ? `/events?of=${address}` : `${location.protocol}//${address}/events`;
 
 class Feed {
-  constructor(url) { this.url = url; this.steps = new Map(); this.offset = Infinity; this.updatedAt = -Infinity; this.open(); }
+  constructor(url) { this.url = url; this.steps = new Map(); this.turns = []; this.offset = Infinity; this.updatedAt = -Infinity; this.open(); }
   open() {
     // Other nodes may also require the browser's client certificate.
     this.source = new EventSource(withTicket(this.url), { withCredentials: location.protocol === "https:" });
@@ -48,11 +48,12 @@ class Feed {
       if (this.source.readyState === EventSource.CLOSED) setTimeout(() => this.open(), 2000);
     };
   }
-  onState({ at_us, state }) {
+  onState({ at_us, state, turns = [] }) {
     // Estimate the offset between the node's clock and the browser's as the smallest delay seen.
     this.offset = Math.min(this.offset, clock() - at_us / 1000);
     this.updatedAt = clock();
     this.state = state;
+    this.turns = latestTurns([...this.turns, ...turns]);
     if (!feeds.has(state.node)) feeds.set(state.node, this);
     // Use the member list of the node with the highest commit index, which is the most up to date.
     const states = [...feeds.values()].filter((feed) => feed.isFresh).map((feed) => feed.state);
@@ -99,11 +100,15 @@ function overview() {
   return [spare ? "good" : "warn", `Node ${nameOf(leader)} leads term ${term}. ${spare + majority} of ${voters.length} ${nodes} are connected; ${may}.`];
 }
 
-// Several nodes may report the same warning.
+// Replaces the node ids in a text from a node with the members' names.
+const withNames = (text) => text.replace(/\bnode (\w+)/g, (all, id) => `node ${members.find((member) => String(member.id) === id)?.name ?? id}`);
+
+// Several nodes may report the same warning. Only two lines are visible, so corruption comes first.
 function drawWarnings() {
-  const withNames = (message) => members.reduce((text, { id }) => text.replaceAll(`node ${id} `, () => `node ${nameOf(id)} `), message);
   const kinds = new Map(fresh().flatMap((state) => state.warnings ?? []).map(({ kind, message }) => [message, kind]));
-  fill(byId("warnings"), [...kinds].map(([message, kind]) => html("p", { class: kind }, `Warning: ${withNames(message)}`)));
+  const sorted = [...kinds].sort(([, a], [, b]) => (b === "corrupt") - (a === "corrupt"));
+  const label = (place) => sorted.length > 1 ? `Warning ${place + 1} of ${sorted.length}` : "Warning";
+  fill(byId("warnings"), sorted.map(([message, kind], place) => html("p", { class: kind }, `${label(place)}: ${withNames(message)}`)));
 }
 
 function drawRing() {
@@ -118,7 +123,7 @@ function drawRing() {
   }));
   const nodes = members.map(({ id, votes }, index) => {
     const [x, y] = place(index), state = stateOf(id), asks = state?.role.endsWith("candidate");
-    const role = !state ? isSeen(id) ? "unresponsive" : "unreachable" : !state.cluster ? "waiting" : asks ? "candidate" : votes ? state.role : "non-voter";
+    const role = !state ? isSeen(id) ? "unresponsive" : "unreachable" : !state.cluster ? "waiting" : asks || votes ? state.role : "non-voter";
     const look = !state ? "gone" : asks ? "candidate" : state.role;
     const parts = [svg("circle", { cx: x, cy: y, r: radius, class: "node" })];
     if (state?.deadline_us) {
@@ -204,6 +209,58 @@ function drawLimits() {
     html("div", {}, html("i", { style: `width:${Math.min(100, share * 100)}%` })))));
 }
 
+// The event loop. A step of a turn is [the function that performs it, microseconds, activities].
+const TURN_ROWS = 6;
+const loop = { node: null, showsRoutine: false, held: null, drawnChoice: "" };
+const hasWritten = ({ steps }) => steps.some(([name, , activities]) => name === "write_and_sync_log" && activities.length);
+// The first step is the poll, which only waits.
+const busyMicros = ({ steps }) => steps.slice(1).reduce((sum, [, micros]) => sum + micros, 0);
+
+// Returns the turns that the panel can show, so that heartbeats do not displace the last write.
+function latestTurns(turns) {
+  const kept = [...turns.slice(-TURN_ROWS), ...turns.filter(({ routine }) => !routine).slice(-TURN_ROWS), turns.findLast(hasWritten)];
+  return turns.filter((turn) => kept.includes(turn));
+}
+
+// A click is lost if its button is replaced between press and release, so the rows are reused.
+const turnRows = Array.from({ length: TURN_ROWS }, () => html("button", { class: "turn" }));
+fill(byId("turns"), turnRows);
+
+function drawLoopChoice(node) {
+  const mark = JSON.stringify([members.map(({ id }) => [id, nameOf(id)]), node, loop.showsRoutine]);
+  if (mark === loop.drawnChoice) return;
+  loop.drawnChoice = mark;
+  const option = (text, isPressed, change) => {
+    const button = html("button", { "aria-pressed": isPressed }, text);
+    button.onclick = () => { Object.assign(loop, change, { held: null }); isDirty = true; };
+    return button;
+  };
+  fill(byId("loop-choice"), members.map(({ id }) => option(`Node ${nameOf(id)}`, id === node, { node: id })),
+    option("Show heartbeats", loop.showsRoutine, { showsRoutine: !loop.showsRoutine }));
+}
+
+function drawLoop() {
+  const node = loop.held?.node ?? loop.node ?? fresh().find(({ role }) => role === "leader")?.node ?? members[0]?.id;
+  drawLoopChoice(node);
+  const all = feeds.get(node)?.turns ?? [];
+  const listed = loop.held?.listed ?? all.filter(({ routine }) => loop.showsRoutine || !routine).slice(-TURN_ROWS).reverse();
+  const shown = loop.held?.turn ?? all.findLast(hasWritten) ?? listed[0] ?? all.at(-1);
+  turnRows.forEach((row, place) => {
+    const turn = listed[place];
+    row.hidden = !turn;
+    if (!turn) return;
+    row.setAttribute("aria-pressed", turn === loop.held?.turn);
+    row.onclick = () => { loop.held = turn === loop.held?.turn ? null : { node, listed, turn }; isDirty = true; };
+    fill(row, html("time", {}, formatInteger(turn.number)), html("span", {}, withNames(turn.summary)), html("time", {}, `${millis(busyMicros(turn) / 1000)} ms`));
+  });
+  if (!shown) return fill(byId("turn"), html("p", {}, "This node has not reported a turn yet."));
+  const note = loop.held ? " (click it again to resume)" : hasWritten(shown) ? ", the last that wrote the log" : "";
+  fill(byId("turn"), html("h3", {}, `Turn ${formatInteger(shown.number)}${note}`), shown.steps.map(([name, micros, activities], place) => html("div", { class: "phase" },
+    html("code", {}, name), html("time", {}, `${millis(micros / 1000)} ms`),
+    html("i", { style: `width:${place ? 100 * micros / Math.max(1, busyMicros(shown)) : 0}%` }),
+    html("span", {}, withNames(activities.join(", "))))));
+}
+
 // Merges the election steps of all nodes. A gap of more than a second starts a new election.
 const MESSAGES = ["pre-vote asked", "pre-vote answered", "vote asked", "vote answered"];
 function elections() {
@@ -256,6 +313,8 @@ const CAUSE_TEXT = {
   "only voter": "it is the only voter",
 };
 const STEP_TEXT = {
+  "last heard": (s) => `Node ${nameOf(s.node)} hears nothing from a leader after this moment.`,
+  "detected": (s) => `Node ${nameOf(s.node)} suspects that the leader has failed: its election timer expired after ${s.waited.toFixed(1)} ms.`,
   "link lost": (s) => `Node ${nameOf(s.node)} has lost its connection to node ${nameOf(s.member)}.`,
   "known dead": (s) => `Node ${nameOf(s.node)} knows that node ${nameOf(s.member)} is dead: its process is no longer listening.`,
   "pre-vote asked": (s) => `Node ${nameOf(s.from)} asks node ${nameOf(s.to)} for a pre-vote: would you vote for me?`,
@@ -269,24 +328,35 @@ const STEP_TEXT = {
   "stepping down": (s) => `Node ${nameOf(s.node)} steps down.`,
 };
 
+// Returns the steps that precede the messages of a failover. The winner reports their times with its
+// first commit, counted as in its log: from its last contact with the old leader.
+function detection(served) {
+  if (!served?.timeline_ms || ["bootstrap", "only voter"].includes(served.cause)) return [];
+  const [waited, , committed] = served.timeline_ms, { node } = served;
+  // Start 2 µs early, so that rounding cannot sort these steps after the messages of the same turn.
+  const at = served.at - committed - .002;
+  const detected = served.cause === "timeout" ? [{ what: "detected", node, at: at + waited, waited }] : [];
+  return [{ what: "last heard", node, at }, ...detected];
+}
+
 function describeElection(group) {
   const error = align(group);
   // A follower learns of the leader only after the election, even if clock skew suggests otherwise.
-  const elected = group.findLast(({ what }) => what === "elected");
-  for (const step of group) if (elected && step.what === "new leader" && step.term === elected.term) step.at = Math.max(step.at, elected.at + .001);
+  const won = group.findLast(({ what }) => what === "elected");
+  for (const step of group) if (won && step.what === "new leader" && step.term === won.term) step.at = Math.max(step.at, won.at + .001);
   const exchanged = messages(group).map((m) => ({ ...m, at: m.sent ?? m.received }));
-  const rows = [...group.filter(({ what }) => !MESSAGES.includes(what)), ...exchanged].sort((a, b) => a.at - b.at);
-  const won = rows.findLast(({ what }) => what === "elected"), begin = rows[0].at;
-  const served = rows.find(({ what, term }) => what === "first commit" && term === won?.term);
+  const served = group.find(({ what, term }) => what === "first commit" && term === won?.term), earlier = detection(served);
+  const rows = [...earlier, ...group.filter(({ what }) => !MESSAGES.includes(what)), ...exchanged].sort((a, b) => a.at - b.at);
+  const begin = (earlier[0] ?? rows[0]).at;
   const started = rows.find(({ what, term }) => what === "election started" && term === won?.term);
-  const took = served ? `, ${millis(served.at - begin)} ms` : "";
+  const took = served ? `, ${(earlier.length ? served.timeline_ms[2] : served.at - begin).toFixed(1)} ms` : "";
   const title = won ? `Term ${won.term}: node ${nameOf(won.node)}${took}` : "No winner";
   return { key: won ? `term ${won.term}` : `at ${Math.round(group[0].at_us / 1e6)}`, title, rows, begin, error, cause: started?.cause };
 }
 
 // A message was lost if its recipient has an event stream but did not report receiving it.
 const isLost = (row) => Boolean(row.from && !row.received && feeds.get(row.to)?.state);
-const laneWidth = () => innerWidth > 900 ? 64 : 30;
+const laneWidth = () => innerWidth > 900 ? 40 : 30;
 function drawStep(row, begin) {
   const ids = members.map(({ id }) => id), x = (id) => 14 + laneWidth() * Math.max(0, ids.indexOf(id));
   const lanes = ids.map((id) => svg("line", { x1: x(id), x2: x(id), y1: 0, y2: "100%", class: "lane" }));
@@ -298,7 +368,7 @@ function drawStep(row, begin) {
   } else {
     marks.push(svg("circle", { cx: x(row.node), cy: "50%", r: 5.5, class: ["elected", "first commit"].includes(row.what) ? "dot won" : "dot" }));
   }
-  return html("div", { class: "step" }, html("time", {}, `${millis(row.at - begin)} ms`), html("div", {}, svg("svg", {}, lanes, marks)), html("span", {}, STEP_TEXT[row.what](row) + (isLost(row) ? " The message does not arrive in time." : "")));
+  return html("div", { class: "step" }, html("time", {}, `${(row.at - begin).toFixed(row.at - begin < 9.995 ? 2 : 1)} ms`), html("div", {}, svg("svg", {}, lanes, marks)), html("span", {}, STEP_TEXT[row.what](row) + (isLost(row) ? " The message does not arrive in time." : "")));
 }
 
 let drawn = "";
@@ -320,8 +390,7 @@ function drawElections() {
   byId("steps").style.setProperty("--lanes", `${laneWidth() * (members.length - 1) + 28}px`);
   const head = html("div", { class: "step" }, html("time"), html("div", {}, svg("svg", {}, members.map(({ id }, place) => svg("text", { x: 14 + laneWidth() * place, y: 20, ...fit(nameOf(id), 7.5, laneWidth() - 6) }, nameOf(id))))), html("span"));
   fill(byId("steps"), head, election.rows.slice(0, 80).map((row) => drawStep(row, election.begin)));
-  byId("accuracy").textContent = "When the leader fails, the other nodes elect a new one within milliseconds. These are the messages they exchanged." +
-    (election.error ? ` Times on different nodes may be off by up to ${millis(election.error)} ms.` : "");
+  byId("accuracy").textContent = election.error ? `Times on different nodes may be off by up to ${millis(election.error)} ms.` : "";
 }
 
 function start({ rows }, button) {
@@ -354,7 +423,7 @@ function draw() {
   const [severity, sentence] = overview();
   if (byId("sentence").textContent !== sentence) byId("sentence").textContent = sentence;
   byId("sentence").className = severity;
-  drawWarnings(); drawLogs(); drawMetrics(); drawLimits(); drawElections();
+  drawWarnings(); drawLogs(); drawMetrics(); drawLimits(); drawElections(); drawLoop();
 }
 byId("origin").textContent = isViaClient ? "This page receives updates from every node through `kv_client view`, and stops when that command exits."
   : isProxied ? `This page receives updates from every node through the proxy at ${location.host}.`
