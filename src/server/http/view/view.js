@@ -111,50 +111,126 @@ function drawWarnings() {
   fill(byId("warnings"), sorted.map(([message, kind], place) => html("p", { class: kind }, `${label(place)}: ${withNames(message)}`)));
 }
 
-function drawRing() {
-  const count = members.length, radius = Math.min(36, 180 / count);
-  const place = (index) => {
-    const angle = (index / count) * 2 * Math.PI - Math.PI / 2, reach = count > 1 ? 100 : 0;
-    return [184 + reach * Math.cos(angle) * 1.25, 142 + reach * Math.sin(angle)];
-  };
-  const links = members.flatMap((a, i) => members.slice(i + 1).map((b, j) => {
-    const [[x1, y1], [x2, y2]] = [place(i), place(i + 1 + j)];
-    return svg("line", { x1, y1, x2, y2, class: areLinked(a.id, b.id) ? "link" : "link lost" });
-  }));
-  const nodes = members.map(({ id, votes }, index) => {
-    const [x, y] = place(index), state = stateOf(id), asks = state?.role.endsWith("candidate");
-    const role = !state ? isSeen(id) ? "unresponsive" : "unreachable" : !state.cluster ? "waiting" : asks || votes ? state.role : "non-voter";
-    const look = !state ? "gone" : asks ? "candidate" : state.role;
-    const parts = [svg("circle", { cx: x, cy: y, r: radius, class: "node" })];
-    if (state?.deadline_us) {
-      const left = (state.deadline_us / 1000 + feeds.get(id).offset - clock()) / (state.patience_us / 1000);
-      const around = 2 * Math.PI * (radius + 6), shown = around * Math.min(1, Math.max(0, left));
-      parts.push(svg("circle", { cx: x, cy: y, r: radius + 6, class: "timer", "stroke-dasharray": `${shown} ${around}`, transform: `rotate(-90 ${x} ${y})` }));
-    }
-    parts.push(svg("text", { x, y: y + 8, class: "id", ...fit(nameOf(id), 14, radius * 1.7) }, nameOf(id)), svg("text", { x, y: y + radius + 23, class: "label" }, role));
-    if (state) parts.push(svg("text", { x, y: y + radius + 39, class: "soft label" }, `term ${state.term}`));
-    return svg("g", { class: look }, parts);
-  });
-  fill(byId("ring"), links, nodes).setAttribute("viewBox", `0 -8 368 ${count === 2 || count > 3 ? 332 : 290}`);
-  const isTimed = fresh().some((state) => state.deadline_us);
-  byId("hint").textContent = "One node is the leader and handles all writes. " + (isTimed
-    ? "The ring around a follower is its election timer, which each heartbeat resets. If the timer expires, the follower starts an election."
-    : "If it crashes or stops responding, the others elect a new leader.");
+// Returns the share of a node's election timeout that is left, or 0 if it reports no timer.
+function timerOf({ state, offset }) {
+  if (!state?.deadline_us) return 0;
+  const left = state.deadline_us / 1000 + offset - clock();
+  return Math.min(1, Math.max(0, left / (state.patience_us / 1000)));
 }
 
-function drawLogs() {
-  const last = Math.max(0, ...members.map(({ id }) => feeds.get(id)?.state?.last ?? 0));
-  fill(byId("logs"), members.map(({ id }) => {
-    const isFresh = Boolean(stateOf(id)), state = feeds.get(id)?.state; // for an unresponsive node, its last known state
-    const cells = Array.from({ length: 24 }, (_, column) => {
-      const index = last - 23 + column, term = state?.terms[index - (state.last - state.terms.length + 1)];
-      if (term === undefined) return html("i");
-      const colour = `var(--t${term % 6})`;
-      return html("i", { style: `border-color:${colour};${index <= state.commit ? `background:${colour}` : ""}`, title: `entry ${index}, term ${term}` });
-    });
-    const numbers = state ? `last ${formatInteger(state.last)} · committed ${formatInteger(state.commit)} · applied ${formatInteger(state.applied)}${state.snapshot ? ` · snapshot up to ${formatInteger(state.snapshot)}` : ""}` : "unreachable";
-    return html("div", { class: isFresh ? "log" : "log gone" }, html("span", {}, `node ${nameOf(id)}`), html("div", { class: "cells" }, cells), html("div", { class: "numbers" }, numbers));
+// Returns what `drawRing` and `drawLogs` need to know about each member. A node that does not
+// report has an `absence`, which says why, and keeps its last known state.
+function liveNodes() {
+  return members.map(({ id, votes }) => {
+    const feed = feeds.get(id), isFresh = Boolean(stateOf(id));
+    const absence = isFresh ? null : isSeen(id) ? "unresponsive" : "unreachable";
+    const timer = isFresh ? timerOf(feed) : 0;
+    return { id, name: nameOf(id), votes, state: feed?.state, absence, timer };
+  });
+}
+
+// Returns the centres of `count` nodes on an ellipse that fills the picture.
+function ringCentres(count) {
+  if (count === 1) return [{ x: 184, y: 145 }];
+  const angles = Array.from({ length: count }, (_, place) => 2 * Math.PI * place / count);
+  const depth = Math.max(...angles.map((angle) => 1 - Math.cos(angle)));
+  return angles.map((angle) => ({
+    x: 184 + 136 * Math.sin(angle),
+    y: 62 + 166 * (1 - Math.cos(angle)) / depth,
   }));
+}
+const nodeRadius = (count) => Math.min(32, 170 / count);
+
+// Returns every pair of `items` once.
+const pairsOf = (items) =>
+  items.flatMap((one, place) => items.slice(place + 1).map((other) => [one, other]));
+
+function roleOf({ state, absence, votes }) {
+  if (absence) return absence;
+  if (!state.cluster) return "waiting";
+  return votes || state.role.endsWith("candidate") ? state.role : "non-voter";
+}
+
+function drawTimer(share, radius) {
+  const length = 2 * Math.PI * radius;
+  const dashes = `${length * share} ${length}`;
+  const style = { class: "timer", "stroke-dasharray": dashes, transform: "rotate(-90)" };
+  return svg("circle", { r: radius, ...style });
+}
+
+function drawNode(node, { x, y }, radius) {
+  const { name, state, absence, timer } = node, role = roleOf(node);
+  const look = absence ? "gone" : role.endsWith("candidate") ? "candidate" : state.role;
+  const term = state ? `term ${state.term}` : "";
+  // The role is on the outer side of the node, where no link crosses it.
+  const roleY = y < 145 ? -radius - 13 : radius + 22;
+  return svg("g", { class: look, transform: `translate(${x} ${y})` },
+    svg("circle", { r: radius, class: "node" }),
+    timer ? drawTimer(timer, radius + 5) : [],
+    svg("text", { y: -1, class: "id", ...fit(name, 14, radius * 1.6) }, name),
+    svg("text", { y: 16, class: "term", ...fit(term, 6.5, radius * 1.6) }, term),
+    svg("text", { y: roleY, class: "label" }, role));
+}
+
+function drawRing(nodes = liveNodes(), isLinked = areLinked) {
+  const centres = ringCentres(nodes.length), radius = nodeRadius(nodes.length);
+  const links = pairsOf([...nodes.keys()]).map(([one, other]) => {
+    const [{ x: x1, y: y1 }, { x: x2, y: y2 }] = [centres[one], centres[other]];
+    const look = isLinked(nodes[one].id, nodes[other].id) ? "link" : "link lost";
+    return svg("line", { x1, y1, x2, y2, class: look });
+  });
+  fill(byId("ring"), links, nodes.map((node, place) => drawNode(node, centres[place], radius)));
+  byId("hint").textContent = nodes.some(({ state }) => state?.deadline_us)
+    ? "The ring around a follower is its election timer, which each heartbeat resets."
+    : "The leader handles all writes. If it fails, the others elect a new leader.";
+}
+
+const LOG_COLUMNS = 12;
+// A cell is three digits wide.
+const abbreviate = (number) => number < 1000 ? String(number) : `…${String(number).slice(-2)}`;
+const termAt = (state, index) => state?.terms[index - (state.last - state.terms.length + 1)];
+
+// Returns the match index that a leader has for each follower, by node id.
+function matchesOf(state) {
+  const followers = state?.role === "leader" ? state.members : [];
+  const known = followers.filter(({ id, match }) => id !== state.node && match !== null);
+  return new Map(known.map(({ id, match }) => [id, match]));
+}
+
+function drawEntry(state, index, isMatch) {
+  const term = termAt(state, index);
+  if (term === undefined) return html("i");
+  const look = `entry${index <= state.commit ? " committed" : ""}${isMatch ? " match" : ""}`;
+  const style = `--term:var(--t${term % 6})`, title = `entry ${index}, term ${term}`;
+  return html("i", { class: look, style, title }, abbreviate(term));
+}
+
+function describeLog(state, nodes) {
+  if (!state) return "";
+  const name = (id) => nodes.find((node) => node.id === id)?.name ?? id;
+  const matches = [...matchesOf(state)]
+    .map(([id, index]) => `${formatInteger(index)} on node ${name(id)}`);
+  return [
+    `committed ${formatInteger(state.commit)}`,
+    `applied ${formatInteger(state.applied)}`,
+    state.snapshot && `snapshot up to ${formatInteger(state.snapshot)}`,
+    matches.length && `match index ${matches.join(", ")}`,
+  ].filter(Boolean).join(" · ");
+}
+
+function drawLogs(nodes = liveNodes()) {
+  const last = Math.max(LOG_COLUMNS, ...nodes.map(({ state }) => state?.last ?? 0));
+  const indexes = Array.from({ length: LOG_COLUMNS }, (_, place) => last - LOG_COLUMNS + 1 + place);
+  // A deposed leader may not have noticed its successor yet, so use the one with the highest term.
+  const leaders = nodes.filter(({ state, absence }) => !absence && state.role === "leader");
+  const matches = matchesOf(leaders.sort((a, b) => b.state.term - a.state.term)[0]?.state);
+  const row = (look, title, cells, ...rest) => html("div", { class: look },
+    html("span", {}, title), html("div", { class: "cells" }, cells), rest);
+  const head = indexes.map((index) => html("span", { title: index }, abbreviate(index)));
+  fill(byId("logs"), row("log indexes", "index", head), nodes.map(({ id, name, state, absence }) =>
+    row(absence ? "log gone" : "log", `node ${name}`,
+      indexes.map((index) => drawEntry(state, index, matches.get(id) === index)),
+      html("div", { class: "numbers" }, state ? describeLog(state, nodes) : absence))));
 }
 
 function sample({ node, commits, commits_up_to_us }) {
@@ -425,8 +501,13 @@ function draw() {
   byId("sentence").className = severity;
   drawWarnings(); drawLogs(); drawMetrics(); drawLimits(); drawElections(); drawLoop();
 }
-byId("origin").textContent = isViaClient ? "This page receives updates from every node through `kv_client view`, and stops when that command exits."
-  : isProxied ? `This page receives updates from every node through the proxy at ${location.host}.`
-  : `This page was served by ${location.host}. It connects to every node directly, so it keeps working if that node fails.`;
-new Feed(`${location.origin}${prefix}events`);
-requestAnimationFrame(draw);
+
+function startView() {
+  byId("origin").textContent = isViaClient ? "This page receives updates from every node through `kv_client view`, and stops when that command exits."
+    : isProxied ? `This page receives updates from every node through the proxy at ${location.host}.`
+    : `This page was served by ${location.host}. It connects to every node directly, so it keeps working if that node fails.`;
+  new Feed(`${location.origin}${prefix}events`);
+  requestAnimationFrame(draw);
+}
+// The demo's playground appends a script that replaces this handler.
+window.onload = startView;

@@ -1,0 +1,240 @@
+
+// Connects the buttons to the demo, and decides which moment is drawn.
+
+// A replay advances by this many moments per snapshot.
+const REPLAY_SPEED = .25;
+// The place in `moments` that is shown, or null for the present.
+let cursor = null;
+let isReplaying = false;
+let selected = "node 1";
+
+const shownMoment = () => cursor === null ? present : moments[Math.floor(cursor)];
+
+// Sends an action once all earlier ones are done, and returns the number of the cluster.
+let lastAction = Promise.resolve();
+function send(action, fields = {}) {
+  const post = async () => {
+    const body = JSON.stringify({ action, ...fields });
+    const response = await fetch("/action", { method: "POST", body });
+    if (!response.ok) throw new Error(await response.text());
+    return response.json();
+  };
+  const result = lastAction.then(post);
+  const show = (text) => { byId("error").textContent = text; };
+  lastAction = result.then(() => show(""), (error) => show(error.message));
+  return result;
+}
+
+// Each of the next three functions describes a selection: its title, its fields, and its buttons
+// as [label, action, fields].
+function describeNode({ nodes }, node) {
+  const { state, absence } = nodes[node - 1];
+  const toggle = absence === "frozen" ? ["Resume", "thaw"] : ["Freeze", "freeze"];
+  const buttons = absence === "dead" ? [["Restart", "restart"]] : [["Kill", "kill"], toggle];
+  return {
+    title: `Node ${node}`,
+    fields: {
+      "role": roleOf(nodes[node - 1]),
+      "term": state?.term,
+      "leader": state?.leader,
+      "last index": state?.last,
+      "commit index": state?.commit,
+    },
+    buttons: [
+      ...buttons.map((button) => [...button, { node }]),
+      ["Write to it", "write", { node, key: byId("key").value }],
+    ],
+  };
+}
+
+function describeLink(moment, node, other) {
+  const isDown = isCut(moment, node, other);
+  return {
+    title: `Link between ${node} and ${other}`,
+    fields: { state: isDown ? "drops every message" : "delivers messages" },
+    buttons: [isDown ? ["Heal", "heal", { node, other }] : ["Cut", "cut", { node, other }]],
+  };
+}
+
+function describeMessage({ network }, id) {
+  const message = network.messages.find((candidate) => candidate.id === id);
+  if (!message) return { title: "No longer in flight", fields: {}, buttons: [] };
+  const { kind, from, to, ...fields } = message.fields;
+  const entries = fields.entries?.map(({ index, term }) => `${index} (term ${term})`);
+  if (entries) fields.entries = entries.join(", ") || "none";
+  return { title: `${kind} ${from} → ${to}`, fields, buttons: [["Drop", "drop", { message: id }]] };
+}
+
+function describeTarget(moment, target) {
+  const [kind, ...ids] = target.split(" ");
+  const describe = { node: describeNode, link: describeLink, message: describeMessage }[kind];
+  return describe(moment, ...ids.map(Number));
+}
+
+// The list offers the keyboard everything that a click can select. Messages are listed only during
+// a pause, because they would otherwise change it all the time.
+function targetsOf({ nodes, network }) {
+  const ids = nodes.map(({ id }) => id), messages = present.is_paused ? network.messages : [];
+  return [
+    ...ids.map((id) => `node ${id}`),
+    ...pairsOf(ids).map(([one, other]) => `link ${one} ${other}`),
+    ...messages.map(({ id }) => `message ${id}`),
+  ];
+}
+
+function drawSelection(moment) {
+  const targets = targetsOf(moment);
+  // A message stays selected after it has gone, but a smaller cluster lacks some nodes and links.
+  if (!targets.includes(selected) && selected.startsWith("message")) targets.push(selected);
+  if (!targets.includes(selected)) selected = "node 1";
+  const options = targets.map((target) => [target, describeTarget(moment, target).title]);
+  drawIfChanged("choose", [options, selected], () => {
+    fill(byId("choose"), options.map(([value, title]) => html("option", { value }, title)));
+    byId("choose").value = selected;
+  });
+  const { fields, buttons } = describeTarget(moment, selected);
+  drawIfChanged("fields", fields, () => fill(byId("fields"), Object.entries(fields)
+    .flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, String(value ?? "none"))])));
+  // The past cannot be changed.
+  const disabled = cursor !== null;
+  byId("write").disabled = byId("repeat").disabled = disabled;
+  drawIfChanged("actions", [buttons, disabled], () => fill(byId("actions"),
+    buttons.map(([label, ...action]) => makeButton(label, () => send(...action), { disabled }))));
+}
+
+function makeButton(label, onclick, attributes) {
+  return Object.assign(html("button", attributes, label), { onclick });
+}
+
+function drawTime(moment) {
+  const { travel_percent, travel_ms } = present.network, last = moments.length - 1;
+  const age = cursor === null ? null : ((moments[last].at - moment.at) / 1000).toFixed(1);
+  drawIfChanged("time", [present.is_paused, isReplaying, age, travel_ms], () => {
+    byId("pause").textContent = present.is_paused ? "Resume" : "Pause";
+    byId("replay").setAttribute("aria-pressed", isReplaying);
+    byId("moment").textContent = age === null ? "History: now" : `History: ${age} s ago`;
+    byId("travel-time").textContent = `Messages take ${travel_ms} ms`;
+    byId("travel").value = travel_percent;
+  });
+  Object.assign(byId("timeline"), { max: last, value: cursor ?? last });
+}
+
+function drawPlayground() {
+  const moment = shownMoment();
+  drawSelection(moment);
+  drawMoment(moment, selected);
+  drawTime(moment);
+  if (isDirty) drawLoop();
+  isDirty = false;
+}
+
+// Shows the moment at `place`. The cluster is paused meanwhile, so that the class misses nothing.
+function goTo(place) {
+  if (!present.is_paused && cursor === null) send("pause");
+  cursor = place < moments.length - 1 ? place : null;
+  isReplaying &&= cursor !== null;
+}
+
+function step(direction) {
+  isReplaying = false;
+  goTo(nextChange(Math.floor(cursor ?? moments.length - 1), direction));
+}
+
+// Replays from the moment that is shown or, in the present, from about five seconds ago.
+function toggleReplay() {
+  isReplaying = !isReplaying;
+  goTo(cursor ?? Math.max(0, moments.length - 150));
+}
+
+function returnToPresent() {
+  cursor = null;
+  isReplaying = false;
+}
+
+function togglePause() {
+  returnToPresent();
+  send(present.is_paused ? "resume" : "pause");
+}
+
+// A message would arrive before its fields could be read, so selecting it pauses the cluster.
+function select(target) {
+  if (target?.startsWith("message") && !present.is_paused) send("pause");
+  selected = target ?? selected;
+}
+
+// Sends a write to the leader. Without one, a running node shows how it responds.
+function submit(action) {
+  const node = leaderOf(present) ?? present.nodes.find(({ absence }) => !absence);
+  send(action, { node: node?.id ?? 1, key: byId("key").value });
+}
+
+function markScene(title) {
+  returnToPresent();
+  selected = "node 1";
+  for (const button of byId("scene-buttons").children) {
+    button.setAttribute("aria-pressed", button.textContent === title);
+  }
+}
+
+function startCluster(nodes) {
+  markScene(null);
+  endScene();
+  send("reset", { nodes });
+}
+
+function connectControls() {
+  fill(byId("scene-buttons"), SCENES.map((scene) => makeButton(scene.title, () => {
+    markScene(scene.title);
+    playScene(scene);
+  })));
+  const clicks = {
+    next: () => {
+      if (present.is_paused) togglePause();
+      byId("next").hidden = true;
+      Scene.current.proceed();
+    },
+    leave: leaveScene,
+    pause: togglePause,
+    earlier: () => step(-1),
+    later: () => step(1),
+    replay: toggleReplay,
+    three: () => startCluster(3),
+    five: () => startCluster(5),
+    write: () => submit("write"),
+    repeat: () => submit("repeat"),
+  };
+  for (const [id, onclick] of Object.entries(clicks)) byId(id).onclick = onclick;
+  byId("timeline").oninput = ({ target }) => goTo(target.valueAsNumber);
+  byId("travel").onchange = ({ target }) => send("travel", { percent: target.valueAsNumber });
+  byId("choose").onchange = ({ target }) => select(target.value);
+  // The overlay is redrawn between press and release, so it would never see a click.
+  byId("overlay").onpointerdown = ({ target }) => select(target.dataset.target);
+}
+
+let frameRequest = 0;
+function onSnapshot({ data }) {
+  record(JSON.parse(data));
+  Scene.current?.check();
+  if (isReplaying) goTo(cursor + REPLAY_SPEED);
+  // A slow machine draws only the latest of several snapshots.
+  cancelAnimationFrame(frameRequest);
+  frameRequest = requestAnimationFrame(drawPlayground);
+}
+
+function startPlayground() {
+  // The live view's other parts describe a cluster at full speed, and its warnings would only
+  // report the pauses.
+  const kept = "header, #nodes, #replication, #loop";
+  document.querySelectorAll(`main > :not(${kept}), #warnings`).forEach((part) => part.remove());
+  byId("nodes").before(byId("controls").content);
+  addOverlay();
+  connectControls();
+  endScene();
+  const snapshots = new EventSource("/snapshots");
+  snapshots.onmessage = onSnapshot;
+  snapshots.onerror = () => {
+    drawnData.delete("sentence");
+    fill(byId("sentence"), "Cannot reach the demo. Retrying …").className = "bad";
+  };
+}
+window.onload = startPlayground;

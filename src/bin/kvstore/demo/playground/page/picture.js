@@ -1,0 +1,116 @@
+
+// Draws a moment: the live view's nodes and logs, and over them the cuts and the messages.
+//
+// Everything that can be selected has a target, such as "node 1", "link 1 2" or "message 17".
+
+const MESSAGE_KINDS = [
+  { request: "Heartbeat", look: "heartbeat", letter: "H" },
+  { request: "AppendEntries", look: "append", letter: "A" },
+  { request: "PreVote", look: "pre-vote", letter: "P" },
+  { request: "RequestVote", look: "vote", letter: "V" },
+];
+// Messages keep this far to their right, so that opposite directions do not overlap.
+const LANE_OFFSET = 7;
+
+// Unlike the live view, the playground knows which nodes are dead and which links are cut.
+function summarise(moment) {
+  const running = moment.nodes.filter(({ absence }) => !absence), count = moment.nodes.length;
+  const reach = ({ id }) =>
+    running.filter((other) => other.id === id || !isCut(moment, id, other.id)).length;
+  const hasMajority = (node) => reach(node) > count / 2;
+  const leader = leaderOf(moment);
+  if (leader) {
+    const leads = `Node ${leader.id} leads term ${leader.state.term}`;
+    return hasMajority(leader)
+      ? ["good", `${leads} and reaches ${reach(leader)} of ${count} nodes.`]
+      : ["warn", `${leads}, but cannot reach a majority.`];
+  }
+  return running.some(hasMajority)
+    ? ["warn", "No leader: writes must wait for an election."]
+    : ["bad", "No majority: the cluster cannot commit any write."];
+}
+
+function drawTarget(shape, attributes, target, selected) {
+  const look = target === selected ? "target selected" : "target";
+  return svg(shape, { ...attributes, class: look, "data-target": target });
+}
+
+// Returns the point at `position` (0 to 1) between the edges of two nodes, `offset` to the right.
+function pointBetween(from, to, radius, position, offset) {
+  const length = Math.hypot(to.x - from.x, to.y - from.y);
+  const [dx, dy] = [(to.x - from.x) / length, (to.y - from.y) / length];
+  const along = radius + position * (length - 2 * radius);
+  return `translate(${from.x + dx * along - dy * offset} ${from.y + dy * along + dx * offset})`;
+}
+
+function drawMessage({ id, position, is_held, fields }, centres, selected) {
+  const kind = MESSAGE_KINDS.find(({ request }) => fields.kind.startsWith(request));
+  const isResponse = fields.kind.endsWith("Response");
+  const verdict = fields.vote_granted ?? fields.success;
+  const letter = verdict === undefined ? kind?.letter ?? "?" : verdict ? "✓" : "✗";
+  const look = ["message", kind?.look ?? "heartbeat", isResponse && "response", is_held && "held"];
+  const [from, to] = [centres[fields.from - 1], centres[fields.to - 1]];
+  const transform = pointBetween(from, to, nodeRadius(centres.length), position, LANE_OFFSET);
+  return svg("g", { class: look.filter(Boolean).join(" "), transform },
+    svg("circle", { r: kind?.look === "heartbeat" ? 6.5 : 8.5, class: "body" }),
+    svg("text", { y: 3.5 }, letter),
+    drawTarget("circle", { r: 12 }, `message ${id}`, selected));
+}
+
+function drawOverlay({ nodes, network }, selected) {
+  const centres = ringCentres(nodes.length), radius = nodeRadius(nodes.length);
+  const links = pairsOf(nodes.map(({ id }) => id)).map(([one, other]) => {
+    const [{ x: x1, y: y1 }, { x: x2, y: y2 }] = [centres[one - 1], centres[other - 1]];
+    const share = (radius + 8) / Math.hypot(x2 - x1, y2 - y1);
+    const [dx, dy] = [(x2 - x1) * share, (y2 - y1) * share];
+    const ends = { x1: x1 + dx, y1: y1 + dy, x2: x2 - dx, y2: y2 - dy };
+    return drawTarget("line", ends, `link ${one} ${other}`, selected);
+  });
+  const crosses = network.cuts.map(([one, other]) => {
+    const transform = pointBetween(centres[one - 1], centres[other - 1], radius, .5, 0);
+    return svg("path", { d: "M-7 -7L7 7M-7 7L7 -7", class: "cross", transform });
+  });
+  const circles = centres.map(({ x, y }, place) =>
+    drawTarget("circle", { cx: x, cy: y, r: radius + 5 }, `node ${place + 1}`, selected));
+  // Heartbeats come first, so that they do not hide a message that was sent at the same time.
+  const isRoutine = ({ fields }) => fields.kind.startsWith("Heartbeat");
+  const messages = network.messages.toSorted((a, b) => isRoutine(b) - isRoutine(a));
+  fill(byId("overlay"), links, crosses, circles,
+    messages.map((message) => drawMessage(message, centres, selected)));
+}
+
+// Runs `draw` only if `data` has changed. That saves time, and keeps a button from being replaced
+// between press and release, which would lose the click.
+const drawnData = new Map();
+function drawIfChanged(part, data, draw) {
+  const text = JSON.stringify(data);
+  if (drawnData.get(part) !== text) draw();
+  drawnData.set(part, text);
+}
+
+function drawWrites(writes) {
+  fill(byId("writes"), writes.toReversed().map(({ node, key, value, result }) =>
+    html("p", {}, html("b", {}, `${key} = ${value}`), ` to node ${node}: ${result ?? "waiting"}`)));
+}
+
+function drawMoment(moment, selected) {
+  const { nodes, writes } = moment, [severity, sentence] = summarise(moment);
+  drawIfChanged("sentence", sentence, () => {
+    fill(byId("sentence"), sentence).className = severity;
+  });
+  const isAlive = (id) => nodes[id - 1].absence !== "dead";
+  drawRing(nodes, (one, other) => isAlive(one) && isAlive(other) && !isCut(moment, one, other));
+  drawOverlay(moment, selected);
+  const logs = nodes.map(({ state, absence }) =>
+    [absence, state?.terms, describeLog(state, nodes)]);
+  drawIfChanged("logs", logs, () => drawLogs(nodes));
+  drawIfChanged("writes", writes, () => drawWrites(writes));
+}
+
+function addOverlay() {
+  const ring = byId("ring"), stage = html("div", { id: "stage" });
+  const names = MESSAGE_KINDS.flatMap(({ request, look }) =>
+    [html("b", { class: look }, `● ${request}`), " "]);
+  ring.replaceWith(stage, html("p", { id: "legend" }, names, html("b", {}, "○ response")));
+  stage.append(ring, svg("svg", { id: "overlay", viewBox: ring.getAttribute("viewBox") }));
+}

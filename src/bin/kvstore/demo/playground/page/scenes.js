@@ -1,0 +1,257 @@
+
+// The scenes of docs/learning/lecture.md.
+//
+// Each scene starts a new cluster, so it does not matter what was done before. A scene waits for
+// states, never for a time. Where the order of events matters, rules in the network enforce it.
+
+const allIds = () => present.nodes.map(({ id }) => id);
+const othersThan = (id) => allIds().filter((other) => other !== id);
+const stateNow = (id) => present.nodes[id - 1].state;
+const rule = (fate, where) => ({ fate, where });
+
+// Returns the leader's id if the nodes `ids` all follow it and have committed its whole log.
+function agreedLeader(ids) {
+  const nodes = ids.map((id) => present.nodes[id - 1]), leader = leaderOf({ nodes });
+  const agrees = ({ state, absence }) => !absence && state.leader === leader.id
+    && state.term === leader.state.term && state.commit === leader.state.last;
+  return leader && nodes.every(agrees) && leader.id;
+}
+
+// One run of a scene. Once another has replaced it, its promises never resolve, which ends it.
+class Scene {
+  static current = null;
+  // Called with each snapshot.
+  check = () => {};
+  // Called when the button for the next step is clicked.
+  proceed = () => {};
+
+  async act(action, fields) {
+    await this.until(() => true);
+    return send(action, fields);
+  }
+
+  until(condition) {
+    return new Promise((resolve) => {
+      this.check = () => {
+        const value = condition();
+        if (!value) return;
+        this.check = () => {};
+        resolve(value);
+      };
+    });
+  }
+
+  tell(text) { narrate(text, null); }
+
+  ask(text, button) {
+    narrate(text, button);
+    return new Promise((resolve) => { this.proceed = resolve; });
+  }
+
+  settle(ids = allIds()) { return this.until(() => agreedLeader(ids)); }
+
+  // Sends a write, or repeats the last one, and waits until the snapshots include it.
+  async submit(action, node) {
+    const sent = () => JSON.stringify(present.writes.map(({ node, value }) => [node, value]));
+    const before = sent();
+    await this.act(action, { node, key: "x" });
+    await this.until(() => sent() !== before);
+  }
+
+  async write(node, action = "write") {
+    await this.submit(action, node);
+    return this.until(() => present.writes.at(-1).result);
+  }
+
+  // Cuts or heals all links of a node.
+  async setLinks(action, node) {
+    for (const other of othersThan(node)) await this.act(action, { node, other });
+  }
+}
+
+async function replicate(scene) {
+  await scene.ask("The leader sends heartbeats, and all three logs are equal.", "Write a key");
+  scene.tell("The leader appends the entry, and commits it once a majority has stored it.");
+  const first = await scene.write(await scene.settle());
+  await scene.settle();
+  await scene.ask(`The write was ${first}. Suppose that this response was lost.`, "Repeat it");
+  scene.tell("The client sends the same write again, with the same id.");
+  const second = await scene.write(await scene.settle(), "repeat");
+  await scene.settle();
+  return `The client gets the ${second}. The write was applied only once.`;
+}
+
+async function killLeader(scene) {
+  await scene.ask("The followers are connected to the leader.", "Kill the leader");
+  const old = await scene.settle();
+  await scene.act("kill", { node: old });
+  scene.tell("Connections to the dead leader are refused, so no follower waits for its timer. "
+    + "One asks for a pre-vote, and then for a vote.");
+  const leader = await scene.settle(othersThan(old));
+  return `Node ${leader} has won term ${stateNow(leader).term} and committed an empty entry. `
+    + "Press ◀ to go back through the election.";
+}
+
+async function restartLeader(scene) {
+  const old = await scene.settle();
+  scene.tell("Setting up: the leader is killed, and its successor accepts a write.");
+  await scene.act("kill", { node: old });
+  await scene.write(await scene.settle(othersThan(old)));
+  await scene.ask(`Node ${old} has missed an election and a write.`, "Restart it");
+  scene.tell(`Node ${old} reads its log from disk, and the leader sends it the missing entries.`);
+  await scene.act("restart", { node: old });
+  const leader = await scene.settle();
+  return `Node ${old} has caught up, and follows node ${leader}.`;
+}
+
+async function freezeLeader(scene) {
+  await scene.ask("Each heartbeat resets the followers' election timers.", "Freeze the leader");
+  const old = await scene.settle();
+  await scene.act("freeze", { node: old });
+  scene.tell("The leader's connections stay open, so the followers must wait for their timers.");
+  const leader = await scene.settle(othersThan(old));
+  await scene.ask(`Node ${leader} has won. Node ${old} does not know that yet.`, "Resume it");
+  scene.tell(`Node ${old} reads the messages that have waited in its sockets.`);
+  await scene.act("thaw", { node: old });
+  await scene.settle();
+  return `Node ${old} has seen the higher term and stepped down.`;
+}
+
+async function cutFollower(scene) {
+  await scene.ask("All three nodes are in the same term.", "Cut off a follower");
+  const [follower] = othersThan(await scene.settle());
+  await scene.setLinks("cut", follower);
+  scene.tell(`No heartbeat reaches node ${follower}, so its election timer runs down.`);
+  await scene.until(() => stateNow(follower).role === "pre-candidate");
+  await scene.ask(`Node ${follower} asks for pre-votes in vain, and stays in term `
+    + `${stateNow(follower).term}.`, "Heal its links");
+  scene.tell("The other nodes reject its pre-votes, because they have a leader.");
+  await scene.setLinks("heal", follower);
+  const leader = await scene.settle();
+  return `Node ${follower} follows node ${leader} again, in term ${stateNow(leader).term}.`;
+}
+
+async function loseMajority(scene) {
+  await scene.ask("A majority of three nodes is two.", "Kill both followers");
+  const survivor = await scene.settle(), [first, second] = othersThan(survivor);
+  await scene.act("kill", { node: first });
+  await scene.act("kill", { node: second });
+  scene.tell("The leader appends a write, but cannot commit it.");
+  await scene.submit("write", survivor);
+  await scene.until(() => stateNow(survivor).role !== "leader");
+  await scene.ask(`Node ${survivor} has stepped down, because no majority responds to it.`,
+    "Restart a follower");
+  scene.tell("Two nodes can elect a leader again. The client then repeats its write.");
+  await scene.act("restart", { node: first });
+  await scene.write(await scene.settle([survivor, first]), "repeat");
+  await scene.settle([survivor, first]);
+  return "Two of three nodes are a majority, so the write is committed.";
+}
+
+async function overwriteEntry(scene) {
+  await scene.ask("A leader may be cut off just after it has appended an entry.",
+    "Write, and cut off the leader");
+  const old = await scene.settle(), { last, term } = stateNow(old), index = last + 1;
+  scene.tell(`Node ${old} appends entry ${index}, but its links fail before the entry arrives.`);
+  await scene.act("rules", { rules: [rule("hold", { kind: "AppendEntries", from: old })] });
+  await scene.submit("write", old);
+  await scene.until(() => stateNow(old).last >= index);
+  await scene.setLinks("cut", old);
+  await scene.act("rules", { rules: [] });
+  const leader = await scene.settle(othersThan(old));
+  await scene.ask(`Entry ${index} has term ${term} on node ${old}, where it is not committed, but `
+    + `term ${termAt(stateNow(leader), index)} on the other nodes.`, "Heal the links");
+  scene.tell(`Node ${leader} finds the last entry on which the two logs agree.`);
+  await scene.setLinks("heal", old);
+  await scene.settle();
+  return `Entry ${index} on node ${old} has been overwritten. No client was told that it was `
+    + "committed, so no acknowledged write is lost.";
+}
+
+// Returns the responses that a candidate has received to its vote requests in `term`.
+const responsesTo = (candidate, term) => [...feeds.get(candidate).steps.values()]
+  .filter((step) => step.what === "vote answered" && step.way === "in" && step.term === term);
+
+function describeVotes(candidate, term) {
+  const voters = responsesTo(candidate, term).filter(({ granted }) => granted);
+  const ids = [candidate, ...voters.map(({ member }) => member)];
+  return `${formatList(ids, "and")} voted for node ${candidate}`;
+}
+
+// Random timeouts make a split vote rare, so rules choose the two candidates and their voters.
+async function splitVote(scene) {
+  await scene.ask("Of five nodes, a candidate needs three votes. This scene drops and delays "
+    + "messages so that two nodes campaign at once.", "Kill the leader");
+  const old = await scene.settle(), term = stateNow(old).term + 1;
+  const [one, other, ...voters] = othersThan(old), candidates = [one, other];
+  const noPreVotes = rule("drop", { kind: "PreVote" });
+  const holdVotes = rule("hold", { kind: "RequestVote" });
+  const allTerm = (ids) => ids.every((id) => stateNow(id).term === term);
+  scene.tell(`Nodes ${one} and ${other} both win a pre-vote, and vote for themselves.`);
+
+  // The voters grant both pre-votes, as long as no vote request has raised their term.
+  const preVotes = candidates.flatMap((from) =>
+    voters.map((to) => rule("deliver", { kind: "PreVote", from, to, term })));
+  await scene.act("rules", { rules: [...preVotes, noPreVotes, holdVotes] });
+  await scene.act("kill", { node: old });
+  await scene.until(() => allTerm(candidates));
+
+  const firstRequests = candidates.map((from, place) =>
+    rule("deliver", { kind: "RequestVote", from, to: voters[place] }));
+  await scene.act("rules", { rules: [...firstRequests, noPreVotes, holdVotes] });
+  await scene.until(() => allTerm(voters));
+  await scene.act("rules", { rules: [noPreVotes] });
+  await scene.until(() => candidates.every((id) => responsesTo(id, term).length === 3));
+
+  await scene.ask(`Nodes ${describeVotes(one, term)}. Nodes ${describeVotes(other, term)}. `
+    + `Term ${term} has no leader. The scene still drops all new pre-votes.`, "Let them retry");
+  scene.tell("Each node retries after a random time, so one is likely to be first.");
+  await scene.act("rules", { rules: [] });
+  const leader = await scene.settle(othersThan(old));
+  return `Node ${leader} has won term ${stateNow(leader).term}. The split vote only cost time.`;
+}
+
+const SCENES = [
+  { title: "1. Replicate", nodes: 3, play: replicate },
+  { title: "2. Kill the leader", nodes: 3, play: killLeader },
+  { title: "3. Restart it", nodes: 3, play: restartLeader },
+  { title: "4. Freeze the leader", nodes: 3, play: freezeLeader },
+  { title: "5. Cut off a follower", nodes: 3, play: cutFollower },
+  { title: "6. Lose the majority", nodes: 3, play: loseMajority },
+  { title: "7. Uncommitted entry", nodes: 3, play: overwriteEntry },
+  { title: "8. Split vote", nodes: 5, play: splitVote },
+];
+const INVITATION = "Choose a scene, or click a node, a link or a message.";
+
+function narrate(text, button) {
+  byId("caption").textContent = text;
+  byId("next").textContent = button;
+  byId("next").hidden = !button;
+  byId("leave").hidden = !Scene.current;
+}
+
+function endScene(text = INVITATION) {
+  Scene.current = null;
+  narrate(text, null);
+}
+
+// Ends the scene early. Its rules would otherwise go on dropping messages.
+function leaveScene() {
+  endScene();
+  return send("rules", { rules: [] });
+}
+
+async function playScene({ nodes, play }) {
+  const scene = Scene.current = new Scene();
+  scene.tell("Starting a new cluster, which elects its first leader …");
+  try {
+    const cluster = await send("reset", { nodes });
+    await scene.until(() => present.cluster === cluster);
+    await scene.settle();
+    endScene(await play(scene));
+  } catch (error) {
+    // An action fails if the class has interfered, for example by killing the same node.
+    if (scene === Scene.current) await leaveScene();
+    throw error;
+  }
+}
