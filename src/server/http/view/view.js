@@ -205,16 +205,12 @@ function drawEntry(state, index, isMatch) {
   return html("i", { class: look, style, title }, abbreviate(term));
 }
 
-function describeLog(state, nodes) {
-  if (!state) return "";
-  const name = (id) => nodes.find((node) => node.id === id)?.name ?? id;
-  const matches = [...matchesOf(state)]
-    .map(([id, index]) => `${formatInteger(index)} on node ${name(id)}`);
+function describeLog({ commit, applied, snapshot }, match) {
   return [
-    `committed ${formatInteger(state.commit)}`,
-    `applied ${formatInteger(state.applied)}`,
-    state.snapshot && `snapshot up to ${formatInteger(state.snapshot)}`,
-    matches.length && `match index ${matches.join(", ")}`,
+    `committed ${formatInteger(commit)}`,
+    `applied ${formatInteger(applied)}`,
+    match !== undefined && `match index ${formatInteger(match)}`,
+    snapshot && `snapshot up to ${formatInteger(snapshot)}`,
   ].filter(Boolean).join(" · ");
 }
 
@@ -230,7 +226,7 @@ function drawLogs(nodes = liveNodes()) {
   fill(byId("logs"), row("log indexes", "index", head), nodes.map(({ id, name, state, absence }) =>
     row(absence ? "log gone" : "log", `node ${name}`,
       indexes.map((index) => drawEntry(state, index, matches.get(id) === index)),
-      html("div", { class: "numbers" }, state ? describeLog(state, nodes) : absence))));
+      html("div", { class: "numbers" }, state ? describeLog(state, matches.get(id)) : absence))));
 }
 
 function sample({ node, commits, commits_up_to_us }) {

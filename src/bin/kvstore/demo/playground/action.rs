@@ -35,8 +35,10 @@ pub(super) enum Action {
     Rules(Vec<Rule>),
     /// Sets the time that a message travels, in percent of the heartbeat interval.
     Travel(u64),
-    /// Stops or continues all nodes and all messages.
-    Pause(bool),
+    /// Stops all nodes and all messages.
+    Pause,
+    /// Ends a pause.
+    Resume,
 }
 
 impl Action {
@@ -59,7 +61,8 @@ impl Action {
             "drop" => Self::Drop(number(&json, "message", 0..=u64::MAX)?),
             "rules" => Self::Rules(rules(&json)?),
             "travel" => Self::Travel(number(&json, "percent", TRAVEL_PERCENT)?),
-            name @ ("pause" | "resume") => Self::Pause(name == "pause"),
+            "pause" => Self::Pause,
+            "resume" => Self::Resume,
             name => bail!("there is no action {name:?}"),
         })
     }

@@ -172,7 +172,8 @@ impl Network {
         self.cuts.contains(&link(packet.from, packet.to))
     }
 
-    fn travel_time(&self) -> Duration {
+    /// Returns how long a message takes from one node to another.
+    pub(super) fn travel_time(&self) -> Duration {
         self.heartbeat.mul_f64(self.travel_percent as f64 / 100.0)
     }
 
@@ -190,6 +191,7 @@ impl Network {
         json!({
             "messages": messages.collect::<Value>(),
             "cuts": cuts.collect::<Value>(),
+            "has_rules": !self.rules.is_empty(),
             "travel_percent": self.travel_percent,
             "travel_ms": self.travel_time().as_millis(),
         })

@@ -25,6 +25,18 @@ struct Process {
     is_frozen: bool,
 }
 
+/// Whether the cluster as a whole runs.
+///
+/// A node does not count the time in which it was stopped against its peers, provided that it had
+/// heard from them shortly before. After a pause, the nodes must therefore exchange a heartbeat
+/// before the next one. Otherwise, the second pause would cause an election.
+#[derive(Clone, Copy, PartialEq)]
+enum Playback {
+    Running { may_pause_at: Instant },
+    Pausing { at: Instant },
+    Paused,
+}
+
 /// One cluster and everything that has been done to it. Only the main thread may use it, because
 /// Linux kills a node when the thread that started it exits.
 pub(super) struct Stage {
@@ -39,7 +51,7 @@ pub(super) struct Stage {
     network: Network,
     writes: Writes,
     reports: Reports,
-    is_paused: bool,
+    playback: Playback,
     ticked_at: Instant,
 }
 
@@ -59,7 +71,7 @@ impl Stage {
             network: Network::new(Timing::default().heartbeat * slow),
             writes: Writes::default(),
             reports: Reports::default(),
-            is_paused: false,
+            playback: Playback::Running { may_pause_at: Instant::now() },
             ticked_at: Instant::now(),
         };
         (0..nodes).try_for_each(|node| stage.start_node(node))?;
@@ -96,8 +108,15 @@ impl Stage {
             }
             Action::Rules(rules) => self.network.rules = rules,
             Action::Travel(percent) => self.network.travel_percent = percent,
-            Action::Pause(is_paused) => {
-                self.is_paused = is_paused;
+            Action::Pause => {
+                if let Playback::Running { may_pause_at } = self.playback {
+                    self.playback = Playback::Pausing { at: may_pause_at };
+                }
+            }
+            Action::Resume => {
+                // Allow for a round trip, with a margin.
+                let may_pause_at = Instant::now() + self.network.travel_time() * 5 / 2;
+                self.playback = Playback::Running { may_pause_at };
                 self.stop_or_continue()?;
             }
         }
@@ -106,8 +125,12 @@ impl Stage {
 
     /// Moves the messages, and reads what the nodes have sent to the playground.
     pub(super) fn tick(&mut self) -> Result<()> {
+        if matches!(self.playback, Playback::Pausing { at } if at <= Instant::now()) {
+            self.playback = Playback::Paused;
+            self.stop_or_continue()?;
+        }
         let elapsed = std::mem::replace(&mut self.ticked_at, Instant::now()).elapsed();
-        self.network.advance(if self.is_paused { Duration::ZERO } else { elapsed });
+        self.network.advance(if self.is_paused() { Duration::ZERO } else { elapsed });
         self.writes.receive();
         for node in 0..self.processes.len() {
             let Some(Process { events, .. }) = &mut self.processes[node] else { continue };
@@ -132,7 +155,7 @@ impl Stage {
         });
         json!({
             "cluster": self.number,
-            "is_paused": self.is_paused,
+            "is_paused": self.is_paused(),
             "conditions": conditions.collect::<Value>(),
             "network": self.network.describe(),
             "writes": self.writes.describe(),
@@ -160,15 +183,18 @@ impl Stage {
         self.cluster.wait_for_exit(node).map(drop)
     }
 
-    /// Stops the processes that are frozen or paused, and continues the others. A node does not
-    /// count the time in which it was stopped against its peers, so a pause causes no election.
+    /// Stops the processes that are frozen or paused, and continues the others.
     fn stop_or_continue(&self) -> Result<()> {
         for (node, process) in self.processes.iter().enumerate() {
             let Some(process) = process else { continue };
-            let is_stopped = self.is_paused || process.is_frozen;
+            let is_stopped = self.is_paused() || process.is_frozen;
             self.cluster.signal(node, if is_stopped { Signal::STOP } else { Signal::CONT })?;
         }
         Ok(())
+    }
+
+    fn is_paused(&self) -> bool {
+        self.playback == Playback::Paused
     }
 
     fn ensure_exists(&self, node: usize) -> Result<()> {

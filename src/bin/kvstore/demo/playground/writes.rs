@@ -26,6 +26,8 @@ pub(super) struct Writes {
 
 /// One request to one node.
 struct Attempt {
+    /// Counts the attempts, so that the page can tell a retry from its original.
+    id: u64,
     node: usize,
     /// The number of the write, which is also its value and names its session.
     number: u64,
@@ -35,8 +37,10 @@ struct Attempt {
 
 enum Progress {
     Waiting(Connection),
-    /// The attempt has ended, with this result for the page.
-    Ended(String),
+    /// The write is committed. The text describes the response.
+    Succeeded(String),
+    /// The attempt has ended for this reason. The write may still have been committed.
+    Failed(String),
 }
 
 impl Writes {
@@ -55,12 +59,13 @@ impl Writes {
     fn send(&mut self, node: usize, address: &str, number: u64, key: String) -> Result<()> {
         let progress = match Connection::open(address, &encode(number, &key)?) {
             Ok(connection) => Progress::Waiting(connection),
-            Err(error) => Progress::Ended(error.kind().to_string()),
+            Err(error) => Progress::Failed(error.kind().to_string()),
         };
+        let id = self.attempts.back().map_or(1, |latest| latest.id + 1);
         if self.attempts.len() == KEPT_ATTEMPTS {
             self.attempts.pop_front();
         }
-        self.attempts.push_back(Attempt { node, number, key, progress });
+        self.attempts.push_back(Attempt { id, node, number, key, progress });
         Ok(())
     }
 
@@ -70,16 +75,22 @@ impl Writes {
             if let Progress::Waiting(connection) = &mut attempt.progress
                 && let Some(result) = result_of(connection)
             {
-                attempt.progress = Progress::Ended(result);
+                attempt.progress = result;
             }
         }
     }
 
     /// Describes the attempts for the page. The result of one that is still waiting is `null`.
     pub(super) fn describe(&self) -> Value {
-        let describe = |Attempt { node, number, key, progress }: &Attempt| {
-            let result = if let Progress::Ended(result) = progress { Some(result) } else { None };
-            json!({ "node": node + 1, "key": key, "value": number, "result": result })
+        let describe = |Attempt { id, node, number, key, progress }: &Attempt| {
+            let result = match progress {
+                Progress::Waiting(_) => None,
+                Progress::Succeeded(text) | Progress::Failed(text) => Some(text),
+            };
+            json!({
+                "id": id, "node": node + 1, "key": key, "value": number, "result": result,
+                "has_succeeded": matches!(progress, Progress::Succeeded(_)),
+            })
         };
         self.attempts.iter().map(describe).collect()
     }
@@ -103,26 +114,34 @@ fn encode(number: u64, key: &str) -> Result<Vec<u8>> {
 }
 
 /// Returns the result of an attempt, or `None` while its response is outstanding.
-fn result_of(connection: &mut Connection) -> Option<String> {
+fn result_of(connection: &mut Connection) -> Option<Progress> {
     let is_open = connection.receive();
     while let Ok(Some(frame)) = frame::cut(&mut connection.input, MAX_CLIENT_FRAME_BYTES) {
         if frame.kind == FrameKind::Response {
-            return Some(Response::decode(frame.payload).map_or_else(|e| e.to_string(), explain));
+            let response = Response::decode(frame.payload);
+            return Some(
+                response.map_or_else(|error| Progress::Failed(error.to_string()), explain),
+            );
         }
     }
-    (!is_open).then(|| "connection closed, outcome unknown".to_owned())
+    (!is_open).then(|| Progress::Failed("connection closed, outcome unknown".to_owned()))
 }
 
-fn explain(Response { body, revision, .. }: Response) -> String {
-    match body {
-        ResponseBody::Written { cached: false, .. } => format!("applied as revision {revision}"),
-        ResponseBody::Written { cached: true, .. } => format!("cached result, revision {revision}"),
+fn explain(Response { body, revision, .. }: Response) -> Progress {
+    Progress::Failed(match body {
+        ResponseBody::Written { cached, .. } => {
+            let how = if cached { "cached result," } else { "applied as" };
+            return Progress::Succeeded(format!("{how} revision {revision}"));
+        }
         ResponseBody::Error(RequestError::NotLeader { leader: Some(leader), .. }) => {
-            format!("redirected to node {}", leader.id)
+            format!("not the leader, try node {}", leader.id)
         }
         ResponseBody::Error(RequestError::NotLeader { .. } | RequestError::NoLeader) => {
             "no leader is known".to_owned()
         }
+        ResponseBody::Error(RequestError::LeadershipLost) => {
+            "leadership lost, outcome unknown".to_owned()
+        }
         other => format!("{other:?}"),
-    }
+    })
 }

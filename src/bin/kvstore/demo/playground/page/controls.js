@@ -29,6 +29,8 @@ function send(action, fields = {}) {
 // as [label, action, fields].
 function describeNode({ nodes }, node) {
   const { state, absence } = nodes[node - 1];
+  const matches = [...matchesOf(absence ? null : state)]
+    .map(([id, index]) => [`match index of ${id}`, index]);
   const toggle = absence === "frozen" ? ["Resume", "thaw"] : ["Freeze", "freeze"];
   const buttons = absence === "dead" ? [["Restart", "restart"]] : [["Kill", "kill"], toggle];
   return {
@@ -36,9 +38,9 @@ function describeNode({ nodes }, node) {
     fields: {
       "role": roleOf(nodes[node - 1]),
       "term": state?.term,
-      "leader": state?.leader,
       "last index": state?.last,
       "commit index": state?.commit,
+      ...Object.fromEntries(matches),
     },
     buttons: [
       ...buttons.map((button) => [...button, { node }]),
@@ -124,6 +126,8 @@ function drawPlayground() {
   drawSelection(moment);
   drawMoment(moment, selected);
   drawTime(moment);
+  // A scene's rules outlive it if the page is reloaded.
+  byId("leave").hidden = !Scene.current && !present.network.has_rules;
   if (isDirty) drawLoop();
   isDirty = false;
 }
@@ -138,6 +142,7 @@ function goTo(place) {
 function step(direction) {
   isReplaying = false;
   goTo(nextChange(Math.floor(cursor ?? moments.length - 1), direction));
+  drawPlayground();
 }
 
 // Replays from the moment that is shown or, in the present, from about five seconds ago.
@@ -160,6 +165,7 @@ function togglePause() {
 function select(target) {
   if (target?.startsWith("message") && !present.is_paused) send("pause");
   selected = target ?? selected;
+  drawPlayground();
 }
 
 // Sends a write to the leader. Without one, a running node shows how it responds.

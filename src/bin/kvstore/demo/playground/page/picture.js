@@ -61,7 +61,7 @@ function drawOverlay({ nodes, network }, selected) {
   const centres = ringCentres(nodes.length), radius = nodeRadius(nodes.length);
   const links = pairsOf(nodes.map(({ id }) => id)).map(([one, other]) => {
     const [{ x: x1, y: y1 }, { x: x2, y: y2 }] = [centres[one - 1], centres[other - 1]];
-    const share = (radius + 8) / Math.hypot(x2 - x1, y2 - y1);
+    const share = (radius + 11) / Math.hypot(x2 - x1, y2 - y1);
     const [dx, dy] = [(x2 - x1) * share, (y2 - y1) * share];
     const ends = { x1: x1 + dx, y1: y1 + dy, x2: x2 - dx, y2: y2 - dy };
     return drawTarget("line", ends, `link ${one} ${other}`, selected);
@@ -71,7 +71,7 @@ function drawOverlay({ nodes, network }, selected) {
     return svg("path", { d: "M-7 -7L7 7M-7 7L7 -7", class: "cross", transform });
   });
   const circles = centres.map(({ x, y }, place) =>
-    drawTarget("circle", { cx: x, cy: y, r: radius + 5 }, `node ${place + 1}`, selected));
+    drawTarget("circle", { cx: x, cy: y, r: radius + 9 }, `node ${place + 1}`, selected));
   // Heartbeats come first, so that they do not hide a message that was sent at the same time.
   const isRoutine = ({ fields }) => fields.kind.startsWith("Heartbeat");
   const messages = network.messages.toSorted((a, b) => isRoutine(b) - isRoutine(a));
@@ -102,7 +102,7 @@ function drawMoment(moment, selected) {
   drawRing(nodes, (one, other) => isAlive(one) && isAlive(other) && !isCut(moment, one, other));
   drawOverlay(moment, selected);
   const logs = nodes.map(({ state, absence }) =>
-    [absence, state?.terms, describeLog(state, nodes)]);
+    [absence, state?.terms, state && describeLog(state), [...matchesOf(state)]]);
   drawIfChanged("logs", logs, () => drawLogs(nodes));
   drawIfChanged("writes", writes, () => drawWrites(writes));
 }

@@ -26,8 +26,9 @@ class Scene {
   proceed = () => {};
 
   async act(action, fields) {
+    await send(action, fields);
+    // Another scene may have started meanwhile.
     await this.until(() => true);
-    return send(action, fields);
   }
 
   until(condition) {
@@ -52,15 +53,20 @@ class Scene {
 
   // Sends a write, or repeats the last one, and waits until the snapshots include it.
   async submit(action, node) {
-    const sent = () => JSON.stringify(present.writes.map(({ node, value }) => [node, value]));
-    const before = sent();
+    const before = present.writes.at(-1)?.id;
     await this.act(action, { node, key: "x" });
-    await this.until(() => sent() !== before);
+    await this.until(() => present.writes.at(-1)?.id !== before);
   }
 
-  async write(node, action = "write") {
-    await this.submit(action, node);
-    return this.until(() => present.writes.at(-1).result);
+  // Like a real client, sends a write to the leader of the nodes `ids` until it succeeds. Returns
+  // the response once all of them have committed the write.
+  async write(ids, action = "write") {
+    await this.submit(action, await this.settle(ids));
+    await this.until(() => present.writes.at(-1).result);
+    const { result, has_succeeded } = present.writes.at(-1);
+    if (!has_succeeded) return this.write(ids, "repeat");
+    await this.settle(ids);
+    return result;
   }
 
   // Cuts or heals all links of a node.
@@ -72,13 +78,12 @@ class Scene {
 async function replicate(scene) {
   await scene.ask("The leader sends heartbeats, and all three logs are equal.", "Write a key");
   scene.tell("The leader appends the entry, and commits it once a majority has stored it.");
-  const first = await scene.write(await scene.settle());
-  await scene.settle();
-  await scene.ask(`The write was ${first}. Suppose that this response was lost.`, "Repeat it");
+  const first = await scene.write(allIds());
+  await scene.ask(`The response is "${first}". Suppose that it never reached the client.`,
+    "Repeat the write");
   scene.tell("The client sends the same write again, with the same id.");
-  const second = await scene.write(await scene.settle(), "repeat");
-  await scene.settle();
-  return `The client gets the ${second}. The write was applied only once.`;
+  const second = await scene.write(allIds(), "repeat");
+  return `The response is "${second}". The write was applied only once.`;
 }
 
 async function killLeader(scene) {
@@ -96,7 +101,7 @@ async function restartLeader(scene) {
   const old = await scene.settle();
   scene.tell("Setting up: the leader is killed, and its successor accepts a write.");
   await scene.act("kill", { node: old });
-  await scene.write(await scene.settle(othersThan(old)));
+  await scene.write(othersThan(old));
   await scene.ask(`Node ${old} has missed an election and a write.`, "Restart it");
   scene.tell(`Node ${old} reads its log from disk, and the leader sends it the missing entries.`);
   await scene.act("restart", { node: old });
@@ -125,7 +130,7 @@ async function cutFollower(scene) {
   await scene.until(() => stateNow(follower).role === "pre-candidate");
   await scene.ask(`Node ${follower} asks for pre-votes in vain, and stays in term `
     + `${stateNow(follower).term}.`, "Heal its links");
-  scene.tell("The other nodes reject its pre-votes, because they have a leader.");
+  scene.tell("The other nodes still have a leader, so they would reject its pre-votes.");
   await scene.setLinks("heal", follower);
   const leader = await scene.settle();
   return `Node ${follower} follows node ${leader} again, in term ${stateNow(leader).term}.`;
@@ -143,8 +148,7 @@ async function loseMajority(scene) {
     "Restart a follower");
   scene.tell("Two nodes can elect a leader again. The client then repeats its write.");
   await scene.act("restart", { node: first });
-  await scene.write(await scene.settle([survivor, first]), "repeat");
-  await scene.settle([survivor, first]);
+  await scene.write([survivor, first], "repeat");
   return "Two of three nodes are a majority, so the write is committed.";
 }
 
@@ -213,11 +217,11 @@ async function splitVote(scene) {
 
 const SCENES = [
   { title: "1. Replicate", nodes: 3, play: replicate },
-  { title: "2. Kill the leader", nodes: 3, play: killLeader },
-  { title: "3. Restart it", nodes: 3, play: restartLeader },
-  { title: "4. Freeze the leader", nodes: 3, play: freezeLeader },
-  { title: "5. Cut off a follower", nodes: 3, play: cutFollower },
-  { title: "6. Lose the majority", nodes: 3, play: loseMajority },
+  { title: "2. Kill", nodes: 3, play: killLeader },
+  { title: "3. Restart", nodes: 3, play: restartLeader },
+  { title: "4. Freeze", nodes: 3, play: freezeLeader },
+  { title: "5. Cut off", nodes: 3, play: cutFollower },
+  { title: "6. No majority", nodes: 3, play: loseMajority },
   { title: "7. Uncommitted entry", nodes: 3, play: overwriteEntry },
   { title: "8. Split vote", nodes: 5, play: splitVote },
 ];
@@ -227,7 +231,6 @@ function narrate(text, button) {
   byId("caption").textContent = text;
   byId("next").textContent = button;
   byId("next").hidden = !button;
-  byId("leave").hidden = !Scene.current;
 }
 
 function endScene(text = INVITATION) {
