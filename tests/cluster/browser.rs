@@ -27,7 +27,8 @@ const QUIET: [&str; 7] = [
     "--disable-sync",
 ];
 
-struct Browser {
+/// A headless browser with one window.
+pub(crate) struct Browser {
     port: u16,
     session: String,
     _driver: ChildGuard,
@@ -51,7 +52,7 @@ fn command(port: u16, method: &str, path: &str, body: &Value) -> Result<Value> {
 
 impl Browser {
     /// Starts a browser. Skips the test if `chromedriver` is not installed.
-    fn open() -> Result<Self> {
+    pub(crate) fn open() -> Result<Self> {
         require_program("chromedriver");
         let claimed = free_ports(1)?;
         let port = claimed[0].number();
@@ -74,12 +75,13 @@ impl Browser {
         command(self.port, "POST", &format!("/session/{}/{path}", self.session), body)
     }
 
-    fn visit(&self, url: &str) -> Result<Value> {
+    /// Loads a page.
+    pub(crate) fn visit(&self, url: &str) -> Result<Value> {
         self.post("url", &json!({ "url": url }))
     }
 
     /// Runs JavaScript on the page and returns its result.
-    fn run(&self, script: &str) -> Result<Value> {
+    pub(crate) fn run(&self, script: &str) -> Result<Value> {
         self.post("execute/sync", &json!({ "script": script, "args": [] }))
     }
 

@@ -2,7 +2,7 @@
 //! its directory.
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -11,10 +11,9 @@ use kvstore_local_cluster::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::exits::has_ended;
-use testkit::setup::{ChildGuard, ProcessOutput, eventually, program, run};
+use testkit::setup::{ProcessOutput, eventually, program, run};
 
 use crate::full_disk::SmallDisk;
-use crate::http::page;
 
 /// Returns the command for a demo that creates its directory in `place` and runs until its stdin is
 /// closed.
@@ -119,51 +118,5 @@ fn demo_reports_an_unusable_temporary_directory() -> Result<()> {
         &["node 1 did not start", "No space left", "free some space"],
     )?;
     drop(disk);
-    Ok(())
-}
-
-#[test]
-fn interactive_demo_executes_commands_and_serves_http() -> Result<()> {
-    let place = TempDir::new()?;
-    let mut demo = Command::new(program());
-    demo.args(["demo", "--view", "--slow", "2"]).env("TMPDIR", place.path());
-    let mut demo = ChildGuard(demo.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
-    let mut reported =
-        BufReader::new(demo.0.stdout.take().context("a demo without stdout")?).lines();
-    let mut orders = demo.0.stdin.take().context("a demo without stdin")?;
-    let mut wait_for = |expected: &str| -> Result<String> {
-        reported
-            .find(|line| line.as_ref().is_ok_and(|line| line.contains(expected)))
-            .context("it has ended")?
-            .map_err(Into::into)
-    };
-    let address = wait_for("http://127.0.0.1:")?;
-    let port =
-        address.trim().trim_end_matches('/').rsplit(':').next().context("no port")?.parse()?;
-    let is_leader = || Ok::<_, anyhow::Error>(page(port, "/readyz?leader")?.0 == 200);
-    eventually("node 1 leads", || is_leader().ok()?.then_some(()))?;
-    for (order, response) in [
-        ("cut 1", "done: cut 1"),
-        ("start 2", "node 2 is already running; if it is paused or cut off, type: continue 2"),
-        ("kill 3", "done: kill 3"),
-        ("stop 3", "node 3 is not running"),
-        ("start 3", "done: start 3"),
-        ("kill 4", "there is no node 4"),
-        ("dance 1", "unknown command dance"),
-    ] {
-        writeln!(orders, "{order}")?;
-        wait_for(response)?;
-    }
-    eventually("node 1 is no longer the leader", || (!is_leader().ok()?).then_some(()))?;
-    for order in ["kill 1", "start 1"] {
-        writeln!(orders, "{order}")?;
-        wait_for(&format!("done: {order}"))?;
-    }
-    eventually("node 1 is back among the others", || {
-        (page(port, "/readyz").ok()?.0 == 200).then_some(())
-    })?;
-    writeln!(orders, "quit")?;
-    ensure!(eventually("its end", || demo.0.try_wait().ok().flatten())?.success());
-    ensure!(fs::read_dir(place.path())?.next().is_none(), "it left something behind");
     Ok(())
 }

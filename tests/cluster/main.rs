@@ -33,6 +33,7 @@ mod lost_output;
 mod members;
 mod names;
 mod permissions;
+mod playground;
 mod power_cuts;
 mod quota;
 mod raw;

@@ -1,0 +1,29 @@
+// Defines the functions with which playground.rs reads and clicks the page.
+const all = (selector, parent = document) => [...parent.querySelectorAll(selector)];
+
+window.textOf = (id) => byId(id).textContent;
+window.count = (selector) => all(selector).length;
+window.uncommitted = () => count("#logs .entry:not(.committed)");
+
+// Returns the labels of the nodes in alphabetical order.
+window.roles = () => all("#ring .label").map((label) => label.textContent).sort().join(" ");
+
+// Returns the size of the largest group of nodes whose logs show the same committed entries.
+window.equalLogs = () => {
+  const logs = all("#logs .log:not(.indexes)")
+    .map((log) => all(".committed", log).map((entry) => entry.title).join());
+  return Math.max(...logs.map((log) => logs.filter((other) => other === log).length));
+};
+
+// The next two functions return whether they have found something to click.
+window.press = (label) => {
+  const button = all("button:enabled:not([hidden])").find((one) => one.textContent === label);
+  button?.click();
+  return Boolean(button);
+};
+
+window.pointAt = (target) => {
+  const [shape] = all(`[data-target="${target}"]`);
+  shape?.dispatchEvent(new PointerEvent("pointerdown", { bubbles: true }));
+  return Boolean(shape);
+};

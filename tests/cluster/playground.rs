@@ -1,0 +1,295 @@
+//! Tests the playground of `kvstore demo --view`: its scenes, its controls and its HTTP server.
+//!
+//! A slow machine can add an election at any time, so no test expects a certain leader or term.
+
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, Result, bail, ensure};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use testkit::setup::{ChildGuard, eventually, program};
+
+use crate::browser::Browser;
+use crate::http::exchange;
+
+/// A running demo.
+struct Demo {
+    process: ChildGuard,
+    port: u16,
+    /// The demo's `TMPDIR`.
+    place: TempDir,
+}
+
+impl Demo {
+    fn start() -> Result<Self> {
+        let place = TempDir::new()?;
+        let mut demo = Command::new(program());
+        demo.args(["demo", "--view", "--slow", "15"]).env("TMPDIR", place.path());
+        let mut process = ChildGuard(demo.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+        let mut line = String::new();
+        BufReader::new(process.0.stdout.as_mut().context("no stdout")?).read_line(&mut line)?;
+        let port = line.split([':', '/']).find_map(|part| part.parse().ok());
+        Ok(Self { process, port: port.with_context(|| format!("no port in {line:?}"))?, place })
+    }
+
+    /// Sends a request with these header lines, and returns the whole response.
+    fn request(&self, line: &str, headers: &str, body: &str) -> Result<String> {
+        let length = body.len();
+        exchange(
+            self.port,
+            &format!("{line} HTTP/1.1\r\n{headers}Content-Length: {length}\r\n\r\n{body}"),
+        )
+    }
+
+    /// Sends an action as the playground's page would.
+    fn act(&self, body: &str) -> Result<String> {
+        let host = format!("127.0.0.1:{}", self.port);
+        self.request("POST /action", &format!("Host: {host}\r\nOrigin: http://{host}\r\n"), body)
+    }
+
+    /// Returns the state of each node's process as `ps` shows it, such as `T` for a stopped one.
+    fn process_states(&self) -> Result<String> {
+        let directory = fs::read_dir(self.place.path())?.next().context("no directory")??.path();
+        let state = |node| {
+            let pid = fs::read_to_string(directory.join(format!("node-{node}/lock")))?;
+            let stat = fs::read_to_string(format!("/proc/{}/stat", pid.trim()))?;
+            stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()).context("no state")
+        };
+        (1..=3).map(state).collect()
+    }
+}
+
+/// The playground in a browser.
+struct Playground {
+    browser: Browser,
+    demo: Demo,
+}
+
+impl Playground {
+    fn open() -> Result<Self> {
+        let playground = Self { browser: Browser::open()?, demo: Demo::start()? };
+        playground.browser.visit(&format!("http://127.0.0.1:{}/", playground.demo.port))?;
+        playground.browser.run(include_str!("playground.js"))?;
+        playground.wait_for("present && agreedLeader([1, 2, 3])")?;
+        Ok(playground)
+    }
+
+    /// Waits until a JavaScript expression is truthy, and returns its value.
+    fn wait_for(&self, expression: &str) -> Result<Value> {
+        let script = format!("return ({expression}) || null");
+        eventually(expression, || self.browser.run(&script).ok().filter(|value| !value.is_null()))
+            .with_context(|| format!("{:?}", self.browser.run("return document.body.innerText")))
+    }
+
+    /// Waits for a usable button with this label, and clicks it.
+    fn press(&self, label: &str) -> Result<()> {
+        self.wait_for(&format!("press({label:?})")).map(drop)
+    }
+
+    /// Clicks a node, a link or a message in the picture.
+    fn point_at(&self, target: &str) -> Result<()> {
+        self.wait_for(&format!("pointAt({target:?})")).map(drop)
+    }
+
+    /// Presses each button in turn, and waits for a caption that contains `caption`.
+    fn play(&self, buttons: &[&str], caption: &str) -> Result<()> {
+        buttons.iter().try_for_each(|label| self.press(label))?;
+        self.wait_for(&format!("textOf('caption').includes({caption:?})")).map(drop)
+    }
+}
+
+#[test]
+fn every_scene_reaches_its_outcome() -> Result<()> {
+    let page = Playground::open()?;
+    // A scene must not depend on what the class has left behind.
+    page.play(&["8. Split vote", "Kill the leader"], "has no leader")?;
+    page.press("Pause")?;
+
+    page.play(&["1. Replicate", "Write a key", "Repeat the write"], "cached result, revision 2")?;
+    page.wait_for("equalLogs() === 3 && count('#logs .match') === 2")?;
+
+    page.play(&["2. Kill", "Kill the leader"], "has won term")?;
+    page.wait_for("roles() === 'dead follower leader' && equalLogs() === 2")?;
+
+    page.play(&["3. Restart"], "has missed an election")?;
+    page.wait_for("roles() === 'dead follower leader' && equalLogs() === 2")?;
+    page.play(&["Restart it"], "has caught up")?;
+    page.wait_for("roles() === 'follower follower leader' && equalLogs() === 3")?;
+
+    page.play(&["4. Freeze", "Freeze the leader"], "does not know that yet")?;
+    page.wait_for("roles() === 'follower frozen leader'")?;
+    let states = page.demo.process_states()?;
+    ensure!(states.matches('T').count() == 1, "{states}");
+    page.play(&["Resume it"], "stepped down")?;
+    page.wait_for("roles() === 'follower follower leader' && equalLogs() === 3")?;
+
+    page.play(&["5. Cut off", "Cut off a follower"], "in vain")?;
+    page.wait_for("roles() === 'follower leader pre-candidate' && count('.cross') === 2")?;
+    // The pre-candidate is still in the term of its last entry.
+    page.wait_for("present.nodes.every(({ state }) => state.term === state.terms.at(-1))")?;
+    page.play(&["Heal its links"], "again, in term")?;
+    page.wait_for("roles() === 'follower follower leader'")?;
+
+    page.play(&["6. No majority", "Kill both followers"], "has stepped down")?;
+    page.wait_for("textOf('sentence').startsWith('No majority') && uncommitted() === 1")?;
+    page.play(&["Restart a follower"], "the write is committed")?;
+    page.wait_for("textOf('writes').includes('revision 2') && uncommitted() === 0")?;
+
+    page.play(&["7. Uncommitted entry", "Write, and cut off the leader"], "is not committed")?;
+    page.wait_for("equalLogs() === 2 && uncommitted() === 1")?;
+    page.play(&["Heal the links"], "has been overwritten")?;
+    page.wait_for("equalLogs() === 3 && uncommitted() === 0")?;
+    // The write has had no effect, so a retry applies it for the first time.
+    page.press("Repeat")?;
+    page.wait_for("textOf('writes').includes('applied as revision 2')")?;
+
+    page.play(&["8. Split vote", "Kill the leader"], "has no leader")?;
+    page.wait_for(r"textOf('caption').match(/Nodes \d and \d voted for/g).length === 2")?;
+    page.wait_for("!roles().includes('leader')")?;
+    page.play(&["Let them retry"], "The split vote only cost time")?;
+    page.wait_for("roles() === 'dead follower follower follower leader' && equalLogs() === 4")?;
+    Ok(())
+}
+
+#[test]
+fn controls_act_on_processes_links_and_history() -> Result<()> {
+    let page = Playground::open()?;
+    page.point_at("link 2 3")?;
+    page.press("Cut")?;
+    page.wait_for("count('.link.lost') === 1 && count('.cross') === 1")?;
+    page.press("Heal")?;
+    page.wait_for("count('.link.lost') === 0")?;
+
+    page.point_at("node 3")?;
+    page.press("Freeze")?;
+    page.wait_for("roles().includes('frozen')")?;
+    page.press("Pause")?;
+    eventually("three stopped nodes", || {
+        (page.demo.process_states().ok()? == "TTT").then_some(())
+    })?;
+    page.wait_for("present.is_paused && textOf('pause') === 'Resume'")?;
+    page.browser.run("byId('pause').click()")?;
+    eventually("only the frozen node is stopped", || {
+        (page.demo.process_states().ok()?.find('T') == Some(2)).then_some(())
+    })?;
+
+    page.press("Kill")?;
+    page.wait_for("roles().includes('dead')")?;
+    page.press("Write to it")?;
+    page.wait_for("textOf('writes').includes('node 3: connection refused')")?;
+
+    // The history shows node 3 before it was killed, and offers no actions.
+    page.wait_for("press('◀') && !roles().includes('dead')")?;
+    page.wait_for("present.is_paused && byId('write').disabled && cursor !== null")?;
+    page.press("Replay slowly")?;
+    page.wait_for("cursor === null && roles().includes('dead')")?;
+    page.browser.run("byId('pause').click()")?;
+    page.press("Restart")?;
+    page.wait_for("roles() === 'follower follower leader'")?;
+
+    page.browser
+        .run("byId('travel').value = 100; byId('travel').dispatchEvent(new Event('change'))")?;
+    page.wait_for("textOf('travel-time') === 'Messages take 450 ms'")?;
+    page.press("New: 5 nodes")?;
+    page.wait_for("textOf('sentence').endsWith('reaches 5 of 5 nodes.')")?;
+    Ok(())
+}
+
+#[test]
+fn dropped_message_never_reaches_its_node() -> Result<()> {
+    let page = Playground::open()?;
+    page.wait_for("equalLogs() === 3")?;
+    // Holding the message leaves any amount of time to click it.
+    let hold = json!({ "fate": "hold", "where": { "kind": "RequestVote" } });
+    let leader = page.wait_for("agreedLeader([1, 2, 3])")?;
+    page.demo.act(&json!({ "action": "rules", "rules": [hold] }).to_string())?;
+    page.demo.act(&json!({ "action": "kill", "node": leader }).to_string())?;
+    let message = page.wait_for(&format!(
+        "present.network.messages.find(({{ is_held, fields }}) => is_held && fields.to !== {leader})"
+    ))?;
+    let Value::Object(fields) = &message["fields"] else { bail!("no fields: {message}") };
+
+    page.point_at(&format!("message {}", message["id"]))?;
+    page.wait_for("present.is_paused && textOf('fields').includes('last_log_index')")?;
+    page.press("Drop")?;
+    page.wait_for("byId('choose').selectedOptions[0].text === 'No longer in flight'")?;
+    page.press("Leave the scene")?;
+    page.press("Resume")?;
+
+    // A candidate requests each vote only once per term, so a later term must elect the leader.
+    let (from, to, term) = (&fields["from"], &fields["to"], &fields["term"]);
+    page.wait_for(&format!("agreedLeader([{from}, {to}]) && stateNow({to}).term > {term}"))?;
+    let requests = page.browser.run(&format!(
+        "return [...feeds.get({to}).steps.values()].filter(({{ what, way }}) => what === 'vote \
+         asked' && way === 'in').map(({{ term }}) => term)"
+    ))?;
+    ensure!(!requests.as_array().context("no list")?.contains(term), "{term} is in {requests}");
+    Ok(())
+}
+
+fn ensure_response(response: &str, status: u16, text: &str) -> Result<()> {
+    let is_expected = response.starts_with(&format!("HTTP/1.1 {status} "));
+    ensure!(is_expected && response.contains(text), "expected {status} and {text:?}: {response}");
+    Ok(())
+}
+
+#[test]
+fn requests_from_other_origins_are_rejected() -> Result<()> {
+    let demo = Demo::start()?;
+    let (port, kill) = (demo.port, r#"{"action": "kill", "node": 1}"#);
+    let local = format!("Host: 127.0.0.1:{port}\r\n");
+    let rebound = format!("Host: evil.example:{port}\r\n");
+    for headers in [
+        format!("{local}Origin: http://evil.example\r\n"),
+        format!("{local}Origin: http://127.0.0.1:1\r\n"),
+        format!("{local}Origin: null\r\n"),
+        format!("{rebound}Origin: http://evil.example:{port}\r\n"),
+        rebound,
+    ] {
+        for line in ["POST /action", "GET /", "GET /snapshots"] {
+            ensure_response(&demo.request(line, &headers, kill)?, 403, "header must")?;
+        }
+    }
+    ensure_response(&demo.request("POST /action", &local, kill)?, 403, "Origin")?;
+    // A link or an image on another site causes a GET without an Origin.
+    ensure_response(&demo.request("GET /action", &local, kill)?, 404, "Not Found")?;
+    ensure_response(&demo.request("GET /", &local, "")?, 200, "X-Frame-Options: DENY")?;
+    // This succeeds only because none of those requests has killed the node.
+    ensure_response(&demo.act(kill)?, 200, "")?;
+    ensure_response(&demo.act(kill)?, 400, "node 1 is dead")
+}
+
+#[test]
+fn bad_requests_are_rejected_and_quit_cleans_up() -> Result<()> {
+    let mut demo = Demo::start()?;
+    for (body, error) in [
+        ("", "not JSON"),
+        (&"[".repeat(2000), "not JSON"),
+        (&" ".repeat(100_000), "at most 2048 bytes"),
+        ("[]", r#""action" must be a string"#),
+        (r#"{"action": "dance"}"#, "there is no action"),
+        (r#"{"action": "kill", "node": 0}"#, "must be from 1 to 5"),
+        (r#"{"action": "restart", "node": 4}"#, "there is no node 4"),
+        (r#"{"action": "restart", "node": 1}"#, "already running"),
+        (r#"{"action": "cut", "node": 1, "other": 5}"#, "there is no node 5"),
+        (r#"{"action": "repeat", "node": 1}"#, "no write to repeat"),
+        (r#"{"action": "reset", "nodes": 1000}"#, "must be from 3 to 5"),
+        (r#"{"action": "travel", "percent": 0}"#, "must be from 10 to 150"),
+        (r#"{"action": "drop", "message": 999999}"#, "no longer in flight"),
+        (r#"{"action": "rules", "rules": [{"fate": "drop"}]}"#, "must be an object"),
+    ] {
+        ensure_response(&demo.act(body)?, 400, error)?;
+    }
+    let huge = format!("Host: localhost\r\nCookie: {}\r\n", "x".repeat(100_000));
+    ensure_response(&demo.request("GET /", &huge, "")?, 431, "exceeds")?;
+    ensure_response(&exchange(demo.port, "\0\r\n\r\n")?, 400, "")?;
+
+    ensure_response(&demo.act(r#"{"action": "reset", "nodes": 5}"#)?, 200, "")?;
+    ensure_response(&demo.act(r#"{"action": "pause"}"#)?, 200, "")?;
+    writeln!(demo.process.0.stdin.as_ref().context("no stdin")?, "quit")?;
+    ensure!(eventually("its exit", || demo.process.0.try_wait().ok().flatten())?.success());
+    ensure!(fs::read_dir(demo.place.path())?.next().is_none(), "it left something behind");
+    Ok(())
+}
