@@ -246,9 +246,12 @@ fn describe(message: &Message) -> Value {
         Message::HeartbeatResponse(m) => json!({
             "kind": "HeartbeatResponse", "term": m.term.0, "round": m.round,
         }),
-        // Only a client outside the playground can cause these.
-        Message::ReadIndex(_) => json!({ "kind": "ReadIndex" }),
-        Message::ReadIndexResponse(_) => json!({ "kind": "ReadIndexResponse" }),
+        Message::ReadIndex(m) => json!({ "kind": "ReadIndex", "term": m.term.0 }),
+        Message::ReadIndexResponse(m) => json!({
+            "kind": "ReadIndexResponse", "term": m.term.0,
+            "read_index": m.read_index.map(|index| index.0),
+        }),
+        // The playground's controls do not cause these.
         Message::TimeoutNow(_) => json!({ "kind": "TimeoutNow" }),
         Message::InstallSnapshot(_) => json!({ "kind": "InstallSnapshot" }),
         Message::InstallSnapshotResponse(_) => json!({ "kind": "InstallSnapshotResponse" }),

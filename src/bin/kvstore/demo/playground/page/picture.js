@@ -8,6 +8,7 @@ const MESSAGE_KINDS = [
   { request: "AppendEntries", look: "append", letter: "A" },
   { request: "PreVote", look: "pre-vote", letter: "P" },
   { request: "RequestVote", look: "vote", letter: "V" },
+  { request: "ReadIndex", look: "read", letter: "R" },
 ];
 // Messages keep this far to their right, so that opposite directions do not overlap.
 const LANE_OFFSET = 7;
