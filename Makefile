@@ -1,6 +1,6 @@
 # Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
 
-.PHONY: all book deb dist test test-all test-loops planted mutants demo soak careless fuzz partitions compare capacity conversion slow churn loads conformance machines ci clean
+.PHONY: all book animation deb dist test test-all test-loops planted mutants demo soak careless fuzz partitions compare capacity conversion slow churn loads conformance machines ci clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see
 # docs/internals/testing.md).
@@ -18,6 +18,12 @@ all:
 # Builds the documentation in build/book. Needs Python, and downloads mdBook unless it is on PATH.
 book:
 	docs/book/build
+
+# Records the README's animation, docs/pictures/failover.gif. Needs the Debian packages chromium,
+# chromium-driver and python3-pil.
+animation:
+	cargo build --bin kvstore
+	docs/pictures/record $${CARGO_TARGET_DIR:-target}/debug/kvstore
 
 # Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/operating/deploy/debian.md.
 deb: all
