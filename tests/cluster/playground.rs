@@ -207,7 +207,7 @@ fn dropped_message_never_reaches_its_node() -> Result<()> {
     page.demo.act(&json!({ "action": "rules", "rules": [hold] }).to_string())?;
     page.demo.act(&json!({ "action": "kill", "node": leader }).to_string())?;
     let message = page.wait_for(&format!(
-        "present.network.messages.find(({{ is_held, fields }}) => is_held && fields.to !== {leader})"
+        "present.network.messages.find((one) => one.is_held && one.fields.to !== {leader})"
     ))?;
     let Value::Object(fields) = &message["fields"] else { bail!("no fields: {message}") };
 
