@@ -66,17 +66,7 @@ impl Transport for Journal {
             PeerMessage::PeerStatus(_) | PeerMessage::DigestReport(_) => return,
             _ => return self.note(Sent("another")),
         };
-        self.note(Sent(match message {
-            Message::PreVote(_) => "PreVote",
-            Message::RequestVote(_) => "RequestVote",
-            Message::RequestVoteResponse(_) => "RequestVoteResponse",
-            Message::AppendEntries(_) => "AppendEntries",
-            Message::AppendEntriesResponse(_) => "AppendEntriesResponse",
-            Message::Heartbeat(_) => "Heartbeat",
-            Message::HeartbeatResponse(_) => "HeartbeatResponse",
-            Message::ReadIndex(_) => "ReadIndex",
-            _ => "another",
-        }));
+        self.note(Sent(message.name()));
         self.sent.lock().unwrap().push(message.clone());
     }
 

@@ -191,8 +191,10 @@ impl ElectionSteps {
             _ => (None, None),
         };
         // These are the times in the log line `elected leader`.
-        let timeline =
-            timeline.map(|timeline| timeline.steps(at).map(|step| step.as_secs_f64() * 1e3));
+        let timeline = timeline.map(|timeline| {
+            let [noticed, _, committed] = timeline.steps(at).map(|step| step.as_secs_f64() * 1e3);
+            json!({ "noticed": noticed, "committed": committed })
+        });
         let data = json!({
             "at_us": self.micros_at(at),
             "what": what.name(),

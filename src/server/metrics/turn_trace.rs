@@ -27,7 +27,7 @@ const MAX_OTHER_TURNS: usize = 12;
 enum Interest {
     /// The turn is not reported. This hides the turns that only serve the live view.
     None,
-    /// An idle cluster does this too.
+    /// The activity also occurs in an idle cluster, as a heartbeat does.
     Routine,
     Notable,
 }
@@ -42,19 +42,10 @@ impl MessageKind {
         use Interest::{Notable, Routine};
         match message {
             PeerMessage::Raft(message) => match message {
-                Message::PreVote(_) => Self("PreVote", Notable),
-                Message::PreVoteResponse(_) => Self("PreVoteResponse", Notable),
-                Message::RequestVote(_) => Self("RequestVote", Notable),
-                Message::RequestVoteResponse(_) => Self("RequestVoteResponse", Notable),
-                Message::AppendEntries(_) => Self("AppendEntries", Notable),
-                Message::AppendEntriesResponse(_) => Self("AppendEntriesResponse", Notable),
-                Message::Heartbeat(_) => Self("Heartbeat", Routine),
-                Message::HeartbeatResponse(_) => Self("HeartbeatResponse", Routine),
-                Message::ReadIndex(_) => Self("ReadIndex", Notable),
-                Message::ReadIndexResponse(_) => Self("ReadIndexResponse", Notable),
-                Message::TimeoutNow(_) => Self("TimeoutNow", Notable),
-                Message::InstallSnapshot(_) => Self("InstallSnapshot", Notable),
-                Message::InstallSnapshotResponse(_) => Self("InstallSnapshotResponse", Notable),
+                Message::Heartbeat(_) | Message::HeartbeatResponse(_) => {
+                    Self(message.name(), Routine)
+                }
+                _ => Self(message.name(), Notable),
             },
             PeerMessage::JoinAccept(_) => Self("JoinAccept", Notable),
             PeerMessage::JoinRequest(_) => Self("JoinRequest", Notable),

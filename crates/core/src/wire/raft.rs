@@ -254,6 +254,26 @@ pub enum InstallResult {
 }
 
 impl Message {
+    /// Returns the name of the message's type, such as `AppendEntries`.
+    #[must_use]
+    pub fn name(&self) -> &'static str {
+        match self {
+            Message::PreVote(_) => "PreVote",
+            Message::PreVoteResponse(_) => "PreVoteResponse",
+            Message::RequestVote(_) => "RequestVote",
+            Message::RequestVoteResponse(_) => "RequestVoteResponse",
+            Message::AppendEntries(_) => "AppendEntries",
+            Message::AppendEntriesResponse(_) => "AppendEntriesResponse",
+            Message::Heartbeat(_) => "Heartbeat",
+            Message::HeartbeatResponse(_) => "HeartbeatResponse",
+            Message::ReadIndex(_) => "ReadIndex",
+            Message::ReadIndexResponse(_) => "ReadIndexResponse",
+            Message::TimeoutNow(_) => "TimeoutNow",
+            Message::InstallSnapshot(_) => "InstallSnapshot",
+            Message::InstallSnapshotResponse(_) => "InstallSnapshotResponse",
+        }
+    }
+
     /// Returns the term that the receiver must compare with its current term ("Rules for Servers"
     /// in Figure 2 of the Raft paper). Returns `None` for pre-votes and granted pre-vote responses,
     /// whose term has not started yet.

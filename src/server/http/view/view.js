@@ -404,7 +404,7 @@ const STEP_TEXT = {
 // first commit, counted as in its log: from its last contact with the old leader.
 function detection(served) {
   if (!served?.timeline_ms || ["bootstrap", "only voter"].includes(served.cause)) return [];
-  const [waited, , committed] = served.timeline_ms, { node } = served;
+  const { noticed: waited, committed } = served.timeline_ms, { node } = served;
   // Start 2 µs early, so that rounding cannot sort these steps after the messages of the same turn.
   const at = served.at - committed - .002;
   const detected = served.cause === "timeout" ? [{ what: "detected", node, at: at + waited, waited }] : [];
@@ -421,7 +421,7 @@ function describeElection(group) {
   const rows = [...earlier, ...group.filter(({ what }) => !MESSAGES.includes(what)), ...exchanged].sort((a, b) => a.at - b.at);
   const begin = (earlier[0] ?? rows[0]).at;
   const started = rows.find(({ what, term }) => what === "election started" && term === won?.term);
-  const took = served ? `, ${(earlier.length ? served.timeline_ms[2] : served.at - begin).toFixed(1)} ms` : "";
+  const took = served ? `, ${(earlier.length ? served.timeline_ms.committed : served.at - begin).toFixed(1)} ms` : "";
   const title = won ? `Term ${won.term}: node ${nameOf(won.node)}${took}` : "No winner";
   return { key: won ? `term ${won.term}` : `at ${Math.round(group[0].at_us / 1e6)}`, title, rows, begin, error, cause: started?.cause };
 }

@@ -55,7 +55,7 @@ struct InFlight {
 /// The messages in flight, and the faults that affect them.
 pub(super) struct Network {
     /// The proxies send their packets to clones of this.
-    pub(super) entrance: SyncSender<Packet>,
+    pub(super) sender: SyncSender<Packet>,
     /// The first rule that applies to a message decides its fate.
     pub(super) rules: Vec<Rule>,
     /// The time that a message travels, in percent of the heartbeat interval.
@@ -73,9 +73,9 @@ pub(super) struct Network {
 impl Network {
     /// Creates a network without faults, for nodes with this `heartbeat` interval.
     pub(super) fn new(heartbeat: Duration) -> Self {
-        let (entrance, packets) = mpsc::sync_channel(MAX_MESSAGES);
+        let (sender, packets) = mpsc::sync_channel(MAX_MESSAGES);
         Self {
-            entrance,
+            sender,
             rules: Vec::new(),
             travel_percent: TRAVEL_PERCENT,
             heartbeat,
@@ -137,6 +137,7 @@ impl Network {
         };
         if self.messages.len() < MAX_MESSAGES {
             let mut description = describe(&message);
+            description["kind"] = message.name().into();
             description["from"] = (packet.from + 1).into();
             description["to"] = (packet.to + 1).into();
             let (id, fate) = (self.next_id, Fate::Deliver);
@@ -203,57 +204,54 @@ fn link(one: usize, other: usize) -> [usize; 2] {
     [one.min(other), one.max(other)]
 }
 
-/// Returns the kind and the fields of a message as a JSON object. Entries appear without their
-/// commands.
+/// Returns the fields of a message as a JSON object. Entries appear without their commands.
 fn describe(message: &Message) -> Value {
     match message {
         Message::PreVote(m) => json!({
-            "kind": "PreVote", "term": m.term.0, "round": m.round,
+            "term": m.term.0, "round": m.round,
             "last_log_index": m.last_log_index.0, "last_log_term": m.last_log_term.0,
         }),
         Message::PreVoteResponse(m) => json!({
-            "kind": "PreVoteResponse", "term": m.term.0, "round": m.round,
+            "term": m.term.0, "round": m.round,
             "vote_granted": m.vote_granted,
         }),
         Message::RequestVote(m) => json!({
-            "kind": "RequestVote", "term": m.term.0,
+            "term": m.term.0,
             "last_log_index": m.last_log_index.0, "last_log_term": m.last_log_term.0,
         }),
         Message::RequestVoteResponse(m) => json!({
-            "kind": "RequestVoteResponse", "term": m.term.0, "vote_granted": m.vote_granted,
+            "term": m.term.0, "vote_granted": m.vote_granted,
         }),
         Message::AppendEntries(m) => {
             let entries = m.entries.iter().map(|e| json!({ "index": e.index.0, "term": e.term.0 }));
             json!({
-                "kind": "AppendEntries", "term": m.term.0, "leader_commit": m.leader_commit.0,
+                "term": m.term.0, "leader_commit": m.leader_commit.0,
                 "prev_log_index": m.prev_log_index.0, "prev_log_term": m.prev_log_term.0,
                 "entries": entries.collect::<Value>(),
             })
         }
         Message::AppendEntriesResponse(m) => match m.result {
             AppendResult::Match { match_index } => json!({
-                "kind": "AppendEntriesResponse", "term": m.term.0, "success": true,
+                "term": m.term.0, "success": true,
                 "match_index": match_index.0,
             }),
             AppendResult::Conflict { hint_index, hint_term, .. } => json!({
-                "kind": "AppendEntriesResponse", "term": m.term.0, "success": false,
+                "term": m.term.0, "success": false,
                 "hint_index": hint_index.0, "hint_term": hint_term.0,
             }),
         },
         Message::Heartbeat(m) => json!({
-            "kind": "Heartbeat", "term": m.term.0, "round": m.round, "commit": m.commit.0,
+            "term": m.term.0, "round": m.round, "commit": m.commit.0,
         }),
         Message::HeartbeatResponse(m) => json!({
-            "kind": "HeartbeatResponse", "term": m.term.0, "round": m.round,
+            "term": m.term.0, "round": m.round,
         }),
-        Message::ReadIndex(m) => json!({ "kind": "ReadIndex", "term": m.term.0 }),
+        Message::ReadIndex(m) => json!({ "term": m.term.0 }),
         Message::ReadIndexResponse(m) => json!({
-            "kind": "ReadIndexResponse", "term": m.term.0,
+            "term": m.term.0,
             "read_index": m.read_index.map(|index| index.0),
         }),
-        // The playground's controls do not cause these.
-        Message::TimeoutNow(_) => json!({ "kind": "TimeoutNow" }),
-        Message::InstallSnapshot(_) => json!({ "kind": "InstallSnapshot" }),
-        Message::InstallSnapshotResponse(_) => json!({ "kind": "InstallSnapshotResponse" }),
+        // The playground's controls do not cause the other messages.
+        _ => json!({}),
     }
 }

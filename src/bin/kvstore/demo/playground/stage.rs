@@ -166,7 +166,7 @@ impl Stage {
     fn start_node(&mut self, node: usize) -> Result<()> {
         let address = self.address(node)?;
         ensure!(self.processes[node].is_none(), "node {} is already running", node + 1);
-        let packets = self.network.entrance.clone();
+        let packets = self.network.sender.clone();
         let proxy = Proxy::open(node, self.proxy_ports[node].address(), address.clone(), packets)
             .context("cannot listen on a free port")?;
         self.cluster.start(node)?;

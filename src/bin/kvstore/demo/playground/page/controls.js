@@ -25,8 +25,7 @@ function send(action, fields = {}) {
   return result;
 }
 
-// Each of the next three functions describes a selection: its title, its fields, and its buttons
-// as [label, action, fields].
+// Returns the title, the fields and the buttons of a node. A button is [label, action, fields].
 function describeNode({ nodes }, node) {
   const { state, absence } = nodes[node - 1];
   const matches = [...matchesOf(absence ? null : state)]
@@ -49,6 +48,7 @@ function describeNode({ nodes }, node) {
   };
 }
 
+// Describes a link in the same form as `describeNode`.
 function describeLink(moment, node, other) {
   const isDown = isCut(moment, node, other);
   return {

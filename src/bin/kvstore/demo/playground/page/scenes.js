@@ -42,7 +42,7 @@ class Scene {
     });
   }
 
-  tell(text) { narrate(text, null); }
+  explain(text) { narrate(text, null); }
 
   ask(text, button) {
     narrate(text, button);
@@ -77,11 +77,11 @@ class Scene {
 
 async function replicate(scene) {
   await scene.ask("The leader sends heartbeats, and all three logs are equal.", "Write a key");
-  scene.tell("The leader appends the entry, and commits it once a majority has stored it.");
+  scene.explain("The leader appends the entry, and commits it once a majority has stored it.");
   const first = await scene.write(allIds());
   await scene.ask(`The response is "${first}". Suppose that it never reached the client.`,
     "Repeat the write");
-  scene.tell("The client sends the same write again, with the same id.");
+  scene.explain("The client sends the same write again, with the same id.");
   const second = await scene.write(allIds(), "repeat");
   return `The response is "${second}". The write was applied only once.`;
 }
@@ -90,7 +90,7 @@ async function killLeader(scene) {
   await scene.ask("The followers are connected to the leader.", "Kill the leader");
   const old = await scene.settle();
   await scene.act("kill", { node: old });
-  scene.tell("Connections to the dead leader are refused, so no follower waits for its timer. "
+  scene.explain("Connections to the dead leader are refused, so no follower waits for its timer. "
     + "One asks for a pre-vote, and then for a vote.");
   const leader = await scene.settle(othersThan(old));
   return `Node ${leader} has won term ${stateNow(leader).term} and committed an empty entry. `
@@ -99,11 +99,11 @@ async function killLeader(scene) {
 
 async function restartLeader(scene) {
   const old = await scene.settle();
-  scene.tell("Setting up: the leader is killed, and its successor accepts a write.");
+  scene.explain("Setting up: the leader is killed, and its successor accepts a write.");
   await scene.act("kill", { node: old });
   await scene.write(othersThan(old));
   await scene.ask(`Node ${old} has missed an election and a write.`, "Restart it");
-  scene.tell(`Node ${old} reads its log from disk, and the leader sends it the missing entries.`);
+  scene.explain(`Node ${old} reads its log from disk, and the leader sends it the missing entries.`);
   await scene.act("restart", { node: old });
   const leader = await scene.settle();
   return `Node ${old} has caught up, and follows node ${leader}.`;
@@ -113,10 +113,10 @@ async function freezeLeader(scene) {
   await scene.ask("Each heartbeat resets the followers' election timers.", "Freeze the leader");
   const old = await scene.settle();
   await scene.act("freeze", { node: old });
-  scene.tell("The leader's connections stay open, so the followers must wait for their timers.");
+  scene.explain("The leader's connections stay open, so the followers must wait for their timers.");
   const leader = await scene.settle(othersThan(old));
   await scene.ask(`Node ${leader} has won. Node ${old} does not know that yet.`, "Resume it");
-  scene.tell(`Node ${old} reads the messages that have waited in its sockets.`);
+  scene.explain(`Node ${old} reads the messages that have waited in its sockets.`);
   await scene.act("thaw", { node: old });
   await scene.settle();
   return `Node ${old} has seen the higher term and stepped down.`;
@@ -126,11 +126,11 @@ async function cutFollower(scene) {
   await scene.ask("All three nodes are in the same term.", "Cut off a follower");
   const [follower] = othersThan(await scene.settle());
   await scene.setLinks("cut", follower);
-  scene.tell(`No heartbeat reaches node ${follower}, so its election timer runs down.`);
+  scene.explain(`No heartbeat reaches node ${follower}, so its election timer runs down.`);
   await scene.until(() => stateNow(follower).role === "pre-candidate");
   await scene.ask(`Node ${follower} asks for pre-votes in vain, and stays in term `
     + `${stateNow(follower).term}.`, "Heal its links");
-  scene.tell("The other nodes still have a leader, so they would reject its pre-votes.");
+  scene.explain("The other nodes still have a leader, so they would reject its pre-votes.");
   await scene.setLinks("heal", follower);
   const leader = await scene.settle();
   return `Node ${follower} follows node ${leader} again, in term ${stateNow(leader).term}.`;
@@ -141,12 +141,12 @@ async function loseMajority(scene) {
   const survivor = await scene.settle(), [first, second] = othersThan(survivor);
   await scene.act("kill", { node: first });
   await scene.act("kill", { node: second });
-  scene.tell("The leader appends a write, but cannot commit it.");
+  scene.explain("The leader appends a write, but cannot commit it.");
   await scene.submit("write", survivor);
   await scene.until(() => stateNow(survivor).role !== "leader");
   await scene.ask(`Node ${survivor} has stepped down, because no majority responds to it.`,
     "Restart a follower");
-  scene.tell("Two nodes can elect a leader again. The client then repeats its write.");
+  scene.explain("Two nodes can elect a leader again. The client then repeats its write.");
   await scene.act("restart", { node: first });
   await scene.write([survivor, first], "repeat");
   return "Two of three nodes are a majority, so the write is committed.";
@@ -156,7 +156,7 @@ async function overwriteEntry(scene) {
   await scene.ask("A leader may be cut off just after it has appended an entry.",
     "Write, and cut off the leader");
   const old = await scene.settle(), { last, term } = stateNow(old), index = last + 1;
-  scene.tell(`Node ${old} appends entry ${index}, but its links fail before the entry arrives.`);
+  scene.explain(`Node ${old} appends entry ${index}, but its links fail before the entry arrives.`);
   await scene.act("rules", { rules: [rule("hold", { kind: "AppendEntries", from: old })] });
   await scene.submit("write", old);
   await scene.until(() => stateNow(old).last >= index);
@@ -165,7 +165,7 @@ async function overwriteEntry(scene) {
   const leader = await scene.settle(othersThan(old));
   await scene.ask(`Entry ${index} has term ${term} on node ${old}, where it is not committed, but `
     + `term ${termAt(stateNow(leader), index)} on the other nodes.`, "Heal the links");
-  scene.tell(`Node ${leader} finds the last entry on which the two logs agree.`);
+  scene.explain(`Node ${leader} finds the last entry on which the two logs agree.`);
   await scene.setLinks("heal", old);
   await scene.settle();
   return `Entry ${index} on node ${old} has been overwritten. No client was told that it was `
@@ -191,7 +191,7 @@ async function splitVote(scene) {
   const noPreVotes = rule("drop", { kind: "PreVote" });
   const holdVotes = rule("hold", { kind: "RequestVote" });
   const allTerm = (ids) => ids.every((id) => stateNow(id).term === term);
-  scene.tell(`Nodes ${one} and ${other} both win a pre-vote, and vote for themselves.`);
+  scene.explain(`Nodes ${one} and ${other} both win a pre-vote, and vote for themselves.`);
 
   // The voters grant both pre-votes, as long as no vote request has raised their term.
   const preVotes = candidates.flatMap((from) =>
@@ -209,7 +209,7 @@ async function splitVote(scene) {
 
   await scene.ask(`Nodes ${describeVotes(one, term)}. Nodes ${describeVotes(other, term)}. `
     + `Term ${term} has no leader. The scene still drops all new pre-votes.`, "Let them retry");
-  scene.tell("Each node retries after a random time, so one is likely to be first.");
+  scene.explain("Each node retries after a random time, so one is likely to be first.");
   await scene.act("rules", { rules: [] });
   const leader = await scene.settle(othersThan(old));
   return `Node ${leader} has won term ${stateNow(leader).term}. The split vote only cost time.`;
@@ -246,7 +246,7 @@ function leaveScene() {
 
 async function playScene({ nodes, play }) {
   const scene = Scene.current = new Scene();
-  scene.tell("Starting a new cluster, which elects its first leader …");
+  scene.explain("Starting a new cluster, which elects its first leader …");
   try {
     const cluster = await send("reset", { nodes });
     await scene.until(() => present.cluster === cluster);
