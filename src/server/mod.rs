@@ -166,22 +166,22 @@ impl Reactor {
         clock: &Clock,
         timeout: Option<Duration>,
     ) -> Result<Instant, RunError> {
-        match self.poll.poll(&mut self.events, timeout) {
-            Ok(()) => {}
+        let without_events = match self.poll.poll(&mut self.events, timeout) {
+            Ok(()) if timeout == Some(Duration::ZERO) => "the poll did not wait",
+            Ok(()) => "the timeout expired",
             // The poll was interrupted by a signal, or the process was stopped and resumed. No
             // events are reported, but input that arrived meanwhile must be read before any timer
             // fires.
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {
                 self.events.clear();
                 node.on_interrupted();
+                "the poll was interrupted"
             }
             Err(error) => return Err(error.into()),
-        }
+        };
         let now = clock.now();
         if self.events.is_empty() {
-            let is_due = timeout == Some(Duration::ZERO);
-            let reason = if is_due { "work was already due" } else { "the timeout expired" };
-            node.bus.trace.note(|| Activity::Woken(reason));
+            node.bus.trace.note(|| Activity::Woken(without_events));
         }
         for event in &self.events {
             node.bus.trace.note(|| Activity::Woken(describe(event)));

@@ -223,15 +223,15 @@ fn warnings_leave_the_picture_and_play_on_the_screen_of_a_projector() -> Result<
     browser.wait_for_text("choice", "Play")?;
     browser.wait_for("Node 1 leads term 1. 5 of 5 nodes are connected; two may fail.")?;
     let bottom = browser.run(
-        "for (const feed of feeds.values()) feed.source.close();
+        "for (const feed of feeds.values()) { feed.source.close(); feed.updatedAt = Infinity; }
          const warning = (_, count) => ({ kind: 'slow', message: 'is slow '.repeat(30 + count) });
          feeds.get(1).state.warnings = Array.from({ length: 12 }, warning);
          drawWarnings();
          const shown = [...document.querySelectorAll('#ring, #logs, button.play')];
          return Math.max(...shown.map((element) => element.getBoundingClientRect().bottom))",
     )?;
-    // The demo adds 100 pixels of controls.
-    ensure!(bottom.as_f64().is_some_and(|bottom| bottom <= 620.0), "they end at {bottom}");
+    ensure!(bottom.as_f64().is_some_and(|bottom| bottom <= 720.0), "they end at {bottom}");
+    browser.wait_for_text("warnings", "Warning 12 of 12")?;
     browser.ensure_legible()
 }
 

@@ -244,8 +244,8 @@ impl HttpConnections {
     /// Sends new election steps, and the node's `state` if given, to all viewers (`/events`
     /// connections).
     ///
-    /// A viewer with a full buffer skips the state, because the next state replaces it. It receives
-    /// the steps later, unless `steps` has dropped them by then.
+    /// A viewer with a full buffer skips the state, which the next one replaces, and misses the
+    /// turns in it. It receives the steps later, unless `steps` has dropped them by then.
     pub(crate) fn update_viewers(
         &mut self,
         connections: &mut Connections,

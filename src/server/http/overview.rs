@@ -12,7 +12,7 @@ use crate::server::metrics::NodeRef;
 use crate::status_json;
 
 /// The number of most recent log entries whose terms are sent to the view.
-const LAST_ENTRIES: u64 = 24;
+const LAST_ENTRIES: u64 = 12;
 /// The number of resource limits that the live view shows. Those closest to being reached are
 /// chosen.
 const FULLEST_RESOURCES: usize = 5;

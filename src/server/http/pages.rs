@@ -97,7 +97,7 @@ impl Pages {
     }
 
     /// Returns the node's state and latest turns as JSON if the live view is due an update: at most
-    /// every 100 ms while either has changed, and otherwise once a second.
+    /// every 100 ms while the node does more than routine work, and otherwise once a second.
     pub(crate) fn news(&mut self, now: Instant, node: &NodeRef<'_>) -> Option<String> {
         if now < self.next_look {
             return None;
@@ -111,14 +111,14 @@ impl Pages {
         let is_reported = |(then, reported): &(Instant, _)| {
             *reported == state && now.since(*then) < VIEWER_UPDATE_PERIOD
         };
-        let turns = node.trace.unsent();
-        if turns.is_empty() && self.last_sent.as_ref().is_some_and(is_reported) {
+        if !node.trace.has_news() && self.last_sent.as_ref().is_some_and(is_reported) {
             return None;
         }
         let (_, state) = self.last_sent.insert((now, state));
         // The browser uses the timestamp `at_us` to estimate this node's clock offset. The
         // timestamp is kept outside `state`, because `state` would otherwise differ at every check.
-        let (at_us, turns) = (node.steps.micros_at(node.now), serde_json::Value::from(turns));
+        let at_us = node.steps.micros_at(node.now);
+        let turns = serde_json::Value::from(node.trace.unsent());
         Some(format!("{{\"at_us\":{at_us},\"state\":{state},\"turns\":{turns}}}"))
     }
 

@@ -45,6 +45,11 @@ impl MessageKind {
                 Message::Heartbeat(_) | Message::HeartbeatResponse(_) => {
                     Self(message.name(), Routine)
                 }
+                // Only a granted vote waits for the sync, so the trace must distinguish the two.
+                Message::RequestVoteResponse(vote) if vote.vote_granted => {
+                    Self("RequestVoteResponse (granted)", Notable)
+                }
+                Message::RequestVoteResponse(_) => Self("RequestVoteResponse (rejected)", Notable),
                 _ => Self(message.name(), Notable),
             },
             PeerMessage::JoinAccept(_) => Self("JoinAccept", Notable),
@@ -87,8 +92,8 @@ impl Activity {
     fn interest(self) -> Interest {
         match self {
             Self::Woken(_) => Interest::None,
-            Self::Fired(_) => Interest::Routine,
-            Self::Received(kind, _) | Self::Sent(kind, _) | Self::Dropped(kind, _) => kind.1,
+            Self::Fired(_) | Self::Dropped(..) => Interest::Routine,
+            Self::Received(kind, _) | Self::Sent(kind, _) => kind.1,
             _ => Interest::Notable,
         }
     }
@@ -99,6 +104,7 @@ impl fmt::Display for Activity {
         match *self {
             Self::Woken(text) | Self::Changed(text) => f.write_str(text),
             Self::Received(MessageKind(name, _), from) => write!(f, "read {name} from node {from}"),
+            Self::Request("other") => f.write_str("read a client's request"),
             Self::Request(kind) => write!(f, "read a client's {kind} request"),
             Self::Fired(timer) => write!(f, "the {timer} timer fired"),
             Self::Writing(0) => f.write_str("passed the term and vote to the log's thread"),
@@ -107,7 +113,7 @@ impl fmt::Display for Activity {
             Self::Synced(took) => write!(f, "the sync finished after {:.3} ms", millis(took)),
             Self::Sent(MessageKind(name, _), to) => write!(f, "sent {name} to node {to}"),
             Self::Dropped(MessageKind(name, _), to) => {
-                write!(f, "dropped {name} for lack of a link to node {to}")
+                write!(f, "could not send {name} to node {to}, which is not connected")
             }
             Self::Responded => f.write_str("responded to a client"),
             Self::Streamed => f.write_str("sent a notification to a client"),
@@ -258,6 +264,11 @@ impl TurnTrace {
         self.unsent.push_back(turn);
     }
 
+    /// Returns whether the viewers have not received a turn that did more than routine work.
+    pub(crate) fn has_news(&self) -> bool {
+        self.unsent.iter().any(|turn| turn.interest() == Interest::Notable)
+    }
+
     /// Returns the turns that the viewers have not received. Each step is an array of its name, its
     /// duration in microseconds and its activities.
     pub(crate) fn unsent(&self) -> Vec<Value> {
@@ -325,6 +336,9 @@ mod tests {
             trace.end_turn(at(0), true);
         }
         assert_eq!(Vec::from_iter(trace.unsent.iter().map(|turn| turn.number)), [2, 50, 51, 52]);
+        assert!(trace.has_news());
+        trace.unsent.pop_front();
+        assert!(!trace.has_news(), "an idle node must not send ten updates per second");
     }
 
     #[test]

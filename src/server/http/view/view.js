@@ -205,8 +205,9 @@ function drawEntry(state, index, isMatch) {
   return html("i", { class: look, style, title }, abbreviate(term));
 }
 
-function describeLog({ commit, applied, snapshot }, match) {
+function describeLog({ last, commit, applied, snapshot }, match) {
   return [
+    `last ${formatInteger(last)}`,
     `committed ${formatInteger(commit)}`,
     `applied ${formatInteger(applied)}`,
     match !== undefined && `match index ${formatInteger(match)}`,
@@ -311,10 +312,10 @@ function drawLoopChoice(node) {
     option("Show heartbeats", loop.showsRoutine, { showsRoutine: !loop.showsRoutine }));
 }
 
-function drawLoop() {
+function drawLoop(turnsOf = (id) => feeds.get(id)?.turns) {
   const node = loop.held?.node ?? loop.node ?? fresh().find(({ role }) => role === "leader")?.node ?? members[0]?.id;
   drawLoopChoice(node);
-  const all = feeds.get(node)?.turns ?? [];
+  const all = turnsOf(node) ?? [];
   const listed = loop.held?.listed ?? all.filter(({ routine }) => loop.showsRoutine || !routine).slice(-TURN_ROWS).reverse();
   const shown = loop.held?.turn ?? all.findLast(hasWritten) ?? listed[0] ?? all.at(-1);
   turnRows.forEach((row, place) => {
@@ -342,7 +343,8 @@ function elections() {
   steps.sort((a, b) => a.at - b.at);
   const groups = [];
   steps.forEach((step, place) => {
-    if (!place || step.at - steps[place - 1].at > 1000) groups.push([]);
+    // A slow disk can delay the first commit, which still belongs to the election before it.
+    if (!place || step.what !== "first commit" && step.at - steps[place - 1].at > 1000) groups.push([]);
     groups.at(-1).push(step);
   });
   return groups.filter((group) => group.some(({ what, way }) => what === "vote asked" && way === "out" || what === "elected")).slice(-6).reverse().map(describeElection);
@@ -474,6 +476,7 @@ function start({ rows }, button) {
     if (place >= shown.length) return stop();
     shown[place].classList.remove("later");
     shown[place].classList.add("current");
+    shown[place].scrollIntoView({ block: "nearest" });
     // Limit each pause in the replay to two seconds.
     const pause = place + 1 < rows.length ? Math.min(2000, (rows[place + 1].at - rows[place].at) * 1000) : 1500;
     playing = setTimeout(show, Math.max(250, pause), place + 1);
