@@ -5,6 +5,9 @@ window.textOf = (id) => byId(id).textContent;
 window.count = (selector) => all(selector).length;
 window.uncommitted = () => count("#logs .entry:not(.committed)");
 
+// Returns the number of the turn whose steps the event-loop panel shows.
+window.shownTurn = () => Number(textOf("turn").match(/[\d,]+/)[0].replaceAll(",", ""));
+
 // Returns the labels of the nodes in alphabetical order.
 window.roles = () => all("#ring .label").map((label) => label.textContent).sort().join(" ");
 

@@ -1,6 +1,7 @@
 //! Tests the playground of `kvstore demo --view`: its scenes, its controls and its HTTP server.
 //!
-//! A slow machine can add an election at any time, so no test expects a certain leader or term.
+//! A slow machine can add an election, so no test expects a certain leader or term. Election
+//! timeouts of 3 to 5 s keep that from happening in the middle of a scene.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -26,7 +27,7 @@ impl Demo {
     fn start() -> Result<Self> {
         let place = TempDir::new()?;
         let mut demo = Command::new(program());
-        demo.args(["demo", "--view", "--slow", "15"]).env("TMPDIR", place.path());
+        demo.args(["demo", "--view", "--slow", "20"]).env("TMPDIR", place.path());
         let mut process = ChildGuard(demo.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
         let mut line = String::new();
         BufReader::new(process.0.stdout.as_mut().context("no stdout")?).read_line(&mut line)?;
@@ -78,7 +79,9 @@ impl Playground {
 
     /// Waits until a JavaScript expression is truthy, and returns its value.
     fn wait_for(&self, expression: &str) -> Result<Value> {
-        let script = format!("return ({expression}) || null");
+        // Without the delay, the driver and the browser would keep two cores busy.
+        let delay = "new Promise((resolve) => setTimeout(resolve, 50))";
+        let script = format!("return {delay}.then(() => ({expression}) || null)");
         eventually(expression, || self.browser.run(&script).ok().filter(|value| !value.is_null()))
             .with_context(|| format!("{:?}", self.browser.run("return document.body.innerText")))
     }
@@ -112,6 +115,12 @@ fn every_scene_reaches_its_outcome() -> Result<()> {
 
     page.play(&["2. Kill", "Kill the leader"], "has won term")?;
     page.wait_for("roles() === 'dead follower leader' && equalLogs() === 2")?;
+    // The event-loop panel follows the selected node, and goes back with the history.
+    let voter = page.wait_for("present.nodes.find((node) => roleOf(node) === 'follower').id")?;
+    page.point_at(&format!("node {voter}"))?;
+    page.wait_for("textOf('turn').includes('read AppendEntries from')")?;
+    let latest = page.wait_for("shownTurn()")?;
+    page.wait_for(&format!("press('◀') && shownTurn() < {latest}"))?;
 
     page.play(&["3. Restart"], "has missed an election")?;
     page.wait_for("roles() === 'dead follower leader' && equalLogs() === 2")?;
@@ -122,7 +131,7 @@ fn every_scene_reaches_its_outcome() -> Result<()> {
     page.wait_for("roles() === 'follower frozen leader'")?;
     let states = page.demo.process_states()?;
     ensure!(states.matches('T').count() == 1, "{states}");
-    page.play(&["Resume it"], "stepped down")?;
+    page.play(&["Unfreeze it"], "stepped down")?;
     page.wait_for("roles() === 'follower follower leader' && equalLogs() === 3")?;
 
     page.play(&["5. Cut off", "Cut off a follower"], "in vain")?;
@@ -190,10 +199,18 @@ fn controls_act_on_processes_links_and_history() -> Result<()> {
     page.wait_for("roles() === 'follower follower leader'")?;
 
     page.browser
-        .run("byId('travel').value = 100; byId('travel').dispatchEvent(new Event('change'))")?;
-    page.wait_for("textOf('travel-time') === 'Messages take 450 ms'")?;
+        .run("byId('travel').value = 50; byId('travel').dispatchEvent(new Event('change'))")?;
+    page.wait_for("textOf('travel-time') === 'Messages take 300 ms'")?;
     page.press("New: 5 nodes")?;
     page.wait_for("textOf('sentence').endsWith('reaches 5 of 5 nodes.')")?;
+    page.wait_for("textOf('travel-time') === 'Messages take 300 ms'")?;
+
+    // A scene ends when the class interferes, or when another page replaces its cluster.
+    page.play(&["2. Kill"], "are connected to the leader")?;
+    page.play(&["Kill"], "the scene has ended")?;
+    page.play(&["2. Kill"], "are connected to the leader")?;
+    page.demo.act(r#"{"action": "reset", "nodes": 3}"#)?;
+    page.play(&[], "Another page")?;
     Ok(())
 }
 
@@ -214,7 +231,7 @@ fn dropped_message_never_reaches_its_node() -> Result<()> {
     page.point_at(&format!("message {}", message["id"]))?;
     page.wait_for("present.is_paused && textOf('fields').includes('last_log_index')")?;
     page.press("Drop")?;
-    page.wait_for("byId('choose').selectedOptions[0].text === 'No longer in flight'")?;
+    page.wait_for("byId('choose').selectedOptions[0].text.endsWith('(gone)')")?;
     page.press("Leave the scene")?;
     page.press("Resume")?;
 
@@ -255,6 +272,8 @@ fn requests_from_other_origins_are_rejected() -> Result<()> {
     ensure_response(&demo.request("POST /action", &local, kill)?, 403, "Origin")?;
     // A link or an image on another site causes a GET without an Origin.
     ensure_response(&demo.request("GET /action", &local, kill)?, 404, "Not Found")?;
+    let image = format!("{local}Sec-Fetch-Site: cross-site\r\n");
+    ensure_response(&demo.request("GET /snapshots", &image, "")?, 403, "Origin")?;
     ensure_response(&demo.request("GET /", &local, "")?, 200, "X-Frame-Options: DENY")?;
     // This succeeds only because none of those requests has killed the node.
     ensure_response(&demo.act(kill)?, 200, "")?;
@@ -274,9 +293,10 @@ fn bad_requests_are_rejected_and_quit_cleans_up() -> Result<()> {
         (r#"{"action": "restart", "node": 4}"#, "there is no node 4"),
         (r#"{"action": "restart", "node": 1}"#, "already running"),
         (r#"{"action": "cut", "node": 1, "other": 5}"#, "there is no node 5"),
+        (r#"{"action": "write", "node": 1, "key": ""}"#, "the key is empty"),
         (r#"{"action": "repeat", "node": 1}"#, "no write to repeat"),
         (r#"{"action": "reset", "nodes": 1000}"#, "must be from 3 to 5"),
-        (r#"{"action": "travel", "percent": 0}"#, "must be from 10 to 150"),
+        (r#"{"action": "travel", "percent": 0}"#, "must be from 10 to 80"),
         (r#"{"action": "drop", "message": 999999}"#, "no longer in flight"),
         (r#"{"action": "rules", "rules": [{"fate": "drop"}]}"#, "must be an object"),
     ] {

@@ -9,9 +9,9 @@ use super::network::{Fate, Rule};
 
 /// The most nodes in a cluster.
 const MAX_NODES: u64 = 5;
-/// The times that a message may travel, in percent of the heartbeat interval. A longer round trip
-/// would come close to the election timeout.
-const TRAVEL_PERCENT: RangeInclusive<u64> = 10..=150;
+/// The times that a message may travel, in percent of the heartbeat interval. With slower
+/// messages, a second follower would often time out before the first has won its election.
+const TRAVEL_PERCENT: RangeInclusive<u64> = 10..=80;
 
 /// A change to the playground. Nodes are given by their index, which starts at 0.
 pub(super) enum Action {

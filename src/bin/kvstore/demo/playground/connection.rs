@@ -2,8 +2,12 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::time::Duration;
 
 use bytes::BytesMut;
+
+/// How long the main thread waits for the kernel to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A connection on which one request has been sent. A stopped node may never respond to it.
 pub(super) struct Connection {
@@ -13,9 +17,13 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// Connects to `address` and sends `request`. The kernel accepts both even for a stopped node.
+    /// Connects to `address` and sends `request`. The kernel accepts both even for a stopped node,
+    /// until too many connections wait for it.
     pub(super) fn open(address: &str, request: &[u8]) -> io::Result<Self> {
-        let mut stream = TcpStream::connect(address)?;
+        let mut stream = TcpStream::connect_timeout(
+            &address.parse().map_err(io::Error::other)?,
+            CONNECT_TIMEOUT,
+        )?;
         stream.write_all(request)?;
         stream.set_nonblocking(true)?;
         Ok(Self { stream, input: BytesMut::new() })

@@ -110,7 +110,12 @@ fn check_origin(head: &Head) -> Result<(), Response> {
     head.check_host(&[])?;
     let is_allowed = match head.header("origin") {
         Some(origin) => head.header("host").is_some_and(|host| origin == format!("http://{host}")),
-        None => head.method == "GET",
+        // A link on another site may lead to the page, but that site may not hold a stream open.
+        None if head.path == "/" => true,
+        None => {
+            head.method == "GET"
+                && head.header("sec-fetch-site").is_none_or(|site| site == "same-origin")
+        }
     };
     let why = "the Origin header must name the playground's page";
     if is_allowed { Ok(()) } else { Err(Response::line(403, why)) }

@@ -88,6 +88,7 @@ impl Stage {
         match action {
             Action::Reset(nodes) => {
                 let old = std::mem::replace(self, Self::start(self.number + 1, nodes, self.slow)?);
+                self.network.travel_percent = old.network.travel_percent;
                 self.reports = old.reports;
                 self.reports.clear();
             }

@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
@@ -46,6 +46,7 @@ enum Progress {
 impl Writes {
     /// Sends a new write of `key` to the node with the index `node`, which listens on `address`.
     pub(super) fn write(&mut self, node: usize, address: &str, key: String) -> Result<()> {
+        ensure!(!key.is_empty(), "the key is empty; type one first");
         let number = self.attempts.back().map_or(1, |latest| latest.number + 1);
         self.send(node, address, number, key)
     }

@@ -4,7 +4,7 @@
 // A replay advances by this many moments per snapshot.
 const REPLAY_SPEED = .25;
 // The place in `moments` that is shown, or null for the present.
-let cursor = null;
+let cursor = null, drawnCursor = null;
 let isReplaying = false;
 let selected = "node 1";
 
@@ -25,12 +25,19 @@ function send(action, fields = {}) {
   return result;
 }
 
+// Sends an action that the class has chosen. A scene could wait forever for the state that it
+// expects, or act at a surprising moment, so it ends.
+function intervene(action, fields) {
+  if (Scene.current) leaveScene("You have changed the cluster, so the scene has ended.");
+  send(action, fields);
+}
+
 // Returns the title, the fields and the buttons of a node. A button is [label, action, fields].
 function describeNode({ nodes }, node) {
   const { state, absence } = nodes[node - 1];
   const matches = [...matchesOf(absence ? null : state)]
     .map(([id, index]) => [`match index of ${id}`, index]);
-  const toggle = absence === "frozen" ? ["Resume", "thaw"] : ["Freeze", "freeze"];
+  const toggle = absence === "frozen" ? ["Unfreeze", "thaw"] : ["Freeze", "freeze"];
   const buttons = absence === "dead" ? [["Restart", "restart"]] : [["Kill", "kill"], toggle];
   return {
     title: `Node ${node}`,
@@ -58,13 +65,19 @@ function describeLink(moment, node, other) {
   };
 }
 
-function describeMessage({ network }, id) {
-  const message = network.messages.find((candidate) => candidate.id === id);
+// Describes a message in the same form. It may have arrived before the cluster could be paused, in
+// which case its fields come from the history.
+function describeMessage(moment, id) {
+  const find = ({ network }) => network.messages.find((candidate) => candidate.id === id);
+  const message = find(moment) ?? find(moments.findLast(find) ?? moment);
   if (!message) return { title: "No longer in flight", fields: {}, buttons: [] };
   const { kind, from, to, ...fields } = message.fields;
   const entries = fields.entries?.map(({ index, term }) => `${index} (term ${term})`);
   if (entries) fields.entries = entries.join(", ") || "none";
-  return { title: `${kind} ${from} → ${to}`, fields, buttons: [["Drop", "drop", { message: id }]] };
+  const title = `${kind} ${from} → ${to}`;
+  return find(moment)
+    ? { title, fields, buttons: [["Drop", "drop", { message: id }]] }
+    : { title: `${title} (gone)`, fields, buttons: [] };
 }
 
 function describeTarget(moment, target) {
@@ -101,7 +114,7 @@ function drawSelection(moment) {
   const disabled = cursor !== null;
   byId("write").disabled = byId("repeat").disabled = disabled;
   drawIfChanged("actions", [buttons, disabled], () => fill(byId("actions"),
-    buttons.map(([label, ...action]) => makeButton(label, () => send(...action), { disabled }))));
+    buttons.map(([label, ...action]) => makeButton(label, () => intervene(...action), { disabled }))));
 }
 
 function makeButton(label, onclick, attributes) {
@@ -128,7 +141,8 @@ function drawPlayground() {
   drawTime(moment);
   // A scene's rules outlive it if the page is reloaded.
   byId("leave").hidden = !Scene.current && !present.network.has_rules;
-  if (isDirty) drawLoop();
+  if (isDirty || cursor !== drawnCursor) drawLoop((id) => moment.nodes[id - 1]?.turns);
+  drawnCursor = cursor;
   isDirty = false;
 }
 
@@ -165,13 +179,18 @@ function togglePause() {
 function select(target) {
   if (target?.startsWith("message") && !present.is_paused) send("pause");
   selected = target ?? selected;
+  const [kind, id] = selected.split(" ");
+  if (kind === "node") Object.assign(loop, { node: Number(id), held: null });
+  isDirty = true;
   drawPlayground();
+  // On a phone, the buttons are below the logs.
+  byId("actions").scrollIntoView({ block: "nearest" });
 }
 
 // Sends a write to the leader. Without one, a running node shows how it responds.
 function submit(action) {
   const node = leaderOf(present) ?? present.nodes.find(({ absence }) => !absence);
-  send(action, { node: node?.id ?? 1, key: byId("key").value });
+  intervene(action, { node: node?.id ?? 1, key: byId("key").value });
 }
 
 function markScene(title) {
@@ -199,7 +218,7 @@ function connectControls() {
       byId("next").hidden = true;
       Scene.current.proceed();
     },
-    leave: leaveScene,
+    leave: () => leaveScene(),
     pause: togglePause,
     earlier: () => step(-1),
     later: () => step(1),
@@ -220,6 +239,7 @@ function connectControls() {
 let frameRequest = 0;
 function onSnapshot({ data }) {
   record(JSON.parse(data));
+  if (present.cluster > Scene.current?.cluster) endScene("Another page has started a new cluster.");
   Scene.current?.check();
   if (isReplaying) goTo(cursor + REPLAY_SPEED);
   // A slow machine draws only the latest of several snapshots.

@@ -26,6 +26,8 @@ function updateFeeds({ cluster, conditions, reports }) {
   if (cluster !== present?.cluster) {
     feeds.clear();
     members = [];
+    moments.length = 0;
+    returnToPresent();
     Object.assign(loop, { node: null, held: null });
   }
   conditions.forEach((condition, place) => {
@@ -41,8 +43,9 @@ function nodesOf({ conditions, is_paused }) {
     const id = place + 1, feed = feeds.get(id);
     const absence = condition !== "running" ? condition : feed.state ? null : "starting";
     // The browser's clock keeps running during a pause, but the timer must appear to stand still.
-    const timer = absence ? 0 : is_paused ? present?.nodes[place]?.timer : timerOf(feed);
-    return { id, name: String(id), votes: true, state: feed.state, absence, timer };
+    const timer = absence ? 0 : (is_paused && present?.nodes[place]?.timer) || timerOf(feed);
+    const { state, turns } = feed;
+    return { id, name: String(id), votes: true, state, turns, absence, timer };
   });
 }
 

@@ -26,6 +26,11 @@ function summarise(moment) {
       ? ["good", `${leads} and reaches ${reach(leader)} of ${count} nodes.`]
       : ["warn", `${leads}, but cannot reach a majority.`];
   }
+  const absent = moment.nodes.find(({ id, absence }) =>
+    absence && running.some(({ state }) => state.leader === id));
+  if (absent) {
+    return ["warn", `Node ${absent.id} is ${absent.absence}, but a follower has not noticed yet.`];
+  }
   return running.some(hasMajority)
     ? ["warn", "No leader: writes must wait for an election."]
     : ["bad", "No majority: the cluster cannot commit any write."];

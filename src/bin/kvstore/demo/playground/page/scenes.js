@@ -20,6 +20,8 @@ function agreedLeader(ids) {
 // One run of a scene. Once another has replaced it, its promises never resolve, which ends it.
 class Scene {
   static current = null;
+  // The number of the cluster that this scene has started.
+  cluster = Infinity;
   // Called with each snapshot.
   check = () => {};
   // Called when the button for the next step is clicked.
@@ -69,6 +71,14 @@ class Scene {
     return result;
   }
 
+  // Lets the leader append a write, but holds back the entry until the rules change.
+  async appendAlone(leader) {
+    const { last } = stateNow(leader);
+    await this.act("rules", { rules: [rule("hold", { kind: "AppendEntries", from: leader })] });
+    await this.submit("write", leader);
+    await this.until(() => stateNow(leader).last > last);
+  }
+
   // Cuts or heals all links of a node.
   async setLinks(action, node) {
     for (const other of othersThan(node)) await this.act(action, { node, other });
@@ -115,7 +125,7 @@ async function freezeLeader(scene) {
   await scene.act("freeze", { node: old });
   scene.explain("The leader's connections stay open, so the followers must wait for their timers.");
   const leader = await scene.settle(othersThan(old));
-  await scene.ask(`Node ${leader} has won. Node ${old} does not know that yet.`, "Resume it");
+  await scene.ask(`Node ${leader} has won. Node ${old} does not know that yet.`, "Unfreeze it");
   scene.explain(`Node ${old} reads the messages that have waited in its sockets.`);
   await scene.act("thaw", { node: old });
   await scene.settle();
@@ -139,10 +149,11 @@ async function cutFollower(scene) {
 async function loseMajority(scene) {
   await scene.ask("A majority of three nodes is two.", "Kill both followers");
   const survivor = await scene.settle(), [first, second] = othersThan(survivor);
+  scene.explain("The leader appends a write, but its followers die before they receive it.");
+  await scene.appendAlone(survivor);
   await scene.act("kill", { node: first });
   await scene.act("kill", { node: second });
-  scene.explain("The leader appends a write, but cannot commit it.");
-  await scene.submit("write", survivor);
+  await scene.act("rules", { rules: [] });
   await scene.until(() => stateNow(survivor).role !== "leader");
   await scene.ask(`Node ${survivor} has stepped down, because no majority responds to it.`,
     "Restart a follower");
@@ -157,9 +168,7 @@ async function overwriteEntry(scene) {
     "Write, and cut off the leader");
   const old = await scene.settle(), { last, term } = stateNow(old), index = last + 1;
   scene.explain(`Node ${old} appends entry ${index}, but its links fail before the entry arrives.`);
-  await scene.act("rules", { rules: [rule("hold", { kind: "AppendEntries", from: old })] });
-  await scene.submit("write", old);
-  await scene.until(() => stateNow(old).last >= index);
+  await scene.appendAlone(old);
   await scene.setLinks("cut", old);
   await scene.act("rules", { rules: [] });
   const leader = await scene.settle(othersThan(old));
@@ -168,8 +177,8 @@ async function overwriteEntry(scene) {
   scene.explain(`Node ${leader} finds the last entry on which the two logs agree.`);
   await scene.setLinks("heal", old);
   await scene.settle();
-  return `Entry ${index} on node ${old} has been overwritten. No client was told that it was `
-    + "committed, so no acknowledged write is lost.";
+  return `Entry ${index} on node ${old} has been overwritten. It was never committed, `
+    + "so no acknowledged write is lost.";
 }
 
 // Returns the responses that a candidate has received to its vote requests in `term`.
@@ -239,8 +248,8 @@ function endScene(text = INVITATION) {
 }
 
 // Ends the scene early. Its rules would otherwise go on dropping messages.
-function leaveScene() {
-  endScene();
+function leaveScene(text) {
+  endScene(text);
   return send("rules", { rules: [] });
 }
 
@@ -248,13 +257,11 @@ async function playScene({ nodes, play }) {
   const scene = Scene.current = new Scene();
   scene.explain("Starting a new cluster, which elects its first leader …");
   try {
-    const cluster = await send("reset", { nodes });
-    await scene.until(() => present.cluster === cluster);
+    scene.cluster = await send("reset", { nodes });
+    await scene.until(() => present.cluster === scene.cluster);
     await scene.settle();
     endScene(await play(scene));
   } catch (error) {
-    // An action fails if the class has interfered, for example by killing the same node.
-    if (scene === Scene.current) await leaveScene();
-    throw error;
+    if (scene === Scene.current) leaveScene(`The scene has stopped: ${error.message}`);
   }
 }
