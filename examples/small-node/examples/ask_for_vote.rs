@@ -18,10 +18,12 @@ fn main() -> io::Result<()> {
     let options = Options::from_command_line();
     let id = options.members.id();
     let mut network = Network::listen(options.members)?;
+    let mut has_asked = false;
     loop {
         for event in network.wait(Instant::MAX)? {
             let result = match event {
-                Event::Link(peer, LinkEvent::Up) => {
+                Event::Link(peer, LinkEvent::Up) if !has_asked => {
+                    has_asked = true;
                     network.send(peer, &REQUEST);
                     continue;
                 }

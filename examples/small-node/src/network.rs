@@ -72,7 +72,7 @@ enum Timer {
 ///
 /// Invariants:
 /// 1. A token is never reused, so a late timer or response cannot reach the wrong connection.
-/// 2. Each peer has a connection or a `Dial` timer, so a link that breaks always returns.
+/// 2. Each peer has a connection or a `Dial` timer, so a broken link is always re-established.
 pub struct Network {
     members: Members,
     clock: Clock,
