@@ -515,3 +515,15 @@ fn lack_of_descriptors_is_not_blamed_on_the_nodes() {
         assert!(!errors.contains("no node reachable"), "{errors}");
     }
 }
+
+#[test]
+fn short_help_wraps_and_has_examples() {
+    let help = |flag| {
+        let output = command("1").arg(flag).env("COLUMNS", "80").output().unwrap();
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let short = help("-h");
+    assert!(short.lines().count() <= 60 && short.lines().all(|line| line.len() <= 80), "{short}");
+    assert!(short.contains("Examples:") && !short.contains("Exit status:"), "{short}");
+    assert!(help("--help").contains("Exit status:"));
+}

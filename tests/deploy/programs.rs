@@ -57,7 +57,8 @@ fn check_notified(systemd: &UnixDatagram) -> Result<()> {
 #[test]
 fn help_shows_a_variable_for_every_option() -> Result<()> {
     for (name, prefix) in [("kvstore", "KVSTORE_NODE"), ("kv_gateway", "KVSTORE_GATEWAY")] {
-        let help = run(command(name, "--help", &format!("{prefix}_WRONG=1")), b"")?;
+        // A wide terminal keeps each description on one line.
+        let help = run(command(name, "--help", &format!("{prefix}_WRONG=1 COLUMNS=1000")), b"")?;
         let options = help.text().lines().filter(|line| line.trim_start().starts_with("--"));
         let options: Vec<&str> =
             options.filter_map(|line| line.trim_start().split([' ', '[']).next()).collect();

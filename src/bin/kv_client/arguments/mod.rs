@@ -33,29 +33,38 @@ use crate::bench::arguments::BenchArguments;
 /// The prefix of an ephemeral session's id, which is followed by 32 hexadecimal digits.
 const EPHEMERAL_PREFIX: &str = "library:";
 
-const AFTER_HELP: &str = "\
+const EXAMPLES: &str = "\
+Examples:
+  kv_client put app/colour blue
+  kv_client get --prefix app/
+  kv_client --port 9001,9002,9003 lock job -- ./nightly.sh
+  kv_client --endpoints https://10.0.0.1:2379 --cacert ca.crt status";
+
+/// The end of `--help`. Each paragraph is one line, which clap wraps.
+const DETAILS: &str = "\
 Exit status:
   0  success
-  1  negative result: key or lease not found, mismatch, `txn` ran --else, the lock is held
-     (--no-wait), or `status` found no leader or no node
+  1  negative result: key or lease not found, mismatch, `txn` ran --else,
+     the lock is held (--no-wait), or `status` found no leader or no node
   2  usage error
-  3  outcome unknown: the write may have been applied or may still be (or the result could not be
-     written to standard output)
-  4  failed, and certainly not applied by this command; an earlier command with the same --client-id
-     and --seq may have been applied (failed reads also exit with 4)
+  3  outcome unknown: the write may have been applied or may still be (or the
+     result could not be written to standard output)
+  4  failed, and certainly not applied by this command; an earlier command
+     with the same --client-id and --seq may have been applied (failed reads
+     also exit with 4)
 `lock` and `elect` exit with the status of their command, or with 3 if the lock was lost.
 
-If the outcome of a write is unknown, repeat the command with the --client-id and --seq from the
-error message. The write is applied only once, and the retry prints the original result.
-An id of the form library:<32 hex digits> belongs to an ephemeral session, which the cluster keeps
-for ten minutes after its last write. Any other id names a session that is kept until
-`session close`.
+If the outcome of a write is unknown, repeat the command with the --client-id and --seq from the \
+error message. The write is applied only once, and the retry prints the original result. An id of \
+the form library:<32 hex digits> belongs to an ephemeral session, which the cluster keeps for ten \
+minutes after its last write. Any other id names a session that is kept until `session close`.
 
-Arguments after `--` are taken literally: kv_client --port 9001 put -- -k - stores a dash.
-KVSTORE_ENDPOINTS=9001,9002 replaces --port in every command; it has the format of --endpoints.
-KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options of those names.";
+Arguments after `--` are taken literally: kv_client put -- -k - stores a dash.
 
-const USAGE: &str = "kv_client --port P[,P...] [OPTIONS] COMMAND";
+KVSTORE_ENDPOINTS, KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options \
+of those names.";
+
+const USAGE: &str = "kv_client [OPTIONS] COMMAND";
 /// The help heading that separates the global options from those of a subcommand.
 const COMMON: &str = "Global options";
 
@@ -66,24 +75,28 @@ fn make_global(option: Arg) -> Arg {
 
 /// Sends one request to a kvstore cluster.
 #[derive(Debug, Parser)]
-#[command(name = "kv_client", version, after_help = AFTER_HELP, override_usage = USAGE)]
+#[command(name = "kv_client", version, override_usage = USAGE, max_term_width = 100)]
+#[command(after_help = EXAMPLES, after_long_help = format!("{EXAMPLES}\n\n{DETAILS}"))]
 #[command(arg_required_else_help = false)]
 #[command(mut_args = make_global)]
 pub(crate) struct Arguments {
-    /// Ports of nodes on --host. One live node is enough; list more to tolerate failures. Reads go
-    /// to the first reachable node
+    /// Ports of nodes on --host
+    ///
+    /// One live node is enough; list more to tolerate failures. Reads go to the first reachable
+    /// node.
     #[arg(long, value_name = "P[,P...]")]
     port: Vec<String>,
     /// The host that --port refers to [default: 127.0.0.1]
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     host: Option<String>,
     /// Node addresses or URLs, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
     #[arg(long, value_name = "URL[,...]")]
     endpoints: Vec<String>,
     #[command(flatten)]
     tls: DialFlags,
-    /// Your user, for a cluster that has authentication on. Without a password, asks for it
-    /// [default: $KVSTORE_USER]
+    /// Your user, if authentication is on [default: $KVSTORE_USER]
+    ///
+    /// Without a password, asks for it.
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
     /// Timeout in milliseconds for the whole command, including retries and failover. It applies to
@@ -94,15 +107,15 @@ pub(crate) struct Arguments {
     timeout_ms: Option<u64>,
     /// Client id for this write (1 to 64 bytes). Together with --seq, it makes the write safe to
     /// repeat
-    #[arg(long, value_name = "C")]
+    #[arg(long, value_name = "C", hide_short_help = true)]
     client_id: Option<OsString>,
     /// Sequence number of this write under --client-id, 1 or more
-    #[arg(long, value_name = "S")]
+    #[arg(long, value_name = "S", hide_short_help = true)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     seq: Option<u64>,
     /// Read KEY, PREFIX, NAME or a session ID as hexadecimal, which is how --json prints binary
     /// data
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     hex: bool,
     /// Print one JSON object per line instead of text
     #[arg(long)]
@@ -128,8 +141,10 @@ pub(crate) struct Arguments {
 /// The subcommands of `kv_client`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClientCommand {
-    /// Set a key. Prints `OK`, or `OK (cached)` if a write with this --client-id and --seq was
-    /// already applied
+    /// Set a key
+    ///
+    /// Prints `OK`, or `OK (cached)` if a write with this --client-id and --seq was already
+    /// applied.
     Put {
         /// The key, 1 byte to 4 KiB
         #[arg(allow_negative_numbers = true)]
@@ -140,7 +155,9 @@ pub(crate) enum ClientCommand {
         #[command(flatten)]
         lease: PutLease,
     },
-    /// Print a key's value. The read is linearizable, whichever node serves it
+    /// Print a key's value
+    ///
+    /// The read is linearizable, whichever node serves it.
     Get {
         /// The key to read
         #[arg(allow_negative_numbers = true)]
@@ -164,31 +181,41 @@ pub(crate) enum ClientCommand {
         #[arg(long)]
         prefix: bool,
     },
-    /// Compare and set: set a key to NEW if its value is OLD, or with --absent if it does not exist
-    #[command(override_usage = "kv_client --port P cas KEY OLD NEW\n       \
-                                kv_client --port P cas --absent KEY NEW")]
+    /// Compare and set a key
+    ///
+    /// Sets the key to NEW if its value is OLD, or with --absent if it does not exist.
+    #[command(override_usage = "kv_client cas KEY OLD NEW\n       \
+                                kv_client cas --absent KEY NEW")]
     Cas(Cas),
-    /// Print the keys that start with a prefix and their values, one tab-separated pair per line. A
-    /// key or value that is not printable text is quoted as in bash: $'two\nlines'
+    /// Print the keys with a prefix, and their values
+    ///
+    /// Prints one tab-separated pair per line. A key or value that is not printable text is quoted
+    /// as in bash: $'two\nlines'
     Scan(Scan),
-    /// Run a transaction: atomically check conditions, and then run one of two lists of operations.
-    /// Exits with 0 if --then ran, and with 1 if --else ran
+    /// Run a transaction
+    ///
+    /// Atomically checks conditions, and then runs one of two lists of operations. Exits with 0 if
+    /// --then ran, and with 1 if --else ran.
     Txn(TxnArguments),
-    /// Print each change of a key as REVISION, put or delete, KEY and VALUE, separated by tabs. No
-    /// change is missed or repeated when nodes fail
+    /// Print each change of a key
+    ///
+    /// Prints REVISION, put or delete, KEY and VALUE, separated by tabs. No change is missed or
+    /// repeated when nodes fail.
     Watch(WatchArguments),
-    /// Grant, renew, inspect or revoke leases. The keys of a lease are deleted when it ends
+    /// Grant, renew, inspect or revoke leases
+    ///
+    /// The keys of a lease are deleted when it ends.
     #[command(subcommand, arg_required_else_help = false)]
     Lease(LeaseCommand),
-    /// Run a command while holding a lock. If the lock's lease cannot be renewed, the command is
-    /// ended before the lease can expire
+    /// Run a command while holding a lock
+    ///
+    /// If the lock's lease cannot be renewed, the command is ended before the lease can expire.
     Lock(LockArguments),
-    /// Run a command while being the leader of an election, and publish VALUE; or observe the
-    /// election
-    #[command(
-        override_usage = "kv_client --port P elect NAME VALUE [--ttl D] -- COMMAND...\n       \
-                                kv_client --port P elect NAME --observe"
-    )]
+    /// Run a command as the leader of an election, or observe one
+    ///
+    /// The leader publishes VALUE to the observers.
+    #[command(override_usage = "kv_client elect NAME VALUE [--ttl D] -- COMMAND...\n       \
+                                kv_client elect NAME --observe")]
     Elect(ElectArguments),
     /// Drop the history below a revision
     Compact {
@@ -196,7 +223,9 @@ pub(crate) enum ClientCommand {
         #[arg(value_name = "R")]
         revision: u64,
     },
-    /// Print the oldest revision that can be read or watched, and the size and age of the history
+    /// Print or limit the history
+    ///
+    /// Prints the oldest revision that can be read or watched, and the size and age of the history.
     History {
         /// First set how long a revision is kept after the next one, such as 1h [initially 10m]
         #[arg(long, value_name = "D")]
@@ -206,13 +235,17 @@ pub(crate) enum ClientCommand {
         #[arg(long, value_name = "N")]
         max_bytes: Option<u64>,
     },
-    /// Print a table of the nodes. LAG is the number of committed entries that a node has not
-    /// applied yet
+    /// Print a table of the nodes
+    ///
+    /// LAG is the number of committed entries that a node has not applied yet.
     Status,
-    /// Run a local proxy that lets a browser without a certificate show the live view of a TLS
-    /// cluster. It exposes no keys or values
+    /// Serve the live view of a TLS cluster to a browser
+    ///
+    /// Runs a local proxy, so that the browser needs no certificate. It exposes no keys or values.
     View,
-    /// Transfer leadership to another node. Prints `OK` once that node is the leader
+    /// Transfer leadership to another node
+    ///
+    /// Prints `OK` once that node is the leader.
     Transfer {
         /// The id of the new leader
         id: NodeId,
@@ -223,15 +256,20 @@ pub(crate) enum ClientCommand {
     /// List or change the members of the cluster
     #[command(subcommand, arg_required_else_help = false)]
     Member(MemberCommand),
-    /// Benchmark the cluster, with the same exactly-once writes, retries and failover as any
-    /// client. Writes keys that start with `bench/`. Prints progress to stderr and a summary to
-    /// stdout. Exits with 1 if any request failed or had an unknown outcome
+    /// Benchmark the cluster
+    ///
+    /// Uses the same exactly-once writes, retries and failover as any client. Writes keys that
+    /// start with `bench/`. Prints progress to stderr and a summary to stdout. Exits with 1 if any
+    /// request failed or had an unknown outcome.
     Bench(BenchArguments),
-    /// Make each given node take a snapshot now. Prints one line per node once its snapshot is
-    /// durable
+    /// Make each given node take a snapshot now
+    ///
+    /// Prints one line per node once its snapshot is durable.
     Snapshot,
-    /// Download a backup, which is a snapshot in etcd's format, from any node. It contains every
-    /// write acknowledged before the command started
+    /// Download a backup from any node
+    ///
+    /// A backup is a snapshot in etcd's format. It contains every write acknowledged before the
+    /// command started.
     Backup {
         /// The file to create; it must not exist. `-` writes the backup to standard output and the
         /// result to stderr
