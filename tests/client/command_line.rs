@@ -69,6 +69,9 @@ fn commands_have_the_documented_output_and_exit_codes() {
         scan --limit 3 => 0 -k^-v$a^1$colour^red$
         scan co => 0 colour^red$
         scan x => 0
+        get --prefix co --timeout 20s => 0 colour^red$
+        del colour => 0 OK$
+        get --prefix co => 0
         ",
     );
 }

@@ -9,6 +9,7 @@ mod user;
 use std::env;
 use std::ffi::OsString;
 use std::fmt::Display;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::time::Duration;
 
@@ -32,6 +33,9 @@ use crate::bench::arguments::BenchArguments;
 
 /// The prefix of an ephemeral session's id, which is followed by 32 hexadecimal digits.
 const EPHEMERAL_PREFIX: &str = "library:";
+
+/// The valid timeouts: 1 ms to 24 hours.
+const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 1..=86_400_000;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -99,11 +103,16 @@ pub(crate) struct Arguments {
     /// Without a password, asks for it.
     #[arg(long, value_name = "NAME[:PASSWORD]")]
     user: Option<String>,
-    /// Timeout in milliseconds for the whole command, including retries and failover. It applies to
-    /// each request of a command that sends several, and does not limit a watch or the wait for a
-    /// lock [default: 20000; 60000 for `snapshot` and `backup`]
-    #[arg(long, value_name = "T")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400_000))]
+    /// Time limit for the command, such as 2s [default: 20s]
+    ///
+    /// It includes retries and failover. It applies to each request of a command that sends
+    /// several, and does not limit a watch or the wait for a lock. The default for `snapshot` and
+    /// `backup` is 60s.
+    #[arg(long, value_name = "D", value_parser = parse_timeout)]
+    timeout: Option<Duration>,
+    /// The same as --timeout, in milliseconds
+    #[arg(long, value_name = "T", hide_short_help = true)]
+    #[arg(value_parser = clap::value_parser!(u64).range(TIMEOUT_RANGE_MS))]
     timeout_ms: Option<u64>,
     /// Client id for this write (1 to 64 bytes). Together with --seq, it makes the write safe to
     /// repeat
@@ -162,6 +171,9 @@ pub(crate) enum ClientCommand {
         /// The key to read
         #[arg(allow_negative_numbers = true)]
         key: OsString,
+        /// Print all keys that start with KEY and their values, as `scan` does
+        #[arg(long, conflicts_with_all = ["stale", "raw"])]
+        prefix: bool,
         /// Read the node's local state, which may be out of date
         #[arg(long)]
         stale: bool,
@@ -173,6 +185,7 @@ pub(crate) enum ClientCommand {
         revision: Option<u64>,
     },
     /// Delete a key, or all keys with a prefix
+    #[command(visible_alias = "del")]
     Delete {
         /// The key to delete
         #[arg(allow_negative_numbers = true)]
@@ -322,7 +335,7 @@ impl ClientCommand {
 }
 
 /// The arguments of `scan`.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub(crate) struct Scan {
     /// The key prefix; omit it to print all keys
     #[arg(default_value = "", hide_default_value = true, allow_negative_numbers = true)]
@@ -431,7 +444,7 @@ pub(crate) enum MemberCommand {
 /// The `--wait` option of the membership commands.
 #[derive(Clone, Copy, Debug, Args)]
 pub(crate) struct Wait {
-    /// Wait until the change is complete, or until --timeout-ms expires if it is given
+    /// Wait until the change is complete, or until --timeout expires if it is given
     #[arg(long)]
     pub(crate) wait: bool,
 }
@@ -494,9 +507,9 @@ impl Arguments {
         options
     }
 
-    /// Returns the value of `--timeout-ms`, or `None` if it was not given.
+    /// Returns the timeout, or `None` if the user has not set one.
     pub(crate) fn limit(&self) -> Option<Duration> {
-        self.timeout_ms.map(Duration::from_millis)
+        self.timeout_ms.map(Duration::from_millis).or(self.timeout)
     }
 
     /// Returns the bytes of a key, prefix or session id, decoding hexadecimal if `--hex` is set.
@@ -549,6 +562,9 @@ impl Arguments {
                 "--hex applies only to commands that take a key, a prefix, a name or a session id",
             );
         }
+        if self.timeout.is_some() && self.timeout_ms.is_some() {
+            return Some("--timeout and --timeout-ms set the same limit: give only one of them");
+        }
         if self.client_id.is_some() != self.seq.is_some() {
             return Some("--client-id and --seq must be given together");
         }
@@ -566,6 +582,13 @@ impl Arguments {
             _ => None,
         }
     }
+}
+
+fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
+    let timeout = coordination::duration(text)?;
+    let is_valid =
+        u64::try_from(timeout.as_millis()).is_ok_and(|ms| TIMEOUT_RANGE_MS.contains(&ms));
+    is_valid.then_some(timeout).ok_or("a timeout must be between 1ms and 24h")
 }
 
 fn invalid(message: impl Display) -> clap::Error {
@@ -673,6 +696,14 @@ mod tests {
     }
 
     #[test]
+    fn timeout_is_a_duration_or_milliseconds() {
+        for option in ["--timeout|2s", "--timeout-ms|2000"] {
+            let arguments = read(&format!("kv_client|--port|1|status|{option}"), None).unwrap();
+            assert_eq!(arguments.options().timeout, Duration::from_secs(2), "{option}");
+        }
+    }
+
+    #[test]
     fn dash_means_stdin_unless_it_follows_double_dash() {
         for (line, expected) in [
             ("put|k|-", true),
@@ -723,6 +754,11 @@ mod tests {
             "bench|--op|watch|--value-bytes|15",
             "bench|--op|lock|--rate|10",
             "--hex|status",
+            "get|k|--prefix|--raw",
+            "--timeout|2|status",
+            "--timeout|0s|status",
+            "--timeout|25h|status",
+            "--timeout|2s|status|--timeout-ms|2000",
             "put|k|v|--ttl|1s|--lease|0000000000000001",
             "get|k|--stale|--revision|2",
             "--client-id|c|--seq|1|lock|job|--|true",

@@ -95,7 +95,10 @@ impl Runner<'_> {
     fn run(&mut self) -> Result<u8, Failure> {
         match &self.arguments.command {
             ClientCommand::Put { key, value, lease } => self.put(key, value, lease),
-            ClientCommand::Get { key, stale, raw, revision } => {
+            ClientCommand::Get { key, prefix: true, revision, .. } => {
+                self.scan(&Scan { prefix: key.clone(), revision: *revision, ..Scan::default() })
+            }
+            ClientCommand::Get { key, prefix: false, stale, raw, revision } => {
                 self.get(key, *stale, *raw, *revision)
             }
             ClientCommand::Delete { key, prefix: false } => self.delete(key),
@@ -221,7 +224,7 @@ impl Runner<'_> {
     }
 
     /// Requests a membership change. With `--wait`, waits for it to complete, with no time limit
-    /// unless `--timeout-ms` is given. A removal is always awaited, because the leader cancels one
+    /// unless `--timeout` is given. A removal is always awaited, because the leader cancels one
     /// that it cannot complete.
     fn change_members(&mut self, change: &MemberChange, waits: bool) -> Result<u8, Failure> {
         let limit =
