@@ -263,6 +263,58 @@ fn endpoints_come_from_the_environment_unless_an_option_overrides_them() {
     );
 }
 
+/// Runs `kv_client` with only the space-separated `variables`. Returns its exit code and stderr.
+fn with_variables(variables: &str, words: &str) -> (i32, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+    command.env_clear().envs(variables.split(' ').filter_map(|pair| pair.split_once('=')));
+    let output = command.args(words.split(' ')).output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap())
+}
+
+#[test]
+fn etcdctl_variables_yield_to_options_and_kvstore_variables() {
+    let node = Store::node();
+    let address = &node.address;
+    let other = "ETCDCTL_ENDPOINTS=https://other:1 ETCDCTL_CACERT=/missing ETCDCTL_USER=root";
+    for (variables, words) in [
+        (format!("ETCDCTL_ENDPOINTS=http://{address}"), "scan"),
+        (format!("ETCDCTL_ENDPOINTS={address} ETCDCTL_COMMAND_TIMEOUT=x"), "scan --timeout 20s"),
+        (format!("{other} KVSTORE_ENDPOINTS={address}"), "scan"),
+        (other.to_owned(), &format!("scan --endpoints {address}")),
+    ] {
+        assert_eq!(with_variables(&variables, words), (0, String::new()), "{variables} {words}");
+    }
+}
+
+#[test]
+fn unusable_etcdctl_variables_are_usage_errors() {
+    for (variables, words, expected) in [
+        ("ETCDCTL_ENDPOINTS=db1", "scan", "ETCDCTL_ENDPOINTS: \"db1\""),
+        ("ETCDCTL_ENDPOINTS=", "scan", "no node given"),
+        ("ETCDCTL_DISCOVERY_SRV=example.com", "scan", "not supported"),
+        ("ETCDCTL_COMMAND_TIMEOUT=2", "scan", "ETCDCTL_COMMAND_TIMEOUT is \"2\""),
+        ("ETCDCTL_CACERT=/missing", "scan", "/missing"),
+        ("ETCDCTL_CACERT=/missing", "scan --endpoints https://db1:1", "/missing"),
+        ("ETCDCTL_CACERT=/missing KVSTORE_CACERT=/first", "scan", "/first"),
+        ("ETCDCTL_CACERT=/missing ETCDCTL_ENDPOINTS=http://db1:1", "scan", "is plain text"),
+    ] {
+        let (status, stderr) = with_variables(variables, words);
+        assert!(status == 2 && stderr.contains(expected), "{variables} {words}: {stderr}");
+    }
+}
+
+#[test]
+fn etcdctl_variables_neither_widen_a_delete_nor_lose_tls() {
+    let node = Store::node();
+    check(&node.address, "put app/a 1 => 0 OK$");
+    let with = |variable, words| {
+        with_variables(&format!("ETCDCTL_ENDPOINTS={} {variable}", node.address), words).0
+    };
+    assert_eq!(with("ETCDCTL_PREFIX=true", "del app/"), 1);
+    assert_ne!(with("ETCDCTL_INSECURE_TRANSPORT=false", "del app/a --timeout 300ms"), 0);
+    check(&node.address, "get app/a => 0 1$");
+}
+
 #[test]
 fn wrong_usage_exits_2_with_one_line() {
     let commands = [

@@ -146,11 +146,13 @@ fn client_takes_urls_and_variables_and_the_cas_of_the_system() -> Result<()> {
     let url = |host: &str| format!("https://{host}:{}/", this.cluster.port(0));
     let get = |endpoint: &str, ca_variable: &str| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+        // Unlike etcdctl, the client verifies the server regardless of this variable.
+        command.env_clear().env("ETCDCTL_INSECURE_SKIP_TLS_VERIFY", "true");
         command.args(["get", "key", "--endpoints", endpoint]).env(ca_variable, this.file("ca.crt"));
         command.env("KVSTORE_CERT", this.file("root.crt")).arg("--key").arg(this.file("root.key"));
         run(command, b"")
     };
-    for variable in ["KVSTORE_CACERT", "SSL_CERT_FILE"] {
+    for variable in ["KVSTORE_CACERT", "ETCDCTL_CACERT", "SSL_CERT_FILE"] {
         let found = get(&url("127.0.0.1"), variable)?;
         ensure!(found.text() == "before\n", "{variable}: {found:?}");
     }

@@ -250,6 +250,11 @@ fn each_command_runs_as_its_user_and_no_secret_is_logged_or_stored() -> Result<(
         // The flag overrides the variable.
         assert_verdict(&kv_with_variable(&cluster, &app, &format!("--user {root} {words}"))?, None);
     }
+    let (name, password) = app.split_once(':').expect("a name and a password");
+    let mut get = Command::new(env!("CARGO_BIN_EXE_kv_client"));
+    get.env_clear().env("ETCDCTL_ENDPOINTS", cluster.endpoint(0)).args(["get", "app/a"]);
+    get.env("ETCDCTL_USER", name).env("ETCDCTL_PASSWORD", password);
+    assert_verdict(&run(get, b"")?, None);
     assert_verdict(
         &kv(&cluster, 0, "--user app:wrong-secret get app/a")?,
         Some(AuthError::WrongPassword),

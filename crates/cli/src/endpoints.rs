@@ -39,7 +39,7 @@ pub struct Nodes {
 }
 
 /// Returns the nodes, given the values of `--port`, `--host` and `--endpoints`. Uses `environment`,
-/// the value of [`ENDPOINTS_VARIABLE`], only if all three are absent.
+/// the value of the variable named `variable`, only if all three are absent.
 ///
 /// # Errors
 /// Returns a message for the user if an address is malformed, there is none, or the schemes differ.
@@ -47,6 +47,7 @@ pub fn find_nodes(
     ports: &[String],
     host: Option<&str>,
     endpoints: &[String],
+    variable: &str,
     environment: Option<OsString>,
 ) -> Result<Nodes, String> {
     let has_host = host.is_some();
@@ -62,7 +63,7 @@ pub fn find_nodes(
     let mut lists: Vec<(&str, String)> = ports.chain(endpoints).collect();
     if lists.is_empty() && !has_host {
         let list = environment.unwrap_or_default();
-        lists.push((ENDPOINTS_VARIABLE, list.to_string_lossy().into_owned()));
+        lists.push((variable, list.to_string_lossy().into_owned()));
     }
     let mut parts = lists.iter().flat_map(|(_, list)| address::split_list(list));
     if has_host && parts.all(|part| part.contains(':')) {
@@ -89,7 +90,7 @@ pub fn find_nodes(
         }
     }
     if nodes.addresses.is_empty() {
-        Err(format!("no node given: use --port, or set {ENDPOINTS_VARIABLE}"))
+        Err(format!("no node given: use --port, or set {variable}"))
     } else {
         Ok(nodes)
     }

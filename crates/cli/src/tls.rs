@@ -38,19 +38,8 @@ impl DialFlags {
     /// Returns a message for the user if the settings contradict each other, or a variable is
     /// empty.
     pub fn files(&self, scheme: Option<Scheme>) -> Result<Option<CredentialFiles>, String> {
-        let mut paths = [&self.cacert, &self.cert, &self.key].map(Clone::clone);
-        for (path, name) in paths.iter_mut().zip(DIAL_VARIABLES) {
-            if path.is_none()
-                && let Some(value) = env::var_os(name)
-            {
-                if value.is_empty() {
-                    return Err(VariableError::Empty(name.to_owned()).to_string());
-                }
-                *path = Some(value.into());
-            }
-        }
-        let has_files = paths.iter().any(Option::is_some);
-        let [ca, cert, key] = paths;
+        let Self { cacert: ca, cert, key } = self.clone().or_variables(DIAL_VARIABLES)?;
+        let has_files = ca.is_some() || cert.is_some() || key.is_some();
         if cert.is_some() != key.is_some() {
             return Err("--cert and --key must be given together".to_owned());
         }
@@ -66,6 +55,33 @@ impl DialFlags {
             key,
             crl: None,
         }))
+    }
+
+    /// Completes the options from the `KVSTORE_*` variables, and then from those of etcdctl.
+    ///
+    /// # Errors
+    /// Returns a message for the user if a variable is empty.
+    pub fn or_etcdctl_variables(self) -> Result<Self, String> {
+        self.or_variables(DIAL_VARIABLES)?.or_variables([
+            "ETCDCTL_CACERT",
+            "ETCDCTL_CERT",
+            "ETCDCTL_KEY",
+        ])
+    }
+
+    fn or_variables(mut self, names: [&str; 3]) -> Result<Self, String> {
+        for (path, name) in [&mut self.cacert, &mut self.cert, &mut self.key].into_iter().zip(names)
+        {
+            if path.is_none()
+                && let Some(value) = env::var_os(name)
+            {
+                if value.is_empty() {
+                    return Err(VariableError::Empty(name.to_owned()).to_string());
+                }
+                *path = Some(value.into());
+            }
+        }
+        Ok(self)
     }
 }
 

@@ -146,7 +146,13 @@ impl Flags {
     /// Returns a one-line description of the first option that is wrong, or an [`Unavailable`].
     pub fn into_config(self) -> Result<Config> {
         let variable = env::var_os(ENDPOINTS_VARIABLE);
-        let nodes = find_nodes(&self.port, self.host.as_deref(), &self.endpoints, variable);
+        let nodes = find_nodes(
+            &self.port,
+            self.host.as_deref(),
+            &self.endpoints,
+            ENDPOINTS_VARIABLE,
+            variable,
+        );
         let Nodes { addresses: endpoints, scheme } = nodes.map_err(anyhow::Error::msg)?;
         let dial_files = self.dial.files(scheme).map_err(anyhow::Error::msg)?;
         let listen = self.listen_address()?;

@@ -3,6 +3,7 @@
 //! Keys, values and client ids are raw bytes, so they need not be valid UTF-8.
 
 pub(crate) mod coordination;
+mod etcdctl;
 mod txn;
 mod user;
 
@@ -21,7 +22,7 @@ use coordination::{
 use kvstore::client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore::client::{Error, Options, Rejection, WriteId};
 use kvstore_cli::{
-    DialFlags, ENDPOINTS_VARIABLE, GenerateFlags, Nodes, Part, find_nodes, part_of_list,
+    DialFlags, ENDPOINTS_VARIABLE, GenerateFlags, Nodes, Part, Scheme, find_nodes, part_of_list,
     print_error,
 };
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, NodeId, Sequence};
@@ -66,7 +67,9 @@ minutes after its last write. Any other id names a session that is kept until `s
 Arguments after `--` are taken literally: kv_client put -- -k - stores a dash.
 
 KVSTORE_ENDPOINTS, KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options \
-of those names.";
+of those names. After them come ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, \
+ETCDCTL_USER, ETCDCTL_PASSWORD and ETCDCTL_COMMAND_TIMEOUT. These are ignored if an option or \
+KVSTORE_ENDPOINTS names the nodes without https://.";
 
 const USAGE: &str = "kv_client [OPTIONS] COMMAND";
 /// The help heading that separates the global options from those of a subcommand.
@@ -93,7 +96,7 @@ pub(crate) struct Arguments {
     /// The host that --port refers to [default: 127.0.0.1]
     #[arg(long, hide_short_help = true)]
     host: Option<String>,
-    /// Node addresses or URLs, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
+    /// Node addresses or URLs [default: $KVSTORE_ENDPOINTS, $ETCDCTL_ENDPOINTS, or 127.0.0.1:2379]
     #[arg(long, value_name = "URL[,...]")]
     endpoints: Vec<String>,
     #[command(flatten)]
@@ -471,14 +474,25 @@ impl Arguments {
         if matches!(arguments.command, ClientCommand::Generate(_)) {
             return Ok(arguments);
         }
-        let nodes = find_nodes(
-            &arguments.port,
-            arguments.host.as_deref(),
-            &arguments.endpoints,
-            environment,
-        )
-        .map_err(invalid)?;
-        Ok(Self { nodes, last_is_literal, ..arguments })
+        let Self { port, host, endpoints, .. } = &arguments;
+        let names_no_node =
+            port.is_empty() && host.is_none() && endpoints.is_empty() && environment.is_none();
+        let (variable, list) = if names_no_node {
+            (etcdctl::ENDPOINTS_VARIABLE, Some(etcdctl::endpoints().map_err(invalid)?))
+        } else {
+            (ENDPOINTS_VARIABLE, environment)
+        };
+        let nodes =
+            find_nodes(port, host.as_deref(), endpoints, variable, list).map_err(invalid)?;
+        // etcdctl's certificates would break `--port 9001` for a local node in plain text, and its
+        // password would be sent there unencrypted.
+        let follows_etcdctl = names_no_node || nodes.scheme == Some(Scheme::Https);
+        let user = arguments.user.or_else(|| env::var(user::USER_VARIABLE).ok());
+        let mut arguments = Self { user, nodes, last_is_literal, ..arguments };
+        if follows_etcdctl {
+            etcdctl::complete(&mut arguments).map_err(invalid)?;
+        }
+        Ok(arguments)
     }
 
     /// Reads the files for TLS, if the nodes use it.
@@ -688,7 +702,6 @@ mod tests {
             ("--host|h|--port|other:1", Some("2"), "--host h has no port"),
             ("--port|,", Some("h:1"), "no node given"),
             ("--timeout-ms|1", Some(""), "no node given"),
-            ("--timeout-ms|1", None, "no node given"),
         ] {
             let error = read(&format!("kv_client|{options}|status"), environment).unwrap_err();
             assert!(error.starts_with(expected), "{options}: {error}");

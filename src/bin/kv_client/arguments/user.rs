@@ -1,6 +1,5 @@
 //! Finds the user's name and password.
 
-use std::env;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 
@@ -9,12 +8,11 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 /// The variable that replaces `--user`. Other users of the machine can see a command line, but not
 /// the environment.
-const USER_VARIABLE: &str = "KVSTORE_USER";
+pub(super) const USER_VARIABLE: &str = "KVSTORE_USER";
 
-/// Splits the `NAME[:PASSWORD]` in `flag`, or else in the environment. Asks for a missing password
-/// on the terminal.
-pub(super) fn read(flag: Option<String>) -> io::Result<Option<(String, Secret)>> {
-    let Some(text) = flag.or(env::var(USER_VARIABLE).ok()).filter(|text| !text.is_empty()) else {
+/// Splits `NAME[:PASSWORD]`. Asks for a missing password on the terminal.
+pub(super) fn read(user: Option<String>) -> io::Result<Option<(String, Secret)>> {
+    let Some(text) = user.filter(|text| !text.is_empty()) else {
         return Ok(None);
     };
     Ok(Some(match text.split_once(':') {

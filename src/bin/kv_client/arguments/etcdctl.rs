@@ -1,0 +1,58 @@
+//! Reads the variables with which etcdctl finds a cluster and logs in.
+//!
+//! etcdctl has a variable for every flag. The others are ignored on purpose: `ETCDCTL_PREFIX` must
+//! not widen a delete, and `ETCDCTL_INSECURE_SKIP_TLS_VERIFY` must not turn verification off.
+
+use std::env;
+use std::ffi::OsString;
+
+use kvstore_cli::Scheme;
+
+use super::{Arguments, parse_timeout};
+
+pub(super) const ENDPOINTS_VARIABLE: &str = "ETCDCTL_ENDPOINTS";
+
+/// The default of etcdctl, at which `kv_etcd` listens by default.
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
+
+/// Returns the endpoints that etcdctl would use.
+pub(super) fn endpoints() -> Result<OsString, &'static str> {
+    match env::var_os(ENDPOINTS_VARIABLE) {
+        Some(endpoints) => Ok(endpoints),
+        // The default could be another cluster than the one that the user means.
+        None if variable("ETCDCTL_DISCOVERY_SRV").is_some() => {
+            Err("ETCDCTL_DISCOVERY_SRV is not supported: pass --endpoints")
+        }
+        None => Ok(DEFAULT_ENDPOINT.into()),
+    }
+}
+
+/// Fills in the settings that neither an option nor a `KVSTORE_*` variable has set.
+pub(super) fn complete(arguments: &mut Arguments) -> Result<(), String> {
+    arguments.tls = arguments.tls.clone().or_etcdctl_variables()?;
+    // A false value asks for TLS without naming a file. Go accepts `0`, `f` and `false`.
+    if variable("ETCDCTL_INSECURE_TRANSPORT").is_some_and(|text| text.starts_with(['0', 'f', 'F']))
+    {
+        arguments.nodes.scheme.get_or_insert(Scheme::Https);
+    }
+    arguments.user = arguments.user.take().or_else(|| variable("ETCDCTL_USER"));
+    if let Some(user) = &mut arguments.user
+        && !user.is_empty()
+        && !user.contains(':')
+        && let Some(password) = variable("ETCDCTL_PASSWORD")
+    {
+        *user = format!("{user}:{password}");
+    }
+    if arguments.limit().is_none()
+        && let Some(text) = variable("ETCDCTL_COMMAND_TIMEOUT")
+    {
+        let invalid = |why| format!("ETCDCTL_COMMAND_TIMEOUT is {text:?}, but {why}");
+        arguments.timeout = Some(parse_timeout(&text).map_err(invalid)?);
+    }
+    Ok(())
+}
+
+/// Returns the value of a variable. As in etcdctl, an empty one counts as unset.
+fn variable(name: &str) -> Option<String> {
+    env::var(name).ok().filter(|value| !value.is_empty())
+}
