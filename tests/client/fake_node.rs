@@ -18,7 +18,7 @@ use kvstore_local_cluster::free_ports;
 use kvstore_protocol::client::{
     DiskStatus, KeyValue, MAX_MISMATCH_BYTES, NodeStatus, Operation, Outcome, QuotaStatus, Range,
     RangeEnd, RangeResult, Request, RequestBody, RequestError, Response, ResponseBody, RoleName,
-    SecurityStatus, SessionInfo, Write,
+    SecurityStatus, SessionInfo, TxnResult, Write,
 };
 use kvstore_protocol::hello::{MemberAddress, ServerHello};
 
@@ -344,6 +344,8 @@ impl Store {
                     Outcome::Mismatch { current: current.map(cut), truncated }
                 }
             },
+            // Only the clean-up of `bench` sends a transaction, and it ignores the results.
+            Operation::Txn(_) => Outcome::Txn(TxnResult::new(true, Vec::new())),
             Operation::CloseSession { client } => {
                 let before = self.results.len();
                 self.results.retain(|(owner, _), _| owner != client);

@@ -70,7 +70,8 @@ fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
     let cluster = bootstrapped(3)?;
     let before = applied_index(&cluster)?;
     let words = "--count 500 --clients 4 --pipeline 5 --idle 30 --keys 400 --distribution latest";
-    let (status, summary) = Running::start(&cluster, &format!("{words} --interval-ms 1"))?.end()?;
+    let (status, summary) =
+        Running::start(&cluster, &format!("{words} --keep --interval-ms 1"))?.end()?;
     ensure!(status == 0 && summary["ok"] == true && summary["idle_connections"] == 30, "{summary}");
     ensure!(
         summary["answers"] == 500 && summary["errors"] == 0 && summary["unknown"] == 0,
@@ -85,6 +86,24 @@ fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
     ensure!((521..=542).contains(&entries), "{entries} entries: {summary}");
     let keys = kv(&cluster, 1, "scan bench/")?.text().lines().count();
     ensure!(keys == 400, "{keys} keys");
+    Ok(())
+}
+
+#[test]
+fn bench_deletes_only_the_keys_that_it_wrote() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let check = |words: &str, expected: &str| {
+        let bench = kv(&cluster, 0, &format!("bench --count 5 {words}"))?;
+        let left = kv(&cluster, 0, "scan --keys-only")?;
+        ensure!(bench.status == 0 && left.text() == expected, "{words}: {bench:?}, {left:?}");
+        Ok(())
+    };
+    kv(&cluster, 0, "put bench/mine 1")?;
+    check("--keys 1 --keep", "bench/0000000000\nbench/mine\n")?;
+    check("--keys 1 --op get", "bench/0000000000\nbench/mine\n")?;
+    for words in ["--keys 1 --op txn", "--op cas", "--keys 1001 --fill --pipeline 64"] {
+        check(words, "bench/mine\n")?;
+    }
     Ok(())
 }
 
@@ -117,7 +136,7 @@ fn bench_counts_transactions_events_and_lock_acquisitions_exactly() -> Result<()
         ensure!(status == 0 && summary["answers"] == 40, "{summary}");
         Ok(summary)
     };
-    bench("--op txn --keys 1")?;
+    bench("--op txn --keys 1 --keep")?;
     // The warm-up adds one transaction.
     let second = kv(&cluster, 0, "--json get bench/0000000001")?.json();
     ensure!(second["version"] == 41 && second["revision"] == 42, "{second}");

@@ -215,7 +215,7 @@ def limit_memory(lab):
     # Each run sends twice the limit, and does not slow down when writes are rejected.
     value_bytes = 64 << 10
     count = 2 * MEMORY_LIMIT_BYTES // value_bytes
-    bench = f"{KV_CLIENT} bench --clients 4 --pipeline 8 --value-bytes {value_bytes} --count {count}"
+    bench = f"{KV_CLIENT} bench --keep --clients 4 --pipeline 8 --value-bytes {value_bytes} --count {count}"
     # Overwriting a few keys grows only the history and the log, so every write must succeed.
     operate(lab, f"{bench} --keys 100")
     lab.machines[3].run("systemctl start --no-block kvstore")

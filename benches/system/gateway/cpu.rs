@@ -262,7 +262,7 @@ impl Round<'_> {
             command.args(format!("--port {port} bench --keys 1 {words}").split(' '));
             run(command).map(drop)
         };
-        bench("--op put --count 1".to_owned())?;
+        bench("--op put --count 1 --keep".to_owned())?;
         let [clients, pipeline] = SMALL_CALLS;
         let count = self.units;
         let words = format!("--op get --clients {clients} --pipeline {pipeline} --count {count}");

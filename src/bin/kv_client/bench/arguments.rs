@@ -42,6 +42,9 @@ pub(crate) struct BenchArguments {
     #[arg(long, value_name = "T", default_value_t = 1_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=60_000))]
     pub(crate) interval_ms: u64,
+    /// Keep the keys that the benchmark wrote, instead of deleting them at the end
+    #[arg(long)]
+    pub(crate) keep: bool,
     #[command(flatten)]
     pub(crate) data: DataArguments,
 }

@@ -249,6 +249,11 @@ impl<'a> Clients<'a> {
         Ok(())
     }
 
+    /// Closes the connections, and returns the numbers of the keys that the clients wrote.
+    pub(super) fn into_written_keys(self) -> Vec<u64> {
+        self.workload.written.into_iter().collect()
+    }
+
     /// Runs one turn of the loop: waits for socket events or a timer, and drives the clients that
     /// they concern.
     fn turn(&mut self, until: Instant, next_request: Option<Instant>) -> io::Result<()> {

@@ -2,7 +2,7 @@
 //!
 //! The benchmark runs three phases on the same connections. A warm-up fills the pipeline of each
 //! client once, which opens the connections and sessions. With `--fill`, the second phase writes
-//! every key once. Only the third phase is measured.
+//! every key once. Only the third phase is measured. Afterwards, the written keys are deleted.
 //!
 //! [`arguments`] defines the options. [`workload`] and [`distribution`] generate the requests, and
 //! [`pace`] schedules them. [`clients`] sends them, and waits in [`poll`]. [`measurements`] records
@@ -25,9 +25,11 @@ use std::io;
 use arguments::{BenchArguments, Op};
 use clients::{Clients, Phase};
 use kvstore::client::{Client, Error, Options};
+use kvstore_cli::print_error;
 use kvstore_core::time::Duration;
 use kvstore_net as net;
 use kvstore_process::{exit_on_second_signal, pid_one};
+use kvstore_protocol::client::{DeleteRange, KeyRange, Txn};
 use pace::StopCondition;
 use report::Summary;
 use watchers::Watchers;
@@ -41,6 +43,9 @@ const MAX_FAILED_TIMEOUTS: u32 = 12;
 /// How many requests the warm-up sends at a time. TLS handshakes are slow on both sides, so if all
 /// clients connected together, many dials would time out and be repeated.
 const MAX_CONCURRENT_CONNECTS: u64 = 64;
+
+/// How many keys one transaction of the clean-up deletes. A larger one would delay other clients.
+const DELETES_PER_TXN: usize = 1_000;
 
 /// Runs the benchmark, and returns whether every request succeeded.
 pub(crate) fn run(
@@ -61,7 +66,25 @@ pub(crate) fn run(
         return Ok(measurements.failures() == 0);
     }
     let mut clients = Clients::new(arguments, options, &is_over).map_err(cannot_run)?;
-    prepare(&mut clients, arguments)?;
+    let result = measure(&mut clients, arguments, until, options, json);
+    // Clean up after a failure too, because `--fill` may have used up the quota.
+    if !arguments.keep
+        && let Err(error) = delete_keys(&clients.into_written_keys(), options)
+    {
+        print_error(format_args!("kv_client: note: keys may remain under bench/: {error}"));
+    }
+    result
+}
+
+/// Runs the three phases and prints the summary. Returns whether every request succeeded.
+fn measure(
+    clients: &mut Clients<'_>,
+    arguments: &BenchArguments,
+    until: StopCondition,
+    options: &Options,
+    json: bool,
+) -> Result<bool, Failure> {
+    prepare(clients, arguments)?;
     let watchers = match arguments.op {
         Op::Watch => Some(Watchers::start(options, arguments.watchers.unwrap_or(1))?),
         _ => None,
@@ -73,6 +96,19 @@ pub(crate) fn run(
     Summary { arguments, measurements: &measurements, deliveries, idle }.print(json)?;
     clients.close_sessions().map_err(cannot_run)?;
     Ok(measurements.failures() == 0)
+}
+
+/// Deletes the keys with these numbers. It names each key, because other keys may share the prefix.
+fn delete_keys(keys: &[u64], options: &Options) -> Result<(), Error> {
+    if keys.is_empty() {
+        return Ok(());
+    }
+    let client = Client::connect(options.clone())?;
+    for batch in keys.chunks(DELETES_PER_TXN) {
+        let deletes = batch.iter().map(|key| DeleteRange::new(KeyRange::key(workload::name(*key))));
+        client.txn(deletes.fold(Txn::default(), Txn::then))?;
+    }
+    Ok(())
 }
 
 /// Creates `count` blocking clients. Each starts at a different endpoint, which spreads them over

@@ -1,6 +1,6 @@
 //! Generates the keys, values and operations of benchmark requests.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use bytes::Bytes;
 use kvstore_protocol::client::{
@@ -42,6 +42,8 @@ pub(super) struct Workload {
     value_bytes: usize,
     /// The last value seen for each key, which `Op::Cas` uses as the expected value.
     seen: HashMap<u64, Bytes>,
+    /// The keys with an acknowledged write. A hash set would pause the measurement when it grows.
+    pub(super) written: BTreeSet<u64>,
     rng: StdRng,
 }
 
@@ -58,6 +60,7 @@ impl Workload {
             block: block.into(),
             value_bytes,
             seen: HashMap::new(),
+            written: BTreeSet::new(),
             rng,
         }
     }
@@ -102,8 +105,8 @@ impl Workload {
         Task { key, call: TaskKind::Write(operation) }
     }
 
-    /// Returns the outcome of a finished request. After a compare-and-set, also remembers the key's
-    /// current value.
+    /// Returns the outcome of a finished request, and records the keys that it wrote. After a
+    /// compare-and-set, also remembers the key's current value.
     pub(super) fn on_response(&mut self, task: Task, body: ResponseBody) -> Outcome {
         match (task.call, body) {
             (TaskKind::Read(_), ResponseBody::Value(None)) => Outcome::NotFound,
@@ -115,13 +118,23 @@ impl Workload {
                     Outcome::Mismatch { current, truncated } => {
                         current.as_ref().and_then(|current| self.whole(current, *truncated))
                     }
-                    _ => Some(new),
+                    _ => {
+                        self.written.insert(task.key);
+                        Some(new)
+                    }
                 };
                 match current {
                     Some(current) => self.seen.insert(task.key, current),
                     None => self.seen.remove(&task.key),
                 };
                 outcome
+            }
+            (TaskKind::Write(operation), _) => {
+                self.written.insert(task.key);
+                if matches!(operation, Operation::Txn(_)) {
+                    self.written.insert(task.key + 1);
+                }
+                Outcome::Done
             }
             _ => Outcome::Done,
         }
@@ -145,7 +158,7 @@ impl Workload {
 }
 
 /// Returns the 16-byte key with this number.
-fn name(key: u64) -> Bytes {
+pub(super) fn name(key: u64) -> Bytes {
     format!("bench/{key:010}").into()
 }
 
