@@ -11,6 +11,12 @@ use kvstore_protocol::client::MemberChange;
 use crate::fake_node::Store;
 
 #[test]
+fn put_takes_a_borrowed_key() {
+    let key = String::from("key");
+    assert_eq!(Put::new(&key, "value"), Put::new(key.as_bytes(), "value"));
+}
+
+#[test]
 fn arguments_outside_the_protocol_are_rejected_before_sending() {
     let node = Store::node();
     let client = Client::connect(Options::new([&node.address])).unwrap();

@@ -366,8 +366,8 @@ fn bank_transfers_never_change_the_total_through_kills_and_freezes() -> Result<(
         let txn = Txn::default()
             .when(Compare::modified(from.key.clone(), Relation::Equal, from.mod_revision))
             .when(Compare::modified(to.key.clone(), Relation::Equal, to.mod_revision))
-            .then(Put::new(from.key.clone(), (number(from) - amount).to_string()))
-            .then(Put::new(to.key.clone(), (number(to) + amount).to_string()));
+            .then(Put::new(&from.key, (number(from) - amount).to_string()))
+            .then(Put::new(&to.key, (number(to) + amount).to_string()));
         transfers.fetch_add(client.txn(txn)?.value.succeeded.into(), Ordering::SeqCst);
         Ok(())
     };

@@ -39,7 +39,7 @@ impl AsyncClient {
         value: impl AsRef<[u8]>,
         lease: LeaseId,
     ) -> Result<Reply<()>> {
-        let put = Put::new(copy(key), copy(value)).with_lease(lease);
+        let put = Put::new(key, copy(value)).with_lease(lease);
         Ok(self.txn(Txn::default().then(put)).await?.map(|_| ()))
     }
 

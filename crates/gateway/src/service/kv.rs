@@ -68,8 +68,7 @@ pub fn put(request: &PutRequest) -> Result<Put, Status> {
     if request.ignore_lease && request.lease != 0 {
         return Err(Status::LEASE_PROVIDED);
     }
-    let mut put =
-        Put::new(detached(&request.key), detached(&request.value)).with_previous(request.prev_kv);
+    let mut put = Put::new(&request.key, detached(&request.value)).with_previous(request.prev_kv);
     if request.ignore_value {
         put.value = None;
     }

@@ -325,10 +325,12 @@ pub struct Put {
 
 impl Put {
     /// Creates a put that sets `key` to `value` and detaches it from any lease.
+    ///
+    /// The key is copied, so it may be borrowed. The value is moved, because it can be large.
     #[must_use]
-    pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
+    pub fn new(key: impl AsRef<[u8]>, value: impl Into<Bytes>) -> Self {
         Self {
-            key: key.into(),
+            key: Bytes::copy_from_slice(key.as_ref()),
             value: Some(value.into()),
             lease: Some(LeaseId::NONE),
             previous: false,

@@ -18,8 +18,7 @@ const KEYS: u32 = 20_000;
 fn filled() -> Driver {
     let mut driver = Driver::new();
     for first in (0..KEYS).step_by(100) {
-        let put =
-            |number: u32| Put::new(number.to_be_bytes().to_vec(), (!number).to_be_bytes().to_vec());
+        let put = |number: u32| Put::new(number.to_be_bytes(), (!number).to_be_bytes().to_vec());
         driver.txn((first..first + 100).map(put).fold(Txn::default(), Txn::then));
     }
     driver
@@ -343,7 +342,7 @@ fn delete_or_revoke_moves_its_pairs_to_the_history_and_compacting_to_it_drops_th
             let lease = |number| Some(if number % 10 == 0 { LeaseId::NONE } else { id });
             let put = |number: u32| Put {
                 lease: lease(number),
-                ..Put::new(number.to_be_bytes().to_vec(), vec![0; 1000])
+                ..Put::new(number.to_be_bytes(), vec![0; 1000])
             };
             driver.txn((first..first + 100).map(put).fold(Txn::default(), Txn::then));
         }

@@ -26,7 +26,7 @@ impl Applier {
         self.outcome(Operation::grant_lease(id, ttl_ms))
     }
 
-    fn attach(&mut self, id: LeaseId, key: impl Into<Bytes>) -> Outcome {
+    fn attach(&mut self, id: LeaseId, key: impl AsRef<[u8]>) -> Outcome {
         self.outcome(Operation::Txn(Txn::default().then(Put::new(key, "").with_lease(id))))
     }
 

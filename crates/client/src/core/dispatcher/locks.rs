@@ -38,7 +38,7 @@ impl LockRequest {
         Txn::default()
             .when(Compare::version(self.key.clone(), Relation::Equal, 0))
             .then(self.newest(RevisionBounds::default()))
-            .then(Put::new(self.key.clone(), value).with_lease(self.lease))
+            .then(Put::new(&self.key, value).with_lease(self.lease))
     }
 
     /// Returns the contender that `reply` to [`txn`](Self::txn) has created. `renewal` is the id
