@@ -5,6 +5,7 @@ mod backups;
 mod command_line;
 mod compaction;
 mod deadlines;
+mod endpoints;
 mod failover;
 mod fake_node;
 mod lost_output;

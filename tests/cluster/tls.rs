@@ -177,6 +177,17 @@ fn client_takes_urls_and_variables_and_the_cas_of_the_system() -> Result<()> {
 }
 
 #[test]
+fn rust_client_verifies_an_https_url_with_its_credential_or_the_system_cas() -> Result<()> {
+    let this = Secured::bootstrapped()?;
+    let options = Options::new([format!("https://{}", this.cluster.endpoint(0))]);
+    let client = Client::connect(options.clone().with_tls(credential(this.files(), "root")?))?;
+    assert_eq!(client.get("key")?.value.unwrap(), "before");
+    let error = Client::connect(options)?.get("key").unwrap_err();
+    ensure!(error.to_string().contains("certificate"), "{error}");
+    Ok(())
+}
+
+#[test]
 fn redirect_is_verified_against_the_host_that_it_names() -> Result<()> {
     let mut this = Secured::bootstrapped()?;
     let transferred = this.kv(0, "transfer 1")?;

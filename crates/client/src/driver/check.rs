@@ -13,20 +13,6 @@ use kvstore_protocol::client::{
 
 use crate::core::{Error, Rejection, Result};
 
-/// Checks that there is at least one endpoint and that each has the form `HOST:PORT`.
-pub(super) fn check_endpoints(endpoints: &[String]) -> Result<()> {
-    if endpoints.is_empty() {
-        return invalid("no endpoint given: specify at least one node as HOST:PORT");
-    }
-    for endpoint in endpoints {
-        let (host, port) = endpoint.rsplit_once(':').unwrap_or_default();
-        if host.is_empty() || !matches!(port.parse::<u16>(), Ok(1..)) {
-            return invalid(format!("endpoint {endpoint:?} is not HOST:PORT"));
-        }
-    }
-    Ok(())
-}
-
 /// Checks that the key and values of `operation` are within the size limits.
 pub(super) fn check_operation(operation: &Operation) -> Result<()> {
     match operation {

@@ -7,6 +7,7 @@
 mod calls;
 pub(super) mod check;
 pub mod connection;
+mod endpoints;
 mod link;
 mod lookups;
 mod network;
@@ -72,11 +73,12 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Creates a driver for these `HOST:PORT` endpoints, in order of preference for reads. It uses
-    /// plain TCP if `tls` is `None`. The first call or watch opens a connection.
+    /// Creates a driver for `endpoints` and `tls`, which mean the same as in
+    /// [`Options`](crate::Options). The first call or watch opens a connection.
     ///
     /// # Errors
-    /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
+    /// [`Invalid`](crate::Rejection::Invalid) if the endpoints are missing or malformed, or their
+    /// schemes contradict each other or `tls`.
     #[expect(
         clippy::disallowed_methods,
         reason = "draws the seed for the deterministic dispatcher"
@@ -93,15 +95,16 @@ impl Driver {
     /// They include its client ids, so no two drivers of a cluster may ever have the same seed.
     ///
     /// # Errors
-    /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
+    /// [`Invalid`](crate::Rejection::Invalid) if the endpoints are missing or malformed, or their
+    /// schemes contradict each other or `tls`.
     pub fn with_seed(
         endpoints: &[String],
         tls: Option<Credential>,
         registration: Registration,
         seed: u64,
     ) -> Result<Self> {
-        check::check_endpoints(endpoints)?;
-        let mut driver = Self::new(Dispatcher::new(endpoints, seed), tls, registration);
+        let (addresses, tls) = endpoints::parse(endpoints, tls)?;
+        let mut driver = Self::new(Dispatcher::new(&addresses, seed), tls, registration);
         driver.set_member_refresh(MEMBER_REFRESH);
         Ok(driver)
     }

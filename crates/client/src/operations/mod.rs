@@ -49,20 +49,29 @@ use super::shared::{Handle, Mode, Shared};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Options {
-    /// The `HOST:PORT` of at least one node, in order of preference for reads. One live node is
+    /// The address of at least one node, in order of preference for reads. One live node is
     /// enough, because the client learns the other members from it. If the endpoints belong to
     /// different clusters, calls fail with [`Error::DifferentClusters`].
+    ///
+    /// | form | without [`tls`](Self::tls) | with it |
+    /// |---|---|---|
+    /// | `HOST:PORT` | plain TCP | TLS |
+    /// | `http://HOST:PORT` | plain TCP | an error |
+    /// | `https://HOST:PORT` | TLS with the system's CAs | TLS |
+    ///
+    /// The scheme of one endpoint applies to all nodes. An IPv6 address needs brackets.
     pub endpoints: Vec<String>,
     /// The time limit for each call, including retries and failover.
     pub timeout: Duration,
-    /// The CAs that the client trusts, and its certificate. `None` means plain TCP.
+    /// The CAs that the client trusts, and its certificate. `None` means plain TCP, unless an
+    /// endpoint starts with `https://`.
     pub tls: Option<Credential>,
     /// The name and the password of the client's user. See [`with_user`](Self::with_user).
     pub user: Option<(String, Secret)>,
 }
 
 impl Options {
-    /// Creates options for these `HOST:PORT` endpoints, with a timeout of 20 seconds and no TLS.
+    /// Creates options for these [`endpoints`](Self::endpoints), with a timeout of 20 seconds.
     /// That is enough for a write to disks whose syncs take 5 seconds.
     pub fn new<E: Into<String>>(endpoints: impl IntoIterator<Item = E>) -> Self {
         let endpoints = endpoints.into_iter().map(Into::into).collect();
@@ -87,7 +96,7 @@ impl Options {
     }
 
     /// Enables TLS with `credential`. Each node's certificate must be valid for the host at which
-    /// the client dials it. `None` means plain TCP.
+    /// the client dials it. `None` means plain TCP, unless an endpoint starts with `https://`.
     #[must_use]
     pub fn with_tls(self, credential: impl Into<Option<Credential>>) -> Self {
         Self { tls: credential.into(), ..self }
@@ -181,7 +190,8 @@ impl AsyncClient {
     /// request's timeout.
     ///
     /// # Errors
-    /// [`Invalid`](crate::Rejection::Invalid) if there is no endpoint or one is not `HOST:PORT`.
+    /// [`Invalid`](crate::Rejection::Invalid) if there is no [endpoint](Options::endpoints), one is
+    /// malformed, or an `http://` endpoint is combined with an `https://` one or with TLS.
     /// [`Error::OutOfResources`] if the process is out of file descriptors or threads.
     pub fn connect(options: Options) -> Result<Self> {
         Self::new(options, Mode::Async)
