@@ -4,6 +4,7 @@
 //! They need no special program or privilege. `tests/cluster` has the other tests of this kind.
 
 mod durability;
+mod elections;
 mod examples;
 mod futures;
 mod nonblocking;

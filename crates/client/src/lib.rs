@@ -43,7 +43,7 @@
 //! | have keys deleted when a process dies | [`Client::lease`] |
 //! | follow changes | [`Client::watch`] |
 //! | let one process at a time do something | [`Client::lock`] |
-//! | elect a primary, and find it | [`Client::campaign`], [`Client::observe`] |
+//! | elect a primary, and find it | [`Client::campaign`], [`Client::leader`], [`Client::observe`] |
 //!
 //! A wait for a lock or an election ends at its [`Deadline`], which any thread can also cancel.
 //! Dropping a [`Lock`] or [`Lease`] never waits for the cluster. Call [`Lock::release`] or

@@ -147,6 +147,13 @@ pub struct Observer {
     pub(super) leaders: AsyncObserver,
 }
 
+impl Observer {
+    /// Waits for the next leader, or until there is none. See [`AsyncObserver::next_change`].
+    pub fn next_change(&mut self) -> Option<Result<Option<KeyValue>>> {
+        self.client.block_on(self.leaders.next_change())
+    }
+}
+
 impl Iterator for Observer {
     type Item = Result<KeyValue>;
 

@@ -179,6 +179,11 @@ impl Client {
         self.block_on(self.0.campaign_with(lease.0, name, value, deadline)).map(Lock)
     }
 
+    /// Returns the leader of the election `name`, if it has one. See [`AsyncClient::leader`].
+    pub fn leader(&self, name: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>> {
+        self.block_on(self.0.leader(name))
+    }
+
     /// Returns an iterator over the leaders of the election `name`. See [`AsyncClient::observe`].
     pub fn observe(&self, name: impl AsRef<[u8]>) -> Result<Observer> {
         Ok(Observer { client: self.clone(), leaders: self.block_on(self.0.observe(name))? })

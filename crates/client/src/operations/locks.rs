@@ -4,21 +4,23 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_core::Stream;
 use kvstore_core::time;
 use kvstore_core::types::{LeaseId, Revision};
-use kvstore_protocol::client::{Compare, EventKind, KeyRange, KeyValue, Range, StoreError};
+use kvstore_protocol::client::{
+    Compare, EventKind, KeyRange, KeyValue, Range, SortTarget, StoreError,
+};
 
 use super::leases::AsyncLease;
 use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
 use crate::core::dispatcher::{Contender, LockRequest, PAUSE_MAX, Standing};
-use crate::core::{Changes, Error, Rejection, Result};
+use crate::core::{Changes, Error, Rejection, Reply, Result};
 use crate::shared::State;
 
 /// The time limit of a wait that only its [`Deadline`] ends.
@@ -131,7 +133,20 @@ impl AsyncClient {
         deadline.limit(self, acquire).await
     }
 
+    /// Returns the leader of the election `name`, or `None` if there is no candidate. The pair has
+    /// the value that the leader published, and its `create_revision` is the fencing token. The
+    /// read is always linearizable.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] if `name` is empty. Otherwise the same as a read.
+    pub async fn leader(&self, name: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>> {
+        let queue = KeyRange::prefix(prefix_of(name.as_ref())?);
+        let oldest = Range::new(queue).with_sort(SortTarget::Create).with_limit(1);
+        Ok(self.for_coordination().range(oldest).await?.map(|mut result| result.pairs.pop()))
+    }
+
     /// Returns a stream of the leaders of the election `name`, starting with the current one.
+    /// [`AsyncObserver::next_change`] also reports when there is no leader.
     ///
     /// ```no_run
     /// # use kvstore_client::{AsyncClient, Options};
@@ -144,6 +159,9 @@ impl AsyncClient {
     /// }
     /// # Ok(()) }
     /// ```
+    ///
+    /// # Errors
+    /// The same as [`AsyncClient::leader`].
     pub async fn observe(&self, name: impl AsRef<[u8]>) -> Result<AsyncObserver> {
         let queue = KeyRange::prefix(prefix_of(name.as_ref())?);
         Ok(AsyncObserver { steps: Election::start(&self.for_coordination(), queue).await?.steps() })
@@ -334,12 +352,35 @@ impl AsyncLock {
 /// after an error.
 #[derive(Debug)]
 pub struct AsyncObserver {
-    steps: Steps<Result<KeyValue>>,
+    steps: Steps<Result<Option<KeyValue>>>,
 }
 
 impl AsyncObserver {
     /// Waits for the next leader, and returns `None` once the stream has ended.
     pub async fn next(&mut self) -> Option<Result<KeyValue>> {
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// Waits like [`next`](Self::next), but also returns `Some(Ok(None))` when the election has no
+    /// leader. On a new observer, it returns the current state immediately.
+    ///
+    /// ```no_run
+    /// # use kvstore_client::{AsyncClient, Error};
+    /// # async fn example(client: AsyncClient) -> Result<(), Error> {
+    /// let mut observer = client.observe("primary").await?;
+    /// while let Some(leader) = observer.next_change().await {
+    ///     match leader? {
+    ///         Some(leader) => println!("the primary is {:?}", leader.value),
+    ///         None => println!("there is no primary"),
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// Any error that ends a [watch](AsyncClient::watch), except a compaction, after which the
+    /// observer reads the candidates again. The stream ends after an error.
+    pub async fn next_change(&mut self) -> Option<Result<Option<KeyValue>>> {
         poll_fn(|context| self.steps.poll_next(context)).await
     }
 }
@@ -348,7 +389,12 @@ impl Stream for AsyncObserver {
     type Item = Result<KeyValue>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.steps.poll_next(context)
+        while let Some(change) = ready!(self.steps.poll_next(context)) {
+            if let Some(leader) = change.transpose() {
+                return Poll::Ready(Some(leader));
+            }
+        }
+        Poll::Ready(None)
     }
 }
 
@@ -358,8 +404,8 @@ struct Election {
     queue: KeyRange,
     watcher: AsyncWatcher,
     candidates: BTreeMap<Bytes, KeyValue>,
-    /// The leader that was returned last.
-    reported: Option<KeyValue>,
+    /// The last result of `next_change`, or `None` before the first.
+    reported: Option<Option<KeyValue>>,
 }
 
 impl Election {
@@ -397,19 +443,19 @@ impl Election {
         }
     }
 
-    fn steps(mut self) -> Steps<Result<KeyValue>> {
+    fn steps(mut self) -> Steps<Result<Option<KeyValue>>> {
         Steps::new(async move {
-            let leader = self.next_leader().await;
+            let leader = self.next_change().await;
             let rest = if leader.is_ok() { self.steps() } else { Steps::END };
             (leader, rest)
         })
     }
 
-    async fn next_leader(&mut self) -> Result<KeyValue> {
+    async fn next_change(&mut self) -> Result<Option<KeyValue>> {
         loop {
             let leader = self.candidates.values().min_by_key(|pair| pair.create_revision);
-            if let Some(leader) = leader.filter(|leader| self.reported.as_ref() != Some(leader)) {
-                return Ok(self.reported.insert(leader.clone()).clone());
+            if self.reported.as_ref().is_none_or(|reported| reported.as_ref() != leader) {
+                return Ok(self.reported.insert(leader.cloned()).clone());
             }
             match self.watcher.next().await.expect("a watcher is not read after its error") {
                 Err(Error::Store(StoreError::Compacted { .. })) => self.restart().await?,

@@ -1,0 +1,32 @@
+//! Checks how a client that is not a candidate learns the leader of an election.
+
+use anyhow::Result;
+use testkit::setup::bootstrapped;
+
+#[test]
+fn observer_learns_of_each_leader_and_of_each_vacancy() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let (mut observer, leaders) = (client.observe("job")?, client.observe("job")?);
+    let mut assert_leader = |expected: Option<&str>| -> Result<()> {
+        let leader = client.leader("job")?.value;
+        assert_eq!(leader.as_ref().map(|pair| &pair.value[..]), expected.map(str::as_bytes));
+        assert_eq!(observer.next_change(), Some(Ok(leader)));
+        Ok(())
+    };
+    assert_leader(None)?;
+    // The oldest candidate leads, although its key sorts last.
+    client.put("job/b", "first")?;
+    client.put("job/a", "second")?;
+    assert_leader(Some("first"))?;
+    client.delete("job/b")?;
+    assert_leader(Some("second"))?;
+    client.delete("job/a")?;
+    assert_leader(None)?;
+    client.put("job/c", "third")?;
+    assert_leader(Some("third"))?;
+
+    let values = leaders.take(3).map(|leader| Ok(leader?.value)).collect::<Result<Vec<_>>>()?;
+    assert_eq!(values, ["first", "second", "third"], "the iterator skips the vacancies");
+    Ok(())
+}
