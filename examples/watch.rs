@@ -1,40 +1,52 @@
-//! Prints the settings under `config/`, and then every change to them until `config/stop` is set.
+//! Keeps a cache of the settings under `config/`, and prints it after every change until
+//! `config/stop` is set.
 //!
 //!     cargo run --example watch 127.0.0.1:9001
 
-use std::error::Error;
-use std::io::{self, Write};
+use std::collections::BTreeMap;
 
-use kvstore::client::{Client, EventKind, KeyRange, KeyValue, Options, Range, WatchOptions};
+use kvstore::client::{
+    Bytes, Client, Error, EventKind, KeyRange, Options, Range, StoreError, WatchOptions,
+};
 
-fn main() -> Result<(), Box<dyn Error>> {
-    run(&Client::connect(Options::new(std::env::args().skip(1)))?, &mut io::stdout())
+type Cache = BTreeMap<Bytes, Bytes>;
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let client = Client::connect(Options::new(std::env::args().skip(1)))?;
+    Ok(run(&client, |cache| println!("{cache:?}"))?)
 }
 
-pub(crate) fn run(client: &Client, out: &mut impl Write) -> Result<(), Box<dyn Error>> {
-    let keys = KeyRange::prefix("config/");
-
-    let settings = client.range(Range::new(keys.clone()))?;
-    for pair in &settings.value.pairs {
-        print(out, pair)?;
-    }
-
-    // Starting right after the revision that was read means that no change is missed or seen twice.
-    let options = WatchOptions::default().with_from(settings.revision.next());
-    for changes in client.watch(keys, options)? {
-        for event in changes?.events {
-            match event.kind {
-                EventKind::Put if event.pair.key == "config/stop" => return Ok(()),
-                EventKind::Put => print(out, &event.pair)?,
-                EventKind::Delete => {
-                    writeln!(out, "{} was deleted", event.pair.key.escape_ascii())?
-                }
-            }
+/// Calls `on_change` with the current settings, and again after they change.
+pub(crate) fn run(client: &Client, mut on_change: impl FnMut(&Cache)) -> Result<(), Error> {
+    loop {
+        match load_and_follow(client, &mut on_change) {
+            // The missed changes are lost and may include deletes, so the whole cache is replaced.
+            Err(Error::Store(StoreError::Compacted { .. })) => eprintln!("compacted: reloading"),
+            result => return result,
         }
     }
-    Ok(())
 }
 
-fn print(out: &mut impl Write, pair: &KeyValue) -> io::Result<()> {
-    writeln!(out, "{} = {}", pair.key.escape_ascii(), pair.value.escape_ascii())
+fn load_and_follow(client: &Client, on_change: &mut impl FnMut(&Cache)) -> Result<(), Error> {
+    let keys = KeyRange::prefix("config/");
+    let loaded = client.range(Range::new(keys.clone()))?;
+    let mut cache = loaded.value.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
+    on_change(&cache);
+
+    // Starting right after the revision that was read means that no change is missed or seen twice.
+    let mut watcher =
+        client.watch(keys, WatchOptions::default().with_from(loaded.revision.next()))?;
+    while !cache.contains_key("config/stop".as_bytes())
+        && let Some(changes) = watcher.next()
+    {
+        for event in changes?.events {
+            match event.kind {
+                EventKind::Put => cache.insert(event.pair.key, event.pair.value),
+                EventKind::Delete => cache.remove(&event.pair.key),
+            };
+        }
+        // Only whole revisions are reported, so `on_change` never sees half of a transaction.
+        on_change(&cache);
+    }
+    Ok(())
 }

@@ -12,7 +12,6 @@ mod transfer;
 mod watch;
 
 use std::error::Error;
-use std::io::{self, BufRead, BufReader};
 use std::thread;
 
 use anyhow::Result;
@@ -44,24 +43,31 @@ fn transfer_example_moves_each_amount_once() -> Result<()> {
 }
 
 #[test]
-fn watch_example_prints_the_settings_and_then_their_changes() -> Result<()> {
+fn watch_example_reloads_after_a_compaction_and_then_follows_the_changes() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
-    let watching = cluster.client()?;
     client.put("config/colour", "blue")?;
-    let (reader, mut writer) = io::pipe()?;
-    let example = thread::spawn(move || watch::run(&watching, &mut writer).unwrap());
-    let mut lines = BufReader::new(reader).lines();
-    assert_eq!(lines.next().transpose()?.as_deref(), Some("config/colour = blue"));
-
-    client.put("config/size", "3")?;
-    client.put("other", "ignored")?;
-    client.delete("config/colour")?;
-    client.put("config/stop", "")?;
-    assert_eq!(
-        lines.collect::<io::Result<Vec<_>>>()?,
-        ["config/size = 3", "config/colour was deleted"]
-    );
-    example.join().unwrap();
+    let mut states = Vec::new();
+    watch::run(&client, |cache| {
+        states.push(format!("{cache:?}"));
+        match states.len() {
+            // The example has read the keys, and has not started its watch yet.
+            1 => {
+                client.put("config/size", "3").unwrap();
+                client.delete("config/colour").unwrap();
+                client.compact(client.put("other", "ignored").unwrap().revision).unwrap();
+            }
+            2 => _ = client.delete("config/size").unwrap(),
+            _ => _ = client.put("config/stop", "").unwrap(),
+        }
+    })?;
+    // Without the compaction, the second state would have both the colour and the size.
+    let expected = [
+        r#"{b"config/colour": b"blue"}"#,
+        r#"{b"config/size": b"3"}"#,
+        "{}",
+        r#"{b"config/stop": b""}"#,
+    ];
+    assert_eq!(states, expected);
     Ok(())
 }
