@@ -2,32 +2,10 @@
 
 use std::ffi::OsString;
 
-use kvstore_protocol::address;
+use kvstore_protocol::address::{self, Scheme};
 
 /// The environment variable that lists the node addresses if no option does.
 pub const ENDPOINTS_VARIABLE: &str = "KVSTORE_ENDPOINTS";
-
-/// The scheme of a URL.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Scheme {
-    /// `http://`, which asks for plain text.
-    Http,
-    /// `https://`, which asks for TLS.
-    Https,
-}
-
-impl Scheme {
-    /// Splits `text` into its scheme, if it has one, and the rest.
-    pub fn split(text: &str) -> (Option<Self>, &str) {
-        match text.split_once("://") {
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (Some(Self::Http), rest),
-            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => {
-                (Some(Self::Https), rest)
-            }
-            _ => (None, text),
-        }
-    }
-}
 
 /// The nodes that a command line names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

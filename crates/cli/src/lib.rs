@@ -24,11 +24,12 @@ use std::fmt::Display;
 use std::io::{self, Write};
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-pub use endpoints::{ENDPOINTS_VARIABLE, Nodes, Scheme, find_nodes};
+pub use endpoints::{ENDPOINTS_VARIABLE, Nodes, find_nodes};
 pub use environment::{Invocation, VariableError, Variables};
 pub use errors::{chain_with_hint, with_hint};
 pub use generate::GenerateFlags;
 use kvstore_process::{stderr, stdout};
+pub use kvstore_protocol::address::Scheme;
 pub use progress::ProgressReporter;
 pub use tls::{DialFlags, ListenFlags};
 

@@ -5,6 +5,28 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6};
 
 use kvstore_core::wire::MAX_ADDRESS_BYTES;
 
+/// The scheme of a URL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scheme {
+    /// `http://`, which asks for plain text.
+    Http,
+    /// `https://`, which asks for TLS.
+    Https,
+}
+
+impl Scheme {
+    /// Splits `text` into its scheme, if it has one, and the rest.
+    pub fn split(text: &str) -> (Option<Self>, &str) {
+        match text.split_once("://") {
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("http") => (Some(Self::Http), rest),
+            Some((scheme, rest)) if scheme.eq_ignore_ascii_case("https") => {
+                (Some(Self::Https), rest)
+            }
+            _ => (None, text),
+        }
+    }
+}
+
 /// Splits a list such as `a, b,,c,` at commas and whitespace, skipping empty items.
 pub fn split_list(list: &str) -> impl Iterator<Item = &str> {
     list.split(|sign: char| sign == ',' || sign.is_whitespace()).filter(|part| !part.is_empty())

@@ -1,6 +1,6 @@
 //! Parses the endpoints of a client, and decides whether it uses TLS.
 
-use kvstore_protocol::address;
+use kvstore_protocol::address::{self, Scheme};
 use kvstore_tls::Credential;
 
 use crate::core::{Rejection, Result};
@@ -20,15 +20,10 @@ pub(super) fn parse(
     let (mut has_http, mut has_https) = (false, false);
     let mut addresses = Vec::new();
     for endpoint in endpoints {
-        let mut text = endpoint.as_str();
-        for (scheme, is_used) in [("http", &mut has_http), ("https", &mut has_https)] {
-            if let Some((given, rest)) = endpoint.split_once("://")
-                && given.eq_ignore_ascii_case(scheme)
-            {
-                *is_used = true;
-                text = rest.trim_end_matches('/');
-            }
-        }
+        let (scheme, text) = Scheme::split(endpoint);
+        has_http |= scheme == Some(Scheme::Http);
+        has_https |= scheme == Some(Scheme::Https);
+        let text = if scheme.is_some() { text.trim_end_matches('/') } else { text };
         addresses.push(address::parse(text, "").ok_or_else(|| {
             invalid(&format!("endpoint {endpoint:?} is not HOST:PORT or http[s]://HOST:PORT"))
         })?);
