@@ -281,6 +281,7 @@ fn etcdctl_variables_yield_to_options_and_kvstore_variables() {
         (format!("ETCDCTL_ENDPOINTS={address} ETCDCTL_COMMAND_TIMEOUT=x"), "scan --timeout 20s"),
         (format!("{other} KVSTORE_ENDPOINTS={address}"), "scan"),
         (other.to_owned(), &format!("scan --endpoints {address}")),
+        (format!("ETCDCTL_ENDPOINTS={address} ETCDCTL_CACERT="), "scan"),
     ] {
         assert_eq!(with_variables(&variables, words), (0, String::new()), "{variables} {words}");
     }
@@ -295,6 +296,13 @@ fn unusable_etcdctl_variables_are_usage_errors() {
         ("ETCDCTL_COMMAND_TIMEOUT=2", "scan", "ETCDCTL_COMMAND_TIMEOUT is \"2\""),
         ("ETCDCTL_CACERT=/missing", "scan", "/missing"),
         ("ETCDCTL_CACERT=/missing", "scan --endpoints https://db1:1", "/missing"),
+        ("ETCDCTL_CACERT=/missing ETCDCTL_ENDPOINTS=a:1,b:1", "scan --endpoints b:1", "/missing"),
+        // The variables of another cluster are not read, so the later error is reported.
+        (
+            "ETCDCTL_ENDPOINTS=a:1 ETCDCTL_COMMAND_TIMEOUT=x",
+            "scan --endpoints https://b:1 --cacert /b",
+            "/b",
+        ),
         ("ETCDCTL_CACERT=/missing KVSTORE_CACERT=/first", "scan", "/first"),
         ("ETCDCTL_CACERT=/missing ETCDCTL_ENDPOINTS=http://db1:1", "scan", "is plain text"),
     ] {

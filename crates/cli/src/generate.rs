@@ -52,7 +52,9 @@ fn write_man_pages(command: &Command, footer: &str, folder: &Path) -> io::Result
     for subcommand in command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()) {
         write_man_pages(subcommand, footer, folder)?;
     }
-    let man = Man::new(command.clone()).source(footer);
+    // The man page would omit the description of an option that only `--help` shows.
+    let man =
+        Man::new(command.clone().mut_args(|option| option.hide_short_help(false))).source(footer);
     // Turn off hyphenation, because a reader cannot search for or copy a flag or variable that it
     // has split.
     let mut page = b".nr HY 0\n".to_vec();

@@ -38,7 +38,7 @@ impl DialFlags {
     /// Returns a message for the user if the settings contradict each other, or a variable is
     /// empty.
     pub fn files(&self, scheme: Option<Scheme>) -> Result<Option<CredentialFiles>, String> {
-        let Self { cacert: ca, cert, key } = self.clone().or_variables(DIAL_VARIABLES)?;
+        let Self { cacert: ca, cert, key } = self.clone().or_variables()?;
         let has_files = ca.is_some() || cert.is_some() || key.is_some();
         if cert.is_some() != key.is_some() {
             return Err("--cert and --key must be given together".to_owned());
@@ -60,17 +60,21 @@ impl DialFlags {
     /// Completes the options from the `KVSTORE_*` variables, and then from those of etcdctl.
     ///
     /// # Errors
-    /// Returns a message for the user if a variable is empty.
+    /// Returns a message for the user if a `KVSTORE_*` variable is empty. An empty variable of
+    /// etcdctl counts as unset.
     pub fn or_etcdctl_variables(self) -> Result<Self, String> {
-        self.or_variables(DIAL_VARIABLES)?.or_variables([
-            "ETCDCTL_CACERT",
-            "ETCDCTL_CERT",
-            "ETCDCTL_KEY",
-        ])
+        let path = |name| env::var_os(name).filter(|path| !path.is_empty()).map(Into::into);
+        let Self { cacert, mut cert, mut key } = self.or_variables()?;
+        // A certificate and a key from different sources would not match.
+        if cert.is_none() && key.is_none() {
+            (cert, key) = (path("ETCDCTL_CERT"), path("ETCDCTL_KEY"));
+        }
+        Ok(Self { cacert: cacert.or_else(|| path("ETCDCTL_CACERT")), cert, key })
     }
 
-    fn or_variables(mut self, names: [&str; 3]) -> Result<Self, String> {
-        for (path, name) in [&mut self.cacert, &mut self.cert, &mut self.key].into_iter().zip(names)
+    fn or_variables(mut self) -> Result<Self, String> {
+        for (path, name) in
+            [&mut self.cacert, &mut self.cert, &mut self.key].into_iter().zip(DIAL_VARIABLES)
         {
             if path.is_none()
                 && let Some(value) = env::var_os(name)

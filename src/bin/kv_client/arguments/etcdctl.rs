@@ -6,7 +6,7 @@
 use std::env;
 use std::ffi::OsString;
 
-use kvstore_cli::Scheme;
+use kvstore_cli::{Nodes, Scheme, find_nodes};
 
 use super::{Arguments, parse_timeout};
 
@@ -27,6 +27,23 @@ pub(super) fn endpoints() -> Result<OsString, &'static str> {
     }
 }
 
+/// Returns whether etcdctl's variables are meant for `nodes`, which the user has named in another
+/// way. The certificates of another cluster would break the connection, and its password would be
+/// revealed. If they are, `nodes` gets the scheme that etcdctl would use, unless it has one.
+pub(super) fn adopt(nodes: &mut Nodes) -> bool {
+    let Some(list) = env::var_os(ENDPOINTS_VARIABLE) else {
+        return nodes.scheme == Some(Scheme::Https);
+    };
+    let Ok(theirs) = find_nodes(&[], None, &[], ENDPOINTS_VARIABLE, Some(list)) else {
+        return false;
+    };
+    let is_same_cluster = nodes.addresses.iter().any(|node| theirs.addresses.contains(node));
+    if is_same_cluster {
+        nodes.scheme = nodes.scheme.or(theirs.scheme);
+    }
+    is_same_cluster
+}
+
 /// Fills in the settings that neither an option nor a `KVSTORE_*` variable has set.
 pub(super) fn complete(arguments: &mut Arguments) -> Result<(), String> {
     arguments.tls = arguments.tls.clone().or_etcdctl_variables()?;
@@ -39,6 +56,7 @@ pub(super) fn complete(arguments: &mut Arguments) -> Result<(), String> {
     if let Some(user) = &mut arguments.user
         && !user.is_empty()
         && !user.contains(':')
+        && variable("ETCDCTL_USER").is_none_or(|name| name == *user)
         && let Some(password) = variable("ETCDCTL_PASSWORD")
     {
         *user = format!("{user}:{password}");

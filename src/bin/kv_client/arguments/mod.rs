@@ -22,7 +22,7 @@ use coordination::{
 use kvstore::client::nonblocking::DEFAULT_TIMEOUT;
 use kvstore::client::{Error, Options, Rejection, WriteId};
 use kvstore_cli::{
-    DialFlags, ENDPOINTS_VARIABLE, GenerateFlags, Nodes, Part, Scheme, find_nodes, part_of_list,
+    DialFlags, ENDPOINTS_VARIABLE, GenerateFlags, Nodes, Part, find_nodes, part_of_list,
     print_error,
 };
 use kvstore_core::types::{ClientId, ClientName, ClusterTime, NodeId, Sequence};
@@ -68,8 +68,9 @@ Arguments after `--` are taken literally: kv_client put -- -k - stores a dash.
 
 KVSTORE_ENDPOINTS, KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options \
 of those names. After them come ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, \
-ETCDCTL_USER, ETCDCTL_PASSWORD and ETCDCTL_COMMAND_TIMEOUT. These are ignored if an option or \
-KVSTORE_ENDPOINTS names the nodes without https://.";
+ETCDCTL_USER, ETCDCTL_PASSWORD and ETCDCTL_COMMAND_TIMEOUT. If an option or KVSTORE_ENDPOINTS \
+names the nodes, these apply only if ETCDCTL_ENDPOINTS lists one of them, or if it is unset and \
+the nodes have https://.";
 
 const USAGE: &str = "kv_client [OPTIONS] COMMAND";
 /// The help heading that separates the global options from those of a subcommand.
@@ -482,11 +483,9 @@ impl Arguments {
         } else {
             (ENDPOINTS_VARIABLE, environment)
         };
-        let nodes =
+        let mut nodes =
             find_nodes(port, host.as_deref(), endpoints, variable, list).map_err(invalid)?;
-        // etcdctl's certificates would break `--port 9001` for a local node in plain text, and its
-        // password would be sent there unencrypted.
-        let follows_etcdctl = names_no_node || nodes.scheme == Some(Scheme::Https);
+        let follows_etcdctl = names_no_node || etcdctl::adopt(&mut nodes);
         let user = arguments.user.or_else(|| env::var(user::USER_VARIABLE).ok());
         let mut arguments = Self { user, nodes, last_is_literal, ..arguments };
         if follows_etcdctl {
