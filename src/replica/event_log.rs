@@ -8,6 +8,14 @@ use kvstore_process::LineLimit;
 use super::counters::Counters;
 use super::membership::{ChangeLog, Membership};
 
+/// Says how many of the `others`, the other voters, a leader still heard when it lost its quorum.
+pub(super) fn describe_contact(responding: usize, others: usize) -> String {
+    match responding {
+        0 => "it heard from no other voter".to_owned(),
+        _ => format!("it heard from only {responding} of the {others} other voters"),
+    }
+}
+
 /// Logs and counts Raft's events.
 pub(super) struct EventLog {
     /// When this process started.
@@ -78,8 +86,8 @@ impl EventLog {
                     let cause = match cause {
                         StepDown::HigherTerm => "higher term".to_owned(),
                         StepDown::Transfer(to) => format!("transfer to node {to}"),
-                        StepDown::NoQuorum { missing, .. } => {
-                            format!("no quorum without node {missing}")
+                        StepDown::NoQuorum { responding, others } => {
+                            format!("no quorum: {}", describe_contact(responding, others))
                         }
                         StepDown::HungDisk(_) => "hung disk".to_owned(),
                     };

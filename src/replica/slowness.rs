@@ -12,6 +12,7 @@ use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{Warning, WarningKind};
 
+use super::event_log::describe_contact;
 use super::space::Space;
 
 /// The minimum time between two checks.
@@ -37,6 +38,8 @@ enum Topic {
     Pause,
     Timeouts,
     Leadership,
+    /// This node was the leader, and no majority responded to it.
+    Quorum,
     /// The member sent nothing, so this node cannot know whether it was slow, paused or
     /// disconnected.
     Unresponsive,
@@ -80,12 +83,13 @@ impl Slowness {
         let verdict = match topic {
             Topic::Writes | Topic::OneWrite | Topic::Leadership => "is slow",
             Topic::Pause | Topic::Timeouts => "was delayed",
+            Topic::Quorum => "lost its quorum",
             Topic::Unresponsive => "was unresponsive",
         };
         observation.message = format!("node {member} {verdict}: {reason}");
         observation.seen_at = now;
         if now >= observation.next_line_at
-            || matches!(topic, Topic::Leadership | Topic::Unresponsive)
+            || matches!(topic, Topic::Leadership | Topic::Quorum | Topic::Unresponsive)
         {
             observation.next_line_at = now + WARNING_TTL;
             log::warn!("{}", observation.message);
@@ -126,13 +130,19 @@ impl Slowness {
                     ),
                 )
             }
-            RaftEvent::SteppingDown { cause: StepDown::NoQuorum { missing, waited }, .. } => (
-                missing,
-                format!(
-                    "it did not respond for {} ms, so node {local} lost its quorum",
-                    waited.as_millis()
-                ),
-            ),
+            RaftEvent::SteppingDown {
+                cause: StepDown::NoQuorum { responding, others }, ..
+            } => {
+                // Voters without a connection are already shown as down. If that explains the
+                // loss, it needs no warning.
+                let voters = raft.log().voters();
+                let is_connected =
+                    |voter: &Member| *voter == local || raft.status().is_linked(*voter);
+                if voters.iter().filter(is_connected).count() >= voters.majority() {
+                    self.observe(now, local, Topic::Quorum, describe_contact(responding, others));
+                }
+                return;
+            }
             RaftEvent::SteppingDown { cause: StepDown::HungDisk(waited), .. } => (
                 local,
                 format!("it stepped down because a log sync hung for {} ms", waited.as_millis()),

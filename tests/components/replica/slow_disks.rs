@@ -230,10 +230,28 @@ fn neither_side_calls_the_other_slow_when_the_leader_is_disconnected() {
     let now = world.now;
     let warnings: Vec<_> = (0..3).flat_map(|node| world.node(node).warnings(now)).collect();
     assert_eq!(warnings.len(), 2, "the old and the new leader each warn once: {warnings:?}");
-    assert!(
-        warnings.iter().all(|warning| warning.message.contains(" was unresponsive: ")),
-        "{warnings:?}"
-    );
+    assert!(warnings.iter().all(|warning| warning.member == NodeId(1)), "{warnings:?}");
+    assert!(warnings[1].message.starts_with("node 1 was unresponsive: "), "{warnings:?}");
+}
+
+#[test]
+fn leader_that_loses_its_quorum_says_how_many_voters_it_heard() {
+    for (count, unreachable, heard) in [
+        (2, 1..2, "no other voter"),
+        (3, 1..3, "no other voter"),
+        (5, 1..5, "no other voter"),
+        (5, 2..5, "only 1 of the 4 other voters"),
+    ] {
+        let mut world = World::bootstrapped(count);
+        // The voters' last responses arrive at different times.
+        for node in unreachable {
+            world.cut_off.insert(node);
+            world.ask(0, node as u64, put(node as u64, "key", "value"));
+            world.wait(STEP_MS);
+        }
+        world.time_until(1_000, |world| world.node(0).leader().is_none());
+        world.assert_warns(0, &format!("node 1 lost its quorum: it heard from {heard}"));
+    }
 }
 
 #[test]

@@ -464,14 +464,14 @@ impl Leader {
                 .transfer
                 .map_or(StepDown::HigherTerm, |transfer| StepDown::Transfer(transfer.to()));
         }
-        let voters = self.progress.iter().filter(|(_, progress)| progress.is_voter);
-        let waits = voters.map(|(member, progress)| (now.since(progress.heard_at), *member));
-        match waits.filter(|(waited, _)| *waited >= core.election_max()).min() {
-            Some((waited, missing)) if !core.latency.is_hung(now) => {
-                StepDown::NoQuorum { missing, waited }
-            }
-            _ => StepDown::HungDisk(core.latency.pending(now)),
+        if core.latency.is_hung(now) {
+            return StepDown::HungDisk(core.latency.pending(now));
         }
+        // The last responses before a partition arrive at slightly different times. With the whole
+        // timeout as the window, the latest of them would count as a voter that still responds.
+        let window = core.election_max() / 2;
+        let responding = self.voters().filter(|voter| now.since(voter.heard_at) < window).count();
+        StepDown::NoQuorum { responding, others: self.voters().count() }
     }
 
     /// Steps down and fails all pending reads, so that they are retried with the next leader.

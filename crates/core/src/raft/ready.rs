@@ -87,12 +87,13 @@ pub enum StepDown {
     HigherTerm,
     /// The leader has transferred leadership to this member.
     Transfer(Member),
-    /// No majority has responded within the maximum election timeout.
+    /// No majority has responded within the maximum election timeout. This names no member,
+    /// because a leader cannot tell whether the others have failed or it is cut off itself.
     NoQuorum {
-        /// The last voter to respond among those that were missing.
-        missing: Member,
-        /// The time since that voter last responded.
-        waited: Duration,
+        /// The number of other voters that were still responding.
+        responding: usize,
+        /// The number of other voters.
+        others: usize,
     },
     /// A write of the leader's log has not completed after this long.
     HungDisk(Duration),
