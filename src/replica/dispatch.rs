@@ -26,6 +26,7 @@ use super::leases::Renewal;
 use super::membership::{Membership, is_joining, seen_members};
 use super::requests::{Pacer, PendingRequest, digest_of};
 use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, at_limit, busy};
+use super::users::audit;
 use super::watches::NewWatch;
 use super::{Replica, leases};
 
@@ -558,6 +559,7 @@ impl Replica {
             author => Account(digest_of(&to_bytes(author)) as u64),
         };
         let waiter = Waiter { account, ..pending.waiter() };
+        let user = audit::user_of(&pending.author, self.state.users());
         let awaits_root = self.awaits_root();
         let authorize = move |state: &StateMachine| {
             if awaits_root && !state.users().is_enabled() {
@@ -574,7 +576,7 @@ impl Replica {
             ExportStep::BeginLocal if !self.can_export_log() => Err(RequestError::NoLeader),
             ExportStep::Begin | ExportStep::BeginLocal => self.snapshots.downloads.begin_export(
                 now,
-                waiter,
+                (waiter, user),
                 (self.raft.member().id, (step == ExportStep::BeginLocal).then_some(authorize)),
                 self.snapshots.verification.clone(),
                 &self.state,

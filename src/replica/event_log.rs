@@ -1,8 +1,9 @@
-//! Logs one line for each change of Raft role or of a member. Scripts and tests depend on the
-//! wording of these lines.
+//! Logs one line for each change of Raft role, of a member or of the users. Scripts and tests
+//! depend on the wording of these lines.
 
-use kvstore_core::raft::{Cause, Raft, RaftEvent, StepDown};
+use kvstore_core::raft::{Cause, Log, Raft, RaftEvent, StepDown};
 use kvstore_core::time::Instant;
+use kvstore_core::types::LogIndex;
 use kvstore_process::LineLimit;
 
 use super::counters::Counters;
@@ -33,6 +34,13 @@ impl EventLog {
             violation_lines: LineLimit::default(),
             events: Vec::new(),
             members: ChangeLog::new(raft.log()),
+        }
+    }
+
+    /// Logs a change of the users or roles that the entry at `index` has just made.
+    pub(super) fn on_users_changed(&self, index: LogIndex, change: &str, log: &Log) {
+        if self.members.is_new(index, log) {
+            log::info!("{change} index={index}");
         }
     }
 

@@ -2,12 +2,13 @@
 //! to clients, and advancing snapshots and timers. `effects.rs` defines the order.
 
 use kvstore_core::time::Instant;
-use kvstore_core::types::{LogIndex, Term};
+use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::{Entry, Payload};
-use kvstore_protocol::client::{Command, RequestError, ResponseBody};
+use kvstore_protocol::client::{Command, Outcome, RequestError, ResponseBody};
 use kvstore_storage::{StorageEvent, WriteResult};
 use kvstore_store::Applied;
 
+use super::users::audit;
 use super::{Header, Replica, ReplicaTimer, Transport, leases};
 
 /// The maximum number of entries that one call to `apply_committed` applies, which keeps each turn
@@ -155,7 +156,7 @@ impl Replica {
                     let command = Command::decode(command)
                         .expect("commands are validated before they are stored");
                     self.requests.writes.on_applying(&command);
-                    self.state.apply(index, entry.timestamp, command)
+                    self.apply_command(index, entry.timestamp, command)
                 };
                 if applied == Applied::InProgress {
                     return;
@@ -175,6 +176,23 @@ impl Replica {
         self.integrity.comparison.on_applied(&entry, &self.state, &self.raft);
         let overwritten = self.requests.writes.take_overwritten(index);
         self.reject_lost(overwritten);
+    }
+
+    /// Applies `command`, and logs it if it has changed the users or roles.
+    fn apply_command(
+        &mut self,
+        index: LogIndex,
+        timestamp: ClusterTime,
+        command: Command,
+    ) -> Applied {
+        let change = audit::describe(&command, self.state.users());
+        let applied = self.state.apply(index, timestamp, command);
+        if let Some(change) = change
+            && let Applied::Written { outcome: Outcome::Done, cached: false, .. } = applied
+        {
+            self.event_log.on_users_changed(index, &change, self.raft.log());
+        }
+        applied
     }
 
     /// Responds to the clients that wait for a command that was just applied, and records its

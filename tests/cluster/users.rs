@@ -484,3 +484,24 @@ fn cluster_that_is_restored_from_a_backup_or_a_directory_stays_closed() -> Resul
     }
     Ok(())
 }
+
+#[test]
+fn retried_change_of_users_is_logged_once() -> Result<()> {
+    let since = Instant::now();
+    let mut cluster = closed(1)?;
+    let client =
+        ClientId::Ephemeral { born: Raw::client(cluster.port(0))?.1.cluster_time, nonce: 0 };
+    for (sequence, role) in [(1, "retried"), (1, "retried"), (2, "last")] {
+        let operation = Operation::ChangeUsers(Box::new(UserChange::AddRole(role.into())));
+        let sequence = Sequence(sequence);
+        let write =
+            Write { client: client.clone(), sequence, acknowledged: Sequence(0), operation };
+        let root = Requester::user(Proof::Token(Secret::new(ROOT_TOKEN)));
+        call(&cluster, 0, root.wrap(RequestBody::Write(write)))?;
+    }
+    cluster.wait_for_line(0, since, |line| line.contains(r#"role added role="last" by="root""#))?;
+    for text in [r#"role added role="retried""#, "root password set from"] {
+        assert_eq!(cluster.lines_since(since, |line| line.contains(text)).len(), 1, "{text}");
+    }
+    Ok(())
+}

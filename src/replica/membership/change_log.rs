@@ -21,6 +21,12 @@ impl ChangeLog {
         Self { recovered: log.last(), applied: None }
     }
 
+    /// Returns whether the entry at `index` has arrived since this process started.
+    pub(crate) fn is_new(&self, index: LogIndex, log: &Log) -> bool {
+        // A later leader may have replaced the end of the recovered log.
+        index > self.recovered.index || log.term_at(index) > Some(self.recovered.term)
+    }
+
     /// Logs the changes that have been applied since the last call.
     pub(crate) fn record(&mut self, log: &Log) {
         let latest = log.configured_by(log.applied());
@@ -32,11 +38,8 @@ impl ChangeLog {
             .indexed_configurations()
             .filter(|(index, _)| known < *index && *index <= log.applied())
         {
-            // A later leader may have replaced the end of the recovered log.
-            let is_new =
-                index > self.recovered.index || log.term_at(index) > Some(self.recovered.term);
             if let Some((_, before)) = self.applied.replace((index, after.clone()))
-                && is_new
+                && self.is_new(index, log)
             {
                 for line in describe(&before, after) {
                     log::info!("{line}");

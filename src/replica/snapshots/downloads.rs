@@ -44,6 +44,8 @@ enum Stage {
 
 struct Download {
     account: Account,
+    /// The client's user, as the log shows it.
+    user: String,
     /// The index up to which a majority must confirm the state: that of the clone, or 0 for a local
     /// export.
     index: LogIndex,
@@ -111,11 +113,11 @@ impl Downloads {
 
     /// Starts an export of `state` on `node`, which is this node. With `authorize`, the export is
     /// local: it includes the rest of the log in `storage`, and fails unless `authorize` accepts
-    /// the resulting state. `waiter` gets the first chunk.
+    /// the resulting state. `waiter` gets the first chunk, and the log names `user` for it.
     pub(crate) fn begin_export(
         &mut self,
         now: Instant,
-        waiter: Waiter,
+        (waiter, user): (Waiter, String),
         (node, authorize): (
             NodeId,
             Option<impl FnOnce(&StateMachine) -> Result<(), AuthError> + Send + 'static>,
@@ -151,6 +153,7 @@ impl Downloads {
         };
         self.running.push(Download {
             account: waiter.account,
+            user,
             index,
             stage: Stage::Encoding(job),
             position: None,
@@ -369,6 +372,10 @@ impl Download {
                 );
             }
             return Some(Self { stage: Stage::Ready(encoder), ..self });
+        }
+        // Only now is it certain that the client is permitted, and gets data.
+        if self.position.is_none() {
+            log::info!("snapshot download started by={} index={}", self.user, encoder.id.index);
         }
         self.position = Some((encoder.id, encoder.offset..encoder.end()));
         match self.request {

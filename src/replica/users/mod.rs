@@ -1,6 +1,7 @@
 //! The work on users that is not part of applying the log: checking passwords, renewing the tokens
 //! that are in use, and setting the root password that the operator has configured.
 
+pub(super) mod audit;
 mod passwords;
 mod switch;
 

@@ -444,3 +444,51 @@ fn forced_conversion_does_not_apply_a_write_that_etcd_has_denied() -> Result<()>
     }
     Ok(())
 }
+
+/// Waits until `member` logs `last`, and returns the messages of its JSON log, one on each line.
+fn messages_until(member: &Member, last: &str) -> Result<String> {
+    member.wait_for_log(last)?;
+    let message = |line: &str| {
+        let entry: serde_json::Value = line.parse().ok()?;
+        Some(format!("{}\n", entry["msg"].as_str()?))
+    };
+    Ok(member.log().lines().filter_map(message).collect())
+}
+
+#[test]
+fn changes_of_users_and_downloads_are_logged_once_with_their_user() -> Result<()> {
+    let mut members = closed_cluster(2)?;
+    members[0].etcdctl(&["role", "grant-permission", APP, "read", "a\"\nforged"])?;
+    members[0].etcdctl(&["role", "add", "x\" by=\"y"])?;
+    assert!(members[0].etcdctl(&["role", "add", APP]).is_err());
+    save(&members[0], "snapshot")?;
+    assert!(messages_until(&members[0], "download")?.contains(r#"download started by="root""#));
+    members[0].etcdctl(&["auth", "disable"])?;
+    for member in &members {
+        let log = messages_until(member, "authentication disabled")?;
+        for line in [
+            r#"user added user="app" by=unknown"#,
+            r#"role added role="app""#,
+            r#"role granted user="app" role="app" by=unknown"#,
+            r#"permission granted role="app" access=readwrite from="app" before="apq""#,
+            "authentication enabled by=unknown",
+            r#"authentication disabled by="root""#,
+            r#"access=read key="a\"\nforged" by="root""#,
+            r#"role added role="x\" by=\"y" by="root""#,
+        ] {
+            assert_eq!(log.matches(line).count(), 1, "{line} in {log}");
+        }
+        assert!(!log.contains(PASSWORD) && !log.contains("$2"), "{log}");
+    }
+
+    // Both members have the entries on disk, because a majority of two is both.
+    kill_all(&mut members)?;
+    start_all(&mut members)?;
+    members[0].user = None;
+    members[0].etcdctl(&["role", "delete", APP])?;
+    for member in &members {
+        let log = messages_until(member, "role deleted")?;
+        assert_eq!(log.matches(" by=").count(), 1, "{log}");
+    }
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! Words the log lines about changes of users and roles.
+//!
+//! Clients choose the names and keys, so both are quoted and escaped. They can then neither start
+//! a line nor add a field to one.
+
+use kvstore_protocol::client::users::{Access, Author, UserChange, UserCommand};
+use kvstore_protocol::client::{Command, KeyRange, Operation, RangeEnd};
+use kvstore_store::Users;
+
+/// The most bytes of a key that a line shows.
+const MAX_KEY_BYTES: usize = 256;
+
+/// Returns the line to log if `command` succeeds, or `None` if it changes no user or role. Call
+/// this before applying the command, which may end its author's token.
+pub(crate) fn describe(command: &Command, users: &Users) -> Option<String> {
+    if let Command::Users(UserCommand::SetRoot { revision, .. }) = command {
+        // Nodes repeat this command, and a repetition succeeds without any effect.
+        return (*revision == users.revision())
+            .then(|| "root password set from a node's options".to_owned());
+    }
+    let Operation::ChangeUsers(change) = &command.as_write()?.operation else { return None };
+    let author = match command {
+        Command::UserWrite(_, author, _) => author,
+        _ => &Author::Anonymous,
+    };
+    Some(format!("{} by={}", describe_change(change), user_of(author, users)))
+}
+
+/// Returns the quoted name of `author`, or `unknown`, as when authentication is off.
+pub(crate) fn user_of(author: &Author, users: &Users) -> String {
+    match users.name_of(author) {
+        Ok(Some(name)) => format!("{name:?}"),
+        Ok(None) | Err(_) => "unknown".to_owned(),
+    }
+}
+
+fn describe_change(change: &UserChange) -> String {
+    match change {
+        UserChange::Enable => "authentication enabled".to_owned(),
+        UserChange::Disable => "authentication disabled".to_owned(),
+        UserChange::AddUser(user, _) => format!("user added user={user:?}"),
+        UserChange::DeleteUser(user) => format!("user deleted user={user:?}"),
+        UserChange::SetPassword(user, _) => format!("password changed user={user:?}"),
+        UserChange::GrantRole { user, role } => format!("role granted user={user:?} role={role:?}"),
+        UserChange::RevokeRole { user, role } => {
+            format!("role revoked user={user:?} role={role:?}")
+        }
+        UserChange::AddRole(role) => format!("role added role={role:?}"),
+        UserChange::DeleteRole(role) => format!("role deleted role={role:?}"),
+        UserChange::Grant(role, grant) => {
+            let access = match grant.access {
+                Access::Read => "read",
+                Access::Write => "write",
+                Access::ReadWrite => "readwrite",
+            };
+            let keys = describe_keys(&grant.keys);
+            format!("permission granted role={role:?} access={access} {keys}")
+        }
+        UserChange::Revoke(role, keys) => {
+            format!("permission revoked role={role:?} {}", describe_keys(keys))
+        }
+    }
+}
+
+fn describe_keys(keys: &KeyRange) -> String {
+    let quote = |key: &[u8]| match key.split_at_checked(MAX_KEY_BYTES) {
+        Some((shown, [_, ..])) => format!("\"{}\"...", shown.escape_ascii()),
+        _ => format!("\"{}\"", key.escape_ascii()),
+    };
+    let start = quote(&keys.start);
+    match &keys.end {
+        RangeEnd::Single => format!("key={start}"),
+        RangeEnd::Before(end) => format!("from={start} before={}", quote(end)),
+        RangeEnd::Unbounded => format!("from={start}"),
+    }
+}
