@@ -291,6 +291,26 @@ fn auto_tls_replicates_and_rejects_plain_text() -> Result<()> {
     assert_replicates(&members)
 }
 
+/// Follows "Enable TLS on a running cluster" in the operations guide.
+#[test]
+fn change_to_tls_needs_a_member_update_for_the_listed_urls() -> Result<()> {
+    let ca = Ca::new()?;
+    let mut members = running(2)?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    members.iter_mut().try_for_each(|member| ca.secure_peers(member))?;
+    let list = format!("--initial-cluster={}", initial_cluster(&members));
+    members.iter_mut().for_each(|member| _ = member.add_options(&[&list]));
+    start_all(&mut members)?;
+    for member in &members {
+        let url = member.peer_url();
+        assert!(!member.etcdctl(&["member", "list"])?.contains(&url));
+        let id = format!("{:x}", member.id()?);
+        member.etcdctl(&["member", "update", &id, "--peer-urls", &url])?;
+        assert!(member.etcdctl(&["member", "list"])?.contains(&url));
+    }
+    assert_replicates(&members)
+}
+
 #[test]
 fn members_without_a_ca_file_verify_each_other_with_the_cas_of_the_system() -> Result<()> {
     let ca = Ca::new()?;

@@ -25,8 +25,9 @@ pub(super) type Successor = (ClusterId, String);
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 enum Obstacle {
     #[error(
-        "the cluster at {0} is not known to be restored from this one. Restore a backup there, or \
-         restart this gateway and its clients to use that cluster as it is"
+        "the cluster at {0} is not known to be restored from this one. If it has your data, as \
+         after forcing a new cluster, restart this gateway and its clients. Restore a backup there \
+         only if it does not, because that loses all writes since the backup"
     )]
     Unrelated(String),
     #[error(

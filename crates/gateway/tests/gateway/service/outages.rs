@@ -235,6 +235,7 @@ fn empty_cluster_at_the_same_address_is_rejected() -> Result<()> {
     fs::remove_dir_all(cluster.data(0))?;
     cluster.start(0)?;
     gateway.wait_for_log("is not known to be restored from this one")?;
+    gateway.wait_for_log("If it has your data, as after forcing a new cluster, restart this")?;
     let stale = RangeRequest { serializable: true, ..get("k") };
     assert_eq!(client.call(&stale).unwrap_err().code, Code::UNAVAILABLE);
     Ok(())
