@@ -16,7 +16,7 @@ pub(crate) fn describe(command: &Command, users: &Users) -> Option<String> {
     if let Command::Users(UserCommand::SetRoot { revision, .. }) = command {
         // Nodes repeat this command, and a repetition succeeds without any effect.
         return (*revision == users.revision())
-            .then(|| "root password set from a node's options".to_owned());
+            .then(|| "authentication enabled with a node's root password".to_owned());
     }
     let Operation::ChangeUsers(change) = &command.as_write()?.operation else { return None };
     let author = match command {
