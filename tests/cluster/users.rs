@@ -500,7 +500,7 @@ fn retried_change_of_users_is_logged_once() -> Result<()> {
         call(&cluster, 0, root.wrap(RequestBody::Write(write)))?;
     }
     cluster.wait_for_line(0, since, |line| line.contains(r#"role added role="last" by="root""#))?;
-    for text in [r#"role added role="retried""#, "root password set from"] {
+    for text in [r#"role added role="retried""#, "with a node's root password"] {
         assert_eq!(cluster.lines_since(since, |line| line.contains(text)).len(), 1, "{text}");
     }
     Ok(())
