@@ -16,8 +16,9 @@ pub struct Nodes {
     pub scheme: Option<Scheme>,
 }
 
-/// Returns the nodes, given the values of `--port`, `--host` and `--endpoints`. Uses `environment`,
-/// the value of the variable named `variable`, only if all three are absent.
+/// Returns the nodes, given the values of `--port`, `--host` and `--endpoints`. If all three are
+/// absent, uses `environment`, which is the value of an environment variable. `variable` is the
+/// name of that variable, for error messages.
 ///
 /// # Errors
 /// Returns a message for the user if an address is malformed, there is none, or the schemes differ.

@@ -16,7 +16,7 @@ const KEPT_REPORTS: usize = 500;
 #[derive(Default)]
 pub(super) struct Reports {
     kept: VecDeque<Value>,
-    /// The number of the next report.
+    /// The sequence number that the next report will get. Each page remembers how far it has read.
     next: u64,
 }
 

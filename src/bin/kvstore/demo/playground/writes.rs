@@ -26,7 +26,7 @@ pub(super) struct Writes {
 
 /// One request to one node.
 struct Attempt {
-    /// Counts the attempts, so that the page can tell a retry from its original.
+    /// The attempt's sequence number, with which the page distinguishes a retry from its original.
     id: u64,
     node: usize,
     /// The number of the write, which is also its value and names its session.
