@@ -1,4 +1,4 @@
-//! Metrics about this node's elections, commits and disk syncs.
+//! Metrics about this node's elections, operations, commits and disk syncs.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -6,6 +6,7 @@ use kvstore_core::raft::Cause;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_process::histogram::{Histogram, doubling_bounds};
+use kvstore_store::OperationCounts;
 
 /// The buckets for syncs, from 0.25 ms to 8.192 s.
 const SYNC_BOUNDS: &[u64] = &doubling_bounds(250_000);
@@ -20,6 +21,8 @@ pub struct Counters {
     pub lease_renewals: u64,
     /// The number of lease expiries that this node has applied.
     pub leases_expired: u64,
+    /// The operations of the writes that this node has applied and the reads that it has served.
+    pub operations: OperationCounts,
     /// How often this node has found its state to be wrong.
     pub quarantines: u64,
     /// When a client last reported a complete backup to this node.
@@ -59,6 +62,7 @@ impl Default for Counters {
             leader_changes: 0,
             lease_renewals: 0,
             leases_expired: 0,
+            operations: OperationCounts::default(),
             quarantines: 0,
             last_backup: None,
             failovers: ["noticed", "won", "first_commit"]

@@ -138,11 +138,8 @@ impl Replica {
             R::Write(ref write) => {
                 return self.on_write(now, waiter, write.clone(), pending, false);
             }
-            R::Get { key, .. } => ResponseBody::Value(self.state.get(&key)),
-            R::Range { range, .. } => {
-                let page = self.state.range_counted(&range, max_bytes, work_bytes);
-                self.page_response(now, &range, page)
-            }
+            R::Get { key, .. } => self.value_response(&key),
+            R::Range { range, .. } => self.first_page(now, &range, max_bytes, work_bytes),
             R::ResultPage { range, .. } => self.result_page(now, &range, max_bytes, work_bytes),
             R::Read { txn, .. } => self.txn_response(now, &txn, max_bytes, work_bytes)?,
             R::Watch { keys, from, previous, credit, resumed } => {
@@ -209,6 +206,24 @@ impl Replica {
             }
         };
         self.respond_within(waiter, body, max_bytes, work_bytes)
+    }
+
+    fn value_response(&mut self, key: &[u8]) -> ResponseBody {
+        self.counters.operations.ranges += 1;
+        ResponseBody::Value(self.state.get(key))
+    }
+
+    /// Reads the first page of `range`. Only this page counts as an operation in the metrics.
+    fn first_page(
+        &mut self,
+        now: Instant,
+        range: &Range,
+        max_bytes: usize,
+        work_bytes: &mut u64,
+    ) -> ResponseBody {
+        let page = self.state.range_counted(range, max_bytes, work_bytes);
+        self.counters.operations.ranges += u64::from(page.is_ok());
+        self.page_response(now, range, page)
     }
 
     /// Returns a further page of a large result, and retains the changes that the next one needs.
@@ -692,6 +707,9 @@ impl Replica {
             }
             self.retention
                 .hold_for_page(now, kvstore_store::oldest_read(txn, self.state.revision()));
+        }
+        if let ResponseBody::Txn(result) | ResponseBody::Outline(result) = &body {
+            self.counters.operations += kvstore_store::OperationCounts::of_txn(txn, result);
         }
         Ok(body)
     }

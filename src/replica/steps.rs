@@ -164,6 +164,7 @@ impl Replica {
                 if let Some(revision) = self.state.take_revision_of_results() {
                     self.retention.hold_for_page(now, revision);
                 }
+                self.counters.operations += self.state.take_operations();
                 self.on_command_applied(index, entry.term, applied);
             }
         }

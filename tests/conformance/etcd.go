@@ -304,9 +304,6 @@ func (member *member) Terminate(t testutil.TB) { member.Stop(t) }
 
 // Metric returns the value of the member's first series with this name and these labels.
 func (member *member) Metric(name string, labels ...string) (string, error) {
-	if name == "etcd_debugging_mvcc_watcher_total" {
-		name = "kv_gateway_watches "
-	}
 	defer http.DefaultClient.CloseIdleConnections()
 	response, err := http.Get(member.URL() + "/metrics")
 	if err != nil {

@@ -8,15 +8,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use kvstore::server::NodeMetrics;
 use kvstore_process::Exposition;
 use kvstore_protocol::client::RoleName;
+use kvstore_store::OperationCounts;
 
 /// Whether the watchdog's latest survey has found a conflict that only the operator can settle.
 pub(super) static HAS_CONFLICT: AtomicBool = AtomicBool::new(false);
 
 /// Writes the node's metrics, and then those that etcd also has under etcd's names.
-pub(super) fn write(
-    out: &mut Exposition,
-    NodeMetrics { page, status, syncs, peers }: &NodeMetrics,
-) {
+pub(super) fn write(out: &mut Exposition, metrics: &NodeMetrics) {
+    let NodeMetrics { page, status, syncs, peers, .. } = metrics;
     out.append(page);
     out.gauge(
         "kvstore_cluster_conflict",
@@ -60,4 +59,23 @@ pub(super) fn write(
     for (id, peer) in peers {
         out.histogram(&format!("To=\"{id}\""), &peer.round_trips);
     }
+    write_store(out, metrics);
+}
+
+/// Writes the metrics that etcd reports about its `mvcc` store.
+fn write_store(out: &mut Exposition, metrics: &NodeMetrics) {
+    let OperationCounts { compares, ranges, puts, deletes, batches } = metrics.operations;
+    out.counter("etcd_mvcc_put_total", "Puts that this member applied.", puts);
+    out.counter("etcd_mvcc_delete_total", "Deletes that this member applied.", deletes);
+    // etcd evaluates a compare by reading a range.
+    let help = "Ranges that this member read, including those of compares.";
+    out.counter("etcd_mvcc_range_total", help, ranges + compares);
+    // Despite its name, this counter of etcd omits a `Txn` call that performs one operation.
+    let help = "Requests in which this member performed more than one range, put or delete.";
+    out.counter("etcd_mvcc_txn_total", help, batches);
+    out.gauge("etcd_debugging_mvcc_keys_total", "Number of stored keys.", metrics.key_count);
+    let help = "Current revision of the store.";
+    out.gauge("etcd_debugging_mvcc_current_revision", help, metrics.revision);
+    let help = "Oldest revision that can be read or watched.";
+    out.gauge("etcd_debugging_mvcc_compact_revision", help, metrics.oldest_revision);
 }

@@ -18,7 +18,7 @@ use super::keyspace::Budget;
 use super::lease::Payer;
 use super::sessions::{Receipt, SessionCheck, Summary};
 use super::txn::{self, Plan, Step};
-use super::{Applied, StateMachine, check_write};
+use super::{Applied, OperationCounts, StateMachine, check_write};
 
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data
 /// processed.
@@ -249,6 +249,11 @@ impl StateMachine {
         self.revision_of_results.take()
     }
 
+    /// Takes the counts of the operations that entries have performed since the previous call.
+    pub fn take_operations(&mut self) -> OperationCounts {
+        std::mem::take(&mut self.operations)
+    }
+
     /// Stops retaining the compacted changes before `revision`. Returns their memory, which is
     /// freed when it is dropped. That can take long, so an event loop should leave large amounts to
     /// another thread.
@@ -388,6 +393,9 @@ impl StateMachine {
             Ok(report) => report,
             Err(applied) => return applied,
         };
+        if let Some(&Step::DeleteLeased(id)) = plan.steps.first() {
+            self.operations += OperationCounts::of_lease_end(self.leases.key_count(id));
+        }
         let mut done = 0;
         let work_bytes = if digest.is_some() { MAX_IMMEDIATE_WORK_BYTES } else { u64::MAX };
         let is_complete = self.perform_steps(&plan, &mut done, work_bytes);
@@ -478,6 +486,9 @@ impl StateMachine {
             Report::Known(applied) => applied,
             Report::Written(operation, receipt, budget) => {
                 let applied = self.written(&operation, receipt, false, budget);
+                if let Applied::Written { outcome, .. } = &applied {
+                    self.operations += OperationCounts::of_write(&operation, outcome);
+                }
                 if let Operation::Txn(txn) = &operation
                     && let Applied::Written { outcome: Outcome::Outline(outline), .. } = &applied
                 {

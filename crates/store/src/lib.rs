@@ -51,6 +51,7 @@ mod estimate;
 mod etcd_snapshot;
 mod keyspace;
 mod lease;
+mod operations;
 mod quota;
 mod sessions;
 mod snapshot;
@@ -76,6 +77,7 @@ use kvstore_protocol::client::{
     ResourceUsage, ResponseBody, SessionInfo, StorageLimits, StoreResult, Txn, Write,
 };
 pub use lease::{LeaseRecord, Leases};
+pub use operations::OperationCounts;
 pub use sessions::{Quota, SessionLimits};
 use sessions::{Sessions, Summary};
 pub use snapshot::{SnapshotError, SnapshotReader, SnapshotWriter};
@@ -158,6 +160,8 @@ pub struct StateMachine {
     unfinished: Option<Box<Unfinished>>,
     /// See [`StateMachine::take_revision_of_results`].
     revision_of_results: Option<Revision>,
+    /// See [`StateMachine::take_operations`].
+    operations: OperationCounts,
 }
 
 impl StateMachine {
@@ -179,6 +183,7 @@ impl StateMachine {
             other_work_bytes: 0,
             unfinished: None,
             revision_of_results: None,
+            operations: OperationCounts::default(),
         }
     }
 

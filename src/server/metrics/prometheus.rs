@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 
 use kvstore_core::time::Duration;
-use kvstore_core::types::NodeId;
+use kvstore_core::types::{NodeId, Revision};
 use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_process::Exposition;
 use kvstore_process::histogram::Histogram;
 use kvstore_protocol::client::{NodeStatus, RoleName};
+use kvstore_store::OperationCounts;
 use kvstore_tls::unix_now;
 
 use super::{NodeRef, PeerMetrics, is_joining};
@@ -30,6 +31,14 @@ pub struct NodeMetrics {
     pub syncs: Histogram,
     /// The traffic with each other member.
     pub peers: BTreeMap<NodeId, PeerMetrics>,
+    /// The operations on keys since the process started.
+    pub operations: OperationCounts,
+    /// The number of stored keys.
+    pub key_count: usize,
+    /// The current revision of the store.
+    pub revision: Revision,
+    /// The oldest revision that can be read or watched.
+    pub oldest_revision: Revision,
 }
 
 /// Returns all metrics of `node`.
@@ -41,11 +50,22 @@ pub(crate) fn collect(node: &NodeRef<'_>) -> NodeMetrics {
     quorum(&mut out, node);
     let peers = members(&mut out, node);
     storage(&mut out, node, &status);
+    operations(&mut out, node);
     leases(&mut out, node);
     history(&mut out, node);
     clients(&mut out, node);
     process(&mut out, node, &status);
-    NodeMetrics { page: out, status, syncs: node.replica.counters().syncs.clone(), peers }
+    let (counters, state) = (node.replica.counters(), node.replica.state());
+    NodeMetrics {
+        page: out,
+        status,
+        syncs: counters.syncs.clone(),
+        peers,
+        operations: counters.operations,
+        key_count: state.key_count(),
+        revision: state.revision(),
+        oldest_revision: state.oldest_revision(),
+    }
 }
 
 /// Writes the metrics of this process: its TLS, its limits and its version.
@@ -249,6 +269,19 @@ fn history(out: &mut Exposition, node: &NodeRef<'_>) {
     );
     let age = Duration::from_millis(history.age_ms).as_secs_f64();
     out.gauge("history_age_seconds", "Age of the oldest change in the history.", age);
+}
+
+fn operations(out: &mut Exposition, node: &NodeRef<'_>) {
+    let OperationCounts { compares, ranges, puts, deletes, batches } =
+        node.replica.counters().operations;
+    out.family("counter", "operations_total", "Operations on keys that this node performed.");
+    for (kind, count) in
+        [("compare", compares), ("range", ranges), ("put", puts), ("delete", deletes)]
+    {
+        out.sample_of("kind", kind, count);
+    }
+    let help = "Requests in which this node performed more than one range, put or delete.";
+    out.counter("operation_batches_total", help, batches);
 }
 
 fn leases(out: &mut Exposition, node: &NodeRef<'_>) {

@@ -336,7 +336,7 @@ fn series_have_the_types_labels_and_buckets_of_etcd() -> Result<()> {
     };
     let mut ours = shapes_of(KV_ETCD)?;
     let theirs = shapes_of("etcd")?;
-    assert_eq!(ours.len(), 19, "{:?}", ours.keys());
+    assert_eq!(ours.len(), 28, "{:?}", ours.keys());
     for (name, shape) in &mut ours {
         // Fast disks have two further buckets.
         shape.retain(|part| part != r#"le="0.00025""# && part != r#"le="0.0005""#);
@@ -347,4 +347,93 @@ fn series_have_the_types_labels_and_buckets_of_etcd() -> Result<()> {
         );
     }
     Ok(())
+}
+
+/// The series that [`STORE_STEPS`] describes.
+const STORE_SERIES: [&str; 6] = [
+    "etcd_mvcc_range_total",
+    "etcd_mvcc_put_total",
+    "etcd_mvcc_delete_total",
+    "etcd_mvcc_txn_total",
+    "etcd_debugging_mvcc_keys_total",
+    "etcd_debugging_mvcc_current_revision",
+];
+
+/// Calls of etcd's JSON API. Each has the change of [`STORE_SERIES`] on every member, and the
+/// further ranges on the member that is called. The keys `YQ==` and `Yg==` are `a` and `b`.
+const STORE_STEPS: [(&str, &str, [i64; 6], i64); 12] = [
+    ("kv/put", r#"{"key":"YQ=="}"#, [0, 1, 0, 0, 1, 1], 0),
+    ("kv/put", r#"{"key":"YQ==","prev_kv":true}"#, [1, 1, 0, 1, 0, 1], 0),
+    ("kv/range", r#"{"key":"YQ=="}"#, [0; 6], 1),
+    ("kv/txn", r#"{"success":[{"request_range":{"key":"YQ=="}}]}"#, [0; 6], 1),
+    ("kv/deleterange", r#"{"key":"Yg=="}"#, [0, 0, 1, 0, 0, 0], 0),
+    (
+        "kv/txn",
+        r#"{"compare":[{"key":"YQ==","target":"VERSION","version":9}],
+            "failure":[{"request_put":{"key":"Yg=="}}]}"#,
+        [1, 1, 0, 0, 1, 1],
+        0,
+    ),
+    ("kv/deleterange", r#"{"key":"YQ==","range_end":"AA=="}"#, [0, 0, 1, 0, -2, 1], 0),
+    // This put fails, because the lease does not exist yet.
+    ("kv/put", r#"{"key":"YQ==","lease":7}"#, [0; 6], 0),
+    ("lease/grant", r#"{"ID":7,"TTL":600}"#, [0; 6], 0),
+    (
+        "kv/txn",
+        r#"{"success":[{"request_put":{"key":"YQ==","lease":7}},
+            {"request_txn":{"success":[{"request_put":{"key":"Yg==","lease":7}}]}}]}"#,
+        [0, 2, 0, 1, 2, 1],
+        0,
+    ),
+    ("lease/revoke", r#"{"ID":7}"#, [0, 0, 2, 1, -2, 1], 0),
+    ("kv/put", r#"{"key":"YQ=="}"#, [0, 1, 0, 0, 1, 1], 0),
+];
+
+/// Returns the values of [`STORE_SERIES`], or `None` if the member does not report them yet.
+fn store_series(member: &Member) -> Option<Vec<i64>> {
+    let page = get(&member.client_port, "/metrics").ok()?;
+    let value =
+        |name: &&str| page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    STORE_SERIES.iter().map(value).collect()
+}
+
+/// Makes the calls of [`STORE_STEPS`] on a follower, and checks the series of both members.
+fn check_store_series(program: &str) -> Result<()> {
+    let mut members = new_cluster(2, |member| {
+        member.program = program.into();
+        Ok(())
+    })?;
+    start_all(&mut members)?;
+    let called = 1 - leader(&members)?;
+    let mut expected = Vec::new();
+    for member in &members {
+        expected.push(eventually("the series", || store_series(member))?);
+    }
+    for (path, body, changes, local_ranges) in STORE_STEPS {
+        let mut stream = TcpStream::connect(("127.0.0.1", members[called].client_port.number()))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        let head = format!("POST /v3/{path} HTTP/1.0\r\nContent-Length: {}", body.len());
+        stream.write_all(format!("{head}\r\nHost: localhost\r\n\r\n{body}").as_bytes())?;
+        let response = io::read_to_string(stream)?;
+        expected[called][0] += local_ranges;
+        for (member, values) in members.iter().zip(&mut expected) {
+            values.iter_mut().zip(changes).for_each(|(value, change)| *value += change);
+            let mut seen = None;
+            eventually("the expected values", || {
+                seen = store_series(member);
+                (seen.as_ref() == Some(values)).then_some(())
+            })
+            .with_context(|| {
+                format!("{program}: {seen:?}, not {values:?}, after {body}: {response}")
+            })?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn series_of_the_store_change_as_in_etcd() -> Result<()> {
+    testkit::require_etcd();
+    check_store_series("etcd")?;
+    check_store_series(KV_ETCD)
 }

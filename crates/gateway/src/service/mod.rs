@@ -503,12 +503,12 @@ impl Service {
         out.gauge("kv_gateway_unsent_bytes", help, unsent_bytes);
         out.gauge("etcd_server_proposals_pending", "Writes that wait for the cluster.", writes);
         out.gauge("kv_gateway_calls_in_flight", "Calls that wait for the cluster.", calls);
-        out.gauge("kv_gateway_watch_streams", "Open watch streams.", streams);
-        out.gauge(
-            "kv_gateway_watches",
-            "Watches on all streams.",
-            self.basic.watches.watch_count(),
-        );
+        for name in ["kv_gateway_watch_streams", "etcd_debugging_mvcc_watch_stream_total"] {
+            out.gauge(name, "Open watch streams.", streams);
+        }
+        for name in ["kv_gateway_watches", "etcd_debugging_mvcc_watcher_total"] {
+            out.gauge(name, "Watches on all streams.", self.basic.watches.watch_count());
+        }
         self.config.limits.write_metrics(out);
         self.cluster.known().write_metrics(now, out);
     }
