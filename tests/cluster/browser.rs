@@ -175,6 +175,36 @@ fn view_outlives_the_node_that_served_it_and_shows_an_election() -> Result<()> {
 }
 
 #[test]
+fn view_shows_the_data_against_the_quota() -> Result<()> {
+    let browser = Browser::open()?;
+    let cluster = bootstrapped(1)?;
+    cluster.client()?.put("key", vec![b'v'; 512 << 10])?;
+    browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
+    browser.wait_for_text("quota", " KiB of ")?;
+    let draw = |quota: Value| {
+        browser.run(&format!(
+            "stateOf(1).quota = {quota}; drawQuota(); drawWarnings();
+             return ['#quota span', '#quota .full b', '#warnings .quota']
+                 .map((selector) => document.querySelector(selector)?.textContent)"
+        ))
+    };
+    let quota = |limit: Option<u64>, alarm| json!({ "live_bytes": 3 << 20, "history_bytes": 0, "limit_bytes": limit, "alarm": alarm });
+    for (quota, expected) in [
+        (quota(Some(4 << 20), ""), json!(["3.0 MiB of 4.0 MiB (75%)", null, null])),
+        (
+            quota(Some(3 << 20), "full"),
+            json!(["3.0 MiB of 3.0 MiB (100%)", "data quota", "Warning: full"]),
+        ),
+        (quota(None, ""), json!(["3.0 MiB, no quota yet", null, null])),
+        // A node of release 0.2 sends no quota.
+        (Value::Null, json!([null, null, null])),
+    ] {
+        assert_eq!(draw(quota)?, expected);
+    }
+    Ok(())
+}
+
+#[test]
 fn view_describes_stopped_partitioned_and_non_voting_nodes() -> Result<()> {
     let browser = Browser::open()?;
     let cluster = bootstrapped(3)?;

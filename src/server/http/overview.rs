@@ -3,7 +3,7 @@
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
-use kvstore_protocol::client::{NodeStatus, ResourceUsage, RoleName};
+use kvstore_protocol::client::{NodeStatus, QuotaStatus, ResourceUsage, RoleName};
 use kvstore_protocol::hello::MemberAddress;
 use serde_json::{Value, json};
 
@@ -49,6 +49,7 @@ pub(super) fn state(node: &NodeRef<'_>) -> Value {
         "commits_up_to_us": classes.collect::<Vec<_>>(),
         "members": members(node, &status),
         "warnings": warnings.iter().map(status_json::warning).collect::<Value>(),
+        "quota": quota(&status.quota),
         "bounds": fullest(status.resources),
     })
 }
@@ -71,6 +72,16 @@ fn members(node: &NodeRef<'_>, status: &NodeStatus) -> Vec<Value> {
         })
     };
     status.members.iter().map(member).collect()
+}
+
+/// Returns the use of the quota. The limit is `null` until the cluster's first leader has set it.
+fn quota(quota: &QuotaStatus) -> Value {
+    json!({
+        "live_bytes": quota.live_bytes,
+        "history_bytes": quota.stored_bytes.saturating_sub(quota.live_bytes),
+        "limit_bytes": (quota.quota_bytes < u64::MAX).then_some(quota.quota_bytes),
+        "alarm": quota.alarm,
+    })
 }
 
 fn fullest(mut resources: Vec<ResourceUsage>) -> Vec<Value> {

@@ -12,6 +12,10 @@ const byId = (id) => document.getElementById(id);
 const clock = () => performance.timeOrigin + performance.now();
 const formatInteger = (number) => Math.round(number).toLocaleString("en");
 const millis = (value) => value >= 99.5 ? formatInteger(value) : value.toFixed(value >= 9.95 ? 1 : 2);
+const formatBytes = (bytes) => {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(1, bytes)) / 10));
+  return power ? `${(bytes / 1024 ** power).toFixed(1)} ${"KMGT"[power - 1]}iB` : `${bytes} bytes`;
+};
 // Returns the attributes that shrink an SVG text to `width`, if its characters are about `pitch` wide.
 const fit = (text, pitch, width) => text.length * pitch > width ? { style: `font-size:${Math.max(9, 1.7 * width / text.length)}px`, textLength: width, lengthAdjust: "spacingAndGlyphs" } : {};
 const formatList = (names, word) => names.length < 2 ? names.join("") : `${names.slice(0, -1).join(", ")} ${word} ${names.at(-1)}`;
@@ -103,9 +107,14 @@ function overview() {
 // Replaces the node ids in a text from a node with the members' names.
 const withNames = (text) => text.replace(/\bnode (\w+)/g, (all, id) => `node ${members.find((member) => String(member.id) === id)?.name ?? id}`);
 
+// Returns the quota as the most up-to-date node reports it. Nodes of release 0.2 report none.
+const latestQuota = () => fresh().filter(({ quota }) => quota).sort((a, b) => b.applied - a.applied)[0]?.quota;
+
 // Several nodes may report the same warning. Only two lines are visible, so corruption comes first.
 function drawWarnings() {
   const kinds = new Map(fresh().flatMap((state) => state.warnings ?? []).map(({ kind, message }) => [message, kind]));
+  const alarm = latestQuota()?.alarm;
+  if (alarm) kinds.set(alarm, "quota");
   const sorted = [...kinds].sort(([, a], [, b]) => (b === "corrupt") - (a === "corrupt"));
   const label = (place) => sorted.length > 1 ? `Warning ${place + 1} of ${sorted.length}` : "Warning";
   fill(byId("warnings"), sorted.map(([message, kind], place) => html("p", { class: kind }, `${label(place)}: ${withNames(message)}`)));
@@ -272,6 +281,19 @@ function drawMetrics() {
   fill(byId("metrics"),
     html("div", {}, html("b", {}, isNew ? now.rate && now.rate < 9.95 ? now.rate.toFixed(1) : formatInteger(now.rate) : "–"), html("span", {}, "writes per second"), curve(["rate"])),
     html("div", {}, html("b", {}, median), html("span", {}, caption), curve(["p50", "p99"])));
+}
+
+// Draws the data and the history as parts of the quota. Only the data can fill it.
+function drawQuota() {
+  const quota = latestQuota();
+  if (!quota) return fill(byId("quota"));
+  const { live_bytes: live, history_bytes: history, limit_bytes: limit, alarm } = quota;
+  const percent = (bytes) => limit ? Math.min(100, 100 * bytes / limit) : 0;
+  const use = limit ? `${formatBytes(live)} of ${formatBytes(limit)} (${Math.floor(percent(live))}%)` : `${formatBytes(live)}, no quota yet`;
+  fill(byId("quota"), html("div", { class: alarm || percent(live) > 80 ? "bound full" : "bound" },
+    html("b", {}, "data quota"), html("span", {}, use),
+    html("div", {}, html("i", { style: `width:${percent(live)}%` }), html("i", { class: "history", style: `width:${percent(history)}%` }))),
+    html("p", {}, `The history (grey) takes another ${formatBytes(history)}, and shrinks when the data needs the space.`));
 }
 
 function drawLimits() {
@@ -498,7 +520,7 @@ function draw() {
   const [severity, sentence] = overview();
   if (byId("sentence").textContent !== sentence) byId("sentence").textContent = sentence;
   byId("sentence").className = severity;
-  drawWarnings(); drawLogs(); drawMetrics(); drawLimits(); drawElections(); drawLoop();
+  drawWarnings(); drawLogs(); drawMetrics(); drawQuota(); drawLimits(); drawElections(); drawLoop();
 }
 
 function startView() {
