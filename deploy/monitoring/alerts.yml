@@ -1,5 +1,6 @@
 # Alerting rules for Prometheus. Add this file to `rule_files`. docs/operating/alerts.md says what to do about each alert.
 #
+# - Each `runbook_url` is a section of that page, whose introduction says how to point the links at your web server.
 # - The scrape jobs must be named `kvstore` and `kvstore-gateway`.
 # - If one Prometheus scrapes several clusters, the label `namespace` must tell them apart.
 # - A rolling update causes no alert if each node is back within 5 minutes.
@@ -19,18 +20,21 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "No node of the kvstore cluster responds to Prometheus"
+          runbook_url: docs/operating/alerts.md#kvstoreclusterdown
       - alert: KvstoreNoLeader
         expr: max by (job, namespace) (kvstore_has_leader) == 0
         for: 10s
         labels: { severity: critical }
         annotations:
           summary: "The kvstore cluster has no leader, so clients cannot write"
+          runbook_url: docs/operating/alerts.md#kvstorenoleader
       - alert: KvstoreDataCorrupt
         expr: max by (job, namespace) (kvstore_corruption_alarm) == 1
         for: 2m
         labels: { severity: critical }
         annotations:
           summary: "A member of the kvstore cluster has wrong data, and has not been repaired"
+          runbook_url: docs/operating/alerts.md#kvstoredatacorrupt
       # Only kv_etcd exports this metric. Both clusters may accept writes, and one side's will have to be discarded.
       - alert: KvstoreClusterConflict
         expr: kvstore_cluster_conflict == 1
@@ -38,18 +42,21 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has found another cluster that claims a member's address: check its log"
+          runbook_url: docs/operating/alerts.md#kvstoreclusterconflict
       # A repair usually ends between two scrapes, so only the counter shows it.
       - alert: KvstoreNodeQuarantined
         expr: increase(kvstore_quarantines_total[1h]) > 0
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} found its data to be wrong, which means faulty memory or a bug"
+          runbook_url: docs/operating/alerts.md#kvstorenodequarantined
       - alert: KvstoreNodeDown
         expr: up{job="kvstore"} == 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is down, unreachable or still loading its data directory"
+          runbook_url: docs/operating/alerts.md#kvstorenodedown
       - alert: KvstoreNodeWithoutLeader
         expr: |
           (kvstore_has_leader == 0 unless kvstore_is_joining == 1)
@@ -58,12 +65,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has no leader, although other nodes have one"
+          runbook_url: docs/operating/alerts.md#kvstorenodewithoutleader
       - alert: KvstoreLinkDown
         expr: kvstore_link_up == 0
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is receiving no messages from node {{ $labels.member }}"
+          runbook_url: docs/operating/alerts.md#kvstorelinkdown
       # This waits longer than the rules above, because some node is down throughout a rolling update.
       - alert: KvstoreNoFailureTolerated
         expr: max by (job, namespace) (kvstore_tolerated_failures) < 1 and max by (job, namespace) (kvstore_voters) > 1
@@ -71,35 +80,41 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The kvstore cluster cannot tolerate another voter failure: check kv_client member list"
+          runbook_url: docs/operating/alerts.md#kvstorenofailuretolerated
       - alert: KvstoreJoinStalled
         expr: kvstore_is_joining == 1
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} has been joining for 30 minutes: check its log and kv_client member list"
+          runbook_url: docs/operating/alerts.md#kvstorejoinstalled
       # Leadership transfers are not counted, because a rolling update can cause one per node.
       - alert: KvstoreFrequentElections
         expr: sum by (job, namespace) (increase(kvstore_elections_total{cause=~"timeout|lost connection"}[15m])) > 5
         labels: { severity: warning }
         annotations:
           summary: "The kvstore cluster held more than 5 unplanned elections in 15 minutes"
+          runbook_url: docs/operating/alerts.md#kvstorefrequentelections
       - alert: KvstoreMemberFallsBehind
         expr: deriv(kvstore_member_lag_entries[5m]) > 0 and kvstore_member_lag_entries > 1000 and kvstore_link_up == 1
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "Node {{ $labels.member }} is more than 1,000 entries behind the leader, and the lag is growing"
+          runbook_url: docs/operating/alerts.md#kvstorememberfallsbehind
       - alert: KvstoreVersionsDiffer
         expr: count by (job, namespace) (count by (job, namespace, version) (kvstore_build_info)) > 1
         for: 1d
         labels: { severity: warning }
         annotations:
           summary: "The nodes of the kvstore cluster have been running different versions for more than a day"
+          runbook_url: docs/operating/alerts.md#kvstoreversionsdiffer
       - alert: KvstoreCertificateExpires
         expr: kvstore_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: { severity: warning }
         annotations:
           summary: "The certificate of {{ $labels.instance }} or a CA in its chain expires within 30 days: run kv_client status for details"
+          runbook_url: docs/operating/alerts.md#kvstorecertificateexpires
       # Only one node learns of each backup, and forgets it when it restarts, so this rule looks at the past samples
       # of all nodes. It fires after 23 + 3 hours, which suits a daily backup and needs only a day of samples. A cluster is
       # exempt until it has been scraped for that long.
@@ -112,6 +127,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "No backup of the kvstore cluster has completed in the last 26 hours"
+          runbook_url: docs/operating/alerts.md#kvstorebackuptooold
 
   - name: kvstore-resources
     rules:
@@ -121,12 +137,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "p99 commit latency on leader {{ $labels.instance }} is above 100 ms"
+          runbook_url: docs/operating/alerts.md#kvstoreslowcommits
       - alert: KvstoreSlowDisk
         expr: histogram_quantile(0.99, rate(kvstore_log_sync_duration_seconds_bucket[5m])) > 0.03
         for: 10m
         labels: { severity: warning }
         annotations:
           summary: "p99 log sync latency on {{ $labels.instance }} is above the heartbeat interval (30 ms)"
+          runbook_url: docs/operating/alerts.md#kvstoreslowdisk
       - alert: KvstoreBusy
         expr: |
           sum without (result) (rate(kvstore_responses_total{result="busy"}[5m]))
@@ -135,6 +153,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is rejecting more than 1% of requests as busy"
+          runbook_url: docs/operating/alerts.md#kvstorebusy
       # This also covers the numbers of leases and watches. The excluded limits are reached in normal operation: idle
       # ephemeral sessions stay until they are evicted, and a follower that catches up fills its window.
       - alert: KvstoreBoundNearlyReached
@@ -143,18 +162,21 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} is above 80% of its {{ $labels.bound }} limit: see docs/reference/bounds.md"
+          runbook_url: docs/operating/alerts.md#kvstoreboundnearlyreached
       - alert: KvstoreDiskNearlyFull
         expr: kvstore_disk_free_bytes < 2 * kvstore_disk_reserve_bytes
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full, so writes may soon be rejected"
+          runbook_url: docs/operating/alerts.md#kvstoredisknearlyfull
       - alert: KvstoreQuotaNearlyReached
         expr: kvstore_live_bytes > 0.8 * kvstore_quota_bytes
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "The data on {{ $labels.instance }} is above 80% of the quota, so writes may soon be rejected"
+          runbook_url: docs/operating/alerts.md#kvstorequotanearlyreached
       # At 85%, a node makes the cluster reject puts.
       - alert: KvstoreMemoryNearLimit
         expr: process_resident_memory_bytes > 0.75 * kvstore_memory_limit_bytes
@@ -162,6 +184,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} uses more than 75% of the memory that it may use"
+          runbook_url: docs/operating/alerts.md#kvstorememorynearlimit
       # The threshold is a generous estimate of normal usage.
       - alert: KvstoreMemoryHigh
         expr: process_resident_memory_bytes > 3 * (kvstore_data_bytes + kvstore_history_bytes) + 256 * kvstore_keys + 2 * 2^30
@@ -169,6 +192,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} uses far more memory than its data needs"
+          runbook_url: docs/operating/alerts.md#kvstorememoryhigh
 
   - name: kvstore-leases-and-watches
     rules:
@@ -185,12 +209,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Leases expire at more than 5 times the usual rate, so clients may be losing their locks"
+          runbook_url: docs/operating/alerts.md#kvstoreleaseexpiryspike
       - alert: KvstoreWatchesEnded
         expr: rate(kvstore_watches_ended_total[5m]) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} keeps ending watches, because they fall behind the history or the node is cut off"
+          runbook_url: docs/operating/alerts.md#kvstorewatchesended
       - alert: KvstoreHistoryTooShort
         expr: |
           min by (job, namespace) (kvstore_history_age_seconds and kvstore_history_bytes > 0.9 * kvstore_history_max_bytes) < 60
@@ -199,6 +225,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The history covers less than a minute, so a watcher that is disconnected for longer cannot resume"
+          runbook_url: docs/operating/alerts.md#kvstorehistorytooshort
 
   # No rule in this group tests for absence, so a site without gateways gets none of these alerts. The rules
   # that use etcd's metric names select the job, so that a real etcd does not trigger them.
@@ -210,12 +237,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Gateway {{ $labels.instance }} is down or unreachable"
+          runbook_url: docs/operating/alerts.md#kvstoregatewaydown
       - alert: KvstoreGatewayNoLeader
         expr: etcd_server_has_leader{job="kvstore-gateway"} == 0
         for: 1m
         labels: { severity: critical }
         annotations:
           summary: "Gateway {{ $labels.instance }} cannot reach a leader, so its callers cannot write"
+          runbook_url: docs/operating/alerts.md#kvstoregatewaynoleader
       # The other codes report a caller's own mistake or decision, such as a missing lease or a cancelled watch.
       - alert: KvstoreGatewayErrors
         expr: |
@@ -227,11 +256,13 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "More than 1% of the calls to gateway {{ $labels.instance }} fail with Unavailable, ResourceExhausted or DeadlineExceeded"
+          runbook_url: docs/operating/alerts.md#kvstoregatewayerrors
       - alert: KvstoreGatewayEvictsConnections
         expr: increase(kv_gateway_evicted_connections_total[10m]) > 0 or increase(kv_gateway_evicted_calls_total[10m]) > 0
         labels: { severity: warning }
         annotations:
           summary: "Gateway {{ $labels.instance }} closed connections or ended calls to stay within a limit: see docs/reference/gateway-limits.md"
+          runbook_url: docs/operating/alerts.md#kvstoregatewayevictsconnections
       - alert: KvstoreGatewayCertificateExpires
         expr: kv_gateway_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         # By default, cert-manager renews a certificate when exactly 30 days are left.
@@ -239,9 +270,11 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The {{ $labels.certificate }} certificate of gateway {{ $labels.instance }} expires within 30 days"
+          runbook_url: docs/operating/alerts.md#kvstoregatewaycertificateexpires
       - alert: KvstoreGatewayWatchesNearLimit
         expr: kv_gateway_watches > ignoring (limit) 0.8 * kv_gateway_limit{limit="watches"}
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "Gateway {{ $labels.instance }} is above 80% of its limit on watches"
+          runbook_url: docs/operating/alerts.md#kvstoregatewaywatchesnearlimit

@@ -437,6 +437,9 @@ fn installing_starts_nothing_and_the_services_need_their_settings() -> Result<()
         machines.run(1, &format!("cd /usr/share; ls man/man1/{binary}.1.gz {completions}"))?;
     }
     machines.run(1, "ls /usr/share/doc/kvstore/debian.md")?;
+    let runbook = "/usr/share/doc/kvstore/docs/operating/alerts.md";
+    let alerts = "/usr/share/doc/kvstore/examples/alerts.yml";
+    machines.run(1, &format!("ls {runbook} && grep 'runbook_url: file://{runbook}#' {alerts}"))?;
     machines.check(
         1,
         "zcat /usr/share/doc/kvstore/crate-licences.gz | grep '^==== ring'",

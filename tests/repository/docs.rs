@@ -139,6 +139,22 @@ fn pages_that_other_files_name_exist() {
     assert!(missing.is_empty(), "pages that do not exist:\n{}", missing.join("\n"));
 }
 
+#[test]
+fn each_alert_links_to_its_section_of_the_guide() {
+    const PAGE: &str = "docs/operating/alerts.md";
+    let read = |path| fs::read_to_string(root().join(path)).expect("readable");
+    let mut sections = anchors(&read(PAGE));
+    sections.retain(|anchor| anchor.starts_with("kvstore"));
+    for rule in read("deploy/monitoring/alerts.yml").split("- alert: ").skip(1) {
+        let name = rule.lines().next().expect("a name");
+        let anchor = name.to_lowercase();
+        let link = format!("runbook_url: {PAGE}#{anchor}");
+        assert!(rule.lines().any(|line| line.trim() == link), "{name} lacks `{link}`");
+        assert!(sections.remove(&anchor), "{PAGE} has no section for {name}");
+    }
+    assert!(sections.is_empty(), "{PAGE} has sections for unknown alerts: {sections:?}");
+}
+
 /// mdBook renders and indexes only the pages that the summary lists.
 #[test]
 fn summary_of_the_book_lists_every_page() {
