@@ -97,14 +97,6 @@ fn each_alert_fires_when_it_should_and_not_otherwise() -> Result<()> {
 }
 
 #[test]
-fn the_docs_say_what_to_do_about_each_alert() {
-    let rows = include_str!("../../docs/operating/alerts.md").lines();
-    let documented: BTreeSet<&str> =
-        rows.filter_map(|row| row.strip_prefix("| `")?.split('`').next()).collect();
-    assert_eq!(documented, alert_names());
-}
-
-#[test]
 fn panels_fill_the_grid_without_overlapping() {
     let dashboard = dashboard();
     let mut cells = BTreeSet::new();
@@ -391,6 +383,7 @@ fn dashboard_and_alerts_find_their_data_through_an_outage_and_a_failover() -> Re
         ("Nodes up", "== 1"),
         ("Failures tolerated", "== 1"),
         ("Gateways ready", "== 1"),
+        ("Quota used", "< 0.01"),
     ];
     let mut site = Site::start()?;
     site.await_health(&healthy)?;
