@@ -1,7 +1,12 @@
 //! Every flag of etcd 3.5 and 3.6, and what `kv_etcd` does with it. The few flags that only older
 //! versions have are included, because they remain in old configuration files.
+//!
+//! [`effective`] describes the flags that have an effect, and this module lists the rest. In both,
+//! an entry without `=` is a boolean. A leading `?` means that the flag is also accepted with the
+//! prefix `experimental-`, which etcd 3.6 has dropped.
 
-use self::Treatment::{Ignored, Rejected, Security, Used};
+use self::Treatment::{Ignored, Rejected};
+use super::effective::{self, Description};
 use kv_gateway::api::API_VERSION;
 
 /// What `kv_etcd` does with a flag.
@@ -27,54 +32,11 @@ pub(super) struct Flag {
     pub(super) treatment: Treatment,
 }
 
-/// The groups of flags, each with its heading in `--help`. A flag without `=` is a boolean. A
-/// leading `?` means that the flag is also accepted with the prefix `experimental-`, which etcd 3.6
-/// has dropped.
-const TABLE: &[(&str, Treatment, &str)] = &[
-    ("Member", Used, "config-file=FILE name=NAME data-dir=DIR wal-dir=DIR"),
-    ("Log", Used, "log-level=LEVEL log-format=json|console log-outputs=LIST"),
-    (
-        "Listeners",
-        Used,
-        "listen-client-urls=URLS advertise-client-urls=URLS listen-client-http-urls=URLS
-         listen-metrics-urls=URLS listen-peer-urls=URLS",
-    ),
-    (
-        "First start",
-        Used,
-        "initial-advertise-peer-urls=URLS initial-cluster=NAME=URL,...
-         initial-cluster-state=new|existing initial-cluster-token=TEXT",
-    ),
-    (
-        "Timeouts and limits",
-        Used,
-        "heartbeat-interval=MS election-timeout=MS quota-backend-bytes=BYTES max-request-bytes=BYTES
-         max-txn-ops=N max-concurrent-streams=N
-         auto-compaction-mode=periodic|revision auto-compaction-retention=HOURS|DURATION
-         ?watch-progress-notify-interval=DURATION ?warning-unary-request-duration=DURATION",
-    ),
-    ("Threads (etcd has no such flag)", Used, "gateway-loops=N"),
-    (
-        "Client security",
-        Security,
-        "cert-file=FILE key-file=FILE trusted-ca-file=FILE client-cert-auth client-crl-file=FILE
-         client-cert-allowed-hostname=LIST auto-tls host-whitelist=LIST enable-grpc-gateway",
-    ),
-    (
-        "Peer security",
-        Security,
-        "peer-cert-file=FILE peer-key-file=FILE peer-trusted-ca-file=FILE peer-client-cert-auth
-         peer-client-cert-file=FILE peer-client-key-file=FILE peer-crl-file=FILE
-         peer-cert-allowed-cn=LIST peer-cert-allowed-hostname=LIST peer-auto-tls",
-    ),
-    (
-        "All TLS",
-        Security,
-        "tls-min-version=TLS1.2|TLS1.3 tls-max-version=TLS1.2|TLS1.3 cipher-suites=LIST",
-    ),
-    ("Users", Security, "root-password=TEXT root-password-file=FILE reset-root-password"),
-    ("Logins", Used, "auth-token=simple auth-token-ttl=SECONDS bcrypt-cost=N"),
-    ("Unsafe: these can lose acknowledged writes", Used, "force-new-cluster unsafe-no-fsync"),
+/// The most columns in a line of `--help`.
+const HELP_WIDTH: usize = 80;
+
+/// The groups of flags that are ignored or rejected, each with its heading in `--help`.
+const WITHOUT_EFFECT: &[(&str, Treatment, &str)] = &[
     (
         "Storage",
         Ignored,
@@ -147,45 +109,75 @@ const TABLE: &[(&str, Treatment, &str)] = &[
     ),
 ];
 
+/// Returns the name in an entry of a table.
+pub(super) fn name_of(entry: &str) -> &str {
+    let entry = entry.trim_start_matches('?');
+    entry.split_once('=').map_or(entry, |(name, _)| name)
+}
+
 /// Returns the flag that is spelled `given`, without dashes.
 pub(super) fn find(given: &str) -> Option<Flag> {
-    TABLE.iter().find_map(|&(_, treatment, entries)| {
-        entries.split_whitespace().find_map(|entry| {
-            let name = entry.trim_start_matches('?').split('=').next()?;
-            let is_alias =
-                entry.starts_with('?') && given.strip_prefix("experimental-") == Some(name);
-            (given == name || is_alias).then_some(Flag {
-                name,
-                is_switch: !entry.contains('='),
-                treatment,
-            })
-        })
+    let effective = effective::GROUPS
+        .iter()
+        .flat_map(|&(_, treatment, flags)| flags.iter().map(move |flag| (flag.entry, treatment)));
+    let others = WITHOUT_EFFECT.iter().flat_map(|&(_, treatment, entries)| {
+        entries.split_whitespace().map(move |entry| (entry, treatment))
+    });
+    effective.chain(others).find_map(|(entry, treatment)| {
+        let name = name_of(entry);
+        let is_alias = entry.starts_with('?') && given.strip_prefix("experimental-") == Some(name);
+        let is_switch = !entry.contains('=');
+        (given == name || is_alias).then_some(Flag { name, is_switch, treatment })
     })
 }
 
-/// Returns the output of `--help`. Each flag starts a line, because envtest looks there for
-/// `--unsafe-no-fsync`.
+/// Returns the output of `--help`. Each flag that has an effect starts a line, because envtest
+/// looks there for `--unsafe-no-fsync`.
 pub(super) fn help() -> String {
-    let mut text =
-        "Runs a member of a kvstore cluster with etcd's settings, by default on localhost:2379.\n\n\
-         Usage: kv_etcd [FLAGS] [--check-conversion SNAPSHOT] | --version | --help\n\n\
-         --check-conversion only reports whether these flags can convert etcd's data, and how \
-         fast.\n\n\
-         The flags have etcd's meanings; docs/reference/kv-etcd.md lists the differences.\n\
-         Each is also a variable, such as ETCD_DATA_DIR, and a key of the YAML in --config-file.\n"
-            .to_owned();
-    for (heading, treatment, entries) in TABLE {
-        let note = match treatment {
-            Used | Security => "",
-            Ignored => " (ignored)",
-            Rejected(_) => " (not supported)",
-        };
-        text.extend(["\n", heading, note, ":\n"]);
-        for entry in entries.split_whitespace() {
-            text.extend(["  --", &entry.trim_matches(['?', '=']).replacen('=', " ", 1), "\n"]);
+    let mut text = "\
+Runs a member of a kvstore cluster with etcd's settings.
+
+Usage: kv_etcd [FLAGS] [--check-conversion SNAPSHOT] | --version | --help
+
+--check-conversion only reports whether these flags can convert etcd's data, and
+how fast.
+
+Each flag is also a variable, such as ETCD_DATA_DIR, and a key of the YAML in
+--config-file. Commas separate the items of a LIST and of URLS. A DURATION is
+written like 500ms or 1h30m. To turn a flag off, write --FLAG=false.
+docs/reference/kv-etcd.md lists the differences from etcd.
+"
+    .to_owned();
+    for (heading, _, flags) in effective::GROUPS {
+        text.extend(["\n", heading, ":\n"]);
+        for Description { entry, default, meaning } in *flags {
+            text.extend(["  --", &entry.trim_start_matches('?').replacen('=', " ", 1), "\n"]);
+            let default = format!("[default: {default}]");
+            text += &wrap("      ", meaning.split(' ').chain([default.as_str()]));
         }
     }
+    text += "\nThe remaining flags have no effect. An ignored one is named in the log, and one\n\
+             that is not supported stops the start.\n";
+    for (heading, treatment, entries) in WITHOUT_EFFECT {
+        let note = if *treatment == Ignored { "ignored" } else { "not supported" };
+        text.extend(["\n", heading, " (", note, "):\n"]);
+        text +=
+            &wrap("  ", entries.split_whitespace().map(|entry| format!("--{}", name_of(entry))));
+    }
     text
+}
+
+/// Joins `words` into lines of at most [`HELP_WIDTH`] columns, each of which starts with `indent`.
+fn wrap(indent: &str, words: impl Iterator<Item = impl AsRef<str>>) -> String {
+    let mut lines = Vec::<String>::new();
+    for word in words {
+        let word = word.as_ref();
+        match lines.last_mut() {
+            Some(line) if line.len() + 1 + word.len() <= HELP_WIDTH => line.extend([" ", word]),
+            _ => lines.push(format!("{indent}{word}")),
+        }
+    }
+    lines.join("\n") + "\n"
 }
 
 /// Returns the output of `--version`. Launchers parse its first line.

@@ -1,9 +1,10 @@
 //! Reads etcd's flags, `ETCD_*` variables and YAML file into validated [`Settings`].
 //!
-//! `flags` is the table of all flags. `values` collects their texts from the three sources, so that
-//! the rest of this module treats all sources alike. clap is not used, because it cannot parse Go's
-//! long flags with a single dash.
+//! `flags` and `effective` are the tables of all flags. `values` collects their texts from the
+//! three sources, so that the rest of this module treats all sources alike. clap is not used,
+//! because it cannot parse Go's long flags with a single dash.
 
+mod effective;
 mod flags;
 mod security;
 #[cfg(test)]
@@ -45,6 +46,7 @@ pub enum Invocation {
 
 /// The settings of a member, with all defaults filled in. The files that they name have not been
 /// read yet.
+#[derive(Debug)]
 pub struct Settings {
     /// The member's name.
     pub name: String,
@@ -117,6 +119,7 @@ pub struct Settings {
 }
 
 /// The values of the `--peer-*` flags, which have not been checked against each other.
+#[derive(Debug)]
 pub struct PeerTlsSettings {
     /// The member's certificate and key, the CAs of the peers' certificates, and the revocation
     /// list.

@@ -342,3 +342,101 @@ fn the_initial_cluster_must_list_the_member_at_its_urls() -> Result<()> {
     assert_fails(check("a=http://localhost:2380,b=http://LOCALHOST:2380"), "twice");
     check("a=http://127.0.0.1:2380,b=http://b:2380,")
 }
+
+/// Returns the name and the description of each flag that has an effect.
+fn descriptions() -> impl Iterator<Item = (&'static str, &'static effective::Description)> {
+    let all = effective::GROUPS.iter().flat_map(|(_, _, flags)| *flags);
+    all.map(|flag| (flags::name_of(flag.entry), flag))
+}
+
+#[test]
+fn each_effective_flag_has_a_meaning_and_a_default() {
+    for (name, flag) in descriptions() {
+        assert!(flag.meaning.ends_with('.') && !flag.default.is_empty(), "--{name}");
+    }
+    for line in flags::help().lines() {
+        assert!(line.len() <= 80, "{line}");
+    }
+}
+
+/// Describes the defaults that are not constant, from the real settings.
+fn computed_defaults() -> Result<BTreeMap<&'static str, String>> {
+    let unset = parse("--name NAME")?;
+    let heartbeat = |line| anyhow::Ok(parse(line)?.timing.heartbeat.as_millis());
+    let election = |line| anyhow::Ok(parse(line)?.timing.election_min.as_millis());
+    let percent = 100 * unset.max_data_bytes / (MEMORY_BYTES - (64 << 20));
+    assert_eq!(Vec::from_iter(unset.initial_cluster.keys()), ["NAME"]);
+    let cores = std::thread::available_parallelism()?.get();
+    assert_eq!(unset.gateway_loops, (cores - 1).clamp(1, tuning::MAX_DEFAULT_LOOPS));
+    Ok(BTreeMap::from([
+        ("data-dir", unset.data_dir.display().to_string()),
+        ("initial-cluster", "only this member".to_owned()),
+        (
+            "heartbeat-interval",
+            format!(
+                "{}, or {} if --election-timeout is set",
+                heartbeat("")?,
+                heartbeat("--election-timeout 5000")?
+            ),
+        ),
+        (
+            "election-timeout",
+            format!(
+                "{}, or {} if --heartbeat-interval is set",
+                election("")?,
+                election("--heartbeat-interval 10")?
+            ),
+        ),
+        ("quota-backend-bytes", format!("{percent}% of the memory beyond 64 MiB")),
+        (
+            "gateway-loops",
+            format!("one less than the available cores, from 1 to {}", tuning::MAX_DEFAULT_LOOPS),
+        ),
+    ]))
+}
+
+#[test]
+fn defaults_in_the_help_are_the_real_ones() -> Result<()> {
+    let computed = computed_defaults()?;
+    for (name, flag) in descriptions() {
+        if let Some(real) = computed.get(name) {
+            assert_eq!(flag.default, real, "--{name}");
+            continue;
+        }
+        // These flags need another one to be accepted, or to make a difference.
+        let context = match name {
+            "listen-client-urls" => "--advertise-client-urls=http://a:1",
+            "enable-grpc-gateway" => "--listen-client-http-urls=http://a:1",
+            "auto-compaction-mode" => "--auto-compaction-retention=1",
+            "auth-token" => "--auth-token-ttl=1",
+            _ => "",
+        };
+        let unset = parse(context)?;
+        let value = match flag.default {
+            // An empty password is an error.
+            "none" if name.starts_with("root-password") => {
+                assert!(unset.users.root_hash.is_none());
+                continue;
+            }
+            "none" => "",
+            value => value,
+        };
+        let set = parse(&format!("{context} --{name}={value}"))?;
+        assert_eq!(format!("{set:?}"), format!("{unset:?}"), "--{name}");
+    }
+    Ok(())
+}
+
+#[test]
+fn reference_page_shows_the_help() -> Result<()> {
+    const FENCE: &str = "```text\n";
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/kv-etcd-flags.md");
+    let page = std::fs::read_to_string(path)?;
+    let (introduction, _) = page.split_once(FENCE).context("the page has no code block")?;
+    let expected = format!("{introduction}{FENCE}{}```\n", flags::help());
+    if std::env::var_os("UPDATE_GOLDEN").is_some() {
+        return Ok(std::fs::write(path, expected)?);
+    }
+    ensure!(page == expected, "{path} is outdated. Run this test with UPDATE_GOLDEN=1");
+    Ok(())
+}

@@ -23,7 +23,7 @@ const ELECTION_MS: u64 = 1_000;
 const MAX_ELECTION_MS: u64 = 50_000;
 /// The most gateway loops without `--gateway-loops`. A get takes about six times as long in a loop
 /// as on the node's thread, so that thread could not keep more loops busy.
-const MAX_DEFAULT_LOOPS: usize = 8;
+pub(super) const MAX_DEFAULT_LOOPS: usize = 8;
 /// The unit of a duration that a Go program has written to the YAML file as a number.
 const NANOSECOND: Duration = Duration::from_nanos(1);
 
