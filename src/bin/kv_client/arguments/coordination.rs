@@ -125,23 +125,32 @@ pub(crate) struct ElectArguments {
     pub(crate) program: Vec<OsString>,
 }
 
-/// Parses a duration such as `500ms`, `10s`, `5m` or `2h`. A number that is too large saturates, so
-/// that the cluster reports it like any other TTL that is out of range.
+/// Parses a duration in Go's syntax, such as `500ms`, `1.5s` or `1h30m`, and rounds it to
+/// milliseconds. A number that is too large saturates, so that the cluster reports it like any
+/// other TTL that is out of range.
 pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
-    let (number, unit) =
-        text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let invalid = "a duration is a whole number and a unit, such as 500ms, 10s, 5m or 2h";
-    if number.is_empty() {
-        return Err(invalid);
+    const INVALID: &str = "a duration is a number and a unit, such as 500ms, 10s, 1m30s or 2h";
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    let mut millis = 0.0;
+    let mut rest = text;
+    loop {
+        let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c)).ok_or(INVALID)?);
+        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
+        let unit_ms = match unit {
+            "ns" => 1e-6,
+            "us" | "µs" => 1e-3,
+            "ms" => 1.0,
+            "s" => 1_000.0,
+            "m" => 60_000.0,
+            "h" => 3_600_000.0,
+            _ => return Err(INVALID),
+        };
+        millis += unit_ms * number.parse::<f64>().map_err(|_| INVALID)?;
+        if after.is_empty() {
+            return Ok(Duration::from_millis(millis.round() as u64));
+        }
+        rest = after;
     }
-    let unit_ms = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => return Err(invalid),
-    };
-    Ok(Duration::from_millis(number.parse().unwrap_or(u64::MAX).saturating_mul(unit_ms)))
 }
 
 /// Parses a lease id. Rejects zero, which means "no lease" in the protocol: `put --lease` would
@@ -156,13 +165,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duration_needs_a_whole_number_and_a_unit() {
-        for (text, millis) in [("500ms", 500), ("10s", 10_000), ("5m", 300_000), ("2h", 7_200_000)]
-        {
+    fn duration_has_the_syntax_of_go() {
+        for (text, millis) in [
+            ("500ms", 500),
+            ("10s", 10_000),
+            ("5m", 300_000),
+            ("2h", 7_200_000),
+            ("1m30s", 90_000),
+            ("1h0m0.5s", 3_600_500),
+            ("1.001s", 1_001),
+            ("2000us", 2),
+        ] {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)));
         }
         assert_eq!(duration("99999999999999999999h"), Ok(Duration::from_millis(u64::MAX)));
-        for text in ["", "10", "s", "1.5s", "-1s", "10 s", "10sec", "1m30s"] {
+        for text in ["", "10", "s", "1.2.3s", ".s", "-1s", "10 s", "10sec", "1m30", "1e3s"] {
             assert!(duration(text).is_err(), "{text}");
         }
     }
