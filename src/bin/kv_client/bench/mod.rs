@@ -21,11 +21,13 @@ mod watchers;
 mod workload;
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arguments::{BenchArguments, Op};
 use clients::{Clients, Phase};
 use kvstore::client::{Client, Error, Options};
-use kvstore_cli::print_error;
+use kvstore_cli::{ProgressReporter, print_error};
 use kvstore_core::time::Duration;
 use kvstore_net as net;
 use kvstore_process::{exit_on_second_signal, pid_one};
@@ -103,10 +105,16 @@ fn delete_keys(keys: &[u64], options: &Options) -> Result<(), Error> {
     if keys.is_empty() {
         return Ok(());
     }
+    let deleted = Arc::new(AtomicUsize::new(0));
+    let _progress = ProgressReporter::begin("kv_client", {
+        let (deleted, total) = (Arc::clone(&deleted), keys.len());
+        move || format!("deleted {} of {total} keys", deleted.load(Ordering::Relaxed))
+    });
     let client = Client::connect(options.clone())?;
     for batch in keys.chunks(DELETES_PER_TXN) {
         let deletes = batch.iter().map(|key| DeleteRange::new(KeyRange::key(workload::name(*key))));
         client.txn(deletes.fold(Txn::default(), Txn::then))?;
+        deleted.fetch_add(batch.len(), Ordering::Relaxed);
     }
     Ok(())
 }
