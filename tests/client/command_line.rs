@@ -282,6 +282,9 @@ fn etcdctl_variables_yield_to_options_and_kvstore_variables() {
         (format!("{other} KVSTORE_ENDPOINTS={address}"), "scan"),
         (other.to_owned(), &format!("scan --endpoints {address}")),
         (format!("ETCDCTL_ENDPOINTS={address} ETCDCTL_CACERT="), "scan"),
+        (format!("ETCDCTL_ENDPOINTS={address} ETCDCTL_COMMAND_TIMEOUT=1m30s"), "scan"),
+        (format!("ETCDCTL_CACERT=/missing KVSTORE_ENDPOINTS={address}"), "scan"),
+        ("ETCDCTL_CACERT=/missing".to_owned(), &format!("scan --endpoints http://{address}")),
     ] {
         assert_eq!(with_variables(&variables, words), (0, String::new()), "{variables} {words}");
     }
@@ -295,6 +298,7 @@ fn unusable_etcdctl_variables_are_usage_errors() {
         ("ETCDCTL_DISCOVERY_SRV=example.com", "scan", "not supported"),
         ("ETCDCTL_COMMAND_TIMEOUT=2", "scan", "ETCDCTL_COMMAND_TIMEOUT is \"2\""),
         ("ETCDCTL_CACERT=/missing", "scan", "/missing"),
+        ("ETCDCTL_CACERT=/missing", "scan --endpoints db1:1", "/missing"),
         ("ETCDCTL_CACERT=/missing", "scan --endpoints https://db1:1", "/missing"),
         ("ETCDCTL_CACERT=/missing ETCDCTL_ENDPOINTS=a:1,b:1", "scan --endpoints b:1", "/missing"),
         // The variables of another cluster are not read, so the later error is reported.
@@ -303,6 +307,7 @@ fn unusable_etcdctl_variables_are_usage_errors() {
             "scan --endpoints https://b:1 --cacert /b",
             "/b",
         ),
+        ("ETCDCTL_CACERT=/a ETCDCTL_COMMAND_TIMEOUT=x", "scan --endpoints b:1 --cacert /b", "/b"),
         ("ETCDCTL_CACERT=/missing KVSTORE_CACERT=/first", "scan", "/first"),
         ("ETCDCTL_CACERT=/missing ETCDCTL_ENDPOINTS=http://db1:1", "scan", "is plain text"),
     ] {

@@ -30,8 +30,11 @@ pub(super) fn endpoints() -> Result<OsString, &'static str> {
 /// Returns whether etcdctl's variables are meant for `nodes`, which the user has named in another
 /// way. The certificates of another cluster would break the connection, and its password would be
 /// revealed. If they are, `nodes` gets the scheme that etcdctl would use, unless it has one.
-pub(super) fn adopt(nodes: &mut Nodes) -> bool {
+pub(super) fn adopt(nodes: &mut Nodes, arguments: &Arguments) -> bool {
     let Some(list) = env::var_os(ENDPOINTS_VARIABLE) else {
+        if is_verified_by_etcdctl_ca(arguments) {
+            nodes.scheme.get_or_insert(Scheme::Https);
+        }
         return nodes.scheme == Some(Scheme::Https);
     };
     let Ok(theirs) = find_nodes(&[], None, &[], ENDPOINTS_VARIABLE, Some(list)) else {
@@ -42,6 +45,13 @@ pub(super) fn adopt(nodes: &mut Nodes) -> bool {
         nodes.scheme = nodes.scheme.or(theirs.scheme);
     }
     is_same_cluster
+}
+
+/// Returns whether `--endpoints` names the nodes and only `ETCDCTL_CACERT` names a CA. etcdctl then
+/// uses TLS, so its password reaches only a node that has a certificate from that CA.
+fn is_verified_by_etcdctl_ca(arguments: &Arguments) -> bool {
+    let has_other_ca = matches!(arguments.tls.files(None), Ok(Some(files)) if files.ca.is_some());
+    !arguments.endpoints.is_empty() && variable("ETCDCTL_CACERT").is_some() && !has_other_ca
 }
 
 /// Fills in the settings that neither an option nor a `KVSTORE_*` variable has set.

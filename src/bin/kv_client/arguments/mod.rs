@@ -70,7 +70,8 @@ KVSTORE_ENDPOINTS, KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER re
 of those names. After them come ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, \
 ETCDCTL_USER, ETCDCTL_PASSWORD and ETCDCTL_COMMAND_TIMEOUT. If an option or KVSTORE_ENDPOINTS \
 names the nodes, these apply only if ETCDCTL_ENDPOINTS lists one of them, or if it is unset and \
-the nodes have https://.";
+the nodes have https://. If it is unset, ETCDCTL_CACERT makes https:// the default for \
+--endpoints.";
 
 const USAGE: &str = "kv_client [OPTIONS] COMMAND";
 /// The help heading that separates the global options from those of a subcommand.
@@ -485,7 +486,7 @@ impl Arguments {
         };
         let mut nodes =
             find_nodes(port, host.as_deref(), endpoints, variable, list).map_err(invalid)?;
-        let follows_etcdctl = names_no_node || etcdctl::adopt(&mut nodes);
+        let follows_etcdctl = names_no_node || etcdctl::adopt(&mut nodes, &arguments);
         let user = arguments.user.or_else(|| env::var(user::USER_VARIABLE).ok());
         let mut arguments = Self { user, nodes, last_is_literal, ..arguments };
         if follows_etcdctl {
