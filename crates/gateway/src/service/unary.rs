@@ -287,7 +287,12 @@ impl UnaryCalls {
         let Turn { now, ref cluster, .. } = *turn;
         let scans = cost::scans(&request);
         let key_prefix = KeyPrefix::of(first_key(&request).unwrap_or_default());
-        let handler = Handler::new(request, head.caller, self.tuning.max_txn_ops)?;
+        // A lease records its caller, which is how `kv_client locks` finds the holder's address.
+        let caller = match (&request, head.address) {
+            (Request::LeaseGrant(_), Some(address)) => head.caller.with_address(address),
+            _ => head.caller,
+        };
+        let handler = Handler::new(request, caller, self.tuning.max_txn_ops)?;
         if let Handler::Write { operation, .. } = &handler
             && operation.payload_bytes() > self.tuning.max_write_bytes
         {
