@@ -31,7 +31,7 @@ use kvstore_protocol::peer::PeerMessage;
 
 use super::Replica;
 use super::requests::{PendingRequest, author_of, digest_of};
-use super::transport::{Transport, busy};
+use super::transport::{Transport, Waiter, busy};
 
 impl Replica {
     /// Notes that a request has used its token. Unless its connection has a certificate, also
@@ -128,10 +128,11 @@ impl Replica {
     }
 
     /// Returns the leases of `batch`, with `None` for each that its user may not renew. Also notes
-    /// the tokens that are used. `sender` is the user of the request.
+    /// the tokens that are used, and the leases' holders. `sender` is the user of the request.
     pub(super) fn authorize_renewals(
         &mut self,
         sender: &Author,
+        waiter: Waiter,
         batch: &LeaseBatch,
     ) -> Vec<Option<LeaseId>> {
         let mut permitted = Vec::new();
@@ -142,8 +143,14 @@ impl Replica {
             {
                 self.user_upkeep.on_token_used(token);
             }
-            let may_renew = |id| self.state.authorize(&author, &RequestBody::RenewLease { id });
-            permitted.extend(group.ids.iter().map(|&id| may_renew(id).ok().map(|()| id)));
+            for &id in &group.ids {
+                let may_renew =
+                    self.state.authorize(&author, &RequestBody::RenewLease { id }).is_ok();
+                if may_renew {
+                    self.record_holder(id, &author, waiter);
+                }
+                permitted.push(may_renew.then_some(id));
+            }
         }
         permitted
     }

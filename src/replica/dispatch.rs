@@ -17,7 +17,7 @@ use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
     Command, ExportStep, ITEM_BYTES, MemberChange, Operation, Range, RangeResult, RenewalResult,
     RequestBody, RequestError, RequestResult, ResponseBody, SeenMembers, StoreError, StoreResult,
-    Txn, UnresponsiveLeader, Write,
+    Txn, UnresponsiveLeader, UsageCursor, Write,
 };
 use kvstore_protocol::peer::RelayRequest;
 use kvstore_store::{Recorded, StateMachine};
@@ -68,6 +68,13 @@ impl Replica {
                 && !self.membership.members.renews_in_batches(leader)
             {
                 let message = "the leader is not known to accept batches: renew each lease alone";
+                return Err(RequestError::Malformed(message.to_owned()));
+            }
+            // Release 0.2 cannot decode this request either.
+            if matches!(pending.request.body, RequestBody::LeasedKeys { .. })
+                && !self.membership.members.renews_in_batches(leader)
+            {
+                let message = "the list of leased keys needs release 0.3 on the leader";
                 return Err(RequestError::Malformed(message.to_owned()));
             }
             pending.trace.start(now, Progress::Waiting);
@@ -158,7 +165,7 @@ impl Replica {
             R::WatchProgress => return self.on_watch_progress(waiter),
             R::RenewLease { id } => return self.on_renewal(now, pending, Renewal::Single(id)),
             R::RenewLeases(ref batch) => {
-                let ids = self.authorize_renewals(&pending.author, batch);
+                let ids = self.authorize_renewals(&pending.author, waiter, batch);
                 if ids.iter().any(Option::is_some) {
                     return self.on_renewal(now, pending, Renewal::Batch(ids));
                 }
@@ -172,6 +179,8 @@ impl Replica {
                 *work_bytes += pending.work_bytes;
                 leases::list_leases(self.state.leases())
             }
+            R::LeasedKeys { prefix, from } => self.leased_keys(now, &prefix, &from, work_bytes),
+            R::Usage { prefix, from } => self.usage_response(&prefix, &from, work_bytes),
             R::Status => ResponseBody::Status(Box::new(self.status())),
             R::Warnings | R::LeaderWarnings => ResponseBody::Warnings(self.warnings(now)),
             R::History => self.history_response(),
@@ -488,6 +497,10 @@ impl Replica {
         }
         self.space.check_renewal(&self.raft, &self.state)?;
         let mut waiter = pending.waiter();
+        // The leases of a batch may have different users, so `authorize_renewals` records those.
+        if let Renewal::Single(id) = renewal {
+            self.record_holder(id, &pending.author, waiter);
+        }
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
         self.leases.renewals.add(waiter, renewal)
     }
@@ -721,6 +734,15 @@ impl Replica {
     ) -> RequestResult<ResponseBody> {
         let hash = self.state.hash_at(revision, work_bytes).map_err(RequestError::Store)?;
         Ok(ResponseBody::Hash { hash, compacted: self.state.changes().compacted() })
+    }
+
+    fn usage_response(
+        &self,
+        prefix: &[u8],
+        from: &UsageCursor,
+        work_bytes: &mut u64,
+    ) -> ResponseBody {
+        ResponseBody::Usage(self.state.usage(prefix, from, work_bytes))
     }
 
     fn history_response(&self) -> ResponseBody {

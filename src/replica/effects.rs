@@ -208,6 +208,7 @@ impl Replica {
         self.check_integrity(now, transport);
         self.work_on_snapshots(now, clock, transport)?;
         self.work_on_users(now, transport);
+        self.leases.observe(&self.state, transport);
         self.maintain_log_and_memory(now)?;
         self.end_turn(now);
         Ok(())

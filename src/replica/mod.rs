@@ -32,7 +32,8 @@
 //! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects,
 //! `steps.rs` applies entries and responds, `dispatch.rs` routes client requests,
 //! `authorization.rs` checks their users, `viewers.rs` those of the live view, `quarantine.rs`
-//! handles a wrong state, and `queries.rs` has its read-only views.
+//! handles a wrong state, `leased_keys.rs` reports the holders of leases, and `queries.rs` has its
+//! read-only views.
 
 mod authorization;
 mod budget;
@@ -43,6 +44,7 @@ mod dispatch;
 mod effects;
 mod event_log;
 mod integrity;
+mod leased_keys;
 mod leases;
 mod membership;
 mod quarantine;

@@ -187,7 +187,13 @@ impl Replica {
         command: Command,
     ) -> Applied {
         let change = audit::describe(&command, self.state.users());
+        let grant = self.requester_of_grant(index, &command);
         let applied = self.state.apply(index, timestamp, command);
+        if let Some((author, waiter)) = grant
+            && let Applied::Written { outcome: Outcome::LeaseGranted { id, .. }, .. } = applied
+        {
+            self.record_holder(id, &author, waiter);
+        }
         if let Some(change) = change
             && let Applied::Written { outcome: Outcome::Done, cached: false, .. } = applied
         {
@@ -239,6 +245,8 @@ impl Replica {
         if !self.raft.is_leader() {
             if is_new {
                 self.clock.stop();
+                // Another leader may see these leases change hands.
+                self.leases.holders = Default::default();
             }
             let truncated = self.requests.writes.take_lost(self.raft.log());
             self.reject_lost(truncated);

@@ -20,6 +20,7 @@ mod coordination_commands;
 mod damaged_files;
 mod damaged_memory;
 mod demo;
+mod du_and_locks;
 mod fairness;
 mod full_disk;
 mod golden;

@@ -16,6 +16,7 @@ use kvstore_protocol::client::{
     SortTarget, Txn, Write,
 };
 
+use super::inspection::PAGE_WORK_BYTES;
 use super::keyspace::{CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES, MAX_EXAMINED, SKIPPED_VALUE_BYTES};
 use super::store::{PAIR_WORK_BYTES, Pair, Store};
 use super::txn::fixed_work_bytes;
@@ -76,6 +77,7 @@ impl StateMachine {
                 self.leases.len() as u64 * EXAMINED_KEY_BYTES
             }
             Subject::Leases => (self.leases.len() * size_of::<LeaseId>()) as u64,
+            Subject::Inspection(..) => PAGE_WORK_BYTES + self.history_search_bytes(),
             Subject::Write(_) | Subject::Key(_) | Subject::Watch(_) | Subject::Lease(_, None) => 0,
             Subject::Renewal(_) | Subject::Renewals(_) => 0,
             Subject::Users(_) | Subject::Status | Subject::Admin => 0,

@@ -349,6 +349,11 @@ impl Leases {
 }
 
 impl LeaseRecord {
+    /// Returns the caller for which a proxy has granted the lease, or [`Caller::NONE`].
+    pub(super) fn caller(&self) -> Caller {
+        self.payer.caller
+    }
+
     pub(super) fn hash(&self) -> u64 {
         let Payer { account, caller: Caller { client, connection } } = self.payer;
         let fields = [

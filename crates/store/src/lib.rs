@@ -49,6 +49,7 @@ mod builder;
 mod check;
 mod estimate;
 mod etcd_snapshot;
+mod inspection;
 mod keyspace;
 mod lease;
 mod operations;

@@ -15,11 +15,13 @@ mod backup;
 mod bench;
 mod commands;
 mod goal;
+mod held_locks;
 mod lock;
 mod members;
 mod newcomer;
 mod output;
 mod status;
+mod usage;
 mod view;
 
 use std::io;

@@ -16,10 +16,15 @@
 //! - **Slow commits expire nothing.** The clock's grace period covers a client that waits for its
 //!   last renewal.
 
+mod ages;
+mod holders;
 mod limit;
 mod reads;
 mod renewals;
 
+use ages::RevisionTimes;
+use holders::Holders;
+pub(super) use holders::{Holder, Sender};
 use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::time::{Duration, Instant, millis};
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
@@ -31,7 +36,7 @@ use renewals::Renewals;
 use super::requests::{MAX_UNAPPLIED_BYTES, PendingRequest};
 use super::space::Space;
 use super::time::{ClusterClock, LeaseState};
-use super::transport::Waiter;
+use super::transport::{Transport, Waiter};
 use kvstore_store::StateMachine;
 
 /// The shortest and longest time that a leader leaves the log without a new timestamp while leases
@@ -55,6 +60,9 @@ pub(super) struct LeaseKeeper {
     /// budget limits their number. The clock must be read again before they are served.
     pub(super) arrived: Vec<PendingRequest>,
     pub(super) renewals: Renewals,
+    pub(super) holders: Holders,
+    /// Followers keep this too, so that the ages of leased keys survive an election.
+    pub(super) revision_times: RevisionTimes,
     /// The index and term of the last `ExpireLeases` entry that this node proposed. It proposes no
     /// more until that one is applied, which limits the log space that expiry uses.
     last_expiry: Option<(LogIndex, Term)>,
@@ -159,6 +167,12 @@ impl LeaseKeeper {
         let interval = interval.clamp(MIN_TIMESTAMP_INTERVAL, MAX_TIMESTAMP_INTERVAL);
         let expiry = expiry.plus(clock.grace(log.last_timestamp()));
         Some(expiry.min(log.last_timestamp().plus(interval)))
+    }
+
+    /// Completes what this turn has revealed about the holders of leases and the ages of keys.
+    pub(super) fn observe(&mut self, state: &StateMachine, transport: &dyn Transport) {
+        self.holders.find_addresses(transport);
+        self.revision_times.observe(state.revision(), state.cluster_time());
     }
 
     /// Takes the clients whose renewal entries another leader has truncated, or a snapshot has

@@ -24,8 +24,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::raft::Config;
 use kvstore_core::time::Instant;
-use kvstore_core::types::BootNumber;
 use kvstore_core::types::account::{Account, Usage};
+use kvstore_core::types::{BootNumber, NodeId};
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{Request, RequestError, RequestResult, Response, ResponseBody};
 use kvstore_protocol::peer::{PeerMessage, RelayRequest, RelayResponse};
@@ -178,6 +178,11 @@ impl Relay {
         self.received.insert(id, Received { follower: from, boot, request: request.id, account });
         let request = Request { id, unresponsive_leader: None, ..request };
         PendingRequest::new(now, ClientConnection::RELAY, account, request)
+    }
+
+    /// Returns the follower that has relayed the request of `waiter`, until that has its response.
+    pub(super) fn follower_of(&self, waiter: Waiter) -> Option<NodeId> {
+        self.received.get(&waiter.request).map(|received| received.follower.id)
     }
 
     /// Returns whether a follower awaits a response from this node.

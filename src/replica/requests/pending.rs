@@ -134,7 +134,7 @@ impl PendingRequest {
             }
             Subject::Write(write) => matches!(write.operation, Operation::Txn(_)),
             Subject::Lease(_, keys_from) => keys_from.is_some(),
-            Subject::Leases | Subject::Txn(_) => true,
+            Subject::Leases | Subject::Txn(_) | Subject::Inspection(..) => true,
             // A hash of the past reads a chunk of the history.
             Subject::Admin => matches!(self.request.body, RequestBody::Hash { .. }),
             Subject::Key(_)

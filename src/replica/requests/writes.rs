@@ -158,6 +158,11 @@ impl Writes {
         waiters
     }
 
+    /// Returns the client that has most recently begun to wait for an entry, if any still waits.
+    pub(crate) fn newest_waiter(&self, index: LogIndex, term: Term) -> Option<Waiter> {
+        self.awaited[self.find(index, term).ok()?].waiters.last().copied()
+    }
+
     /// Sends `body` to the clients that wait for an entry that was just applied.
     pub(crate) fn respond(
         &mut self,

@@ -71,6 +71,10 @@ pub trait Transport {
     fn describe_client(&self, _client: ClientConnection) -> Option<String> {
         None
     }
+    /// Returns the `HOST:PORT` of a connected client, or `None` for the gateway in this process.
+    fn client_address(&self, _client: ClientConnection) -> Option<String> {
+        None
+    }
     /// Describes what this node is waiting for while it is not in a cluster.
     fn waiting_for(&self) -> String {
         String::new()

@@ -275,6 +275,11 @@ impl Clients {
         self.clients.get(id).map(ClientState::describe).or_else(departed)
     }
 
+    /// Returns the address of a connected client, unless it is a proxy.
+    pub(super) fn address_of(&self, id: ConnectionId) -> Option<SocketAddr> {
+        self.clients.get(id)?.address
+    }
+
     /// Returns the account of a client's machine, if the client is charged to that for lack of a
     /// certificate.
     pub(super) fn machine_of(&self, client: ClientConnection) -> Option<Account> {
@@ -818,6 +823,8 @@ fn is_read_response(response: &Response) -> bool {
             | ResponseBody::History(..)
             | ResponseBody::Lease(_)
             | ResponseBody::Leases(_)
+            | ResponseBody::Usage(_)
+            | ResponseBody::LeasedKeys(_)
             | ResponseBody::Status(_)
             | ResponseBody::Members(_)
             | ResponseBody::Sessions(_)

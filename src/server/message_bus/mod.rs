@@ -799,6 +799,10 @@ impl Transport for MessageBus {
         self.clients.describe(ConnectionId::from_u64(client.0))
     }
 
+    fn client_address(&self, client: ClientConnection) -> Option<String> {
+        self.clients.address_of(ConnectionId::from_u64(client.0)).map(|address| address.to_string())
+    }
+
     fn security(&self) -> SecurityStatus {
         self.connections.encryption.status()
     }

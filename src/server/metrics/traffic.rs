@@ -46,7 +46,7 @@ impl Kind {
             Subject::Write(_) => Kind::Write,
             Subject::Key(_) => Kind::Get,
             Subject::Range(range) if range.keys.end == RangeEnd::Single => Kind::Get,
-            Subject::Range(_) | Subject::Page(_) => Kind::Scan,
+            Subject::Range(_) | Subject::Page(_) | Subject::Inspection(..) => Kind::Scan,
             Subject::Lease(..) | Subject::Leases | Subject::Renewal(_) | Subject::Renewals(_) => {
                 Kind::Lease
             }

@@ -425,6 +425,25 @@ fn turn_serves_one_very_expensive_read_and_connections_take_turns() {
 }
 
 #[test]
+fn turn_serves_few_pages_of_usage_or_leased_keys_and_serves_a_get_first() {
+    let mut world = World::bootstrapped(1);
+    world.put_many();
+    for page in [
+        RequestBody::Usage { prefix: "".into(), from: Default::default() },
+        RequestBody::LeasedKeys { prefix: "".into(), from: "".into() },
+    ] {
+        world.network.responses.clear();
+        (0..40).for_each(|id| world.ask(0, id, page.clone()));
+        world.ask(0, 40, RequestBody::Get { key: "key".into(), stale: false });
+        world.turn(0);
+        assert_eq!(world.network.responses[0].1.id, 40);
+        assert!((2..20).contains(&world.network.responses.len()), "{page:?}");
+        world.settle();
+        assert_eq!(world.network.responses.len(), 41);
+    }
+}
+
+#[test]
 fn turn_applies_one_very_expensive_transaction() {
     let mut world = World::bootstrapped(1);
     let sequence = world.put_many();

@@ -270,7 +270,7 @@ fn batches_of_renewals_are_relayed_although_the_link_is_busy() {
 }
 
 #[test]
-fn batch_of_renewals_is_not_relayed_to_a_leader_of_release_0_2() {
+fn new_requests_are_not_relayed_to_a_leader_of_release_0_2() {
     let mut world = World::bootstrapped(3);
     world.link(0, 1);
     world.turn(0);
@@ -282,4 +282,6 @@ fn batch_of_renewals_is_not_relayed_to_a_leader_of_release_0_2() {
     world.settle();
     let response = world.relayed(full_batch(LeaseId(7)));
     assert!(matches!(response, ResponseBody::Error(RequestError::Malformed(_))), "{response:?}");
+    let response = world.relayed(RequestBody::LeasedKeys { prefix: "".into(), from: "".into() });
+    assert!(format!("{response:?}").contains("needs release 0.3"), "{response:?}");
 }

@@ -3,6 +3,7 @@
 //! the golden listings.
 
 mod golden;
+mod inspection;
 mod limits;
 mod store_values;
 mod stream;

@@ -25,6 +25,7 @@ use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
+use super::inspection;
 use super::store_values::{
     lease, move_record, store_error, store_operation, store_outcome, store_request, store_response,
 };
@@ -334,6 +335,7 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         3 => write().prop_map(RequestBody::Write),
         1 => (key(), any::<bool>()).prop_map(|(key, stale)| RequestBody::Get { key, stale }),
         5 => store_request(),
+        1 => inspection::request(),
         3 => one_of(users::requests()),
         2 => (
             one_of(users::proofs()),
@@ -489,6 +491,7 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
             ResponseBody::ExportChunk { export, remaining_bytes, chunk }
         }),
         Just(ResponseBody::ExportEnded),
+        inspection::response(),
         one_of(users::reports()).prop_map(ResponseBody::Users),
     ];
     (any::<[u64; 4]>(), prop_oneof![body, store_response()]).prop_map(

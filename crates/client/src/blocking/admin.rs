@@ -4,13 +4,14 @@ use bytes::Bytes;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_protocol::client::{
-    ExportId, ExportStep, MemberChange, MemberList, NodeStatus, Operation, Outcome, RequestBody,
-    ResponseBody, Roster, SessionInfo,
+    ExportId, ExportStep, HistoryInfo, LeasedKeysPage, MemberChange, MemberList, NodeStatus,
+    Operation, Outcome, QuotaStatus, RequestBody, ResponseBody, Roster, SessionInfo, UsageCursor,
+    UsagePage,
 };
 use kvstore_protocol::hello::MemberAddress;
 
 use super::Client;
-use crate::core::{Reply, Result};
+use crate::core::{Error, Rejection, Reply, Result};
 use crate::operations::{NodeView, part};
 
 /// One chunk of a backup, as returned by [`Admin::export`].
@@ -105,6 +106,36 @@ pub trait Admin {
         call(self.client(), RequestBody::ListSessions, part!(ResponseBody::Sessions(all) => all))
     }
 
+    /// Returns the size and the limit of the history, and those of the live data.
+    fn store_size(&self) -> Result<Reply<(HistoryInfo, QuotaStatus)>> {
+        let take = part!(ResponseBody::History(history, quota, _) => (history, quota));
+        call(self.client(), RequestBody::History, take)
+    }
+
+    /// Returns the page at `from` of the space that the keys with `prefix` and their history use.
+    ///
+    /// # Errors
+    /// [`Malformed`](Rejection::Malformed) if the node runs release 0.2. Otherwise the same as a
+    /// read.
+    fn usage(&self, prefix: &[u8], from: UsageCursor) -> Result<Reply<UsagePage>> {
+        let body = RequestBody::Usage { prefix: Bytes::copy_from_slice(prefix), from };
+        call(self.client(), body, part!(ResponseBody::Usage(page) => page))
+            .map_err(|error| explain_old_node(error, "du needs release 0.3 on the node it asks"))
+    }
+
+    /// Returns the page at the key `from` of the keys with `prefix` that have a lease. Pass an
+    /// empty `from` for the first page.
+    ///
+    /// # Errors
+    /// [`Malformed`](Rejection::Malformed) if the leader runs release 0.2. Otherwise the same as a
+    /// read.
+    fn leased_keys(&self, prefix: &[u8], from: Bytes) -> Result<Reply<LeasedKeysPage>> {
+        let body = RequestBody::LeasedKeys { prefix: Bytes::copy_from_slice(prefix), from };
+        call(self.client(), body, part!(ResponseBody::LeasedKeys(page) => page)).map_err(|error| {
+            explain_old_node(error, "locks needs release 0.3 on the node it asks and on the leader")
+        })
+    }
+
     /// Makes the first reachable endpoint take a snapshot, and returns the snapshot's id once it is
     /// durable.
     ///
@@ -150,6 +181,14 @@ pub trait Admin {
 impl Admin for Client {
     fn client(&self) -> &Client {
         self
+    }
+}
+
+/// Replaces the message of a node that could not decode a request with `message`.
+fn explain_old_node(error: Error, message: &str) -> Error {
+    match error {
+        Error::Rejected { reason: Rejection::Malformed, .. } => Rejection::Malformed.error(message),
+        error => error,
     }
 }
 

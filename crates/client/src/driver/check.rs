@@ -8,7 +8,7 @@ use kvstore_protocol::address::parse_reachable;
 use kvstore_protocol::client::users::UserQuery;
 use kvstore_protocol::client::{
     DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd,
-    RequestBody, StoreError, Txn,
+    RequestBody, StoreError, Txn, UsageCursor,
 };
 
 use crate::core::{Error, Rejection, Result};
@@ -50,6 +50,11 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
             check_length("range bound", start.len(), MAX_BOUND_BYTES)
         }
         RequestBody::Read { txn, .. } => check_txn(txn),
+        RequestBody::Usage { prefix, from: UsageCursor { key: from, .. } }
+        | RequestBody::LeasedKeys { prefix, from } => {
+            check_length("prefix", prefix.len(), MAX_KEY_BYTES)?;
+            check_length("range bound", from.len(), MAX_BOUND_BYTES)
+        }
         RequestBody::Limited { body, .. } if body.can_be_limited() => check_request(body),
         RequestBody::Limited { .. } => invalid("only a read of keys or leases can be limited"),
         RequestBody::ChangeMembers { change, .. } => check_change(change),

@@ -3,6 +3,7 @@
 mod alerts;
 mod careless;
 mod conversion;
+mod du_and_locks;
 mod harness;
 mod large_values;
 mod listeners;

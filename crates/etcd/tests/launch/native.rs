@@ -38,7 +38,7 @@ fn follower(members: &[Member]) -> Result<&Member> {
 }
 
 /// Runs `kv_client` against the local `port`, and returns its standard output.
-fn kv_client(port: u16, arguments: &[&str]) -> Result<String> {
+pub(crate) fn kv_client(port: u16, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(testkit::binary("kv_client"));
     output_of(command.args(["--port", &port.to_string(), "--timeout-ms", "30000"]).args(arguments))
 }
@@ -78,8 +78,12 @@ impl Gateway {
         Ok(Self { _process: process, port })
     }
 
+    pub(crate) fn url(&self) -> String {
+        format!("http://127.0.0.1:{}", self.port.number())
+    }
+
     pub(crate) fn client(&self) -> Result<GrpcClient> {
-        GrpcClient::connect(&format!("http://127.0.0.1:{}", self.port.number()), None)
+        GrpcClient::connect(&self.url(), None)
     }
 }
 

@@ -12,6 +12,7 @@
 
 mod command;
 mod export;
+mod inspection;
 mod lease_batch;
 mod limits;
 mod members;
@@ -31,6 +32,9 @@ pub use command::{
     SESSION_WINDOW, StorageLimits, Write,
 };
 pub use export::{ETCD_CHECKSUM_BYTES, ExportId, ExportStep};
+pub use inspection::{
+    LeaseOrigin, LeasedKey, LeasedKeysPage, SegmentUsage, SpaceUsage, UsageCursor, UsagePage,
+};
 pub use lease_batch::{LeaseBatch, LeaseGroup, RenewalResult};
 pub use limits::{
     DEFAULT_MAX_LEASES, KEY_BYTES_PER_WATCH, MAX_LEASE_TTL_MS, MAX_LISTED_LEASES, MAX_TXN_DEPTH,

@@ -75,6 +75,8 @@ pub enum Subject<'a> {
     Lease(&'a LeaseId, &'a Option<Bytes>),
     /// The list of all leases.
     Leases,
+    /// An operator's walk over all keys with a prefix, and the key at which its page starts.
+    Inspection(&'a Bytes, &'a Bytes),
     /// The renewal of a lease.
     Renewal(&'a LeaseId),
     /// The renewals of several leases, each of which needs its own permission.
@@ -98,6 +100,7 @@ impl Subject<'_> {
             | Self::Page(Range { keys, .. })
             | Self::Watch(keys) => keys.payload_bytes(),
             Self::Txn(txn) => txn.payload_bytes(),
+            Self::Inspection(prefix, from) => prefix.len() + from.len(),
             Self::Lease(_, None)
             | Self::Leases
             | Self::Renewal(_)
@@ -148,6 +151,8 @@ impl RequestBody {
             // remaining time.
             R::LeaseInfo { id, keys_from: key } => (Leader, Read, &[Limitable], Lease(id, key)),
             R::ListLeases => (Any, Read, &[Limitable], Leases),
+            R::LeasedKeys { prefix, from } => (Leader, Read, &[], Inspection(prefix, from)),
+            R::Usage { prefix, from } => (Any, Read, &[], Inspection(prefix, &from.key)),
             R::Status | R::Warnings => (Given, Now, &[Unjoined], Status),
             R::History => (Any, Read, &[], Status),
             R::Members => (Leader, Now, &[], Status),
@@ -198,6 +203,8 @@ impl RequestBody {
             }
             Self::LeaseInfo { .. } => matches!(response, Lease(_)),
             Self::ListLeases => matches!(response, Leases(_)),
+            Self::Usage { .. } => matches!(response, Usage(_)),
+            Self::LeasedKeys { .. } => matches!(response, LeasedKeys(_)),
             Self::Status => matches!(response, Status(_)),
             Self::Warnings | Self::LeaderWarnings => matches!(response, Warnings(_)),
             Self::History => matches!(response, History(..)),

@@ -11,7 +11,7 @@ use super::properties::{Flag, Route, Subject, Timing};
 use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
 use super::txn::{Op, Txn};
 use super::users::{Proof, Secret, UserQuery};
-use super::{ExportStep, LeaseBatch, MemberChange, SeenMembers};
+use super::{ExportStep, LeaseBatch, MemberChange, SeenMembers, UsageCursor};
 use crate::limited_fields::Key;
 
 /// A request from a client to a node.
@@ -143,6 +143,22 @@ pub enum RequestBody {
     },
     /// Lists the ids of all leases.
     ListLeases,
+    /// Reads one page of the space that the keys with a prefix and their history use. Release 0.2.0
+    /// rejects it as malformed.
+    Usage {
+        /// The prefix, which may be empty.
+        prefix: Bytes,
+        /// Where the page starts.
+        from: UsageCursor,
+    },
+    /// Reads one page of the keys with a prefix that have a lease. Only the leader accepts it.
+    /// Release 0.2.0 rejects it as malformed, and so does a node that would have to relay it there.
+    LeasedKeys {
+        /// The prefix, which may be empty.
+        prefix: Bytes,
+        /// The key at which the page starts, which is empty for the first page.
+        from: Bytes,
+    },
     /// Starts a stream of the changes to a key range. All its responses carry the id of this
     /// request.
     Watch {
@@ -295,6 +311,11 @@ impl RequestBody {
             | RequestBody::ResultPage { range: Range { keys, .. }, .. }
             | RequestBody::Watch { keys, .. } => keys.detach(),
             RequestBody::Read { txn, .. } => txn.detach(),
+            RequestBody::Usage { prefix, from: UsageCursor { key: from, .. } }
+            | RequestBody::LeasedKeys { prefix, from } => {
+                detach(prefix);
+                detach(from);
+            }
             RequestBody::LeaseInfo { keys_from, .. } => {
                 if let Some(key) = keys_from {
                     detach(key);
@@ -379,6 +400,8 @@ layout! {
         37 => Users(query),
         38 => RenewLeases(batch),
         39 => Local { after, body: LocalRead },
+        42 => Usage { prefix: UpTo<MAX_BOUND_BYTES>, from },
+        43 => LeasedKeys { prefix: UpTo<MAX_BOUND_BYTES>, from: UpTo<MAX_BOUND_BYTES> },
     }
 }
 

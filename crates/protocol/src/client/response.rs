@@ -8,6 +8,7 @@ use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
 
 use super::command::Outcome;
 use super::export::ExportId;
+use super::inspection::{LeasedKeysPage, UsagePage};
 use super::lease_batch::RenewalResult;
 use super::members::{MemberList, Roster};
 use super::move_record::MoveRecord;
@@ -115,6 +116,10 @@ pub enum ResponseBody {
     Lease(Option<LeaseInfo>),
     /// The ids of all leases.
     Leases(Vec<LeaseId>),
+    /// One page of the space that a prefix uses.
+    Usage(UsagePage),
+    /// One page of the keys that have a lease.
+    LeasedKeys(LeasedKeysPage),
     /// The result of a read of the users, or the hash of a password.
     Users(UserReport),
     /// The first response of a watch.
@@ -261,6 +266,8 @@ impl ResponseBody {
                 3 * ITEM_BYTES + quota.alarm.len() + record_bytes
             }
             ResponseBody::Range(range) => range.payload_bytes(),
+            ResponseBody::Usage(page) => page.payload_bytes(),
+            ResponseBody::LeasedKeys(page) => page.payload_bytes(),
             ResponseBody::Txn(result)
             | ResponseBody::Outline(result)
             | ResponseBody::Written {
@@ -317,6 +324,8 @@ layout! {
         29 => Roster(roster),
         30 => Users(report),
         31 => LeasesRenewed(results),
+        34 => Usage(page),
+        35 => LeasedKeys(page),
     }
 }
 

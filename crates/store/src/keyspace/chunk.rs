@@ -26,6 +26,9 @@ const SPARSE_DIVISOR: usize = 8;
 /// A change's revision, and the number of changes before it in that revision.
 pub(super) type Position = (Revision, u32);
 
+/// A change's key and revision. They identify it, because a revision changes each key at most once.
+pub(crate) type KeyAndRevision<'a> = (&'a [u8], Revision);
+
 /// What a change did to its key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -284,6 +287,29 @@ impl<'a> Tail<'a> {
                 examined: 1 + std::mem::take(&mut searched),
             }
         })
+    }
+
+    /// Returns the changes of this kind from `start` onwards, ordered by key and then by revision.
+    /// Each comes with whether it is the first change of its revision.
+    pub(super) fn by_key(
+        self,
+        kind: Kind,
+        start: KeyAndRevision<'_>,
+    ) -> impl Iterator<Item = (Change<'a>, bool)> + use<'a> {
+        let Chunk { first, pairs, changes, marks, by_key, .. } = self.chunk;
+        let change_at = move |at: &u16| {
+            let index = changes.partition_point(|(other, _)| other < at);
+            let mark = &marks[marks.partition_point(|mark| mark.change <= index) - 1];
+            let is_first = mark.change == index && (index > 0 || first.1 == 0);
+            (Change { mark, pairs, at: (*at).into(), kind }, is_first)
+        };
+        let is_before = |at: &u16| {
+            let order = pairs.key((*at).into()).cmp(start.0);
+            order.then_with(|| change_at(at).0.revision().cmp(&start.1)).is_lt()
+        };
+        let index = &by_key[kind as usize];
+        let rest = index[index.partition_point(is_before)..].iter();
+        rest.filter(move |at| self.contains(**at)).map(change_at)
     }
 
     /// Returns what the changes have added to the store's digest.

@@ -9,13 +9,14 @@
 //! *retained* until the node calls [`History::release`], so that its watches and scans can finish
 //! reading them.
 
-use std::collections::VecDeque;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, VecDeque};
 use std::sync::Arc;
 
 use kvstore_core::types::{ClusterTime, Revision};
 use kvstore_protocol::client::HistoryInfo;
 
-use super::chunk::{Candidate, Change, Chunk, Mark, Position, Sums, Tail};
+use super::chunk::{Candidate, Change, Chunk, KeyAndRevision, Kind, Mark, Position, Sums, Tail};
 use crate::store::{Hash64, Hashed, Pair, SharedValue, Span};
 
 /// How long a revision can still be read after the next one, unless the cluster sets another time.
@@ -184,6 +185,43 @@ impl History {
         std::iter::successors(existing(self.first_to_read(position)), next)
             .flat_map(move |index| self.chunks[index].tail(position).candidates(keys))
             .take_while(|candidate| candidate.change.revision() <= self.newest)
+    }
+
+    /// Returns the key, the revision and the size in bytes of each change that is not compacted,
+    /// ordered by key and then by revision, from `start` onwards. All sizes add up to
+    /// [`History::bytes`].
+    ///
+    /// This merges the indexes of all chunks, so it searches each before it returns.
+    pub(crate) fn sizes_by_key<'a>(
+        &'a self,
+        start: KeyAndRevision<'_>,
+    ) -> impl Iterator<Item = (KeyAndRevision<'a>, u64)> + use<'a> {
+        let mut indexes = Vec::new();
+        for tail in self.tails((self.watchable(), 0)) {
+            let kinds = [Kind::Create, Kind::Update, Kind::Delete];
+            indexes.extend(kinds.map(|kind| tail.by_key(kind, start)));
+        }
+        let count = indexes.len();
+        let mut next_of = move |index: usize| {
+            let (change, is_first) = indexes[index].next()?;
+            let bytes = change_bytes([change.previous(), change.pair()], is_first);
+            Some(Reverse(((change.key(), change.revision()), bytes, index)))
+        };
+        let mut heads: BinaryHeap<_> = (0..count).filter_map(&mut next_of).collect();
+        std::iter::from_fn(move || {
+            let Reverse((place, bytes, index)) = heads.pop()?;
+            heads.extend(next_of(index));
+            Some((place, bytes))
+        })
+    }
+
+    /// Returns the first revision from `revision` onwards whose timestamp is still in memory, with
+    /// that timestamp.
+    pub(crate) fn first_timestamp_from(
+        &self,
+        revision: Revision,
+    ) -> Option<(Revision, ClusterTime)> {
+        self.mark(revision).map(|mark| (mark.revision, mark.timestamp))
     }
 
     /// Returns the index of the first chunk after `index` that may have a change to `keys`, or else
@@ -366,11 +404,7 @@ impl History {
         let chunk = Arc::make_mut(self.chunks.back_mut().expect("a chunk was just added"));
         chunk.push((revision, timestamp), before, [previous, new]);
         chunk.run_start = run_start;
-        let sizes = previous
-            .into_iter()
-            .chain(new.map(Pair::unshared_part))
-            .map(|pair| pair.stored_bytes());
-        self.appended.bytes += sizes.sum::<u64>() + if nth == 0 { MARK_BYTES } else { 0 };
+        self.appended.bytes += change_bytes([previous, new], nth == 0);
         let hashes = pairs.map(|pair| pair.map(|hashed| hashed.hash));
         let [previous, new] = hashes.map(Option::unwrap_or_default);
         chunk.digest_change = chunk.digest_change.wrapping_add(new).wrapping_sub(previous);
@@ -443,6 +477,13 @@ impl History {
         let count = if is_at_end { self.chunks.len() } else { self.chunk_with(position) };
         self.chunks.drain(..count).collect::<Vec<_>>()
     }
+}
+
+/// Returns what a change with this previous and new pair adds to the size of the history, in bytes.
+/// The first change of a revision also counts the revision's mark.
+fn change_bytes([previous, new]: [Option<Pair<'_>>; 2], is_first: bool) -> u64 {
+    let pairs = previous.into_iter().chain(new.map(Pair::unshared_part));
+    pairs.map(|pair| pair.stored_bytes()).sum::<u64>() + if is_first { MARK_BYTES } else { 0 }
 }
 
 const _: () = assert!(size_of::<Mark>() as u64 <= MARK_BYTES);

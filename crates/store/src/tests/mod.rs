@@ -15,6 +15,7 @@ use super::*;
 mod accounts;
 mod bounds;
 mod driver;
+mod inspection;
 mod leases;
 mod life;
 mod model;

@@ -163,7 +163,7 @@ impl Permissions<'_> {
                 self.table.users.get(self.name).is_some_and(|user| user.has_role(role))
             }
             Subject::Users(UserQuery::Caller) | Subject::Lease(_, None) | Subject::Status => true,
-            Subject::Users(_) | Subject::Admin => false,
+            Subject::Users(_) | Subject::Inspection(..) | Subject::Admin => false,
         }
     }
 

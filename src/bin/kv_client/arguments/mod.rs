@@ -235,6 +235,29 @@ pub(crate) enum ClientCommand {
     #[command(override_usage = "kv_client elect NAME VALUE [--ttl D] -- COMMAND...\n       \
                                 kv_client elect NAME --observe")]
     Elect(ElectArguments),
+    /// List the locks and elections, with their holders and waiters
+    ///
+    /// Also finds those of etcd's clients. AGE is the time since the client asked for the lock.
+    /// Needs the role root if authentication is on.
+    Locks {
+        /// List only this prefix, and count each of its keys that has a lease as a lock
+        #[arg(allow_negative_numbers = true)]
+        prefix: Option<OsString>,
+    },
+    /// Show which prefixes fill the store
+    ///
+    /// Sums the live keys and their history by the next path segment, largest first. A prefix that
+    /// has more than half of the bytes is broken down further. Needs the role root if
+    /// authentication is on.
+    Du {
+        /// The key prefix; omit it to count all keys
+        #[arg(default_value = "", hide_default_value = true, allow_negative_numbers = true)]
+        prefix: OsString,
+        /// List the N largest rows of each level, and sum up the others
+        #[arg(long, value_name = "N", default_value_t = 10)]
+        #[arg(value_parser = clap::value_parser!(u16).range(1..))]
+        limit: u16,
+    },
     /// Drop the history below a revision
     Compact {
         /// The oldest revision to keep
@@ -334,6 +357,8 @@ impl ClientCommand {
                 | Self::Watch(_)
                 | Self::Lock(_)
                 | Self::Elect(_)
+                | Self::Locks { .. }
+                | Self::Du { .. }
                 | Self::Session(SessionCommand::Close { .. })
         )
     }

@@ -3,6 +3,7 @@
 
 mod contact;
 mod coordination;
+mod inspection;
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, IsTerminal, Read};
@@ -110,6 +111,8 @@ impl Runner<'_> {
             ClientCommand::Lease(command) => self.lease(command),
             ClientCommand::Lock(lock) => self.lock(lock),
             ClientCommand::Elect(elect) => self.elect(elect),
+            ClientCommand::Locks { prefix } => self.locks(prefix.as_ref()),
+            ClientCommand::Du { prefix, limit } => self.du(prefix, usize::from(*limit)),
             ClientCommand::Compact { revision } => {
                 let reply = self.writer()?.compact(Revision(*revision))?;
                 done(self.output.done(&reply))

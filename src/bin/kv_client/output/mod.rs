@@ -7,6 +7,7 @@
 //! name gets the suffix `_hex`.
 
 mod coordination;
+mod inspection;
 
 use std::borrow::Cow;
 use std::fmt::Display;

@@ -1,0 +1,111 @@
+//! Reads for operators, which walk all keys with a prefix one limited page at a time.
+
+use bytes::Bytes;
+use kvstore_core::types::{ClusterTime, Revision};
+use kvstore_protocol::client::{
+    LeaseOrigin, LeasedKey, LeasedKeysPage, SegmentUsage, SpaceUsage, UsageCursor, UsagePage, quota,
+};
+
+use super::StateMachine;
+use super::keyspace::{CHUNK_WORK_BYTES, EXAMINED_KEY_BYTES};
+use super::quota::LEASE_BYTES;
+
+/// A page ends after this much work. An item counts at least as much as it adds to the response, so
+/// this also keeps the page within one frame.
+pub(super) const PAGE_WORK_BYTES: u64 = 2 << 20;
+/// The work of counting one version of a key, besides the length of that key.
+const VERSION_WORK_BYTES: u64 = 2 * EXAMINED_KEY_BYTES;
+/// The place of a key's current version among its changes, which is after all of them.
+const CURRENT: Revision = Revision(u64::MAX);
+
+impl StateMachine {
+    /// Returns one page of the space that the keys with `prefix` and their history use, by the next
+    /// path segment. Adds the work that this takes to `work_bytes`.
+    ///
+    /// The history is read in key order, so each segment is complete before the next one begins. A
+    /// reader can therefore find the largest ones exactly, without remembering the others.
+    pub fn usage(&self, prefix: &[u8], from: &UsageCursor, work_bytes: &mut u64) -> UsagePage {
+        let keyspace = self.readable();
+        let start = (&from.key[..], from.revision).max((prefix, Revision(0)));
+        let pairs = keyspace.store.starting_at(start.0).map(|pair| {
+            let live_bytes = quota::pair_bytes(pair.key, pair.value, pair.lease);
+            ((pair.key, CURRENT), SpaceUsage { keys: 1, live_bytes, ..SpaceUsage::default() })
+        });
+        let changes = keyspace.history.sizes_by_key(start).map(|(place, history_bytes)| {
+            (place, SpaceUsage { changes: 1, history_bytes, ..SpaceUsage::default() })
+        });
+        let (mut pairs, mut changes) = (pairs.peekable(), changes.peekable());
+        let versions = std::iter::from_fn(|| {
+            let is_first = |change: &(_, _)| pairs.peek().is_none_or(|pair| change.0 < pair.0);
+            changes.next_if(is_first).or_else(|| pairs.next())
+        });
+
+        let lease_bytes = LEASE_BYTES * self.leases.len() as u64;
+        let mut page = UsagePage { lease_bytes, ..UsagePage::default() };
+        let mut page_bytes = 0;
+        for ((key, revision), usage) in versions {
+            let Some(rest) = key.strip_prefix(prefix) else { break };
+            if page_bytes >= PAGE_WORK_BYTES {
+                page.next = Some(UsageCursor { key: Bytes::copy_from_slice(key), revision });
+                break;
+            }
+            page_bytes += VERSION_WORK_BYTES + key.len() as u64;
+            let segment = rest.split_inclusive(|byte| *byte == b'/').next().unwrap_or_default();
+            match page.segments.last_mut() {
+                Some(last) if last.segment == segment => last.usage += usage,
+                _ => {
+                    let segment = Bytes::copy_from_slice(segment);
+                    page.segments.push(SegmentUsage { segment, usage });
+                }
+            }
+        }
+        *work_bytes += page_bytes + self.history_search_bytes();
+        page
+    }
+
+    /// Returns the work of finding a key in each chunk of the history.
+    pub(super) fn history_search_bytes(&self) -> u64 {
+        self.changes().chunks_after(self.changes().compacted()) as u64 * CHUNK_WORK_BYTES
+    }
+
+    /// Returns one page of the keys with `prefix` that have a lease, starting at the key `from`, at
+    /// the cluster time `now`. Adds the work that this takes to `work_bytes`.
+    ///
+    /// The state does not record who renews a lease, so the keys have no user and no origin.
+    pub fn leased_keys(
+        &self,
+        prefix: &[u8],
+        from: &[u8],
+        now: ClusterTime,
+        work_bytes: &mut u64,
+    ) -> LeasedKeysPage {
+        let pairs = self.readable().store.starting_at(from.max(prefix));
+        let mut page = LeasedKeysPage::default();
+        let mut page_bytes = 0;
+        for pair in pairs.take_while(|pair| pair.key.starts_with(prefix)) {
+            if page_bytes >= PAGE_WORK_BYTES {
+                page.next = Some(Bytes::copy_from_slice(pair.key));
+                break;
+            }
+            page_bytes += EXAMINED_KEY_BYTES + pair.key.len() as u64;
+            let Some(lease) = self.leases.get(pair.lease) else { continue };
+            page_bytes += LeasedKey::OVERHEAD_BYTES as u64;
+            let known = self.changes().first_timestamp_from(pair.create_revision);
+            page.keys.push(LeasedKey {
+                key: Bytes::copy_from_slice(pair.key),
+                create_revision: pair.create_revision,
+                value_bytes: pair.value.len() as u64,
+                age_ms: known.map_or(0, |(_, time)| now.0.saturating_sub(time.0)),
+                is_age_exact: known.is_some_and(|(revision, _)| revision == pair.create_revision),
+                lease: lease.id,
+                ttl_ms: lease.ttl_ms,
+                remaining_ms: lease.deadline.0.saturating_sub(now.0),
+                caller: lease.caller(),
+                user: None,
+                origin: LeaseOrigin::Unknown,
+            });
+        }
+        *work_bytes += page_bytes;
+        page
+    }
+}

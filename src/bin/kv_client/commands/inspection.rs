@@ -1,0 +1,142 @@
+//! The commands `du` and `locks`, which walk all keys with a prefix page by page.
+
+use std::ffi::OsString;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+
+use bytes::Bytes;
+use kvstore::client::Error;
+use kvstore::client::unstable::Admin;
+use kvstore_cli::{ProgressReporter, print_error};
+use kvstore_protocol::client::{KeyRange, Range, Txn, UsageCursor};
+
+use super::coordination::is_closed;
+use super::{DONE, Runner, done};
+use crate::Failure;
+use crate::held_locks::{Finder, HeldLock};
+use crate::usage::Level;
+
+/// The most prefixes that one `du` breaks down. Each takes a pass over its keys.
+const MAX_PASSES: usize = 16;
+/// The locks are printed whenever this many are complete, which limits the memory.
+const BATCH_LOCKS: usize = 1_000;
+/// A holder's value is read only up to this size, in bytes. A longer one is data and not a name.
+const MAX_VALUE_BYTES: u64 = 1_024;
+
+impl Runner<'_> {
+    /// Prints the `limit` largest segments below `prefix`, and repeats that for a segment that has
+    /// most of the bytes.
+    pub(super) fn du(&mut self, prefix: &OsString, limit: usize) -> Result<u8, Failure> {
+        let counted = Arc::new(AtomicU64::new(0));
+        let shown = Arc::clone(&counted);
+        let progress = ProgressReporter::begin("kv_client", move || {
+            format!("counted {} keys and changes", shown.load(Ordering::Relaxed))
+        });
+        let mut levels: Vec<Level> = Vec::new();
+        let mut lease_bytes = 0;
+        let mut next = Some(self.arguments.name(prefix)?);
+        for _ in 0..MAX_PASSES {
+            let Some(prefix) = next else { break };
+            // A level with one segment says nothing that the next level does not.
+            levels.pop_if(|level| level.largest.len() == 1 && level.other_count == 0);
+            let level;
+            (level, lease_bytes) = self.break_down(prefix, limit, &counted)?;
+            next = level.dominant_prefix();
+            levels.push(level);
+        }
+        let store = self.client.store_size()?;
+        drop(progress);
+        done(self.output.usage(&levels, lease_bytes, &store))
+    }
+
+    /// Reads all pages of `prefix`, and adds their keys and changes to `counted`. Also returns what
+    /// the leases count towards the quota, in bytes.
+    fn break_down(
+        &self,
+        prefix: Vec<u8>,
+        limit: usize,
+        counted: &AtomicU64,
+    ) -> Result<(Level, u64), Error> {
+        let mut level = Level { prefix, ..Level::default() };
+        let mut from = UsageCursor::default();
+        loop {
+            let page = self.client.usage(&level.prefix, from)?.value;
+            for item in page.segments {
+                let count = item.usage.keys.saturating_add(item.usage.changes);
+                counted.fetch_add(count, Ordering::Relaxed);
+                level.add(item, limit);
+            }
+            let Some(next) = page.next else {
+                level.keep_largest(limit);
+                return Ok((level, page.lease_bytes));
+            };
+            from = next;
+        }
+    }
+
+    /// Prints the locks and elections whose keys start with `prefix`.
+    pub(super) fn locks(&mut self, prefix: Option<&OsString>) -> Result<u8, Failure> {
+        let mut finder = Finder::new(prefix.is_some());
+        let prefix = prefix.map(|prefix| self.arguments.name(prefix)).transpose()?;
+        let prefix = prefix.unwrap_or_default();
+        let counted = Arc::new(AtomicUsize::new(0));
+        let shown = Arc::clone(&counted);
+        let mut progress = Some(ProgressReporter::begin("kv_client", move || {
+            format!("searching, {} keys with a lease so far", shown.load(Ordering::Relaxed))
+        }));
+        let mut has_printed = false;
+        let mut next = Some(Bytes::new());
+        while let Some(from) = next {
+            let mut page = self.client.leased_keys(&prefix, from)?;
+            next = page.value.next.take();
+            counted.fetch_add(page.value.keys.len(), Ordering::Relaxed);
+            page.value.keys.drain(..).for_each(|key| finder.add(key));
+            if next.is_none() {
+                finder.finish();
+            }
+            let min_locks = if next.is_some() { BATCH_LOCKS } else { 1 };
+            if finder.complete.len() >= min_locks {
+                let mut locks = std::mem::take(&mut finder.complete);
+                locks.sort_by(|first, second| first.name.cmp(&second.name));
+                self.read_values(&mut locks)?;
+                // From here on, the output itself shows the progress.
+                drop(progress.take());
+                has_printed = true;
+                if is_closed(self.output.locks(&page, &locks))? {
+                    return Ok(DONE);
+                }
+            }
+        }
+        drop(progress);
+        if !has_printed {
+            print_error("kv_client: no lock is held");
+        }
+        if finder.skipped > 0 {
+            print_error(format_args!(
+                "kv_client: note: other keys with a lease: {}. Give a PREFIX to list them too",
+                finder.skipped
+            ));
+        }
+        Ok(DONE)
+    }
+
+    /// Reads the short values of the holders. A holder that has released its lock since keeps none.
+    fn read_values(&self, locks: &mut [HeldLock]) -> Result<(), Error> {
+        for batch in locks.chunks_mut(BATCH_LOCKS) {
+            let has_value =
+                |lock: &&mut HeldLock| (1..=MAX_VALUE_BYTES).contains(&lock.holder.value_bytes);
+            let wanted: Vec<_> = batch.iter_mut().filter(has_value).collect();
+            if wanted.is_empty() {
+                continue;
+            }
+            let gets = wanted.iter().map(|lock| Range::new(KeyRange::key(lock.holder.key.clone())));
+            let results = self.client.txn(gets.fold(Txn::default(), Txn::then))?.value.results;
+            for (lock, result) in wanted.into_iter().zip(results) {
+                let pair = result.pairs().first();
+                let pair = pair.filter(|pair| pair.lease == lock.holder.lease);
+                lock.value = pair.map(|pair| pair.value.clone());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,236 @@
+//! Formats the results of `du` and `locks`.
+
+use std::io::{self, Write};
+
+use kvstore::client::Reply;
+use kvstore_cli::write_table;
+use kvstore_core::types::account::Caller;
+use kvstore_protocol::client::{HistoryInfo, LeaseOrigin, LeasedKey, QuotaStatus, SpaceUsage};
+use serde_json::{Value, json};
+
+use super::{Output, fields, put_bytes, scan_field, with_fields};
+use crate::held_locks::HeldLock;
+use crate::usage::Level;
+
+/// The most bytes of a holder's value that the table shows.
+const MAX_SHOWN_VALUE_BYTES: usize = 80;
+
+impl Output {
+    /// Prints `levels`, each of which breaks down the largest row of the one before, and then the
+    /// size of the whole `store`. The leases count `lease_bytes` towards its live data.
+    pub(crate) fn usage(
+        &mut self,
+        levels: &[Level],
+        lease_bytes: u64,
+        store: &Reply<(HistoryInfo, QuotaStatus)>,
+    ) -> io::Result<()> {
+        let (history, quota) = &store.value;
+        let quota_bytes = (quota.quota_bytes != u64::MAX).then_some(quota.quota_bytes);
+        if self.json {
+            let mut object = fields(store);
+            object["levels"] = levels.iter().map(level_object).collect();
+            object["store"] = json!({
+                "live_bytes": quota.live_bytes,
+                "lease_bytes": lease_bytes,
+                "quota_bytes": quota_bytes,
+                "history_bytes": history.bytes,
+                "max_history_bytes": quota_bytes.map(|_| history.max_bytes),
+                "alarm": (!quota.alarm.is_empty()).then_some(&quota.alarm),
+            });
+            return self.object(object);
+        }
+        let mut rows = usage_rows(levels, "");
+        rows.extend(levels.first().map(|level| usage_row(level.total, "(total)".to_owned())));
+        let heads = ["SIZE", "LIVE", "KEYS", "HISTORY", "CHANGES", "PREFIX"];
+        write_table(&mut self.out, &heads, rows)?;
+
+        write!(self.out, "\nThe whole store has {} of live data", size(quota.live_bytes))?;
+        if lease_bytes > 0 {
+            write!(self.out, " ({} for leases)", size(lease_bytes))?;
+        }
+        let history_size = size(history.bytes);
+        if let Some(quota_bytes) = quota_bytes {
+            let percent = quota.live_bytes.saturating_mul(100) / quota_bytes.max(1);
+            writeln!(self.out, ", {percent}% of the quota of {}.", size(quota_bytes))?;
+            let limit = size(history.max_bytes);
+            writeln!(self.out, "Its history has {history_size}, and is cut at {limit}.")?;
+        } else {
+            writeln!(self.out, " and {history_size} of history. No quota is set yet.")?;
+        }
+        if !quota.alarm.is_empty() {
+            writeln!(self.out, "WARNING: {}", quota.alarm)?;
+        }
+        Ok(())
+    }
+
+    /// Prints a table of `locks`, or one object for each, and flushes the output. `reply` is the
+    /// last page that they come from.
+    pub(crate) fn locks<T>(&mut self, reply: &Reply<T>, locks: &[HeldLock]) -> io::Result<()> {
+        if self.json {
+            for lock in locks {
+                self.object(lock_object(fields(reply), lock))?;
+            }
+        } else {
+            let heads = ["LOCK", "STATE", "USER", "ADDRESS", "AGE", "LEASE", "TTL LEFT", "VALUE"];
+            write_table(&mut self.out, &heads, locks.iter().flat_map(lock_rows))?;
+        }
+        self.flush()
+    }
+}
+
+/// Returns the rows of the first of `levels`, with the other levels below its largest row.
+fn usage_rows(levels: &[Level], indent: &str) -> Vec<Vec<String>> {
+    let [level, deeper @ ..] = levels else { return Vec::new() };
+    let mut rows = Vec::new();
+    for (at, item) in level.largest.iter().enumerate() {
+        let below = if at == 0 { deeper } else { &[] };
+        // The next level has a longer prefix if all keys of this row share that.
+        let path = below.first().map_or_else(|| level.path_of(item), |next| next.prefix.clone());
+        rows.push(usage_row(item.usage, format!("{indent}{}", scan_field(&path))));
+        rows.extend(usage_rows(below, &format!("{indent}  ")));
+    }
+    if level.other_count > 0 {
+        rows.push(usage_row(level.other, format!("{indent}({} other)", level.other_count)));
+    }
+    rows
+}
+
+fn usage_row(usage: SpaceUsage, name: String) -> Vec<String> {
+    vec![
+        size(usage.bytes()),
+        size(usage.live_bytes),
+        usage.keys.to_string(),
+        size(usage.history_bytes),
+        usage.changes.to_string(),
+        name,
+    ]
+}
+
+fn level_object(level: &Level) -> Value {
+    let rows = level.largest.iter().map(|item| {
+        let mut row = usage_object(item.usage);
+        put_bytes(&mut row, "prefix", &level.path_of(item));
+        row
+    });
+    let mut object = json!({
+        "rows": rows.collect::<Value>(),
+        "other": with_fields(usage_object(level.other), json!({ "rows": level.other_count })),
+        "total": usage_object(level.total),
+    });
+    put_bytes(&mut object, "prefix", &level.prefix);
+    object
+}
+
+fn usage_object(SpaceUsage { keys, live_bytes, changes, history_bytes }: SpaceUsage) -> Value {
+    json!({
+        "keys": keys,
+        "live_bytes": live_bytes,
+        "changes": changes,
+        "history_bytes": history_bytes,
+    })
+}
+
+/// Returns a row for the holder of `lock`, and one for each of its listed waiters.
+fn lock_rows(lock: &HeldLock) -> Vec<Vec<String>> {
+    let row = |state: String, key: &LeasedKey, value: String| {
+        let at_least = if key.is_age_exact { "" } else { "at least " };
+        vec![
+            scan_field(&lock.name).into_owned(),
+            state,
+            key.user.clone().unwrap_or_default(),
+            describe_address(key),
+            format!("{at_least}{}", duration(key.age_ms)),
+            key.lease.to_string(),
+            format!("{} of {}", duration(key.remaining_ms), duration(key.ttl_ms)),
+            value,
+        ]
+    };
+    let state = match lock.waiter_count {
+        None => "single key".to_owned(),
+        Some(0) => "held".to_owned(),
+        Some(count) => format!("held, {count} waiting"),
+    };
+    let value = match &lock.value {
+        Some(value) if value.len() > MAX_SHOWN_VALUE_BYTES => {
+            format!("{}...", scan_field(&value[..MAX_SHOWN_VALUE_BYTES]))
+        }
+        Some(value) => scan_field(value).into_owned(),
+        None if lock.holder.value_bytes > 0 => format!("({})", size(lock.holder.value_bytes)),
+        None => String::new(),
+    };
+    let waiters = (1..).zip(&lock.waiters);
+    let waiters = waiters.map(|(place, key)| row(format!("waiter {place}"), key, String::new()));
+    std::iter::once(row(state, &lock.holder, value)).chain(waiters).collect()
+}
+
+/// Returns the address of the contender with `key`, and that of its gateway or member.
+fn describe_address(key: &LeasedKey) -> String {
+    let caller = key.caller.address().map(|address| address.to_string());
+    match (&key.origin, caller) {
+        (LeaseOrigin::Unknown, Some(caller)) => format!("{caller} via a gateway"),
+        (LeaseOrigin::Unknown, None) => "unknown until renewed".to_owned(),
+        (LeaseOrigin::Address(address), None) if key.caller == Caller::NONE => address.clone(),
+        (LeaseOrigin::Address(address), Some(caller)) => format!("{caller} via {address}"),
+        (LeaseOrigin::Address(address), None) => format!("a client of the gateway {address}"),
+        (LeaseOrigin::Member(name), Some(caller)) => format!("{caller} via member {name}"),
+        (LeaseOrigin::Member(name), None) => format!("a client of member {name}"),
+    }
+}
+
+fn lock_object(mut object: Value, lock: &HeldLock) -> Value {
+    put_bytes(&mut object, "name", &lock.name);
+    object["holder"] = contender_object(&lock.holder);
+    if let Some(value) = &lock.value {
+        put_bytes(&mut object["holder"], "value", value);
+    }
+    object["waiter_count"] = json!(lock.waiter_count);
+    object["waiters"] = lock.waiters.iter().map(contender_object).collect();
+    object
+}
+
+fn contender_object(key: &LeasedKey) -> Value {
+    let caller = key.caller.address().map(|address| address.to_string());
+    let (address, gateway, member) = match &key.origin {
+        LeaseOrigin::Unknown => (caller, None, None),
+        LeaseOrigin::Address(address) if key.caller == Caller::NONE => {
+            (Some(address.clone()), None, None)
+        }
+        LeaseOrigin::Address(gateway) => (caller, Some(gateway), None),
+        LeaseOrigin::Member(name) => (caller, None, Some(name)),
+    };
+    let mut object = json!({
+        "user": key.user,
+        "address": address,
+        "gateway": gateway,
+        "member": member,
+        "age_ms": key.age_ms,
+        "age_is_exact": key.is_age_exact,
+        "token": key.create_revision.0,
+        "lease": key.lease.to_string(),
+        "ttl_ms": key.ttl_ms,
+        "remaining_ms": key.remaining_ms,
+        "value_bytes": key.value_bytes,
+    });
+    put_bytes(&mut object, "key", &key.key);
+    object
+}
+
+/// Formats `bytes` in the largest binary unit that fits, up to GiB.
+fn size(bytes: u64) -> String {
+    let units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
+    match units.into_iter().find(|(_, unit_bytes)| bytes >= *unit_bytes) {
+        Some((unit, unit_bytes)) => format!("{:.1} {unit}", bytes as f64 / unit_bytes as f64),
+        None => format!("{bytes} B"),
+    }
+}
+
+/// Formats milliseconds in at most two units. It rounds down, so that a lower limit remains one.
+fn duration(ms: u64) -> String {
+    let seconds = ms / 1_000;
+    match seconds {
+        0 => format!("{ms}ms"),
+        1..60 => format!("{seconds}s"),
+        60..3_600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
+        _ => format!("{}h{:02}m", seconds / 3_600, seconds / 60 % 60),
+    }
+}

@@ -1,0 +1,67 @@
+//! Proptest strategies for the requests and responses of `kv_client du` and `kv_client locks`.
+
+use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_protocol::client::*;
+use proptest::collection::vec;
+use proptest::option;
+use proptest::prelude::*;
+
+use super::values::{key, text, value};
+
+pub(super) fn request() -> impl Strategy<Value = RequestBody> {
+    prop_oneof![
+        (value(), cursor()).prop_map(|(prefix, from)| RequestBody::Usage { prefix, from }),
+        (value(), value()).prop_map(|(prefix, from)| RequestBody::LeasedKeys { prefix, from }),
+    ]
+}
+
+pub(super) fn response() -> impl Strategy<Value = ResponseBody> {
+    let usage = (vec(segment(), 0..3), option::of(cursor()), any::<u64>());
+    prop_oneof![
+        usage.prop_map(|(segments, next, lease_bytes)| {
+            ResponseBody::Usage(UsagePage { segments, next, lease_bytes })
+        }),
+        (vec(leased_key(), 0..2), option::of(key()))
+            .prop_map(|(keys, next)| ResponseBody::LeasedKeys(LeasedKeysPage { keys, next })),
+    ]
+}
+
+fn cursor() -> impl Strategy<Value = UsageCursor> {
+    (value(), any::<u64>()).prop_map(|(key, at)| UsageCursor { key, revision: Revision(at) })
+}
+
+fn segment() -> impl Strategy<Value = SegmentUsage> {
+    (value(), any::<[u64; 4]>()).prop_map(
+        |(segment, [keys, live_bytes, changes, history_bytes])| SegmentUsage {
+            segment,
+            usage: SpaceUsage { keys, live_bytes, changes, history_bytes },
+        },
+    )
+}
+
+fn leased_key() -> impl Strategy<Value = LeasedKey> {
+    let origin = prop_oneof![
+        Just(LeaseOrigin::Unknown),
+        text().prop_map(LeaseOrigin::Address),
+        text().prop_map(LeaseOrigin::Member),
+    ];
+    (key(), any::<([u64; 7], i64, bool)>(), option::of(text()), origin).prop_map(
+        |(key, (numbers, lease, is_age_exact), user, origin)| {
+            let [created, value_bytes, age_ms, ttl_ms, remaining_ms, client, connection] = numbers;
+            LeasedKey {
+                key,
+                create_revision: Revision(created),
+                value_bytes,
+                age_ms,
+                is_age_exact,
+                lease: LeaseId(lease),
+                ttl_ms,
+                remaining_ms,
+                caller: Caller { client: Account(client), connection: Account(connection) },
+                user,
+                origin,
+            }
+        },
+    )
+}
