@@ -203,6 +203,9 @@ impl Replica {
                 self.counters.last_backup = Some(now);
                 ResponseBody::BackupRecorded
             }
+            R::Top { after } => return self.on_top(waiter, after),
+            // The server has handled it on arrival.
+            R::Gateway(_) => return Ok(()),
             R::LogIn { .. } if !self.state.users().is_enabled() => {
                 return Err(AuthError::NotEnabled.into());
             }

@@ -32,8 +32,8 @@
 //! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects,
 //! `steps.rs` applies entries and responds, `dispatch.rs` routes client requests,
 //! `authorization.rs` checks their users, `viewers.rs` those of the live view, `quarantine.rs`
-//! handles a wrong state, `leased_keys.rs` reports the holders of leases, and `queries.rs` has its
-//! read-only views.
+//! handles a wrong state, `load.rs` serves `kv_client top`, `leased_keys.rs` reports the holders of
+//! leases, and `queries.rs` has its read-only views.
 
 mod authorization;
 mod budget;
@@ -46,6 +46,7 @@ mod event_log;
 mod integrity;
 mod leased_keys;
 mod leases;
+mod load;
 mod membership;
 mod quarantine;
 mod queries;
@@ -81,6 +82,7 @@ use kvstore_protocol::client::Request;
 use kvstore_protocol::peer::{JoinRequest, PeerMessage};
 use kvstore_storage::{Recovered, Storage, WriteResult};
 use leases::LeaseKeeper;
+pub(crate) use load::{OpenWatch, TopRequest};
 pub use membership::{Contact, ContactOf};
 use membership::{LeadershipTransfers, Membership, Removal};
 pub use recovered::{StateError, check_commands, state_of, whole_state};
@@ -95,11 +97,12 @@ use space::Space;
 use time::{ClusterClock, ReplicaTimer, SessionExpiry, Timers};
 pub use transport::{ClientConnection, Transport};
 use transport::{Header, Responses};
-pub(crate) use transport::{reached_limit, resource_usage};
+pub(crate) use transport::{kind_and_key, reached_limit, resource_usage};
 use users::{Passwords, SwitchSearch, UserUpkeep};
 pub use users::{UserOptions, hash_password};
 pub(crate) use viewers::ViewerLogin;
 pub use watches::WatchCounters;
+pub(crate) use watches::WatchId;
 use watches::Watches;
 
 use kvstore_store::{SessionLimits, StateMachine};
@@ -185,6 +188,8 @@ pub struct Replica {
     passwords: Passwords,
     /// The logins of browsers that have finished in this turn.
     viewer_logins: Vec<ViewerLogin>,
+    /// The `Top` requests that have been permitted in this turn.
+    top_requests: Vec<TopRequest>,
     user_upkeep: UserUpkeep,
     switch_search: SwitchSearch,
 
@@ -263,6 +268,7 @@ impl Replica {
             session_expiry: SessionExpiry::default(),
             leases: LeaseKeeper::new(budget.waiting_writes),
             viewer_logins: Vec::new(),
+            top_requests: Vec::new(),
             passwords: Passwords::new(options.users.bcrypt_cost),
             user_upkeep: UserUpkeep::new(options.users),
             switch_search,
@@ -359,9 +365,7 @@ impl Replica {
     /// Handles a client request. The response is sent by `process_ready`, in this turn of the event
     /// loop or a later one.
     pub fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
-        let mut pending = self.requests.accept(now, client, request);
-        self.identify(&mut pending);
-        self.serve(now, pending);
+        self.on_observed_request(now, client, request, |_, _, _| {});
     }
 
     /// Drops a closed connection's reads, watches and requests that were waiting for a leader. Its

@@ -27,6 +27,7 @@
 //! | [`message_bus`] | reading within budgets, and passing input to `clients`, `peers` or `http` |
 //! | `clients` | client connections: requests, permissions and back-pressure |
 //! | [`peers`] | the other nodes: discovery, verification, and the link to each |
+//! | `sampler` | the load by user, address and key prefix, for `kv_client top` |
 //! | `inbound` | the events that the message bus delivers to the node |
 //! | [`http`] | HTTP connections and the pages that they request |
 //! | [`conn`] | all sockets, with their queues, timers and limits |
@@ -49,6 +50,7 @@ mod metrics;
 mod monitoring;
 pub mod node;
 pub mod peers;
+mod sampler;
 mod startup;
 mod turns;
 

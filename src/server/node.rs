@@ -11,6 +11,8 @@
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_core::types::account::Account;
+use kvstore_net::ConnectionId;
+use kvstore_protocol::client::{Request, ResponseBody};
 use kvstore_protocol::hello::VotersAt;
 use kvstore_storage::{WriteError, WriteResult};
 
@@ -19,7 +21,7 @@ use super::message_bus::{Inbound, MessageBus, ReadBudget};
 use super::metrics::Activity;
 use super::peers::MembershipView;
 use super::turns::Turns;
-use crate::replica::{ClientConnection, Replica, Transport};
+use crate::replica::{ClientConnection, Replica, TopRequest, Transport};
 
 /// The read budget that all clients share in one turn. The last read may exceed it, and remaining
 /// input waits for the next turn. Under heavy load, this budget determines how long a turn takes,
@@ -122,7 +124,7 @@ impl Node {
         while let Some(inbound) = self.bus.next_inbound() {
             match inbound {
                 Inbound::Message(from, message) => self.replica.on_message(now, from, message),
-                Inbound::Request(client, request) => self.replica.on_request(now, client, request),
+                Inbound::Request(client, request) => self.on_request(now, client, request),
                 Inbound::ClientHello(client, account) => self.on_client_hello(now, client, account),
                 Inbound::ClientDrained(client) => self.replica.on_client_drained(client),
                 Inbound::ClientGone(client) => self.replica.on_client_gone(client),
@@ -153,6 +155,14 @@ impl Node {
                 }
             }
         }
+    }
+
+    /// Passes a request to the replica, and shows it to the sampler.
+    fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
+        let (sampler, id) = (&mut self.bus.clients.sampler, ConnectionId::from_u64(client.0));
+        self.replica.on_observed_request(now, client, request, |replica, request, author| {
+            sampler.on_request(id, request, || replica.user_name(author));
+        });
     }
 
     /// Registers a new client with the replica, and responds to its hello.
@@ -226,8 +236,23 @@ impl Node {
         self.follow_membership();
         self.greet_clients(now);
         self.update_viewers(now);
+        self.serve_top(now);
         self.bus.flush();
         Ok(())
+    }
+
+    /// Responds to the requests of `kv_client top`, and asks the gateways for their next reports.
+    fn serve_top(&mut self, now: Instant) {
+        let Self { bus, replica, .. } = self;
+        bus.clients.sampler.end_turn(now, replica);
+        for TopRequest { client, id, after } in replica.take_top_requests() {
+            let (reports, gateways) = bus.clients.sampler.on_top(now, after, replica);
+            bus.reply(client, &replica.response(id, ResponseBody::Top(reports)));
+            for gateway in gateways {
+                let question = replica.response(0, ResponseBody::ReportWanted);
+                bus.stream(ClientConnection(gateway.to_u64()), &question);
+            }
+        }
     }
 
     /// Passes the membership to the message bus if the configuration has changed.

@@ -1,7 +1,7 @@
 //! Parses network addresses from user input. The canonical form is `HOST:PORT`, with an IPv6
 //! address in brackets.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddrV6};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 
 use kvstore_core::wire::MAX_ADDRESS_BYTES;
 
@@ -109,6 +109,23 @@ fn is_name(host: &str) -> bool {
 /// name.
 fn is_word(name: &str) -> bool {
     !name.is_empty() && name.chars().all(|sign| sign.is_alphanumeric() || "-._".contains(sign))
+}
+
+/// Returns the IP address in `address` as 16 bytes. An IPv4 address is mapped to IPv6, and `None`
+/// becomes all zeros.
+#[must_use]
+pub fn octets(address: Option<SocketAddr>) -> [u8; 16] {
+    match address.map(|address| address.ip()) {
+        Some(IpAddr::V4(ip)) => ip.to_ipv6_mapped().octets(),
+        Some(IpAddr::V6(ip)) => ip.octets(),
+        None => [0; 16],
+    }
+}
+
+/// Returns the text of an IP address that [`octets`] has converted.
+#[must_use]
+pub fn from_octets(octets: [u8; 16]) -> String {
+    Ipv6Addr::from(octets).to_canonical().to_string()
 }
 
 #[cfg(test)]

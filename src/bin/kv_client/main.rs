@@ -21,6 +21,7 @@ mod members;
 mod newcomer;
 mod output;
 mod status;
+mod top;
 mod usage;
 mod view;
 

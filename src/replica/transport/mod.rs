@@ -9,6 +9,7 @@ use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_protocol::peer::PeerMessage;
 pub(crate) use responses::reached_limit;
 pub(super) use responses::{FinishedCall, Header, Responder, Responses, Waiter, at_limit, busy};
+pub(crate) use trace::kind_and_key;
 pub(super) use trace::{Progress, Trace};
 
 /// An opaque id for a client connection, assigned by the server.

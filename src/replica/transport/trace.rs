@@ -45,7 +45,9 @@ impl Trace {
     }
 }
 
-fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])> {
+/// Returns the kind of a request and its first key, which is empty if it has none. Returns `None`
+/// for a request that is never logged as slow.
+pub(crate) fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])> {
     Some(match subject {
         Subject::Write(write) => match &write.operation {
             Operation::Put { key, .. } => ("put", key),

@@ -93,7 +93,7 @@ const MAX_LOOKUPS: usize = 1 << 15;
 const MATCH_BATCH: usize = 128;
 
 /// A watch's connection, and the id of the request that created it.
-type WatchId = (ClientConnection, u64);
+pub(crate) type WatchId = (ClientConnection, u64);
 
 /// The fields of a `Watch` request.
 pub(super) struct NewWatch {
@@ -306,6 +306,26 @@ impl Watches {
         self.cursors().filter_map(|(_, cursor)| {
             if let Author::Token(token) = cursor.author { Some(token) } else { None }
         })
+    }
+
+    /// Returns the author and the start of the keys of a watch, unless it has ended.
+    pub(super) fn get(&self, (client, id): WatchId) -> Option<(&Author, &[u8])> {
+        let (_, cursor) = self.subscribers.get(&client)?.cursors_in(id..=id).next()?;
+        Some((&cursor.author, &cursor.keys.start))
+    }
+
+    /// Returns the id, the author and the start of the keys of each watch after `last` in order, or
+    /// of all watches if it is `None`.
+    pub(super) fn after(
+        &self,
+        last: Option<WatchId>,
+    ) -> impl Iterator<Item = (WatchId, (&Author, &[u8]))> {
+        let (first_client, first_id) = last.unwrap_or_default();
+        let cursors = self.subscribers.range(first_client..).flat_map(move |(client, watches)| {
+            watches.cursors_in(if *client == first_client { first_id.. } else { 0.. })
+        });
+        let later = cursors.filter(move |(id, _)| Some(*id) != last);
+        later.map(|(id, cursor)| (id, (&cursor.author, &cursor.keys.start[..])))
     }
 
     fn cursors(&self) -> impl Iterator<Item = (WatchId, &Cursor)> {

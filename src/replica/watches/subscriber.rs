@@ -1,6 +1,7 @@
 //! The watches of one connection, and its progress notices.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeBounds;
 
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{RequestError, ResponseBody};
@@ -61,7 +62,15 @@ pub(super) struct Subscriber {
 impl Subscriber {
     /// Returns each watch's cursor, after its connection and its id.
     pub(super) fn cursors(&self) -> impl Iterator<Item = ((ClientConnection, u64), &Cursor)> {
-        self.cursors.iter().map(|(id, cursor)| ((self.client, *id), &**cursor))
+        self.cursors_in(..)
+    }
+
+    /// Works like [`cursors`](Self::cursors), for the watches with these `ids`.
+    pub(super) fn cursors_in(
+        &self,
+        ids: impl RangeBounds<u64>,
+    ) -> impl Iterator<Item = ((ClientConnection, u64), &Cursor)> {
+        self.cursors.range(ids).map(|(id, cursor)| ((self.client, *id), &**cursor))
     }
 
     pub(super) fn new(client: ClientConnection) -> Self {

@@ -60,6 +60,7 @@ use super::conn::{
 };
 use super::inbound::{Inbound, Inbox};
 use super::metrics::RequestCounts;
+use super::sampler::Sampler;
 use crate::replica::{Budget, ClientConnection, reached_limit};
 
 /// A client without watches that sends no request for this long is disconnected. The client library
@@ -255,6 +256,7 @@ pub(super) struct Clients {
     /// slowest writes finish after their clients have given up.
     departed: VecDeque<(ConnectionId, String)>,
     pub(super) counts: RequestCounts,
+    pub(super) sampler: Sampler,
 }
 
 impl Clients {
@@ -263,9 +265,9 @@ impl Clients {
         Self { budget, ..Self::default() }
     }
 
-    /// Returns whether any client is waiting for the next flush.
+    /// Returns whether any client is waiting for the next flush, or the sampler needs a turn.
     pub(super) fn has_work(&self) -> bool {
-        !self.postponed.is_empty()
+        !self.postponed.is_empty() || self.sampler.has_work()
     }
 
     /// Returns the name and address of a client that is connected or has recently left.
@@ -404,6 +406,7 @@ impl Clients {
         } else {
             connections.recognise_client(id, client.account)?;
         }
+        self.sampler.on_hello(id, address, client.certified.user.clone(), client.is_proxy);
         self.clients.insert(id, client);
         self.ungreeted.insert(id);
         inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
@@ -479,6 +482,7 @@ impl Clients {
         }
         self.forget(id);
         self.ungreeted.remove(&id);
+        self.sampler.on_gone(id);
         let Some(client) = self.clients.remove(id) else { return };
         if !client.is_proxy {
             connections.limits.on_client_gone(client.account);
@@ -521,6 +525,7 @@ impl Clients {
         response: &Response,
     ) {
         self.counts.on_response(&response.body);
+        self.sampler.on_response(id, response);
         let Some((ConnectionSlot { stream, .. }, client)) =
             connections.get_mut(id).zip(self.clients.get_mut(id))
         else {
@@ -828,6 +833,7 @@ fn is_read_response(response: &Response) -> bool {
             | ResponseBody::Status(_)
             | ResponseBody::Members(_)
             | ResponseBody::Sessions(_)
+            | ResponseBody::Top(_)
             | ResponseBody::Roster(_)
             | ResponseBody::ExportChunk { .. }
     )

@@ -730,6 +730,7 @@ impl Transport for MessageBus {
 
     fn stream(&mut self, client: ClientConnection, response: &Response) {
         self.trace.note(|| Activity::Streamed);
+        self.clients.sampler.on_frame(client, response);
         self.clients.stream(&mut self.connections, ConnectionId::from_u64(client.0), response);
     }
 

@@ -352,6 +352,12 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         1 => Just(RequestBody::ListSessions),
         1 => Just(RequestBody::Snapshot),
         1 => Just(RequestBody::RecordBackup),
+        1 => any::<Option<u64>>().prop_map(|after| RequestBody::Top { after }),
+        1 => prop_oneof![
+            any::<bool>().prop_map(|sends_reports| load::GatewayMessage::Hello { sends_reports }),
+            bytes(0..20).prop_map(load::GatewayMessage::Report),
+        ]
+        .prop_map(RequestBody::Gateway),
         1 => Just(RequestBody::Warnings),
         1 => Just(RequestBody::LeaderWarnings),
         1 => any::<bool>().prop_map(|stale| RequestBody::Roster { stale }),
@@ -473,6 +479,13 @@ fn session_info() -> impl Strategy<Value = SessionInfo> {
     )
 }
 
+fn load_reports() -> impl Strategy<Value = load::LoadReports> {
+    let report = (any::<Option<[u8; 16]>>(), bytes(0..20))
+        .prop_map(|(sender, encoded)| load::StoredReport { sender, encoded });
+    (any::<(u64, bool)>(), vec(report, 0..3))
+        .prop_map(|((last, has_gap), reports)| load::LoadReports { last, has_gap, reports })
+}
+
 pub(super) fn response() -> impl Strategy<Value = Response> {
     let body = prop_oneof![
         (outcome(), any::<bool>())
@@ -481,6 +494,8 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         node_status().prop_map(|status| ResponseBody::Status(Box::new(status))),
         Just(ResponseBody::Transferred),
         Just(ResponseBody::BackupRecorded),
+        Just(ResponseBody::ReportWanted),
+        load_reports().prop_map(ResponseBody::Top),
         any::<(u64, u64)>()
             .prop_map(|(hash, at)| ResponseBody::Hash { hash, compacted: Revision(at) }),
         vec(warning(), 0..3).prop_map(ResponseBody::Warnings),

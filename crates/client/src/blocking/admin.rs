@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::SnapshotId;
+use kvstore_protocol::client::load::LoadReports;
 use kvstore_protocol::client::{
     ExportId, ExportStep, HistoryInfo, LeasedKeysPage, MemberChange, MemberList, NodeStatus,
     Operation, Outcome, QuotaStatus, RequestBody, ResponseBody, Roster, SessionInfo, UsageCursor,
@@ -175,6 +176,16 @@ pub trait Admin {
     /// as failed.
     fn record_backup(&self) -> Result<Reply<()>> {
         call(self.client(), RequestBody::RecordBackup, part!(ResponseBody::BackupRecorded => ()))
+    }
+
+    /// Returns the first reachable endpoint's reports of the load after the number `after`, which
+    /// is [`LoadReports::last`] of the previous call. The first call passes `None`, and makes the
+    /// node start counting.
+    ///
+    /// # Errors
+    /// [`Malformed`](crate::Rejection::Malformed) if the node runs release 0.2.0.
+    fn load_reports(&self, after: Option<u64>) -> Result<Reply<LoadReports>> {
+        call(self.client(), RequestBody::Top { after }, part!(ResponseBody::Top(all) => all))
     }
 }
 

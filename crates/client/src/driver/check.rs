@@ -62,6 +62,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         RequestBody::Local { .. } => {
             invalid("a local read must get its index from Dispatcher::read_locally_after")
         }
+        RequestBody::Gateway(_) => invalid("a gateway must report with Dispatcher::send_report"),
         RequestBody::AsUser { .. } => {
             invalid("a forwarded request must get its user from Dispatcher::forward")
         }
@@ -84,6 +85,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         | RequestBody::Snapshot
         | RequestBody::Export(_)
         | RequestBody::RecordBackup
+        | RequestBody::Top { .. }
         | RequestBody::Members
         | RequestBody::History
         | RequestBody::Hash { .. }

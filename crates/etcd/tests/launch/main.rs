@@ -19,6 +19,7 @@ mod relay;
 mod settings;
 mod snapshots;
 mod start;
+mod top;
 mod users;
 mod view;
 #[cfg(target_os = "linux")]

@@ -62,7 +62,7 @@ fn rejection(frame: Frame) -> Result<Reject> {
 /// A standalone `kv_gateway`, which is killed on drop.
 pub(crate) struct Gateway {
     _process: ChildGuard,
-    port: Port,
+    pub(crate) port: Port,
 }
 
 impl Gateway {

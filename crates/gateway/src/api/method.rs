@@ -114,6 +114,11 @@ macro_rules! methods {
             pub fn method(&self) -> Method {
                 match self { $(Self::$name(_) => Method::$name,)* }
             }
+
+            /// Returns the length of the protobuf form, in bytes.
+            pub fn protobuf_len(&self) -> usize {
+                match self { $(Self::$name(message) => message.encoded_len(),)* }
+            }
         }
 
         $(

@@ -19,6 +19,7 @@ use super::limits::{
 };
 use super::listener::{NewConnection, Security};
 use super::loops::Occupancy;
+use super::meter::Meter;
 use super::protocol::{Protocol, Shared, Survey, Victims};
 use super::{routes, tls};
 use crate::api::{Method, Response, Status};
@@ -114,10 +115,11 @@ pub(super) struct Connections {
     sent_bytes: usize,
     log: RateLimitedLog,
     read_buffer: Vec<u8>,
+    pub(super) meter: Meter,
 }
 
 impl Connections {
-    pub(super) fn new(now: Instant, index: usize, shared: Rc<Shared>) -> Self {
+    pub(super) fn new(now: Instant, index: usize, shared: Rc<Shared>, meter: Meter) -> Self {
         let pools = &shared.limits.pools;
         Self {
             index,
@@ -147,6 +149,7 @@ impl Connections {
             sent_bytes: 0,
             log: RateLimitedLog::default(),
             read_buffer: vec![0; READ_BYTES],
+            meter,
         }
     }
 
@@ -775,13 +778,17 @@ impl Connections {
 
 impl Output for Connections {
     fn send_payload(&mut self, call: CallKey, payload: Payload) {
+        self.meter.on_payload(call, &payload);
         self.with_protocol(call.connection, |protocol| protocol.send(call.number, payload));
         self.enforce_budget();
     }
 
     fn respond(&mut self, call: CallKey, response: Response, permit: Permit) {
+        let payload = Payload::Response(response, Some(permit));
+        self.meter.on_payload(call, &payload);
+        self.meter.on_ended(call);
         self.with_protocol(call.connection, |protocol| {
-            protocol.send(call.number, Payload::Response(response, Some(permit)));
+            protocol.send(call.number, payload);
             protocol.finish(call.number, Ok(()));
         });
         self.enforce_budget();
@@ -793,6 +800,7 @@ impl Output for Connections {
         {
             self.log_rejection(call.connection, &status.message);
         }
+        self.meter.on_ended(call);
         self.with_protocol(call.connection, |protocol| protocol.finish(call.number, result));
     }
 

@@ -20,6 +20,7 @@ use mio::{Events, Poll, Token};
 
 use super::connections::Connections;
 use super::loops::Loops;
+use super::meter::Meter;
 use super::protocol::{Event, Shared};
 use super::{Page, pages};
 use crate::call::{CallKey, Input, Output};
@@ -84,9 +85,11 @@ pub(super) struct EventLoop {
 }
 
 impl EventLoop {
-    pub(super) fn new(setup: Setup, service: Service) -> Self {
+    pub(super) fn new(setup: Setup, mut service: Service) -> Self {
         let Setup { index, loops, poll, clock, shared } = setup;
         let shared = Rc::new(shared);
+        let meter = Meter::new(index, Arc::clone(&loops.readings));
+        service.declare_gateway();
         Self {
             index,
             loops,
@@ -94,7 +97,7 @@ impl EventLoop {
             events: Events::with_capacity(1024),
             next_turn: Instant::ZERO,
             conditions: Conditions { tls_generation: generation(), ..Conditions::default() },
-            connections: Connections::new(clock.now(), index, Rc::clone(&shared)),
+            connections: Connections::new(clock.now(), index, Rc::clone(&shared), meter),
             clock,
             shared,
             metrics_page: OnceCell::new(),
@@ -208,6 +211,19 @@ impl EventLoop {
             self.loops.wake_others(self.index);
         }
         self.next_turn = service_due.min(self.connections.next_turn()).min(self.exit_at);
+        self.measure_load(now);
+    }
+
+    /// Counts the calls of this turn for `kv_client top`, and reports the load if a node has asked.
+    fn measure_load(&mut self, now: Instant) {
+        let meter = &mut self.connections.meter;
+        let has_reported = meter.report(now, &mut self.service);
+        if has_reported {
+            self.loops.wake_others(self.index);
+        }
+        if meter.end_turn(now, &self.service) || has_reported {
+            self.next_turn = now;
+        }
     }
 
     /// Adds the connections that have been assigned to this loop, and follows the shutdown.
@@ -263,6 +279,7 @@ impl EventLoop {
                 return connections.finish(call, Err(status));
             }
         }
+        connections.meter.on_input(call, &input, service);
         service.on_input(now, call, input, connections);
     }
 

@@ -9,6 +9,7 @@ use kvstore_core::worker::Wake;
 use super::LocalNode;
 use super::limits::MAX_WAITING_HANDSHAKES;
 use super::listener::NewConnection;
+use super::meter::Readings;
 use crate::pool::lock;
 
 /// The index of the loop that accepts the connections.
@@ -49,6 +50,8 @@ struct Load {
 pub(super) struct Loops {
     /// The node in this process.
     pub(super) node: Option<Arc<dyn LocalNode>>,
+    /// The load of the callers of all loops.
+    pub(super) readings: Arc<Readings>,
     wakers: Vec<Wake>,
     loads: Mutex<Vec<Load>>,
     shutdown: Mutex<Shutdown>,
@@ -58,6 +61,7 @@ impl Loops {
     pub(super) fn new(wakers: Vec<Wake>, node: Option<Arc<dyn LocalNode>>) -> Self {
         Self {
             node,
+            readings: Arc::new(Readings::new(rand::random())),
             loads: Mutex::new(wakers.iter().map(|_| Load::default()).collect()),
             wakers,
             shutdown: Mutex::new(Shutdown { exit_at: Instant::MAX, is_removed: false }),

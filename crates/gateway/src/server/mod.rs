@@ -21,6 +21,7 @@ mod json;
 pub mod limits;
 mod listener;
 mod loops;
+mod meter;
 mod metrics;
 mod node_connections;
 mod pages;

@@ -5,6 +5,7 @@
 //! uses the share of its host or certificate.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
@@ -29,12 +30,24 @@ const REFRESH_AFTER: Duration = Duration::from_secs(10);
 pub(super) struct Verdicts {
     /// Whether authentication was on at the last response.
     is_enabled: bool,
-    /// For each accepted proof, the time of that verdict and the user's account. There is no
-    /// account if authentication was off.
-    known: BTreeMap<Proof, (Instant, Option<Account>)>,
+    /// For each accepted proof, the time of that verdict and the user. There is no user if
+    /// authentication was off.
+    known: BTreeMap<Proof, (Instant, Option<User>)>,
+}
+
+/// A user that the nodes have named.
+struct User {
+    name: Arc<str>,
+    account: Account,
 }
 
 impl Verdicts {
+    /// Returns the name of the user of `token`, if the nodes have accepted it.
+    pub(super) fn user_of(&self, token: &Secret) -> Option<Arc<str>> {
+        let (_, user) = self.known.get(&Proof::Token(token.clone()))?;
+        user.as_ref().map(|user| Arc::clone(&user.name))
+    }
+
     fn set_enabled(&mut self, is_enabled: bool) {
         if std::mem::replace(&mut self.is_enabled, is_enabled) != is_enabled {
             self.known.clear();
@@ -80,7 +93,8 @@ impl Callers {
         let proof = head.proof();
         let (is_enabled, known) = {
             let Verdicts { is_enabled, known } = &cluster.known().verdicts;
-            (*is_enabled, known.get(&proof).copied())
+            let account = |user: &Option<User>| user.as_ref().map(|user| user.account);
+            (*is_enabled, known.get(&proof).map(|(since, user)| (*since, account(user))))
         };
         if head.is_public() || proof == Proof::Missing && !is_enabled {
             return !is_enabled && !head.method.is_probe();
@@ -123,9 +137,9 @@ impl Callers {
         }
         let found = self.questions.extract_if(.., |_, (asked, _)| *asked == id).next();
         let Some((proof, (_, connections))) = found else { return false };
-        let user = match result {
+        let name = match result {
             Ok(Completion { value: ResponseBody::Users(UserReport::Names(names)), .. }) => {
-                names.first().map(|name| Account::of_user(name))
+                names.first().map(String::as_str)
             }
             Err(error) if error.is_transient() => return true,
             _ => {
@@ -133,7 +147,8 @@ impl Callers {
                 return true;
             }
         };
-        self.remember(now, proof, user, cluster);
+        self.remember(now, proof, name, cluster);
+        let user = name.map(Account::of_user);
         for (connection, caller) in connections {
             self.accepted.push((connection, user.map_or(caller, |user| caller.with_client(user))));
         }
@@ -143,10 +158,11 @@ impl Callers {
     /// Takes note of a successful login, so that even the first call with its token uses its user's
     /// share. That call may be a stream, which keeps its share until it ends.
     pub(super) fn on_login(&self, now: Instant, name: &str, token: &str, cluster: &Cluster) {
-        self.remember(now, Proof::Token(Secret::new(token)), Some(Account::of_user(name)), cluster);
+        self.remember(now, Proof::Token(Secret::new(token)), Some(name), cluster);
     }
 
-    fn remember(&self, now: Instant, proof: Proof, user: Option<Account>, cluster: &Cluster) {
+    fn remember(&self, now: Instant, proof: Proof, name: Option<&str>, cluster: &Cluster) {
+        let user = name.map(|name| User { name: name.into(), account: Account::of_user(name) });
         let verdicts = &mut cluster.known().verdicts;
         verdicts.set_enabled(user.is_some());
         if verdicts.known.len() == self.max_known {

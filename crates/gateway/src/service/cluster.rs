@@ -153,6 +153,13 @@ impl Cluster {
         }
     }
 
+    /// Makes both drivers declare that they belong to a gateway. If this loop `sends_reports`, it
+    /// does so through the driver that its probes keep connected.
+    pub(super) fn declare_gateway(&mut self, sends_reports: bool) {
+        self.driver.dispatcher.declare_gateway(sends_reports);
+        self.reader.dispatcher.declare_gateway(false);
+    }
+
     /// Locks the shared knowledge. The other methods do so too, so the result must not be kept.
     pub(super) fn known(&self) -> MutexGuard<'_, Knowledge> {
         lock(&self.knowledge)

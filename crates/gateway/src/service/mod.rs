@@ -8,6 +8,7 @@
 //! | `locks` | the Lock and Election services, which are built on unary calls and watch streams |
 //! | `snapshot` | relays a snapshot in etcd's format from a node |
 //! | `callers` | finds out which user a caller is, for the shares of the limits |
+//! | `load` | what the server needs to report the load for `kv_client top` |
 //! | `health` | gRPC's standard health checks |
 //! | `cluster` | the client of the cluster, and the probes |
 //! | `knowledge` | the response header and whether there is a leader, for all loops |
@@ -29,6 +30,7 @@ mod knowledge;
 pub mod kv;
 mod lane;
 pub mod lease;
+mod load;
 mod local_member;
 mod locks;
 mod members;
@@ -154,6 +156,7 @@ impl Sibling {
             health: Health::default(),
             publication: member.map(Publication::new).transpose()?,
             is_relaying: false,
+            is_declared: false,
             config,
             registration,
             generation: 0,
@@ -204,6 +207,8 @@ pub struct Service {
     /// Whether another member serves the calls. The local member may then be a clone, whose URLs
     /// must not replace those of the original, so the publication waits.
     is_relaying: bool,
+    /// Whether the drivers declare to the nodes that they belong to a gateway.
+    is_declared: bool,
     next_expiry: Instant,
     is_shutting_down: bool,
 }
@@ -399,6 +404,9 @@ impl Service {
         let drivers = connect(config, registration, *generation, Some(&successor), rng)
             .expect("the first drivers accepted these endpoints");
         self.cluster = Cluster::new(drivers, &self.config, knowledge, self.is_first);
+        if self.is_declared {
+            self.declare_gateway();
+        }
         self.basic.watches = Watches::new(now, &self.config, &self.cluster);
         self.callers = Callers::new(&self.config.limits);
     }

@@ -15,6 +15,7 @@ mod export;
 mod inspection;
 mod lease_batch;
 mod limits;
+pub mod load;
 mod members;
 mod move_record;
 pub mod properties;

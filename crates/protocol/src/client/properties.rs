@@ -170,6 +170,8 @@ impl RequestBody {
             R::Export(ExportStep::Begin) => (Any, Read, &[Slow], Admin),
             R::Export(_) => (Any, Now, &[Slow], Admin),
             R::RecordBackup => (Any, Now, &[], Admin),
+            R::Top { .. } => (Given, Now, &[], Admin),
+            R::Gateway(_) => (Any, Now, &[Unjoined, OneWay], Status),
             R::LogIn { .. } => (Leader, Read, &[Login], Status),
             R::HashPassword { .. } => (Leader, Read, &[], Admin),
             R::Users(query) => (Any, Read, &[], Users(query)),
@@ -218,6 +220,8 @@ impl RequestBody {
             Self::Export(ExportStep::End { .. }) => matches!(response, ExportEnded),
             Self::Export(_) => matches!(response, ExportChunk { .. }),
             Self::RecordBackup => matches!(response, BackupRecorded),
+            Self::Top { .. } => matches!(response, Top(_)),
+            Self::Gateway(_) => false,
             Self::AsUser { body, .. } | Self::Local { body, .. } | Self::Limited { body, .. } => {
                 body.is_answered_by(response)
             }

@@ -7,6 +7,7 @@ use kvstore_core::wire::codec::{DecodeError, DecodeResult, Reader, Writer};
 use kvstore_core::wire::layout::{Field, UpTo, layout, put, take, take_whole};
 
 use super::command::{Operation, Write};
+use super::load::GatewayMessage;
 use super::properties::{Flag, Route, Subject, Timing};
 use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
 use super::txn::{Op, Txn};
@@ -73,6 +74,15 @@ pub enum RequestBody {
     /// metrics. Only the client knows this, because it can still fail after the last chunk was
     /// sent.
     RecordBackup,
+    /// Requests the receiving node's [reports of the load](super::load), and makes it keep
+    /// counting. Release 0.2.0 rejects it as malformed.
+    Top {
+        /// The number of the last report that the client has, or `None` to begin with the next.
+        after: Option<u64>,
+    },
+    /// Tells the receiving node about a gateway and the load of its callers. It gets no response,
+    /// except that release 0.2.0 rejects it as malformed.
+    Gateway(GatewayMessage),
     /// Requests the leader's view of the members.
     Members,
     /// Requests the [configuration](super::Roster).
@@ -335,6 +345,8 @@ impl RequestBody {
             | RequestBody::Snapshot
             | RequestBody::Export(_)
             | RequestBody::RecordBackup
+            | RequestBody::Top { .. }
+            | RequestBody::Gateway(_)
             | RequestBody::Members
             | RequestBody::Roster { .. }
             | RequestBody::ChangeMembers { .. }
@@ -400,6 +412,8 @@ layout! {
         37 => Users(query),
         38 => RenewLeases(batch),
         39 => Local { after, body: LocalRead },
+        40 => Top { after },
+        41 => Gateway(message),
         42 => Usage { prefix: UpTo<MAX_BOUND_BYTES>, from },
         43 => LeasedKeys { prefix: UpTo<MAX_BOUND_BYTES>, from: UpTo<MAX_BOUND_BYTES> },
     }

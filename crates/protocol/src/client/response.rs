@@ -10,6 +10,7 @@ use super::command::Outcome;
 use super::export::ExportId;
 use super::inspection::{LeasedKeysPage, UsagePage};
 use super::lease_batch::RenewalResult;
+use super::load::LoadReports;
 use super::members::{MemberList, Roster};
 use super::move_record::MoveRecord;
 use super::range::{Event, ITEM_BYTES, RangeResult};
@@ -81,6 +82,11 @@ pub enum ResponseBody {
     ExportEnded,
     /// The responding node has recorded the time of the backup.
     BackupRecorded,
+    /// The responding node's reports of the load.
+    Top(LoadReports),
+    /// Asks a gateway for its [report of the load](super::load::LoadReport). The node sends it with
+    /// id 0, and only to a gateway that has offered reports.
+    ReportWanted,
     /// The leader's view of the members.
     Members(MemberList),
     /// The responding node's configuration.
@@ -284,6 +290,9 @@ impl ResponseBody {
                 .iter()
                 .map(|record| ITEM_BYTES + record.metadata.len())
                 .sum(),
+            ResponseBody::Top(LoadReports { reports, .. }) => {
+                reports.iter().map(|report| ITEM_BYTES + report.encoded.len()).sum()
+            }
             ResponseBody::Users(report) => ITEM_BYTES + to_bytes(report).len(),
             ResponseBody::Leases(ids) => ITEM_BYTES + size_of_val(ids.as_slice()),
             ResponseBody::LeasesRenewed(results) => ITEM_BYTES + size_of_val(results.as_slice()),
@@ -324,6 +333,8 @@ layout! {
         29 => Roster(roster),
         30 => Users(report),
         31 => LeasesRenewed(results),
+        32 => Top(reports),
+        33 => ReportWanted,
         34 => Usage(page),
         35 => LeasedKeys(page),
     }

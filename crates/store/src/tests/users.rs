@@ -245,6 +245,7 @@ fn only_root_administers_and_a_user_sees_only_its_own_roles() {
         RequestBody::HashPassword { name: "bob".into(), password: Secret::new("guess"), salt: 0 },
         RequestBody::Export(kvstore_protocol::client::ExportStep::Begin),
         RequestBody::ListSessions,
+        RequestBody::Top { after: None },
         RequestBody::Usage { prefix: "a".into(), from: Default::default() },
         RequestBody::LeasedKeys { prefix: "a".into(), from: "".into() },
         RequestBody::Users(UserQuery::Users),

@@ -31,6 +31,7 @@ use kvstore_protocol::client::users::Secret;
 use kvstore_tls::{Credential, unix_now};
 
 use crate::bench::arguments::BenchArguments;
+use crate::top::TopArguments;
 
 /// The prefix of an ephemeral session's id, which is followed by 32 hexadecimal digits.
 const EPHEMERAL_PREFIX: &str = "library:";
@@ -280,6 +281,12 @@ pub(crate) enum ClientCommand {
     ///
     /// LAG is the number of committed entries that a node has not applied yet.
     Status,
+    /// Show who causes the load
+    ///
+    /// Prints the calls, bytes and open watches of the whole cluster and its gateways, by user, by
+    /// address and by key prefix. On a terminal, it refreshes until Ctrl-C. Otherwise it prints one
+    /// sample. It needs the role root if authentication is on.
+    Top(TopArguments),
     /// Serve the live view of a TLS cluster to a browser
     ///
     /// Runs a local proxy, so that the browser needs no certificate. It exposes no keys or values.

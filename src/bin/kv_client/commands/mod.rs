@@ -4,6 +4,7 @@
 mod contact;
 mod coordination;
 mod inspection;
+mod top;
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind, IsTerminal, Read};
@@ -119,6 +120,7 @@ impl Runner<'_> {
             }
             ClientCommand::History { max_age, max_bytes } => self.history(*max_age, *max_bytes),
             ClientCommand::Status => self.status(),
+            ClientCommand::Top(flags) => self.top(flags),
             ClientCommand::Snapshot => self.snapshots(),
             ClientCommand::View | ClientCommand::Generate(_) => {
                 unreachable!("these need no runner")

@@ -8,6 +8,7 @@
 
 mod coordination;
 mod inspection;
+mod top;
 
 use std::borrow::Cow;
 use std::fmt::Display;

@@ -110,6 +110,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, Revision};
+use kvstore_protocol::client::load::GatewayMessage;
 use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{
     Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
@@ -274,6 +275,10 @@ pub struct Dispatcher {
     /// Whether the caller may retry a write with an unknown outcome, so that the cluster must keep
     /// its result.
     keeps_unknown_writes: bool,
+    /// The first request on each connection, if the owner is a gateway.
+    gateway_hello: Option<GatewayMessage>,
+    /// The connection of a node that has asked the gateway for its report of the load.
+    report_request: Option<LinkId>,
     /// The results that the driver has not pulled yet.
     finished: VecDeque<Action>,
     /// The dials, sends and closes that the driver has not pulled yet.
@@ -314,6 +319,8 @@ impl Dispatcher {
             queues: BTreeMap::new(),
             skips_windows: false,
             keeps_unknown_writes: true,
+            gateway_hello: None,
+            report_request: None,
             finished: VecDeque::new(),
             link_actions: VecDeque::new(),
             cluster_clock: ClusterClock::default(),
@@ -444,6 +451,9 @@ impl Dispatcher {
             return self.give_up(now, link, why);
         };
         self.queues.entry(link).or_default();
+        if let Some(hello) = self.gateway_hello.clone() {
+            self.send_untracked(link, RequestBody::Gateway(hello));
+        }
         if server_hello.cluster.is_some() {
             for link in self.known.links_without_cluster().collect::<Vec<_>>() {
                 self.give_up(now, link, NO_CLUSTER);

@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, LogIndex};
+use kvstore_core::wire::layout::to_bytes;
+use kvstore_protocol::client::RequestBody;
+use kvstore_protocol::client::load::{GatewayMessage, LoadReport};
 use kvstore_protocol::hello::MemberAddress;
 
-use super::{Absence, DEFAULT_TIMEOUT, Dispatcher, GIVE_UP};
+use super::{Absence, DEFAULT_TIMEOUT, Dispatcher, GIVE_UP, LinkId};
 
 impl Dispatcher {
     /// Changes four rules of a dispatcher that has not connected yet:
@@ -58,6 +61,25 @@ impl Dispatcher {
     /// that was given earlier. A node that has applied it serves both without asking the leader.
     pub fn read_locally_after(&mut self, index: LogIndex) {
         self.local_after = self.local_after.max(Some(index));
+    }
+
+    /// Makes a dispatcher that has not connected yet tell each node that its owner is a gateway,
+    /// which counts the load of its callers itself. If it `sends_reports`, the nodes ask it for
+    /// them while `kv_client top` runs.
+    pub fn declare_gateway(&mut self, sends_reports: bool) {
+        self.gateway_hello = Some(GatewayMessage::Hello { sends_reports });
+    }
+
+    /// Takes the connection of the first node that has asked for a report since the last call, if
+    /// it is still open.
+    pub fn take_report_request(&mut self) -> Option<LinkId> {
+        self.report_request.take().filter(|link| self.known.by_link(*link).is_some())
+    }
+
+    /// Queues `report` for the node that has asked over `link`. It is never retried, so that no
+    /// call is counted twice.
+    pub fn send_report(&mut self, link: LinkId, report: &LoadReport) {
+        self.send_untracked(link, RequestBody::Gateway(GatewayMessage::Report(to_bytes(report))));
     }
 
     /// Updates the known addresses from a list of all members.

@@ -70,6 +70,10 @@ impl Dispatcher {
             ResponseBody::WatchCreated { .. } => {
                 self.send_untracked(link, RequestBody::CancelWatch { watch: response.id });
             }
+            ResponseBody::ReportWanted => {
+                self.report_request.get_or_insert(link);
+                return;
+            }
             // A node that has been removed may name a leader that joined after this client
             // connected.
             ResponseBody::Error(RequestError::NotLeader { term, leader })
@@ -86,7 +90,7 @@ impl Dispatcher {
     }
 
     /// Queues a request that belongs to no call. It takes the id `next_request`.
-    fn send_untracked(&mut self, link: LinkId, body: RequestBody) {
+    pub(super) fn send_untracked(&mut self, link: LinkId, body: RequestBody) {
         let request = self.untracked_request(body);
         self.link_actions.push_back(Action::Send { link, request });
     }

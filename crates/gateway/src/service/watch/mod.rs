@@ -274,6 +274,25 @@ impl Watches {
         self.shared.watches.used()
     }
 
+    /// Returns the start of the keys of the watch `id` on the stream `call`, unless it has ended.
+    pub(super) fn first_key(&self, call: CallKey, id: i64) -> Option<&[u8]> {
+        self.streams.get(&call)?.first_keys(id..=id).next().map(|(_, key)| key)
+    }
+
+    /// Returns the call, the id and the start of the keys of each watch after `last` in order, or
+    /// of all watches if it is `None`.
+    pub(super) fn after(
+        &self,
+        last: Option<(CallKey, i64)>,
+    ) -> impl Iterator<Item = ((CallKey, i64), &[u8])> {
+        let (first_call, first_id) = last.unwrap_or((CallKey::default(), i64::MIN));
+        let watches = self.streams.range(first_call..).flat_map(move |(call, stream)| {
+            let ids = if *call == first_call { first_id.. } else { i64::MIN.. };
+            stream.first_keys(ids).map(|(id, key)| ((*call, id), key))
+        });
+        watches.filter(move |(watch, _)| Some(*watch) != last)
+    }
+
     pub(super) fn stream_count(&self) -> usize {
         self.streams.len()
     }

@@ -15,6 +15,7 @@ mod requests;
 mod suspended;
 
 use std::collections::BTreeMap;
+use std::ops::RangeBounds;
 
 use kvstore_client::{Revision, WatchOptions};
 
@@ -88,6 +89,14 @@ impl Stream {
             is_reading: false,
             ending: None,
         }
+    }
+
+    /// Returns the id and the start of the keys of each watch with one of these `ids`, in order.
+    pub(super) fn first_keys(
+        &self,
+        ids: impl RangeBounds<i64>,
+    ) -> impl Iterator<Item = (i64, &[u8])> {
+        self.watches.range(ids).map(|(id, watch)| (*id, &watch.selection.filter.keys.start[..]))
     }
 
     pub(super) fn on_request(&mut self, request: WatchRequest) {
