@@ -12,6 +12,7 @@ use kvstore_core::types::{ClientId, ClusterTime, LogIndex, NodeId, Revision};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
+use kvstore_protocol::client::journal::{Action, VacancyCause};
 use kvstore_protocol::client::properties::{Flag, Route, Timing};
 use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
@@ -190,10 +191,10 @@ impl Replica {
                 ResponseBody::Roster(self.membership.roster(now, stale, &self.raft, &self.space)?)
             }
             R::ChangeMembers { seen, change } => {
-                return self.on_member_change(now, waiter, seen, &change);
+                return self.on_member_change(now, waiter, &pending.author, seen, &change);
             }
             R::Transfer { to } if to == self.raft.member().id => ResponseBody::Transferred,
-            R::Transfer { to } => return self.on_transfer(now, waiter, to),
+            R::Transfer { to } => return self.on_transfer(now, waiter, &pending.author, to),
             R::ListSessions => ResponseBody::Sessions(self.state.sessions()),
             R::Snapshot => {
                 return self.snapshots.request_snapshot(waiter, self.raft.log().applied());
@@ -206,6 +207,9 @@ impl Replica {
             R::Top { after } => return self.on_top(waiter, after),
             // The server has handled it on arrival.
             R::Gateway(_) => return Ok(()),
+            R::Journal(request) => {
+                ResponseBody::Journal(self.serve_journal(now, request, &pending.author))
+            }
             R::LogIn { .. } if !self.state.users().is_enabled() => {
                 return Err(AuthError::NotEnabled.into());
             }
@@ -440,6 +444,10 @@ impl Replica {
 
         let new_keys =
             if let Operation::Txn(txn) = &write.operation { txn.item_count() as u64 } else { 0 };
+        if let Operation::ChangeUsers(_) = write.operation {
+            let action = Action::ChangeUsers(self.raft.log().last_index().next());
+            self.record_request(action, waiter.client, &pending.author);
+        }
         // ANCHOR: propose
         let command = Command::write_from(waiter.account, pending.author.clone(), write);
         let timestamp = self.cluster_time(now);
@@ -596,7 +604,8 @@ impl Replica {
             if awaits_root && !state.users().is_enabled() {
                 return Err(AuthError::Denied);
             }
-            state.require_root(&pending.author)
+            state.require_root(&pending.author)?;
+            Ok(audit::user_of(&pending.author, state.users()))
         };
         match step {
             // This node may only be lagging, and its log would then lack writes that `Begin` waits
@@ -653,6 +662,7 @@ impl Replica {
         &mut self,
         now: Instant,
         waiter: Waiter,
+        author: &Author,
         seen: SeenMembers,
         change: &MemberChange,
     ) -> RequestResult {
@@ -662,13 +672,23 @@ impl Replica {
         let Membership { reconfiguration, members, .. } = &mut self.membership;
         let facts = reconfiguration.facts(now, &self.raft, members, &self.space);
         let index = reconfiguration.begin_change(now, waiter, change, &facts, &mut self.raft)?;
+        self.record_request(Action::ChangeMembers(index), waiter.client, author);
         self.requests.writes.wait_for_entry(waiter, index, self.raft.log());
         Ok(())
     }
 
     /// Starts a leadership transfer to another node.
-    fn on_transfer(&mut self, now: Instant, waiter: Waiter, to: NodeId) -> RequestResult {
-        self.leadership_transfer.request(now, waiter, to, &mut self.raft, &self.membership)
+    fn on_transfer(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        author: &Author,
+        to: NodeId,
+    ) -> RequestResult {
+        self.leadership_transfer.request(now, waiter, to, &mut self.raft, &self.membership)?;
+        self.event_log.recorder.explain_transfer(&self.raft, VacancyCause::Requested);
+        self.record_request(Action::Transfer(to), waiter.client, author);
+        Ok(())
     }
 
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.

@@ -210,7 +210,7 @@ impl Replica {
         self.work_on_users(now, transport);
         self.leases.observe(&self.state, transport);
         self.maintain_log_and_memory(now)?;
-        self.end_turn(now);
+        self.end_turn(now, transport);
         Ok(())
     }
 
@@ -259,8 +259,19 @@ impl Replica {
 
     /// Logs the turn's events, and decides when the next turn is due and whether it accepts
     /// requests. This step comes last, because the others can move a deadline or append an entry.
-    fn end_turn(&mut self, now: Instant) {
-        self.event_log.record(now, &mut self.raft, &self.membership, &mut self.counters);
+    fn end_turn(&mut self, now: Instant, transport: &dyn Transport) {
+        let timely_after = self.timely_after();
+        self.event_log.record(
+            now,
+            &mut self.raft,
+            &self.membership,
+            &mut self.counters,
+            timely_after,
+        );
+        for download in self.snapshots.downloads.take_started() {
+            self.event_log.on_download(now, self.raft.term(), download);
+        }
+        self.event_log.recorder.record_requests(now, transport);
         for event in &self.event_log.events {
             self.slowness.on_event(now, &self.raft, *event);
         }

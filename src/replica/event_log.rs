@@ -1,13 +1,17 @@
 //! Logs one line for each change of Raft role, of a member or of the users. Scripts and tests
-//! depend on the wording of these lines.
+//! depend on the wording of these lines. The same events go into the [journal](super::journal).
 
 use kvstore_core::raft::{Cause, Log, Raft, RaftEvent, StepDown};
 use kvstore_core::time::Instant;
-use kvstore_core::types::LogIndex;
+use kvstore_core::types::{LogIndex, Term};
 use kvstore_process::LineLimit;
+use kvstore_protocol::client::journal::{Action, Fact, VacancyCause};
 
 use super::counters::Counters;
+use super::journal::Recorder;
 use super::membership::{ChangeLog, Membership};
+use super::snapshots::StartedDownload;
+use super::users::audit;
 
 /// Says how many of the `others`, the other voters, a leader still heard when it lost its quorum.
 pub(super) fn describe_contact(responding: usize, others: usize) -> String {
@@ -15,6 +19,12 @@ pub(super) fn describe_contact(responding: usize, others: usize) -> String {
         0 => "it heard from no other voter".to_owned(),
         _ => format!("it heard from only {responding} of the {others} other voters"),
     }
+}
+
+/// Returns the term of the entry at `index`, unless this node has applied that entry only while it
+/// caught up. See `Replica::timely_after`.
+fn timely_term(index: LogIndex, timely_after: Option<LogIndex>, log: &Log) -> Option<Term> {
+    log.term_at(index).filter(|_| timely_after.is_some_and(|after| after < index))
 }
 
 /// Logs and counts Raft's events.
@@ -25,6 +35,9 @@ pub(super) struct EventLog {
     /// The Raft events from the last turn of the event loop.
     pub(super) events: Vec<RaftEvent>,
     members: ChangeLog,
+    pub(super) recorder: Recorder,
+    /// The version of the configuration from which `recorder` has the members' names.
+    named_version: Option<u64>,
 }
 
 impl EventLog {
@@ -34,14 +47,45 @@ impl EventLog {
             violation_lines: LineLimit::default(),
             events: Vec::new(),
             members: ChangeLog::new(raft.log()),
+            recorder: Recorder::new(raft),
+            named_version: None,
         }
     }
 
     /// Logs a change of the users or roles that the entry at `index` has just made.
-    pub(super) fn on_users_changed(&self, index: LogIndex, change: &str, log: &Log) {
-        if self.members.is_new(index, log) {
-            log::info!("{change} index={index}");
+    pub(super) fn on_users_changed(
+        &mut self,
+        now: Instant,
+        index: LogIndex,
+        change: audit::Change,
+        timely_after: Option<LogIndex>,
+        log: &Log,
+    ) {
+        if !self.members.is_new(index, log) {
+            return;
         }
+        log::info!("{change} index={index}");
+        if let Some(term) = timely_term(index, timely_after, log) {
+            let audit::Change { message, user, .. } = change;
+            let action = Action::ChangeUsers(index);
+            self.recorder.add(now, term, Fact::Done { action, message, user });
+        }
+    }
+
+    /// Logs that a client has begun to receive a snapshot in `term`.
+    pub(super) fn on_download(&mut self, now: Instant, term: Term, download: StartedDownload) {
+        let StartedDownload { export, client, user } = download;
+        let message = "snapshot download started".to_owned();
+        log::info!("{message} by={} index={}", audit::quote_user(user.as_deref()), export.index);
+        let action = Action::Download(export);
+        self.recorder.add(now, term, Fact::Done { action, message, user: user.clone() });
+        self.recorder.on_request(action, term, client, user);
+    }
+
+    /// States why this leader has decided to transfer its leadership. Call it once `raft` has begun
+    /// the transfer. `reason` completes "node 1 transferred leadership because".
+    pub(super) fn explain_transfer(&mut self, raft: &Raft, reason: String) {
+        self.recorder.explain_transfer(raft, VacancyCause::SteppedAside(reason));
     }
 
     /// Takes this turn's events from Raft, logs them, and updates `counters`.
@@ -51,11 +95,22 @@ impl EventLog {
         raft: &mut Raft,
         membership: &Membership,
         counters: &mut Counters,
+        timely_after: Option<LogIndex>,
     ) {
-        self.members.record(raft.log());
+        let version = Some(raft.log().configuration_version());
+        if std::mem::replace(&mut self.named_version, version) != version {
+            self.recorder.set_names(membership.names(raft));
+        }
+        self.members.record(raft.log(), |index, message| {
+            if let Some(term) = timely_term(index, timely_after, raft.log()) {
+                let action = Action::ChangeMembers(index);
+                self.recorder.add(now, term, Fact::Done { action, message, user: None });
+            }
+        });
         let id = raft.member();
         self.events = raft.take_events();
         for &event in &self.events {
+            self.recorder.on_raft_event(now, event, raft);
             let port = membership.members.port(id, raft);
             match event {
                 RaftEvent::ElectionStarted { term, cause } => {

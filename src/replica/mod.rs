@@ -32,8 +32,9 @@
 //! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects,
 //! `steps.rs` applies entries and responds, `dispatch.rs` routes client requests,
 //! `authorization.rs` checks their users, `viewers.rs` those of the live view, `quarantine.rs`
-//! handles a wrong state, `load.rs` serves `kv_client top`, `leased_keys.rs` reports the holders of
-//! leases, and `queries.rs` has its read-only views.
+//! handles a wrong state, and `queries.rs` has its read-only views. For the operator, `load.rs`
+//! serves `kv_client top`, `leased_keys.rs` reports the holders of leases, and `journal.rs` records
+//! events.
 
 mod authorization;
 mod budget;
@@ -44,6 +45,7 @@ mod dispatch;
 mod effects;
 mod event_log;
 mod integrity;
+mod journal;
 mod leased_keys;
 mod leases;
 mod load;
@@ -342,6 +344,7 @@ impl Replica {
     /// passing in the messages that arrived meanwhile.
     pub fn on_stalled(&mut self, began: Instant, now: Instant) {
         self.raft.on_stalled(began, now);
+        self.event_log.recorder.on_stalled(now, now.since(began), &self.raft);
         self.slowness.on_stalled(now, self.raft.member(), now.since(began));
     }
 
@@ -422,6 +425,7 @@ impl Replica {
     /// Handles evidence that a disconnected peer's process is dead: reconnecting was refused, or
     /// reached a process with a higher boot number.
     pub fn on_peer_dead(&mut self, now: Instant, peer: Member) {
+        self.event_log.recorder.on_peer_dead(now, peer, &self.raft);
         self.raft.on_link(now, peer, LinkEvent::PeerDead);
     }
 
@@ -473,6 +477,7 @@ impl Replica {
     /// Starts a graceful shutdown. A leader transfers leadership first, so that clients do not have
     /// to wait for an election.
     pub fn begin_leadership_transfer(&mut self, now: Instant) {
+        self.event_log.recorder.on_stopping(now, &self.raft);
         self.leadership_transfer.begin_shutdown(now, &mut self.raft, &self.membership);
     }
 

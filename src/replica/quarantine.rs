@@ -37,8 +37,8 @@ impl Replica {
         }
         if !self.raft.status().is_quarantined() {
             self.prepare_repairs(now);
-        } else if !self.raft.status().is_transferring() {
-            self.raft.resign(now);
+        } else if !self.raft.status().is_transferring() && self.raft.resign(now).is_some() {
+            self.event_log.explain_transfer(&self.raft, "its data was corrupt".to_owned());
         }
         self.integrity.evict_old_entries(now, &mut self.raft);
         self.integrity.report(now, &self.raft, transport);

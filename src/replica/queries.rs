@@ -211,7 +211,11 @@ impl Replica {
 
     /// Returns the problems that this node currently knows of, with itself or with other members.
     pub fn warnings(&self, now: Instant) -> Vec<Warning> {
-        self.integrity.warnings(&self.raft).chain(self.slowness.warnings(now)).collect()
+        let warnings = self.integrity.warnings(&self.raft).chain(self.slowness.warnings(now));
+        let names = self.member_names();
+        warnings
+            .map(|warning| Warning { message: names.apply_to(&warning.message), ..warning })
+            .collect()
     }
 
     /// Returns whether this node knows of a member, possibly itself, that is quarantined or has

@@ -73,7 +73,7 @@ impl Replica {
     /// Sends the queued responses, each to its client or to the follower that relayed its request.
     pub(super) fn send_responses(&mut self, transport: &mut dyn Transport) {
         self.relay.send(&mut self.responses, transport);
-        self.responses.send(transport);
+        self.responses.send(self.event_log.recorder.names(), transport);
     }
 
     /// Returns whether this turn's entries should be flushed together with its first responses.
@@ -156,7 +156,7 @@ impl Replica {
                     let command = Command::decode(command)
                         .expect("commands are validated before they are stored");
                     self.requests.writes.on_applying(&command);
-                    self.apply_command(index, entry.timestamp, command)
+                    self.apply_command(now, index, entry.timestamp, command)
                 };
                 if applied == Applied::InProgress {
                     return;
@@ -182,6 +182,7 @@ impl Replica {
     /// Applies `command`, and logs it if it has changed the users or roles.
     fn apply_command(
         &mut self,
+        now: Instant,
         index: LogIndex,
         timestamp: ClusterTime,
         command: Command,
@@ -197,7 +198,8 @@ impl Replica {
         if let Some(change) = change
             && let Applied::Written { outcome: Outcome::Done, cached: false, .. } = applied
         {
-            self.event_log.on_users_changed(index, &change, self.raft.log());
+            let timely_after = self.timely_after();
+            self.event_log.on_users_changed(now, index, change, timely_after, self.raft.log());
         }
         applied
     }

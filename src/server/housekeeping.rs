@@ -8,6 +8,7 @@ use kvstore_net::{PassedConnection, Socket, Stream};
 
 use super::Server;
 use super::conn::Adopted;
+use super::journal::JournalUpkeep;
 
 /// The minimum interval between measurements of the process's memory.
 const MEMORY_PERIOD: Duration = Duration::from_millis(100);
@@ -21,6 +22,7 @@ pub(super) struct Housekeeping {
     pub(super) measure_at: Instant,
     /// When the node next reports to its handle, or `None` if it has none.
     pub(super) report_at: Option<Instant>,
+    pub(super) journal: JournalUpkeep,
 }
 
 impl Housekeeping {
@@ -29,7 +31,7 @@ impl Housekeeping {
         // No event announces a reload of the certificates, after which a turn must close the
         // affected connections.
         let recheck_at = self.has_tls.then_some(now + kvstore_tls::RELOAD_PERIOD);
-        recheck_at.into_iter().chain(self.report_at).min()
+        recheck_at.into_iter().chain(self.report_at).chain(self.journal.save_at).min()
     }
 }
 

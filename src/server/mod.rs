@@ -22,6 +22,7 @@
 //! | this file | the poll, the clock and the signals |
 //! | `startup` | the configuration, and everything else that precedes the loop |
 //! | `housekeeping` | DNS lookups, measurements of memory, and the requests of other threads |
+//! | `journal` | saving the journal of events, and the members' names in the log |
 //! | [`node`], `turns` | the order of the steps in a turn, and its duration |
 //! | `monitoring` | what the node shows to browsers and probes |
 //! | [`message_bus`] | reading within budgets, and passing input to `clients`, `peers` or `http` |
@@ -45,6 +46,7 @@ mod handle;
 mod housekeeping;
 pub mod http;
 mod inbound;
+mod journal;
 pub mod message_bus;
 mod metrics;
 mod monitoring;
@@ -132,17 +134,19 @@ impl Server {
     /// Reads the input, fires the timers and carries out the effects, and then starts any
     /// background work.
     fn turn(&mut self, now: Instant) -> Result<(), RunError> {
+        self.node.replica.set_wall_clock(now, Clock::unix_time());
         self.measure_memory(now);
         let Self { clock, reactor, node, .. } = self;
         let poll_again = |node: &mut _| reactor.poll(node, clock, Some(Duration::ZERO)).map(drop);
         node.turn(now, poll_again, &mut || clock.now())?;
         self.start_look_ups(now);
         self.serve_handle(now);
+        self.housekeeping.journal.step(now, &mut self.node.replica);
         Ok(())
     }
 
     /// Returns whether the node has been removed from its cluster or has finished shutting down.
-    /// Fails if it has found that it must not run.
+    /// If so, saves its journal. Fails if the node has found that it must not run.
     fn should_exit(&mut self, now: Instant) -> Result<bool, RunError> {
         if let Some(index) = self.node.take_removal()? {
             let directory = &self.directory;
@@ -150,12 +154,13 @@ impl Server {
                 "this node was removed from the cluster at log index {index}; its data remains in \
                  {directory}"
             );
-            return Ok(true);
+        } else if let Some(hint) = self.node.take_unfit() {
+            return Err(RunError::Unfit(hint));
+        } else if !(self.reactor.is_leaving && self.node.may_exit(now)) {
+            return Ok(false);
         }
-        match self.node.take_unfit() {
-            Some(hint) => Err(RunError::Unfit(hint)),
-            None => Ok(self.reactor.is_leaving && self.node.may_exit(now)),
-        }
+        self.housekeeping.journal.finish(&mut self.node.replica);
+        Ok(true)
     }
 }
 

@@ -91,9 +91,15 @@ impl Clock {
     /// Creates a clock whose origin is the current time.
     #[must_use]
     pub fn start() -> Self {
-        let unix_origin =
-            SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let unix_origin = Self::unix_time();
         Self { origin: std::time::Instant::now(), unix_origin, last: Cell::default() }
+    }
+
+    /// Returns the wall-clock time, as a duration since the Unix epoch. It can jump, so it is for
+    /// display only.
+    #[must_use]
+    pub fn unix_time() -> Duration {
+        SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default()
     }
 
     /// Returns the wall-clock time of the origin, as a duration since the Unix epoch. It is for

@@ -75,6 +75,8 @@ pub enum FileUse {
     Snapshot,
     /// The file is loaded as the node's private key.
     Key,
+    /// The file is loaded as the node's journal of events, unless it is damaged.
+    Journal,
     /// The file is a preallocated blank file, and is kept to become a future log segment.
     Spare,
     /// The file is a log segment that is no longer needed, and is kept to be reused for a future
@@ -210,6 +212,7 @@ fn files(
             _ if is_useless && !would_start => FileUse::Ignored,
             _ if is_useless => FileUse::Removed,
             KEY => FileUse::Key,
+            super::journal::JOURNAL => FileUse::Journal,
             SPARE => FileUse::Spare,
             name if is_recycled_name(name) => FileUse::Recycled,
             name if is_snapshot_name(name) => FileUse::Snapshot,

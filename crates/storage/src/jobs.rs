@@ -13,6 +13,7 @@ use kvstore_core::wire::entry::{Entry, SnapshotId};
 
 use super::draft::Draft;
 use super::entry_index::{EntryRead, Replay};
+use super::journal::JournalWrite;
 use super::loading::{self, Decode, Rebuild};
 use super::reading::SnapshotRead;
 use super::wal::{self, LogWrite, Obsolete};
@@ -80,6 +81,8 @@ pub(super) enum JobWork {
     Unlink(String, FileHandle),
     /// Frees and closes an unlinked snapshot file.
     Close(FileHandle),
+    /// Replaces the file with the node's journal.
+    SaveJournal(JournalWrite),
     /// Does work without I/O that would take too long on the event loop.
     Compute(JobKind, Box<dyn FnOnce() + Send>),
 }
@@ -115,7 +118,10 @@ impl Job {
             | JobWork::CopyFiles
             | JobWork::Decode(..)
             | JobWork::Reread(_) => JobKind::Snapshots,
-            JobWork::MakeSpare { .. } | JobWork::Clear(_) | JobWork::Unlink(..) => JobKind::Files,
+            JobWork::MakeSpare { .. }
+            | JobWork::Clear(_)
+            | JobWork::Unlink(..)
+            | JobWork::SaveJournal(_) => JobKind::Files,
             JobWork::Read(_) | JobWork::ReadEntries(_) => JobKind::Reads,
             JobWork::Compute(kind, _) => kind,
             JobWork::Replay(..) => JobKind::Compute,
@@ -154,6 +160,7 @@ impl Job {
                 wal::sync_names(disk, options)?;
             }
             JobWork::Close(file) => free(disk, options, &file)?,
+            JobWork::SaveJournal(write) => write.run(disk),
             JobWork::Compute(_, work) => work(),
         }
         Ok(JobOutcome::Nothing)

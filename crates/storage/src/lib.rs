@@ -47,6 +47,7 @@ mod error;
 mod evidence;
 mod inspect;
 mod jobs;
+mod journal;
 mod key;
 mod loading;
 mod reading;
@@ -213,6 +214,7 @@ impl Batch<'_> {
 pub fn is_node_file_name(name: &str) -> bool {
     recovery::UNFINISHED.contains(&name)
         || name == key::KEY
+        || [journal::JOURNAL, journal::UNFINISHED_JOURNAL].contains(&name)
         || name == spares::SPARE
         || spares::is_recycled_name(name)
         || wal::segment_number(name).is_some()

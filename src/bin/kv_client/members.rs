@@ -12,19 +12,21 @@ use kvstore_core::types::NodeId;
 use kvstore_core::wire::cluster_version::Release;
 use kvstore_core::wire::entry::{Goal, MemberRole};
 use kvstore_protocol::address;
-use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList};
+use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList, MemberNames};
 use serde_json::{Value, json};
 
-use crate::Failure;
 use crate::arguments::{MemberCommand, Wait};
+use crate::{Failure, names};
 
 impl MemberCommand {
     /// Returns the requested change and whether to wait for it, or `None` for `member list`.
-    pub(crate) fn change(&self) -> Result<Option<(MemberChange, bool)>, Failure> {
+    /// `client` looks up the members that are given by name.
+    pub(crate) fn change(&self, client: &Client) -> Result<Option<(MemberChange, bool)>, Failure> {
         let check = |id: NodeId| match id {
             NodeId(0) => Err(Failure::Usage("a node id must be 1 or more".to_owned())),
             id => Ok(id),
         };
+        let find = |member: &String| check(names::resolve(client, member)?);
         let reachable = |text: &str| {
             address::parse_reachable(text).ok_or_else(|| {
                 Failure::Usage(format!(
@@ -49,16 +51,17 @@ impl MemberCommand {
                     wait,
                 )
             }
-            Self::Promote { id, wait } => (MemberChange::Promote { id: check(id)? }, wait),
-            Self::Replace { old, new, wait } => {
-                let new = new.filter(|new| *new != old).map(check).transpose()?;
-                (MemberChange::Replace { old: check(old)?, new }, wait)
+            Self::Promote { ref id, wait } => (MemberChange::Promote { id: find(id)? }, wait),
+            Self::Replace { ref old, ref new, wait } => {
+                let old = find(old)?;
+                let new = new.as_ref().map(find).transpose()?.filter(|new| *new != old);
+                (MemberChange::Replace { old, new }, wait)
             }
-            Self::Move { id, ref address, wait } => {
-                (MemberChange::Move { id: check(id)?, address: reachable(address)? }, wait)
+            Self::Move { ref id, ref address, wait } => {
+                (MemberChange::Move { id: find(id)?, address: reachable(address)? }, wait)
             }
             Self::Remove { ref ids, force, wait } => {
-                let ids = ids.concat().into_iter().map(check).collect::<Result<_, _>>()?;
+                let ids = ids.iter().flatten().map(find).collect::<Result<_, _>>()?;
                 (MemberChange::Remove { ids, force }, wait)
             }
         };
@@ -77,6 +80,7 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
         _ => return failure,
     }
     let nodes = client.cluster_status().unwrap_or_default();
+    let names = names::fetch(client, nodes.iter().filter_map(|node| node.id), limit);
     // Count only members towards the majority, because the endpoints may include nodes that are not
     // members.
     let statuses = nodes.iter().flat_map(|node| &node.status);
@@ -94,7 +98,7 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
                 Ok(_) => &mut empty,
                 Err(_) => &mut unresponsive,
             };
-            group.push(id.to_string());
+            group.push(names.label(id));
         }
     }
     if responding.is_empty() || responding.len() > empty.len() + unresponsive.len() {
@@ -115,16 +119,21 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
 }
 
 /// Prints the members as a table, followed by the leader's summary and the upgrade status.
-pub(crate) fn print(list: &MemberList, out: &mut impl Write) -> io::Result<()> {
+pub(crate) fn print(
+    list: &MemberList,
+    names: &MemberNames,
+    out: &mut impl Write,
+) -> io::Result<()> {
     let record = |member: &MemberInfo| {
         let MemberInfo { record, state, version, .. } = member.clone();
-        vec![record.id.to_string(), record.address, role(member).to_owned(), state, version]
+        let name = (!names.is_empty()).then(|| names.get(record.id).unwrap_or_default().to_owned());
+        let cells =
+            [record.id.to_string(), record.address, role(member).to_owned(), state, version];
+        cells.into_iter().chain(name).collect()
     };
-    write_table(
-        out,
-        &["ID", "ADDRESS", "ROLE", "STATE", "VERSION"],
-        list.members.iter().map(record),
-    )?;
+    let mut head = vec!["ID", "ADDRESS", "ROLE", "STATE", "VERSION"];
+    head.extend((!names.is_empty()).then_some("NAME"));
+    write_table(out, &head, list.members.iter().map(record))?;
     writeln!(out, "{}", list.summary)?;
     writeln!(out, "{}", list.upgrade)
 }
@@ -139,13 +148,13 @@ fn role(member: &MemberInfo) -> &'static str {
 }
 
 /// Returns the member list as JSON.
-pub(crate) fn json(reply: &Reply<MemberList>) -> Value {
+pub(crate) fn json(reply: &Reply<MemberList>, names: &MemberNames) -> Value {
     let goal = |goal: Goal| match goal {
         Goal::Leave => json!("leave"),
         Goal::ReplacedBy(id) => json!({ "replaced_by": status_json::id(id) }),
     };
     let member = |member: &MemberInfo| {
-        json!({
+        let mut object = json!({
             "id": status_json::id(member.record.id),
             "addr": member.record.address,
             "role": role(member),
@@ -153,7 +162,11 @@ pub(crate) fn json(reply: &Reply<MemberList>) -> Value {
             "state": member.state,
             "lag": member.lag,
             "version": member.version,
-        })
+        });
+        if let Some(name) = names.get(member.record.id) {
+            object["name"] = name.into();
+        }
+        object
     };
     json!({
         "ok": true,

@@ -1,16 +1,14 @@
 //! `kv_client status`: prints each node's status and a summary of the cluster's health.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 
-use kvstore::client::Client;
-use kvstore::client::unstable::{Admin, NodeView};
+use kvstore::client::unstable::NodeView;
 use kvstore::status_json;
 use kvstore_cli::{print_error, write_table};
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, in_words};
-use kvstore_protocol::client::{NodeStatus, RoleName};
+use kvstore_protocol::client::{MemberNames, NodeStatus, RoleName};
 use kvstore_tls::{NOTICE_SECONDS, day, unix_now};
-use prost::Message;
 use serde_json::{Value, json};
 
 use crate::output::no_fields;
@@ -32,15 +30,6 @@ const FIELDS: [&str; 9] = [
     "version",
 ];
 
-/// The first field of the metadata that `kv_etcd` stores for a member. The gateway owns the format,
-/// but this program does not depend on it. A test in `crates/etcd/tests/launch/native.rs` checks
-/// that the two agree.
-#[derive(Message)]
-struct Attributes {
-    #[prost(string, tag = 1)]
-    name: String,
-}
-
 /// The state of the cluster, derived from the statuses of its nodes.
 pub(crate) struct ClusterStatus<'a> {
     nodes: &'a [NodeView],
@@ -48,12 +37,11 @@ pub(crate) struct ClusterStatus<'a> {
     /// The leader of the newest term. `None` if no node knows it, if the nodes belong to several
     /// clusters, or if two nodes both act as leader and neither will step down.
     leader: Option<NodeId>,
-    /// The names of the members that have one.
-    names: BTreeMap<NodeId, String>,
+    names: MemberNames,
 }
 
 impl<'a> ClusterStatus<'a> {
-    pub(crate) fn of(nodes: &'a [NodeView]) -> Self {
+    pub(crate) fn of(nodes: &'a [NodeView], names: MemberNames) -> Self {
         let statuses = || nodes.iter().flat_map(|node| &node.status);
         let clusters: BTreeSet<ClusterId> =
             statuses().filter_map(|status| status.cluster.clone().ok()).collect();
@@ -62,23 +50,7 @@ impl<'a> ClusterStatus<'a> {
         } else {
             None
         };
-        Self { nodes, clusters, leader, names: BTreeMap::new() }
-    }
-
-    /// Asks for the members' names, which are omitted if the request fails.
-    pub(crate) fn fetch_names(&mut self, client: &Client) {
-        // Only `kv_etcd` has names, and its ids are hexadecimal.
-        if self.statuses().all(|status| status.id.is_decimal()) {
-            return;
-        }
-        let Ok(reply) = client.roster() else { return };
-        for record in reply.value.configuration.records() {
-            if let Ok(Attributes { name }) = Attributes::decode(&record.metadata[..])
-                && !name.is_empty()
-            {
-                self.names.insert(record.id, name);
-            }
-        }
+        Self { nodes, clusters, leader, names }
     }
 
     fn statuses(&self) -> impl Iterator<Item = &'a NodeStatus> {
@@ -113,7 +85,7 @@ impl<'a> ClusterStatus<'a> {
             writeln!(out, "{}", warning_line(&status.quota.alarm))?;
         }
         for risk in self.statuses().flat_map(risks) {
-            writeln!(out, "{}", warning_line(&risk))?;
+            writeln!(out, "{}", warning_line(&self.names.apply_to(&risk)))?;
         }
         Ok(())
     }
@@ -138,7 +110,7 @@ impl<'a> ClusterStatus<'a> {
         let remarks = self.nodes.iter().filter_map(|node| self.remark(node));
         let sentence = [self.headline()].into_iter().chain(remarks).collect::<Vec<_>>().join("; ");
         // Nodes supply part of the text, so remove terminal escapes.
-        sentence.replace(char::is_control, " ")
+        self.names.apply_to(&sentence).replace(char::is_control, " ")
     }
 
     fn headline(&self) -> String {
@@ -256,14 +228,14 @@ impl<'a> ClusterStatus<'a> {
         }
         row.resize(HEAD.len(), String::new());
         if !self.names.is_empty() {
-            row.push(node.id.and_then(|id| self.names.get(&id)).cloned().unwrap_or_default());
+            row.push(node.id.and_then(|id| self.names.get(id)).unwrap_or_default().to_owned());
         }
         row
     }
 
     fn node_json(&self, node: &NodeView) -> Value {
         let NodeView { id, address, status, .. } = node;
-        match status {
+        let mut object = match status {
             Ok(status) => status_json::node(status, &node.warnings, address, self.commit(status)),
             Err(why) => {
                 let id = id.map(status_json::id);
@@ -274,7 +246,11 @@ impl<'a> ClusterStatus<'a> {
                 }
                 object
             }
+        };
+        if let Some(name) = id.and_then(|id| self.names.get(id)) {
+            object["name"] = name.into();
         }
+        object
     }
 }
 

@@ -27,8 +27,9 @@ impl ChangeLog {
         index > self.recovered.index || log.term_at(index) > Some(self.recovered.term)
     }
 
-    /// Logs the changes that have been applied since the last call.
-    pub(crate) fn record(&mut self, log: &Log) {
+    /// Logs the changes that have been applied since the last call. Passes those of single entries
+    /// to `on_change` with their indexes, together with the requests that take further entries.
+    pub(crate) fn record(&mut self, log: &Log, mut on_change: impl FnMut(LogIndex, String)) {
         let latest = log.configured_by(log.applied());
         let known = self.applied.as_ref().map_or(LogIndex::ZERO, |(index, _)| *index);
         if latest <= known {
@@ -41,8 +42,15 @@ impl ChangeLog {
             if let Some((_, before)) = self.applied.replace((index, after.clone()))
                 && self.is_new(index, log)
             {
-                for line in describe(&before, after) {
+                let lines = describe(&before, after);
+                for line in &lines {
                     log::info!("{line}");
+                }
+                // A snapshot sums up changes that the other members have recorded one by one.
+                if index >= log.first_index() {
+                    for line in lines.into_iter().chain(describe_requests(&before, after)) {
+                        on_change(index, line);
+                    }
                 }
             }
         }
@@ -81,6 +89,24 @@ fn describe(before: &Configuration, after: &Configuration) -> Vec<String> {
         }
     }
     lines
+}
+
+/// Returns a line for each change that `after` requests, and that a later entry will complete. Only
+/// the request has a client to which the journal can attribute the change.
+fn describe_requests(before: &Configuration, after: &Configuration) -> Vec<String> {
+    let describe = |new: &MemberRecord| {
+        let old = before.record(new.id)?;
+        let request = match new.goal.filter(|_| new.goal != old.goal) {
+            Some(Goal::Leave) => "removal",
+            Some(Goal::ReplacedBy(_)) => "replacement",
+            None if (old.role, new.role) == (MemberRole::Reader, MemberRole::Joining) => {
+                "promotion"
+            }
+            None => return None,
+        };
+        Some(format!("member {request} requested id={} address={}", new.id, new.address))
+    };
+    after.records().iter().filter_map(describe).collect()
 }
 
 #[cfg(test)]

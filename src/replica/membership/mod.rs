@@ -30,7 +30,9 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRole};
-use kvstore_protocol::client::{MemberList, RequestError, RequestResult, Roster, SeenMembers};
+use kvstore_protocol::client::{
+    MemberList, MemberNames, RequestError, RequestResult, Roster, SeenMembers,
+};
 use kvstore_protocol::peer::PeerStatus;
 use kvstore_storage::{Recovered, Storage};
 pub(super) use leadership_transfer::LeadershipTransfers;
@@ -142,6 +144,18 @@ impl Membership {
         let record =
             self.join.known_members(raft).and_then(|configuration| configuration.record(id));
         Some(record.map(contact_of).unwrap_or_default())
+    }
+
+    /// Returns the names of the current members.
+    pub(super) fn names(&self, raft: &Raft) -> MemberNames {
+        let mut names = MemberNames::default();
+        if let Some(contact_of) = self.members.contact_of {
+            for record in self.join.known_members(raft).into_iter().flat_map(Configuration::records)
+            {
+                names.insert(record.id, &contact_of(record).name);
+            }
+        }
+        names
     }
 
     /// Returns the error that redirects a client to the leader.

@@ -44,8 +44,6 @@ enum Stage {
 
 struct Download {
     account: Account,
-    /// The client's user, as the log shows it.
-    user: String,
     /// The index up to which a majority must confirm the state: that of the clone, or 0 for a local
     /// export.
     index: LogIndex,
@@ -67,6 +65,14 @@ struct Download {
     dropped_bytes: u64,
 }
 
+/// A download whose client has been permitted, and receives data.
+pub(crate) struct StartedDownload {
+    pub(crate) export: ExportId,
+    pub(crate) client: ClientConnection,
+    /// The client's user, if authentication is on.
+    pub(crate) user: Option<String>,
+}
+
 /// The running downloads, oldest first.
 ///
 /// Invariant: at most [`MAX_DOWNLOADS`] hold a slot. A download that has ended holds its slot until
@@ -75,12 +81,19 @@ pub(crate) struct Downloads {
     chunk_bytes: usize,
     running: Vec<Download>,
     exports_begun: u64,
+    /// The downloads that have started in this turn.
+    started: Vec<StartedDownload>,
 }
 
 impl Downloads {
     /// Creates the list. A backup is sent in chunks of `chunk_bytes`.
     pub(super) fn new(chunk_bytes: usize) -> Self {
-        Self { chunk_bytes, running: Vec::new(), exports_begun: 0 }
+        Self { chunk_bytes, running: Vec::new(), exports_begun: 0, started: Vec::new() }
+    }
+
+    /// Returns the downloads that have started since the last call.
+    pub(crate) fn take_started(&mut self) -> Vec<StartedDownload> {
+        std::mem::take(&mut self.started)
     }
 
     /// Returns whether no download keeps a clone of the state.
@@ -113,14 +126,17 @@ impl Downloads {
 
     /// Starts an export of `state` on `node`, which is this node. With `authorize`, the export is
     /// local: it includes the rest of the log in `storage`, and fails unless `authorize` accepts
-    /// the resulting state. `waiter` gets the first chunk, and the log names `user` for it.
+    /// the resulting state. `waiter` gets the first chunk, and the log names `user` for it. A
+    /// local export takes the user from `authorize` instead, since `state` may predate the login.
     pub(crate) fn begin_export(
         &mut self,
         now: Instant,
-        (waiter, user): (Waiter, String),
+        (waiter, user): (Waiter, Option<String>),
         (node, authorize): (
             NodeId,
-            Option<impl FnOnce(&StateMachine) -> Result<(), AuthError> + Send + 'static>,
+            Option<
+                impl FnOnce(&StateMachine) -> Result<Option<String>, AuthError> + Send + 'static,
+            >,
         ),
         verification: Verification,
         state: &StateMachine,
@@ -130,9 +146,10 @@ impl Downloads {
         let number = self.exports_begun;
         self.exports_begun += 1;
         let chunk_bytes = self.chunk_bytes;
-        let encode = move |state: StateMachine| {
+        let encode = move |state: StateMachine, user| {
             Encoder::new(
                 ExportId { node, index: state.index(), number },
+                user,
                 state,
                 chunk_bytes,
                 &verification,
@@ -147,13 +164,12 @@ impl Downloads {
                         clone.replay(entry);
                     }
                 }
-                Ok(authorize(&clone).map(|()| encode(clone)).map_err(RequestError::from))
+                Ok(authorize(&clone).map(|user| encode(clone, user)).map_err(RequestError::from))
             }),
-            None => storage.run_in_background(move || Ok(encode(clone))),
+            None => storage.run_in_background(move || Ok(encode(clone, user))),
         };
         self.running.push(Download {
             account: waiter.account,
-            user,
             index,
             stage: Stage::Encoding(job),
             position: None,
@@ -295,7 +311,13 @@ impl Downloads {
         responder: &mut Responder<'_>,
     ) {
         for download in std::mem::take(&mut self.running) {
-            self.running.extend(download.advance(now, verification, storage, responder));
+            self.running.extend(download.advance(
+                now,
+                verification,
+                storage,
+                responder,
+                &mut self.started,
+            ));
         }
     }
 }
@@ -317,12 +339,14 @@ impl Download {
     }
 
     /// Serves the pending request as far as possible. Returns `None` if the download has ended.
+    /// Adds the download to `started` when its first chunk is sent.
     fn advance(
         mut self,
         now: Instant,
         verification: &Verification,
         storage: &mut Storage,
         responder: &mut Responder<'_>,
+        started: &mut Vec<StartedDownload>,
     ) -> Option<Self> {
         self.used_at.get_or_insert(now);
         self.is_ended |= self.pause(now) >= MAX_PAUSE;
@@ -374,8 +398,14 @@ impl Download {
             return Some(Self { stage: Stage::Ready(encoder), ..self });
         }
         // Only now is it certain that the client is permitted, and gets data.
-        if self.position.is_none() {
-            log::info!("snapshot download started by={} index={}", self.user, encoder.id.index);
+        if self.position.is_none()
+            && let Some((Waiter { client, .. }, _)) = self.request
+        {
+            started.push(StartedDownload {
+                export: encoder.id,
+                client,
+                user: encoder.user.clone(),
+            });
         }
         self.position = Some((encoder.id, encoder.offset..encoder.end()));
         match self.request {

@@ -14,6 +14,8 @@ use super::{Parts, Verification};
 /// again before the last one, which is the checksum without which the file is invalid.
 pub(super) struct Encoder {
     pub(super) id: ExportId,
+    /// The user that has requested the export, if authentication is on.
+    pub(super) user: Option<String>,
     writer: Box<EtcdSnapshotWriter>,
     /// Checks the state against its digest when it is consumed.
     last_check: Parts,
@@ -29,6 +31,7 @@ impl Encoder {
     /// except the checksum.
     pub(super) fn new(
         id: ExportId,
+        user: Option<String>,
         state: StateMachine,
         chunk_bytes: usize,
         verification: &Verification,
@@ -39,8 +42,17 @@ impl Encoder {
         let last_check = check();
         let writer = Box::new(EtcdSnapshotWriter::new(state));
         let verification = verification.clone();
-        Self { id, writer, last_check, verification, chunk_bytes, offset: 0, chunk: Bytes::new() }
-            .advance()
+        Self {
+            id,
+            user,
+            writer,
+            last_check,
+            verification,
+            chunk_bytes,
+            offset: 0,
+            chunk: Bytes::new(),
+        }
+        .advance()
     }
 
     /// Encodes the next chunk, which is empty at the end of the file.

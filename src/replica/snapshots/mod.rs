@@ -21,6 +21,7 @@ use std::collections::VecDeque;
 use std::sync::mpsc::Receiver;
 
 use downloads::Downloads;
+pub(super) use downloads::StartedDownload;
 use kvstore_core::raft::{InstallSnapshot, Raft, SnapshotInput};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};

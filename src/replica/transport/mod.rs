@@ -72,7 +72,7 @@ pub trait Transport {
     fn describe_client(&self, _client: ClientConnection) -> Option<String> {
         None
     }
-    /// Returns the `HOST:PORT` of a connected client, or `None` for the gateway in this process.
+    /// Returns the `IP:PORT` of a client, unless it has gone or runs in this process.
     fn client_address(&self, _client: ClientConnection) -> Option<String> {
         None
     }

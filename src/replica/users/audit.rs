@@ -3,6 +3,8 @@
 //! Clients choose the names and keys, so both are quoted and escaped. They can then neither start
 //! a line nor add a field to one.
 
+use std::fmt;
+
 use kvstore_protocol::client::users::{Access, Author, UserChange, UserCommand};
 use kvstore_protocol::client::{Command, KeyRange, Operation, RangeEnd};
 use kvstore_store::Users;
@@ -10,28 +12,55 @@ use kvstore_store::Users;
 /// The most bytes of a key that a line shows.
 const MAX_KEY_BYTES: usize = 256;
 
-/// Returns the line to log if `command` succeeds, or `None` if it changes no user or role. Call
-/// this before applying the command, which may end its author's token.
-pub(crate) fn describe(command: &Command, users: &Users) -> Option<String> {
+/// A change of the users, the roles or authentication.
+pub(crate) struct Change {
+    /// What has changed.
+    pub(crate) message: String,
+    /// The user that made the change, if authentication was on.
+    pub(crate) user: Option<String>,
+    /// Whether a client made the change, and not a node.
+    has_client: bool,
+}
+
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)?;
+        if self.has_client { write!(f, " by={}", quote_user(self.user.as_deref())) } else { Ok(()) }
+    }
+}
+
+/// Returns what changes if `command` succeeds, or `None` if it changes no user or role. Call this
+/// before applying the command, which may end its author's token.
+pub(crate) fn describe(command: &Command, users: &Users) -> Option<Change> {
     if let Command::Users(UserCommand::SetRoot { revision, .. }) = command {
+        let message = "authentication enabled with a node's root password".to_owned();
         // Nodes repeat this command, and a repetition succeeds without any effect.
-        return (*revision == users.revision())
-            .then(|| "authentication enabled with a node's root password".to_owned());
+        return (*revision == users.revision()).then_some(Change {
+            message,
+            user: None,
+            has_client: false,
+        });
     }
     let Operation::ChangeUsers(change) = &command.as_write()?.operation else { return None };
     let author = match command {
         Command::UserWrite(_, author, _) => author,
         _ => &Author::Anonymous,
     };
-    Some(format!("{} by={}", describe_change(change), user_of(author, users)))
+    (!users.is_unchanged_by(change)).then(|| Change {
+        message: describe_change(change),
+        user: user_of(author, users),
+        has_client: true,
+    })
 }
 
-/// Returns the quoted name of `author`, or `unknown`, as when authentication is off.
-pub(crate) fn user_of(author: &Author, users: &Users) -> String {
-    match users.name_of(author) {
-        Ok(Some(name)) => format!("{name:?}"),
-        Ok(None) | Err(_) => "unknown".to_owned(),
-    }
+/// Returns the name of `author`, or `None` if it is unknown, as when authentication is off.
+pub(crate) fn user_of(author: &Author, users: &Users) -> Option<String> {
+    users.name_of(author).ok().flatten().map(str::to_owned)
+}
+
+/// Returns the value of the field `by=`: the quoted name of `user`, or `unknown`.
+pub(crate) fn quote_user(user: Option<&str>) -> String {
+    user.map_or_else(|| "unknown".to_owned(), |name| format!("{name:?}"))
 }
 
 fn describe_change(change: &UserChange) -> String {

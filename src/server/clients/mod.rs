@@ -277,9 +277,9 @@ impl Clients {
         self.clients.get(id).map(ClientState::describe).or_else(departed)
     }
 
-    /// Returns the address of a connected client, unless it is a proxy.
-    pub(super) fn address_of(&self, id: ConnectionId) -> Option<SocketAddr> {
-        self.clients.get(id)?.address
+    /// Returns the `IP:PORT` of a client, unless it has gone or runs in this process.
+    pub(super) fn address_of(&self, client: ClientConnection) -> Option<String> {
+        Some(self.clients.get(ConnectionId::from_u64(client.0))?.address?.to_string())
     }
 
     /// Returns the account of a client's machine, if the client is charged to that for lack of a

@@ -801,7 +801,7 @@ impl Transport for MessageBus {
     }
 
     fn client_address(&self, client: ClientConnection) -> Option<String> {
-        self.clients.address_of(ConnectionId::from_u64(client.0)).map(|address| address.to_string())
+        self.clients.address_of(client)
     }
 
     fn security(&self) -> SecurityStatus {

@@ -21,6 +21,7 @@ use super::process::leave_signals;
 use crate::replica::{self, Budget, Replica};
 use crate::server::conn::Limits;
 use crate::server::housekeeping::Housekeeping;
+use crate::server::journal::JournalUpkeep;
 use crate::server::message_bus::MessageBus;
 use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
@@ -51,12 +52,16 @@ impl Server {
         if let Some(handle) = &config.handle {
             handle.set_wake(Arc::clone(&wake));
         }
-        let housekeeping = Housekeeping {
+        let mut housekeeping = Housekeeping {
             has_tls: ports.encryption.credential().is_some(),
             measure_at: Instant::ZERO,
             report_at: config.handle.is_some().then_some(Instant::ZERO),
+            journal: JournalUpkeep::default(),
         };
-        let node = create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
+        let mut node =
+            create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
+        // This gives the logger the members' names before the first turn.
+        housekeeping.journal.step(clock.now(), &mut node.replica);
         let reactor = Reactor {
             poll,
             // One poll reports every socket, so that events from thousands of clients cannot crowd
@@ -105,7 +110,7 @@ fn create_node(
     // descriptor than any connection.
     let descriptors = net::raise_descriptor_limit();
     let state = config.restored_state.clone();
-    let replica = Replica::new(
+    let mut replica = Replica::new(
         replica_options(config, random.random()),
         storage,
         recovered,
@@ -115,6 +120,8 @@ fn create_node(
     check_key(config, &replica, &key)?;
     drop(ports.responder);
     let now = clock.now();
+    replica.set_wall_clock(now, Clock::unix_time());
+    replica.open_journal(now);
     peers::warn_of_list(&config.peers, replica.configuration());
     warn_of_memory(config);
     let entries = config.peers.clone();

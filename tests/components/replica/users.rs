@@ -4,6 +4,7 @@
 use kvstore::replica::{UserOptions, hash_password};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LeaseId, Revision};
+use kvstore_protocol::client::journal::{Fact, JournalRequest};
 use kvstore_protocol::client::users::AuthError::{Denied, InvalidToken, NoUser, WrongPassword};
 use kvstore_protocol::client::users::*;
 use kvstore_protocol::client::{ExportStep, LeaseBatch, LeaseGroup, RenewalResult};
@@ -548,13 +549,28 @@ fn node_that_restarts_without_a_leader_exports_only_to_root() {
         assert!(matches!(call(&mut world, 2, body), ResponseBody::Error(_)));
     }
     assert_eq!(call(&mut world, 2, with_token(ROOT, read())), first);
+
+    // Only the log could tell whose token that was.
+    world.restart(1);
+    world.pass(2_000);
+    let body = call(&mut world, 2, with_token(ROOT, RequestBody::Journal(JournalRequest::Read)));
+    let ResponseBody::Journal(journal) = body else { panic!("{body:?}") };
+    let users = journal.records.into_iter().filter_map(|record| match record.fact {
+        Fact::Done { user, .. } => Some(user),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(users), [Some(ROOT.to_owned())], "replayed changes are not recorded");
 }
 
 /// Checks that `node`, which has no leader, acts as if authentication were on.
 fn assert_closed_only_in_log(world: &mut World, node: usize) {
     assert!(!world.node(node).state().users().is_enabled(), "the switch is only in the log");
     let no_leader = ResponseBody::Error(RequestError::NoLeader);
-    for body in [RequestBody::RecordBackup, RequestBody::Snapshot] {
+    for body in [
+        RequestBody::RecordBackup,
+        RequestBody::Snapshot,
+        RequestBody::Journal(JournalRequest::Read),
+    ] {
         assert_eq!(call(world, node, body.clone()), failed(NoUser));
         assert_eq!(call(world, node, with_token("forged", body)), no_leader);
     }

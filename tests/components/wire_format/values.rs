@@ -15,6 +15,9 @@ use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
     Configuration, Entry, HighWaterMark, Member, Payload, PublicKey, SnapshotId,
 };
+use kvstore_protocol::client::journal::{
+    Action, Fact, Journal, JournalRequest, Record, VacancyCause,
+};
 use kvstore_protocol::client::*;
 use kvstore_protocol::hello::{
     Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Proof, Reject, RejectReason,
@@ -358,6 +361,7 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
             bytes(0..20).prop_map(load::GatewayMessage::Report),
         ]
         .prop_map(RequestBody::Gateway),
+        1 => journal_request().prop_map(RequestBody::Journal),
         1 => Just(RequestBody::Warnings),
         1 => Just(RequestBody::LeaderWarnings),
         1 => any::<bool>().prop_map(|stale| RequestBody::Roster { stale }),
@@ -381,6 +385,62 @@ fn export_id() -> impl Strategy<Value = ExportId> {
         node: NodeId(node),
         index: LogIndex(index),
         number,
+    })
+}
+
+fn action() -> impl Strategy<Value = Action> {
+    prop_oneof![
+        any::<u64>().prop_map(|index| Action::ChangeUsers(LogIndex(index))),
+        any::<u64>().prop_map(|index| Action::ChangeMembers(LogIndex(index))),
+        any::<u64>().prop_map(|to| Action::Transfer(NodeId(to))),
+        export_id().prop_map(Action::Download),
+    ]
+}
+
+fn journal_request() -> impl Strategy<Value = JournalRequest> {
+    prop_oneof![
+        Just(JournalRequest::Read),
+        Just(JournalRequest::Names),
+        (action(), text())
+            .prop_map(|(action, address)| JournalRequest::ReportCaller { action, address }),
+    ]
+}
+
+fn journal() -> impl Strategy<Value = Journal> {
+    let cause = prop_oneof![
+        Just(VacancyCause::Crashed),
+        any::<u64>().prop_map(VacancyCause::Unresponsive),
+        text().prop_map(VacancyCause::SteppedAside),
+    ];
+    let fact = prop_oneof![
+        text().prop_map(|version| Fact::Started { version }),
+        any::<(u64, u64)>()
+            .prop_map(|(id, term)| Fact::Elected { leader: NodeId(id), previous: Term(term) }),
+        (option::of(any::<u64>().prop_map(NodeId)), cause)
+            .prop_map(|(leader, cause)| Fact::Vacancy { leader, cause }),
+        (action(), text(), option::of(text())).prop_map(|(action, message, user)| Fact::Done {
+            action,
+            message,
+            user
+        }),
+        (action(), option::of(text()), option::of(text()), any::<bool>()).prop_map(
+            |(action, user, address, is_reported)| Fact::Requested {
+                action,
+                user,
+                address,
+                is_reported
+            }
+        ),
+    ];
+    let record = (any::<(u64, u64)>(), fact).prop_map(|((unix_ms, term), fact)| Record {
+        unix_ms,
+        term: Term(term),
+        fact,
+    });
+    (any::<u64>(), text(), vec(record, 0..3)).prop_map(|(id, name, records)| {
+        let mut names = MemberNames::default();
+        names.insert(NodeId(id), &name);
+        Journal { names, records }
     })
 }
 
@@ -496,6 +556,7 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         Just(ResponseBody::BackupRecorded),
         Just(ResponseBody::ReportWanted),
         load_reports().prop_map(ResponseBody::Top),
+        journal().prop_map(ResponseBody::Journal),
         any::<(u64, u64)>()
             .prop_map(|(hash, at)| ResponseBody::Hash { hash, compacted: Revision(at) }),
         vec(warning(), 0..3).prop_map(ResponseBody::Warnings),

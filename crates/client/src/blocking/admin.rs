@@ -3,11 +3,12 @@
 use bytes::Bytes;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::SnapshotId;
+use kvstore_protocol::client::journal::{Journal, JournalRequest};
 use kvstore_protocol::client::load::LoadReports;
 use kvstore_protocol::client::{
-    ExportId, ExportStep, HistoryInfo, LeasedKeysPage, MemberChange, MemberList, NodeStatus,
-    Operation, Outcome, QuotaStatus, RequestBody, ResponseBody, Roster, SessionInfo, UsageCursor,
-    UsagePage,
+    ExportId, ExportStep, HistoryInfo, LeasedKeysPage, MemberChange, MemberList, MemberNames,
+    NodeStatus, Operation, Outcome, QuotaStatus, RequestBody, ResponseBody, Roster, SessionInfo,
+    UsageCursor, UsagePage,
 };
 use kvstore_protocol::hello::MemberAddress;
 
@@ -74,6 +75,24 @@ pub trait Admin {
     fn roster(&self) -> Result<Reply<Roster>> {
         let take = part!(ResponseBody::Roster(roster) => *roster);
         call(self.client(), RequestBody::Roster { stale: true }, take)
+    }
+
+    /// Returns the members' names, as the first endpoint that responds knows them.
+    ///
+    /// # Errors
+    /// [`Malformed`](crate::Rejection::Malformed) if that node runs release 0.2.0.
+    fn member_names(&self) -> Result<Reply<MemberNames>> {
+        let take = part!(ResponseBody::Journal(journal) => journal.names);
+        call(self.client(), RequestBody::Journal(JournalRequest::Names), take)
+    }
+
+    /// Returns the journal of the first endpoint that responds.
+    ///
+    /// # Errors
+    /// [`Malformed`](crate::Rejection::Malformed) if that node runs release 0.2.0.
+    fn journal(&self) -> Result<Reply<Journal>> {
+        let take = part!(ResponseBody::Journal(journal) => journal);
+        call(self.client(), RequestBody::Journal(JournalRequest::Read), take)
     }
 
     /// Requests a membership change, and returns a message for the operator about its effect or the

@@ -86,6 +86,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         | RequestBody::Export(_)
         | RequestBody::RecordBackup
         | RequestBody::Top { .. }
+        | RequestBody::Journal(_)
         | RequestBody::Members
         | RequestBody::History
         | RequestBody::Hash { .. }

@@ -4,6 +4,7 @@ mod alerts;
 mod careless;
 mod conversion;
 mod du_and_locks;
+mod events;
 mod harness;
 mod large_values;
 mod listeners;

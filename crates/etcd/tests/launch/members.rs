@@ -420,10 +420,12 @@ fn every_member_logs_each_change_once_even_across_a_restart() -> Result<()> {
         let lines = log
             .lines()
             .filter_map(|line| line.split_once("\"msg\":\"member ")?.1.split('"').next());
+        // Whether a line has a name depends on when the new member has published it.
+        let lines = lines.map(|line| line.trim_end_matches(r" name=\"));
         lines.filter(|line| line.contains(" address=")).map(str::to_owned).collect()
     };
     for member in &members {
-        member.wait_for_log("member removed")?;
+        assert!(member.wait_for_log("member removed")?.contains(r#" name=\"new\""#));
         assert_eq!(changes(&member.log()), expected, "{}", member.name);
     }
 

@@ -12,6 +12,7 @@ use kvstore_client::{Error, NodeId, Rejection, Revision};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_net::Readiness;
+use kvstore_protocol::client::journal::{Action, JournalRequest};
 use kvstore_protocol::client::{MemberList, NodeStatus};
 use kvstore_protocol::hello::MemberAddress;
 use mio::Token;
@@ -21,6 +22,7 @@ use super::knowledge::{Knowledge, PROBE_TIMEOUT, SharedKnowledge};
 use super::succession::Succession;
 use super::{DEFAULT_TIMEOUT, LocalMember, ServiceConfig};
 use crate::api::ResponseHeader;
+use crate::call::CallHead;
 use crate::pool::lock;
 
 /// The pause between the end of one probe and the start of the next.
@@ -237,6 +239,16 @@ impl Cluster {
         };
         self.driver_for(route).dispatcher.forward(id, caller);
         Ok(Started { id: RequestId(route, id), is_for_leader })
+    }
+
+    /// Reports to a node that the caller of `head` has caused `action`, because the nodes see only
+    /// the gateway's address. Nothing waits for the response: if the report is lost or rejected,
+    /// `kv_client events` shows no address.
+    pub(super) fn report_caller(&mut self, now: Instant, head: &CallHead, action: Action) {
+        let Some(address) = head.address else { return };
+        let report = JournalRequest::ReportCaller { action, address: address.to_string() };
+        let request = NodeRequest::Other(RequestBody::Journal(report));
+        _ = self.start(now, now + super::DEFAULT_TIMEOUT, head.requester(), request);
     }
 
     /// Abandons a request, so that it is not retried. A write may still be applied.

@@ -7,6 +7,7 @@ use kvstore_client::nonblocking::{
 };
 use kvstore_client::{Error, LeaseId, NodeId, Op, OpResult, Range, Revision, Txn, TxnResult};
 use kvstore_core::types::account::Caller;
+use kvstore_protocol::client::journal::Action;
 
 use super::auth::AuthCall;
 use super::cluster::{Cluster, NodeRequest};
@@ -220,6 +221,21 @@ impl Handler {
     pub(super) fn has_effect(&self) -> bool {
         matches!(self, Self::Write { .. } | Self::Transfer(_) | Self::ChangeMember(_))
             || matches!(self, Self::Auth(call) if !matches!(**call, AuthCall::Query(_)))
+    }
+
+    /// Returns the administrative action that `reply` confirms, if there is one.
+    pub(super) fn action(&self, reply: &Completion) -> Option<Action> {
+        match (self, &reply.value) {
+            // The response to a retry does not have the index of the change.
+            (Self::Auth(_), ResponseBody::Written { cached: false, .. })
+                if self.login().is_none() =>
+            {
+                Some(Action::ChangeUsers(reply.index))
+            }
+            (_, ResponseBody::MembersChanged(_)) => Some(Action::ChangeMembers(reply.index)),
+            (Self::Transfer(to), ResponseBody::Transferred) => Some(Action::Transfer(*to)),
+            _ => None,
+        }
     }
 
     /// Returns the user and the new token, if this call is a login.

@@ -16,6 +16,7 @@ use kvstore_client::nonblocking::{
 };
 use kvstore_client::{Error, StoreError};
 use kvstore_protocol::client::ETCD_CHECKSUM_BYTES;
+use kvstore_protocol::client::journal::Action;
 
 use super::cluster::{NodeRequest, RequestId};
 use super::{DEFAULT_TIMEOUT, Turn, convert, timeout_status};
@@ -161,7 +162,9 @@ impl Snapshots {
         download.fallback = None;
         let (remaining_bytes, blob) = match result.map(|reply| reply.value) {
             Ok(ResponseBody::ExportChunk { export, remaining_bytes, chunk }) => {
-                download.export = Some(export);
+                if download.export.replace(export).is_none() {
+                    turn.cluster.report_caller(turn.now, &download.head, Action::Download(export));
+                }
                 (remaining_bytes, chunk)
             }
             Ok(_) => return self.end(key, Err(convert::unexpected_response()), turn),

@@ -431,6 +431,9 @@ impl UnaryCalls {
         match &result {
             Ok(reply) => {
                 turn.cluster.on_success(turn.now, started, reply);
+                if let Some(action) = call.handler.action(reply) {
+                    turn.cluster.report_caller(turn.now, &call.head, action);
+                }
                 let is_large_read = self.measure_result(&mut call, reply.value.payload_bytes());
                 if is_large_read && !turn.out.has_capacity(key) {
                     // The result is discarded, and read again once the caller has capacity.

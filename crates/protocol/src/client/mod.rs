@@ -13,11 +13,13 @@
 mod command;
 mod export;
 mod inspection;
+pub mod journal;
 mod lease_batch;
 mod limits;
 pub mod load;
 mod members;
 mod move_record;
+mod names;
 pub mod properties;
 pub mod quota;
 mod range;
@@ -43,6 +45,7 @@ pub use limits::{
 };
 pub use members::{MemberChange, MemberInfo, MemberList, Roster, SeenMembers};
 pub use move_record::MoveRecord;
+pub use names::MemberNames;
 pub use range::{
     Event, EventKind, ITEM_BYTES, KeyRange, KeyValue, MAX_BOUND_BYTES, Range, RangeEnd,
     RangeResult, RevisionBounds, SortTarget,

@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use kvstore_core::types::LeaseId;
 
+use super::journal::JournalRequest;
 use super::users::UserQuery;
 use super::{
     ExportStep, KeyRange, LeaseBatch, Operation, Range, RequestBody, ResponseBody, Txn, Write,
@@ -172,6 +173,9 @@ impl RequestBody {
             R::RecordBackup => (Any, Now, &[], Admin),
             R::Top { .. } => (Given, Now, &[], Admin),
             R::Gateway(_) => (Any, Now, &[Unjoined, OneWay], Status),
+            R::Journal(JournalRequest::Read) => (Given, Now, &[Unjoined], Admin),
+            R::Journal(JournalRequest::Names) => (Given, Now, &[], Status),
+            R::Journal(JournalRequest::ReportCaller { .. }) => (Any, Now, &[], Admin),
             R::LogIn { .. } => (Leader, Read, &[Login], Status),
             R::HashPassword { .. } => (Leader, Read, &[], Admin),
             R::Users(query) => (Any, Read, &[], Users(query)),
@@ -222,6 +226,7 @@ impl RequestBody {
             Self::RecordBackup => matches!(response, BackupRecorded),
             Self::Top { .. } => matches!(response, Top(_)),
             Self::Gateway(_) => false,
+            Self::Journal(_) => matches!(response, Journal(_)),
             Self::AsUser { body, .. } | Self::Local { body, .. } | Self::Limited { body, .. } => {
                 body.is_answered_by(response)
             }

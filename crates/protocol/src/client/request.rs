@@ -7,6 +7,7 @@ use kvstore_core::wire::codec::{DecodeError, DecodeResult, Reader, Writer};
 use kvstore_core::wire::layout::{Field, UpTo, layout, put, take, take_whole};
 
 use super::command::{Operation, Write};
+use super::journal::JournalRequest;
 use super::load::GatewayMessage;
 use super::properties::{Flag, Route, Subject, Timing};
 use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
@@ -83,6 +84,8 @@ pub enum RequestBody {
     /// Tells the receiving node about a gateway and the load of its callers. It gets no response,
     /// except that release 0.2.0 rejects it as malformed.
     Gateway(GatewayMessage),
+    /// Reads or adds to the receiving node's journal. Release 0.2.0 rejects it as malformed.
+    Journal(JournalRequest),
     /// Requests the leader's view of the members.
     Members,
     /// Requests the [configuration](super::Roster).
@@ -347,6 +350,7 @@ impl RequestBody {
             | RequestBody::RecordBackup
             | RequestBody::Top { .. }
             | RequestBody::Gateway(_)
+            | RequestBody::Journal(_)
             | RequestBody::Members
             | RequestBody::Roster { .. }
             | RequestBody::ChangeMembers { .. }
@@ -416,6 +420,7 @@ layout! {
         41 => Gateway(message),
         42 => Usage { prefix: UpTo<MAX_BOUND_BYTES>, from },
         43 => LeasedKeys { prefix: UpTo<MAX_BOUND_BYTES>, from: UpTo<MAX_BOUND_BYTES> },
+        44 => Journal(request),
     }
 }
 

@@ -9,6 +9,7 @@ use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
 use super::command::Outcome;
 use super::export::ExportId;
 use super::inspection::{LeasedKeysPage, UsagePage};
+use super::journal::Journal;
 use super::lease_batch::RenewalResult;
 use super::load::LoadReports;
 use super::members::{MemberList, Roster};
@@ -87,6 +88,8 @@ pub enum ResponseBody {
     /// Asks a gateway for its [report of the load](super::load::LoadReport). The node sends it with
     /// id 0, and only to a gateway that has offered reports.
     ReportWanted,
+    /// The requested part of the responding node's journal.
+    Journal(Journal),
     /// The leader's view of the members.
     Members(MemberList),
     /// The responding node's configuration.
@@ -266,6 +269,7 @@ impl ResponseBody {
         match self {
             ResponseBody::Value(value) => ITEM_BYTES + value.as_ref().map_or(0, Bytes::len),
             ResponseBody::Sessions(sessions) => ITEM_BYTES * (1 + sessions.len()),
+            ResponseBody::Journal(journal) => ITEM_BYTES + to_bytes(journal).len(),
             ResponseBody::ExportChunk { chunk, .. } => ITEM_BYTES + chunk.len(),
             ResponseBody::History(_, quota, record) => {
                 let record_bytes = record.as_ref().map_or(0, |record| to_bytes(record).len());
@@ -337,6 +341,7 @@ layout! {
         33 => ReportWanted,
         34 => Usage(page),
         35 => LeasedKeys(page),
+        36 => Journal(journal),
     }
 }
 

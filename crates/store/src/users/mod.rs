@@ -16,7 +16,7 @@ use std::sync::Arc;
 use kvstore_core::time::Duration;
 use kvstore_core::types::ClusterTime;
 use kvstore_protocol::client::users::{
-    AuthError, Author, ROOT, Secret, UserCommand, UserQuery, UserReport,
+    AuthError, Author, ROOT, Secret, UserChange, UserCommand, UserQuery, UserReport,
 };
 
 pub use self::permissions::Permissions;
@@ -46,6 +46,25 @@ impl Users {
     /// authentication on.
     pub fn revision(&self) -> u64 {
         self.table.content.revision
+    }
+
+    /// Returns whether `change` only repeats what is already the case. Such a change succeeds.
+    pub fn is_unchanged_by(&self, change: &UserChange) -> bool {
+        let Content { is_enabled, users, roles, .. } = &self.table.content;
+        match change {
+            UserChange::Enable => *is_enabled,
+            UserChange::Disable => !is_enabled,
+            UserChange::GrantRole { user, role } => {
+                users.get(user).is_some_and(|user| user.has_role(role))
+            }
+            UserChange::Grant(role, grant) => {
+                roles.get(role).is_some_and(|role| role.grants.contains(grant))
+            }
+            UserChange::SetPassword(user, _) => {
+                users.get(user).is_some_and(|user| user.hash.is_none())
+            }
+            _ => false,
+        }
     }
 
     /// Returns a hash of the table and the tokens. It is 0 if the table has never been changed.

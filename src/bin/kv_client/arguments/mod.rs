@@ -4,6 +4,7 @@
 
 pub(crate) mod coordination;
 mod etcdctl;
+mod since;
 mod txn;
 mod user;
 
@@ -287,6 +288,14 @@ pub(crate) enum ClientCommand {
     /// address and by key prefix. On a terminal, it refreshes until Ctrl-C. Otherwise it prints one
     /// sample. It needs the role root if authentication is on.
     Top(TopArguments),
+    /// Print the recent elections, changes of members and users, and downloads of snapshots
+    ///
+    /// Merges the records of all members that respond, and needs no leader. Times are in UTC.
+    Events {
+        /// Omit older events. WHEN is an age such as 2h, or a time such as 2027-01-31T03:00
+        #[arg(long, value_name = "WHEN", value_parser = since::parse)]
+        since: Option<u64>,
+    },
     /// Serve the live view of a TLS cluster to a browser
     ///
     /// Runs a local proxy, so that the browser needs no certificate. It exposes no keys or values.
@@ -295,8 +304,8 @@ pub(crate) enum ClientCommand {
     ///
     /// Prints `OK` once that node is the leader.
     Transfer {
-        /// The id of the new leader
-        id: NodeId,
+        /// The id or name of the new leader
+        id: String,
     },
     /// List or close named sessions
     #[command(subcommand, arg_required_else_help = false)]
@@ -442,24 +451,24 @@ pub(crate) enum MemberCommand {
     },
     /// Make a read-only member a voter once it has caught up
     Promote {
-        /// The id of the read-only member
-        id: NodeId,
+        /// The id or name of the read-only member
+        id: String,
         #[command(flatten)]
         wait: Wait,
     },
     /// Replace a member's lost data directory with a new one, or replace node OLD with node NEW
     Replace {
-        /// The id of the member to replace
-        old: NodeId,
+        /// The id or name of the member to replace
+        old: String,
         /// The id of its replacement; omit it to keep the id and replace only the data directory
-        new: Option<NodeId>,
+        new: Option<String>,
         #[command(flatten)]
         wait: Wait,
     },
     /// Change the address of an unreachable member
     Move {
-        /// The id of the member
-        id: NodeId,
+        /// The id or name of the member
+        id: String,
         /// The new HOST:PORT at which other nodes and clients reach the member
         address: String,
         #[command(flatten)]
@@ -467,9 +476,9 @@ pub(crate) enum MemberCommand {
     },
     /// Remove members, one at a time, and wait until they have left
     Remove {
-        /// The ids of the members to remove
-        #[arg(required = true, value_parser = |ids: &str| part_of_list(ids, str::parse::<NodeId>))]
-        ids: Vec<Part<NodeId>>,
+        /// The ids or names of the members to remove
+        #[arg(required = true, value_parser = |ids: &str| part_of_list(ids, str::parse::<String>))]
+        ids: Vec<Part<String>>,
         /// Remove them even if the remaining cluster cannot tolerate the failure of a voter
         #[arg(long)]
         force: bool,

@@ -35,7 +35,7 @@ use crate::backup::{self, Target};
 use crate::newcomer::Newcomer;
 use crate::output::Output;
 use crate::status::{ClusterStatus, warning_lines};
-use crate::{Failure, bench, goal, members, view};
+use crate::{Failure, bench, events, goal, members, names, view};
 
 /// The exit status for a negative result, such as a missing key or a mismatch.
 const NO: u8 = 1;
@@ -44,9 +44,6 @@ const NOT_DONE: u8 = 4;
 
 /// The longest time for which a command that has timed out asks the nodes for their warnings.
 const MAX_DIAGNOSIS_TIME: Duration = Duration::from_millis(500);
-
-/// How long `status` waits for the members' names.
-const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs the command in `arguments`, and returns its exit status.
 pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
@@ -121,12 +118,16 @@ impl Runner<'_> {
             ClientCommand::History { max_age, max_bytes } => self.history(*max_age, *max_bytes),
             ClientCommand::Status => self.status(),
             ClientCommand::Top(flags) => self.top(flags),
+            ClientCommand::Events { since } => self.events(since.unwrap_or(0)),
             ClientCommand::Snapshot => self.snapshots(),
             ClientCommand::View | ClientCommand::Generate(_) => {
                 unreachable!("these need no runner")
             }
             ClientCommand::Backup { file, force } => self.backup(file, *force),
-            ClientCommand::Transfer { id } => done(self.output.done(&self.client.transfer(*id)?)),
+            ClientCommand::Transfer { id } => {
+                let to = names::resolve(&self.client, id)?;
+                done(self.output.done(&self.client.transfer(to)?))
+            }
             ClientCommand::Session(SessionCommand::List) => {
                 done(self.output.sessions(&self.client.sessions()?))
             }
@@ -177,11 +178,9 @@ impl Runner<'_> {
     fn status(&mut self) -> Result<u8, Failure> {
         match self.client.cluster_status() {
             Ok(nodes) => {
-                let mut cluster = ClusterStatus::of(&nodes);
-                if !self.arguments.json {
-                    let timeout = NAMES_TIMEOUT.min(self.arguments.options().timeout / 10);
-                    cluster.fetch_names(&self.client.with_timeout(timeout));
-                }
+                let ids = nodes.iter().filter_map(|node| node.id);
+                let names = names::fetch(&self.client, ids, self.arguments.options().timeout);
+                let cluster = ClusterStatus::of(&nodes, names);
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }
             Err(
@@ -195,9 +194,16 @@ impl Runner<'_> {
         }
     }
 
-    /// Returns an error if the endpoints belong to different clusters. `bench` and `snapshot` need
-    /// this check because they open separate connections. Other errors are ignored here, since
-    /// those commands report them later.
+    fn events(&mut self, since_ms: u64) -> Result<u8, Failure> {
+        self.check_one_cluster()?;
+        let options = self.arguments.options();
+        self.client.set_timeout(options.timeout);
+        done(self.output.events(&events::Report::fetch(&self.client, &options, since_ms)?))
+    }
+
+    /// Returns an error if the endpoints belong to different clusters. `bench`, `events` and
+    /// `snapshot` need this check because they open separate connections. Other errors are ignored
+    /// here, since those commands report them later.
     fn check_one_cluster(&mut self) -> Result<(), Error> {
         let Options { endpoints, timeout, .. } = self.arguments.options();
         if endpoints.len() == 1 {
@@ -211,7 +217,7 @@ impl Runner<'_> {
     }
 
     fn member(&mut self, command: &MemberCommand) -> Result<u8, Failure> {
-        let change = command.change()?;
+        let change = command.change(&self.client)?;
         // Reserve a quarter of the timeout, so that after a failure there is time to find out which
         // members are unreachable.
         let limit = self.arguments.options().timeout;
@@ -225,7 +231,9 @@ impl Runner<'_> {
 
     fn list_members(&mut self) -> Result<u8, Failure> {
         let reply = self.client.members()?;
-        done(self.output.members(&reply))
+        let ids = reply.value.records().map(|record| record.id);
+        let names = names::fetch(&self.client, ids, self.arguments.options().timeout);
+        done(self.output.members(&reply, &names))
     }
 
     /// Requests a membership change. With `--wait`, waits for it to complete, with no time limit

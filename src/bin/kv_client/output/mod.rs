@@ -19,12 +19,14 @@ use kvstore::status_json;
 use kvstore_cli::{print_error, shell_word, write_table};
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_process::{stderr, stdout};
-use kvstore_protocol::client::{KeyValue, MemberList, RangeResult, SessionInfo, StoreError};
+use kvstore_protocol::client::{
+    KeyValue, MemberList, MemberNames, RangeResult, SessionInfo, StoreError,
+};
 use serde_json::{Value, json};
 
 use crate::backup::Summary;
 use crate::status::ClusterStatus;
-use crate::{Failure, members};
+use crate::{Failure, events, members};
 
 /// Prints results in the requested format.
 pub(crate) struct Output {
@@ -143,12 +145,21 @@ impl Output {
         if self.json { self.object(cluster.json()) } else { cluster.print(&mut self.out) }
     }
 
+    /// Prints the timeline of the cluster.
+    pub(crate) fn events(&mut self, report: &events::Report) -> io::Result<()> {
+        if self.json { self.object(report.json()) } else { report.print(&mut self.out) }
+    }
+
     /// Prints the member list.
-    pub(crate) fn members(&mut self, reply: &Reply<MemberList>) -> io::Result<()> {
+    pub(crate) fn members(
+        &mut self,
+        reply: &Reply<MemberList>,
+        names: &MemberNames,
+    ) -> io::Result<()> {
         if self.json {
-            self.object(members::json(reply))
+            self.object(members::json(reply, names))
         } else {
-            members::print(&reply.value, &mut self.out)
+            members::print(&reply.value, names, &mut self.out)
         }
     }
 

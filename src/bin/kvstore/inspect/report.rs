@@ -316,6 +316,7 @@ fn word(used_as: FileUse) -> &'static str {
     match used_as {
         FileUse::Snapshot => "snapshot",
         FileUse::Key => "key",
+        FileUse::Journal => "events",
         FileUse::Spare => "spare",
         FileUse::Recycled => "recycled",
         FileUse::Removed => "to be removed",

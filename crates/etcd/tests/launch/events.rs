@@ -1,0 +1,169 @@
+//! Tests `kv_client events`, and the members' names in messages.
+
+use anyhow::{Context, Result};
+use rustix::process::Signal;
+use serde_json::Value;
+use testkit::setup::eventually;
+
+use crate::harness::{Member, leader, new_cluster, start_all};
+use crate::native::kv_client;
+use crate::users::{PASSWORD, set_root_password};
+
+/// Starts three members whose timeouts are long, so that a busy machine causes no election. Returns
+/// once each knows all names.
+fn calm_cluster(prepare: fn(&mut Member) -> Result<()>) -> Result<Vec<Member>> {
+    let mut members = new_cluster(3, |member| {
+        prepare(member.add_options(&["--election-timeout=2000", "--heartbeat-interval=100"]))
+    })?;
+    start_all(&mut members)?;
+    for member in &members {
+        eventually("all names", || {
+            let nodes = run_json(member, &["status"]).ok()?["nodes"].take();
+            nodes.as_array()?.iter().all(|node| node["name"].is_string()).then_some(())
+        })?;
+    }
+    Ok(members)
+}
+
+/// Runs `kv_client` against `member`, as the user of its etcdctl.
+fn run(member: &Member, arguments: &[&str]) -> Result<String> {
+    let user = member.user.iter().flat_map(|user| ["--user", user]);
+    kv_client(member.client_port.number(), &Vec::from_iter(user.chain(arguments.iter().copied())))
+}
+
+fn run_json(member: &Member, arguments: &[&str]) -> Result<Value> {
+    Ok(run(member, &[&["--json"], arguments].concat())?.parse()?)
+}
+
+/// Returns the events that `member` leads to, except starts and shutdowns.
+fn events(member: &Member) -> Result<Vec<Value>> {
+    let report = run_json(member, &["events"])?;
+    let events = report["events"].as_array().context("no events")?.iter();
+    Ok(events.filter(|it| it["kind"] != "start" && it["kind"] != "shutdown").cloned().collect())
+}
+
+/// Waits for the only event whose message contains `text` and for which `is_complete` holds.
+fn wait_for(member: &Member, text: &str, is_complete: fn(&Value) -> bool) -> Result<Value> {
+    let has_text = |event: &Value| event["message"].as_str().is_some_and(|it| it.contains(text));
+    let mut found = eventually(&format!("the event {text:?}"), || {
+        let found = Vec::from_iter(events(member).ok()?.into_iter().filter(has_text));
+        found.iter().any(is_complete).then_some(found)
+    })?;
+    assert_eq!(found.len(), 1, "{found:?}");
+    Ok(found.remove(0))
+}
+
+/// Waits for the election whose cause contains `text`, and returns the winner's index.
+fn winner(members: &[Member], asked: usize, text: &str) -> Result<usize> {
+    let event = wait_for(&members[asked], text, |event| event["kind"] == "election")?;
+    members.iter().position(|member| event["name"] == member.name).context("an unknown winner")
+}
+
+fn has_address(event: &Value) -> bool {
+    event["address"].as_str().is_some_and(|address| address.starts_with("127.0.0.1:"))
+}
+
+#[test]
+fn each_election_appears_once_with_its_cause_and_survives_a_restart_of_all_members() -> Result<()> {
+    let mut members = calm_cluster(|_| Ok(()))?;
+    let next = |index: usize| (index + 1) % 3;
+    let killed = leader(&members)?;
+    members[killed].kill()?;
+    let frozen = winner(&members, next(killed), &format!("node m{killed} crashed"))?;
+    let table = run(&members[frozen], &["events"])?;
+    assert!(
+        table.contains(&format!("WARNING: the record of node m{killed} is missing")),
+        "{table}"
+    );
+    assert!(table.contains("the cluster was bootstrapped"), "{table}");
+    members[killed].start()?;
+
+    members[frozen].signal(Signal::STOP)?;
+    let stopped = winner(&members, next(frozen), &format!("node m{frozen} was unresponsive for"))?;
+    members[frozen].signal(Signal::CONT)?;
+    winner(&members, stopped, "its process stalled")?;
+
+    members[stopped].terminate()?;
+    winner(&members, next(stopped), &format!("node m{stopped} transferred leadership and exited"))?;
+    members[stopped].start()?;
+    let asked = winner(&members, stopped, &format!("node m{stopped} shut down"))?;
+
+    let target = format!("m{}", next(asked));
+    run(&members[asked], &["transfer", &target])?;
+    let text = format!("node m{asked} transferred leadership on request");
+    assert_eq!(wait_for(&members[asked], &text, has_address)?["name"], target);
+    members[asked].wait_for_log(&format!("transfer to node {target}"))?;
+    members[asked].wait_for_log(&format!(" name=\\\"m{asked}\\\""))?;
+
+    // A member without a quorum still reports what it knows.
+    let before = events(&members[0])?;
+    let last = next(asked);
+    members[next(last)].terminate()?;
+    members[asked].terminate()?;
+    let text = format!("no later election is recorded: node {target} lost its quorum");
+    wait_for(&members[last], &text, |_| true)?;
+    members[last].terminate()?;
+    start_all(&mut members)?;
+    winner(&members, 0, &format!("node {target} lost its quorum"))?;
+    assert_eq!(events(&members[0])?[..before.len()], before);
+    assert_eq!(run_json(&members[0], &["events", "--since=2999-01-01"])?["events"][0], Value::Null);
+    Ok(())
+}
+
+#[test]
+fn changes_by_etcdctl_have_their_user_and_address_and_are_not_repeated_by_a_restart() -> Result<()>
+{
+    let mut members = calm_cluster(set_root_password)?;
+    let leading = winner(&members, 0, "bootstrapped")?;
+    let (leader, follower) = (&members[leading], &members[(leading + 1) % 3]);
+    follower.etcdctl(&["user", "add", &format!("app:{PASSWORD}")])?;
+    follower.etcdctl(&["role", "add", "reader"])?;
+    for _ in 0..2 {
+        follower.etcdctl(&["user", "grant-role", "app", "reader"])?;
+    }
+    let file = follower.directory.path().join("snapshot").display().to_string();
+    follower.etcdctl(&["snapshot", "save", &file])?;
+    let newcomer = Member::new("m3")?;
+    let peer_urls = format!("--peer-urls={}", newcomer.peer_url());
+    let added = follower.etcdctl(&["member", "add", "m3", "--learner", &peer_urls])?;
+    let id = added.split_whitespace().nth(1).context("no id")?;
+    follower.etcdctl(&["member", "remove", id])?;
+    let list = run(follower, &["member", "list"])?;
+    let row = list.lines().find(|row| row.ends_with(&format!("  {}", follower.name)));
+    let (id, _) = row.and_then(|row| row.split_once(' ')).context("no row with the name")?;
+    leader.etcdctl(&["move-leader", id])?;
+    for text in [
+        "user added",
+        "role granted",
+        "download",
+        "member added",
+        "removal requested",
+        "on request",
+    ] {
+        assert_eq!(wait_for(follower, text, has_address)?["user"], "root", "{text}");
+    }
+
+    let as_app = ["--user", &format!("app:{PASSWORD}"), "events"];
+    let error = kv_client(follower.client_port.number(), &as_app).unwrap_err().to_string();
+    assert!(error.contains("permission denied"), "{error}");
+    let error = run(follower, &["transfer", "m7"]).unwrap_err().to_string();
+    assert!(error.contains("neither a node id nor the name of a member"), "{error}");
+
+    let changes = |member: &Member| {
+        let is_change = |event: &Value| event["cause"].is_null();
+        events(member).map(|events| Vec::from_iter(events.into_iter().filter(is_change)))
+    };
+    let before = changes(follower)?;
+    members.iter_mut().try_for_each(Member::terminate)?;
+    start_all(&mut members)?;
+    assert_eq!(changes(&members[0])?, before);
+
+    let status = run_json(&members[0], &["status"])?;
+    let nodes = status["nodes"].as_array().context("no nodes")?;
+    let leader = nodes.iter().find(|node| node["role"] == "leader").context("no leader")?;
+    let name = leader["name"].as_str().context("no name")?;
+    let other = members.iter().find(|member| member.name != name).context("no follower")?;
+    run(other, &["member", "remove", name, "--force"])?;
+    wait_for(other, &format!("node {name} transferred leadership because it was being"), |_| true)?;
+    Ok(())
+}

@@ -1,0 +1,223 @@
+//! The *journal*: a node's record of recent elections and administrative actions.
+//!
+//! A journal is not replicated, and holds only what its node has observed. Only the old leader
+//! knows why it transferred leadership, for example, and only a gateway knows its caller's address.
+//! `kv_client events` combines the journals of all members.
+
+use kvstore_core::types::{LogIndex, NodeId, Term};
+use kvstore_core::wire::layout::layout;
+
+use super::{ExportId, MemberNames};
+use crate::limited_fields::Line;
+
+/// A request about the receiving node's journal. The response is always a [`Journal`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JournalRequest {
+    /// Requests the whole journal.
+    Read,
+    /// Requests only the names of the current members, which every user may read.
+    Names,
+    /// Reports for which caller a gateway has performed an action. The response is empty.
+    ReportCaller {
+        /// The action, which has succeeded.
+        action: Action,
+        /// The `IP:PORT` of the gateway's caller.
+        address: String,
+    },
+}
+
+/// One node's journal.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Journal {
+    /// The names of the current members and of recent former ones.
+    pub names: MemberNames,
+    /// The records, oldest first. There are at most [`Topic::CAPACITY`] of each topic.
+    pub records: Vec<Record>,
+}
+
+/// One observation of a node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Record {
+    /// The time on that node's clock, in milliseconds since the Unix epoch.
+    pub unix_ms: u64,
+    /// The term that the observation is about. For a change, that is the term of its log entry.
+    pub term: Term,
+    /// What the node observed.
+    pub fact: Fact,
+}
+
+/// What a node has observed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Fact {
+    /// The node's process started.
+    Started {
+        /// The release that it runs.
+        version: String,
+    },
+    /// The node began a graceful shutdown.
+    Stopping,
+    /// A member won the record's term.
+    Elected {
+        /// The new leader.
+        leader: NodeId,
+        /// The term of the previous leader that the node knew, or 0.
+        previous: Term,
+    },
+    /// The cluster needed a new leader after the record's term.
+    Vacancy {
+        /// The leader that was lost, if the node knew one.
+        leader: Option<NodeId>,
+        /// The cause, as far as the node could tell.
+        cause: VacancyCause,
+    },
+    /// An action took effect.
+    Done {
+        /// The action. One change of the members can have several records.
+        action: Action,
+        /// The description, as in the node's log.
+        message: String,
+        /// The user that requested the action, if the node knows one.
+        user: Option<String>,
+    },
+    /// A client requested an action, which may have failed afterwards.
+    Requested {
+        /// The action.
+        action: Action,
+        /// The client's user, if authentication was on.
+        user: Option<String>,
+        /// The client's `IP:PORT`, if the node knows it.
+        address: Option<String>,
+        /// Whether a gateway [reported](JournalRequest::ReportCaller) this client as its caller.
+        is_reported: bool,
+    },
+}
+
+/// Identifies an administrative action in the journals of all nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// The change of users, roles or authentication in this log entry.
+    ChangeUsers(LogIndex),
+    /// The change of the members in this log entry.
+    ChangeMembers(LogIndex),
+    /// A transfer of leadership to this member.
+    Transfer(NodeId),
+    /// The download of a snapshot.
+    Download(ExportId),
+}
+
+/// Why the cluster needed a new leader.
+///
+/// The nodes can give different causes for one election, and the greatest is the most informative.
+/// A leader that was cut off only appears unresponsive to the others, for example, and one that has
+/// shut down can appear to have crashed.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum VacancyCause {
+    /// The leader saw a later term, and does not know why that began.
+    Deposed,
+    /// The node has not known a leader since it started.
+    Start,
+    /// The cluster is new.
+    Bootstrap,
+    /// The winner received no heartbeat for this many milliseconds.
+    Unresponsive(u64),
+    /// The leader's process was gone.
+    Crashed,
+    /// The leader asked the winner to take over.
+    Transferred,
+    /// The leader asked the winner to take over, and its process was gone soon afterwards.
+    Exited,
+    /// The leader stepped down because no majority responded. The text says how many voters did.
+    NoQuorum(String),
+    /// The leader stepped down after its process had been paused for this many milliseconds.
+    Stalled(u64),
+    /// The leader stepped down after a log sync had hung for this many milliseconds.
+    HungDisk(u64),
+    /// The leader decided to transfer leadership. The text completes "because".
+    SteppedAside(String),
+    /// The leader transferred leadership at a client's request.
+    Requested,
+    /// The leader began a graceful shutdown.
+    ShutDown,
+}
+
+/// A group of records that share a limit, so that a flood of one kind displaces no other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Topic {
+    /// Elections, their causes, and requests to transfer leadership.
+    Elections,
+    /// Starts and shutdowns.
+    Processes,
+    /// Changes of the members.
+    Members,
+    /// Changes of users, roles and authentication.
+    Users,
+    /// Downloads of snapshots.
+    Downloads,
+}
+
+impl Topic {
+    /// The most records of one topic in a journal.
+    pub const CAPACITY: usize = 256;
+}
+
+impl Fact {
+    /// Returns the topic whose limit this fact counts towards.
+    #[must_use]
+    pub fn topic(&self) -> Topic {
+        match self {
+            Self::Started { .. } | Self::Stopping => Topic::Processes,
+            Self::Elected { .. } | Self::Vacancy { .. } => Topic::Elections,
+            Self::Done { action, .. } | Self::Requested { action, .. } => match action {
+                Action::ChangeUsers(_) => Topic::Users,
+                Action::ChangeMembers(_) => Topic::Members,
+                Action::Transfer(_) => Topic::Elections,
+                Action::Download(_) => Topic::Downloads,
+            },
+        }
+    }
+}
+
+layout! {
+    enum JournalRequest "journal request" {
+        1 => Read,
+        2 => Names,
+        3 => ReportCaller { action, address },
+    }
+}
+layout! { struct Journal { names, records } }
+layout! { struct Record { unix_ms, term, fact } }
+layout! {
+    enum Fact "fact" {
+        1 => Started { version },
+        2 => Stopping,
+        3 => Elected { leader, previous },
+        4 => Vacancy { leader, cause },
+        5 => Done { action, message: Line, user: Option<Line> },
+        6 => Requested { action, user: Option<Line>, address, is_reported },
+    }
+}
+layout! {
+    enum Action "action" {
+        1 => ChangeUsers(index),
+        2 => ChangeMembers(index),
+        3 => Transfer(to),
+        4 => Download(export),
+    }
+}
+layout! {
+    enum VacancyCause "cause" {
+        1 => Deposed,
+        2 => Start,
+        3 => Bootstrap,
+        4 => Unresponsive(ms),
+        5 => Crashed,
+        6 => Transferred,
+        7 => Exited,
+        8 => NoQuorum(contact: Line),
+        9 => Stalled(ms),
+        10 => HungDisk(ms),
+        11 => SteppedAside(reason: Line),
+        12 => Requested,
+        13 => ShutDown,
+    }
+}

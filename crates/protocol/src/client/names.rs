@@ -1,0 +1,119 @@
+//! The names of the members, and their use in messages.
+
+use std::collections::BTreeMap;
+
+use kvstore_core::types::NodeId;
+use kvstore_core::wire::MAX_ADDRESS_BYTES;
+use kvstore_core::wire::layout::layout;
+
+/// The names of those members that have one.
+///
+/// Most code that words a message knows only ids. [`apply_to`](Self::apply_to) therefore inserts
+/// the names where a message leaves the process.
+///
+/// Invariant: a name has no control characters, and at most [`MAX_ADDRESS_BYTES`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct MemberNames {
+    names: BTreeMap<NodeId, String>,
+}
+
+layout! { struct MemberNames { names } }
+
+impl MemberNames {
+    /// Sets the name of the member `id`, unless `name` is empty. Replaces its control characters,
+    /// and truncates it if it is too long.
+    pub fn insert(&mut self, id: NodeId, name: &str) {
+        let mut name = name.replace(char::is_control, "\u{FFFD}");
+        name.truncate(name.floor_char_boundary(MAX_ADDRESS_BYTES));
+        if !name.is_empty() {
+            self.names.insert(id, name);
+        }
+    }
+
+    /// Adds the names in `other`, which take precedence.
+    pub fn extend(&mut self, other: &Self) {
+        self.names.extend(other.names.clone());
+    }
+
+    /// Returns the number of members that have a name.
+    #[must_use]
+    pub fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    /// Returns whether no member has a name.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.names.is_empty()
+    }
+
+    /// Returns the name of the member `id`, if it has one.
+    #[must_use]
+    pub fn get(&self, id: NodeId) -> Option<&str> {
+        self.names.get(&id).map(String::as_str)
+    }
+
+    /// Returns the members that are called `name`. Names need not be unique.
+    pub fn ids_of(&self, name: &str) -> impl Iterator<Item = NodeId> {
+        self.names.iter().filter(move |(_, other)| *other == name).map(|(id, _)| *id)
+    }
+
+    /// Returns how a message refers to the member `id`: by its name, by its id if it has no name,
+    /// and by both if another member has the same name.
+    #[must_use]
+    pub fn label(&self, id: NodeId) -> String {
+        match self.get(id) {
+            Some(name) if self.ids_of(name).count() == 1 => name.to_owned(),
+            Some(name) => format!("{name} ({id})"),
+            None => id.to_string(),
+        }
+    }
+
+    /// Returns `message` with [labels](Self::label) in place of the hexadecimal ids that follow the
+    /// word "node", "nodes" or "member". Other ids stay, because they may be part of a command.
+    ///
+    /// A field `id=` stays too, because scripts parse it. A field `name=` is appended instead.
+    #[must_use]
+    pub fn apply_to(&self, message: &str) -> String {
+        let mut result = String::with_capacity(message.len());
+        let mut field = None;
+        let mut expects_id = false;
+        for part in message.split_inclusive(' ') {
+            let word = part.trim_matches(|c: char| !c.is_alphanumeric());
+            let id = word.parse::<NodeId>().ok().filter(|_| expects_id);
+            match id {
+                Some(id) if !id.is_decimal() => result += &part.replacen(word, &self.label(id), 1),
+                _ => result += part,
+            }
+            field = field.or_else(|| self.get(word.strip_prefix("id=")?.parse().ok()?));
+            expects_id = matches!(word, "node" | "Node" | "nodes" | "member")
+                || id.is_some()
+                || expects_id && word == "and";
+        }
+        result + &field.map(|name| format!(" name={name:?}")).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_replace_ids_in_prose_but_not_in_fields_or_commands() {
+        let [a, b, twin, unnamed] = [0xa, 0xb, 0xc, 0xd].map(|digit| NodeId(digit << 60));
+        let mut names = MemberNames::default();
+        for (id, name) in [(a, "db\n1"), (b, "db2"), (twin, "db2"), (unnamed, "")] {
+            names.insert(id, name);
+        }
+        for (message, expected) in [
+            (
+                format!("nodes {unnamed}, {a} and {b}: run member remove {a}"),
+                format!("nodes {unnamed}, db\u{FFFD}1 and db2 ({b}): run member remove {a}"),
+            ),
+            (format!("leader id={b} term=2"), format!("leader id={b} term=2 name=\"db2\"")),
+            (format!("id={unnamed} (node 007)"), format!("id={unnamed} (node 007)")),
+        ] {
+            assert_eq!(names.apply_to(&message), expected);
+        }
+    }
+}

@@ -1,0 +1,337 @@
+//! Merges the members' journals into one timeline.
+//!
+//! Several members record the same election or change. The term or the log index identifies it, and
+//! the earliest record gives its time, because a member that was cut off learns of it late.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::ops::Range;
+
+use kvstore_core::types::{LogIndex, NodeId, Term};
+use kvstore_protocol::client::MemberNames;
+use kvstore_protocol::client::journal::{Action, Fact, Journal, Record, VacancyCause};
+
+/// A gateway's report belongs to a transfer or a download only if their times differ by at most
+/// this many milliseconds. Unlike a change, those two have no log index to identify them.
+const MAX_REPORT_DELAY_MS: u64 = 10_000;
+/// The kind of the event that follows all others of its term.
+const NO_LEADER: &str = "no_leader";
+
+/// One line of the timeline.
+#[derive(Debug, Default)]
+pub(super) struct Event {
+    pub(super) unix_ms: u64,
+    /// The kind of event, as JSON shows it.
+    pub(super) kind: &'static str,
+    pub(super) term: Term,
+    /// The log entry of a change, or the last one in a download.
+    pub(super) index: Option<LogIndex>,
+    /// The member that was elected, lost, started, stopped or downloaded from.
+    pub(super) node: Option<NodeId>,
+    /// Why the cluster needed a new leader, as JSON shows it.
+    pub(super) cause: Option<&'static str>,
+    pub(super) by: Requester,
+    pub(super) message: String,
+}
+
+/// The client that caused an event, as far as the members know it.
+#[derive(Debug, Default)]
+pub(super) struct Requester {
+    pub(super) user: Option<String>,
+    pub(super) address: Option<String>,
+    /// The address of the gateway that has reported `address`.
+    pub(super) via: Option<String>,
+}
+
+impl fmt::Display for Requester {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let parts = [&self.user, &self.address].into_iter().flatten().map(String::as_str);
+        f.write_str(&Vec::from_iter(parts).join(" at "))?;
+        self.via.iter().try_for_each(|via| write!(f, " via {via}"))
+    }
+}
+
+/// Returns the events in `journals`, oldest first.
+pub(super) fn merge(journals: &[(NodeId, Journal)], names: &MemberNames) -> Vec<Event> {
+    let mut records = Vec::new();
+    for (node, journal) in journals {
+        records.extend(journal.records.iter().map(|record| (*node, record)));
+    }
+    records.sort_by_key(|(_, record)| record.unix_ms);
+    let records = Records { records, names };
+
+    // The members' clocks may differ, so the log decides the order of elections and changes.
+    let mut ordered = records.elections();
+    ordered.extend(records.changes());
+    ordered.sort_by_key(|event| (event.term, event.kind == NO_LEADER, event.index));
+    let mut local = records.local_events().into_iter().peekable();
+    let mut events = Vec::new();
+    for event in ordered {
+        events.extend(std::iter::from_fn(|| local.next_if(|it| it.unix_ms <= event.unix_ms)));
+        events.push(event);
+    }
+    events.extend(local);
+    events
+}
+
+/// The records of all members, oldest first, each with the member that made it.
+struct Records<'a> {
+    records: Vec<(NodeId, &'a Record)>,
+    names: &'a MemberNames,
+}
+
+impl Records<'_> {
+    /// Returns one event for each election, and one for the loss of the last leader if no election
+    /// has followed it.
+    fn elections(&self) -> Vec<Event> {
+        let mut elections = BTreeMap::new();
+        for (_, record) in &self.records {
+            if let Fact::Elected { leader, previous } = record.fact {
+                let (_, _, known) =
+                    elections.entry(record.term).or_insert((record.unix_ms, leader, previous));
+                *known = previous.max(*known);
+            }
+        }
+        let mut events = Vec::new();
+        let mut last_term = Term::ZERO;
+        for (term, (unix_ms, leader, previous)) in elections {
+            events.push(self.election(unix_ms, leader, last_term.max(previous)..term));
+            last_term = term;
+        }
+        if let Some((record, leader, cause)) = self.vacancy(last_term..Term(u64::MAX)) {
+            let (code, words) = self.describe(leader, cause);
+            events.push(Event {
+                kind: NO_LEADER,
+                node: leader,
+                cause: Some(code),
+                message: format!("no later election is recorded: {words}"),
+                ..event_at(record)
+            });
+        }
+        events
+    }
+
+    /// Returns the election of `leader`. `terms` reach from its predecessor's term to its own.
+    fn election(&self, unix_ms: u64, leader: NodeId, terms: Range<Term>) -> Event {
+        let (mut code, mut words) = ("unknown", "no member that responded knows why".to_owned());
+        let mut by = Requester::default();
+        if let Some((record, lost, cause)) = self.vacancy(terms.clone()) {
+            (code, words) = self.describe(lost, cause);
+            if let seconds @ 1.. = unix_ms.saturating_sub(record.unix_ms) / 1000 {
+                words += &format!(" ({seconds} s earlier)");
+            }
+            if *cause == VacancyCause::Requested {
+                by = self.requester(Action::Transfer(leader), record);
+            }
+        }
+        let (name, term) = (self.names.label(leader), terms.end);
+        Event {
+            unix_ms,
+            kind: "election",
+            term,
+            index: None,
+            node: Some(leader),
+            cause: Some(code),
+            by,
+            message: format!("node {name} was elected in term {term}: {words}"),
+        }
+    }
+
+    /// Returns the most informative record about the loss of a leader in `terms`, with that leader
+    /// and the cause.
+    fn vacancy(&self, terms: Range<Term>) -> Option<(&Record, Option<NodeId>, &VacancyCause)> {
+        let vacancies = self.records.iter().filter_map(|(_, record)| match &record.fact {
+            Fact::Vacancy { leader, cause } if terms.contains(&record.term) => {
+                Some((*record, *leader, cause))
+            }
+            _ => None,
+        });
+        vacancies.min_by_key(|(_, _, cause)| Reverse(*cause))
+    }
+
+    /// Returns the code and the words for the loss of `leader`.
+    fn describe(&self, leader: Option<NodeId>, cause: &VacancyCause) -> (&'static str, String) {
+        use VacancyCause::*;
+        let old = leader.map_or("the leader".into(), |id| format!("node {}", self.names.label(id)));
+        let transferred = format!("{old} transferred leadership");
+        match cause {
+            Bootstrap => ("bootstrap", "the cluster was bootstrapped".to_owned()),
+            Start => ("start", "the cluster had no leader after a start".to_owned()),
+            Deposed => ("deposed", format!("{old} stepped down when another member campaigned")),
+            Unresponsive(ms) => ("unresponsive", format!("{old} was unresponsive for {ms} ms")),
+            Stalled(ms) => {
+                ("unresponsive", format!("{old} was unresponsive for {ms} ms: its process stalled"))
+            }
+            Crashed => ("crash", format!("{old} crashed or was killed")),
+            NoQuorum(contact) => ("no_quorum", format!("{old} lost its quorum: {contact}")),
+            HungDisk(ms) => ("hung_disk", format!("{old} had a disk that hung for {ms} ms")),
+            Transferred => ("transfer", transferred),
+            Requested => ("transfer", format!("{transferred} on request")),
+            SteppedAside(reason) => {
+                ("transfer", format!("{transferred} because {}", self.names.apply_to(reason)))
+            }
+            Exited => ("shutdown", format!("{transferred} and exited")),
+            ShutDown => ("shutdown", format!("{old} shut down")),
+        }
+    }
+
+    /// Returns one event for each change of the users or the members.
+    fn changes(&self) -> Vec<Event> {
+        let mut events = Vec::new();
+        let mut recorded_by = BTreeMap::new();
+        for (node, record) in &self.records {
+            let Fact::Done { action, message, user } = &record.fact else { continue };
+            let (kind, index) = match *action {
+                Action::ChangeUsers(index) => ("users", index),
+                Action::ChangeMembers(index) => ("members", index),
+                Action::Transfer(_) | Action::Download(_) => continue,
+            };
+            // One entry can have several records, so take all from the first member to apply it.
+            if recorded_by.entry(index).or_insert(node) != &node {
+                continue;
+            }
+            let mut by = self.requester(*action, record);
+            by.user = user.clone().or(by.user);
+            let message = self.names.apply_to(message);
+            events.push(Event { kind, index: Some(index), by, message, ..event_at(record) });
+        }
+        events
+    }
+
+    /// Returns the events that only one member records, oldest first.
+    fn local_events(&self) -> Vec<Event> {
+        let event = |&(node, record): &(NodeId, &Record)| {
+            let name = self.names.label(node);
+            let event = Event { node: Some(node), ..event_at(record) };
+            Some(match &record.fact {
+                Fact::Started { version } => {
+                    let message = format!("node {name} started with release {version}");
+                    Event { kind: "start", message, ..event }
+                }
+                Fact::Stopping => {
+                    let message = format!("node {name} began to shut down");
+                    Event { kind: "shutdown", message, ..event }
+                }
+                Fact::Done { action: action @ Action::Download(export), message, .. } => Event {
+                    kind: "download",
+                    index: Some(export.index),
+                    by: self.requester(*action, record),
+                    message: format!("{message} on node {name}"),
+                    ..event
+                },
+                _ => return None,
+            })
+        };
+        self.records.iter().filter_map(event).collect()
+    }
+
+    /// Returns the client that requested `action`, whose success is in the record `done`.
+    fn requester(&self, action: Action, done: &Record) -> Requester {
+        let has_index = matches!(action, Action::ChangeUsers(_) | Action::ChangeMembers(_));
+        let delay = |record: &Record| record.unix_ms.abs_diff(done.unix_ms);
+        let closest = |wants_report: bool| {
+            let requests = self.records.iter().filter_map(|(_, record)| {
+                let Fact::Requested { action: other, user, address, is_reported } = &record.fact
+                else {
+                    return None;
+                };
+                // A leader records a request before it is committed, and a later leader may use its
+                // index for another entry.
+                let is_match = match is_reported {
+                    false => record.term == done.term,
+                    true => has_index || delay(record) <= MAX_REPORT_DELAY_MS,
+                };
+                (*other == action && *is_reported == wants_report && is_match)
+                    .then(|| (delay(record), user.clone(), address.clone()))
+            });
+            requests.min().map(|(_, user, address)| Requester { user, address, via: None })
+        };
+        match (closest(false), closest(true)) {
+            // A report is only a claim, so it hides nothing that the node has seen itself.
+            (Some(seen), Some(reported)) => {
+                Requester { user: seen.user, address: reported.address, via: seen.address }
+            }
+            (seen, reported) => seen.or(reported).unwrap_or_default(),
+        }
+    }
+}
+
+/// Returns an empty event with the time and the term of `record`.
+fn event_at(record: &Record) -> Event {
+    Event { unix_ms: record.unix_ms, term: record.term, ..Event::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the lines for the records of nodes 1, 2 and so on, each with its time and term.
+    fn lines(records: Vec<Vec<(u64, u64, Fact)>>) -> Vec<String> {
+        let record = |(unix_ms, term, fact)| Record { unix_ms, term: Term(term), fact };
+        let journals = records.into_iter().map(|records| Journal {
+            records: records.into_iter().map(record).collect(),
+            ..Journal::default()
+        });
+        let events = merge(&Vec::from_iter((1..).map(NodeId).zip(journals)), &Default::default());
+        events.iter().map(|it| format!("{} [{}] {}", it.unix_ms, it.by, it.message)).collect()
+    }
+
+    fn elected(leader: u64, previous: u64) -> Fact {
+        Fact::Elected { leader: NodeId(leader), previous: Term(previous) }
+    }
+
+    fn lost(leader: u64, cause: VacancyCause) -> Fact {
+        Fact::Vacancy { leader: Some(NodeId(leader)), cause }
+    }
+
+    #[test]
+    fn election_has_the_earliest_time_and_the_old_leaders_own_cause() {
+        let no_quorum = VacancyCause::NoQuorum("it heard from no other voter".to_owned());
+        let old = vec![(1_000, 1, lost(1, no_quorum)), (9_000, 3, elected(2, 1))];
+        let new =
+            vec![(3_000, 3, elected(2, 1)), (3_001, 1, lost(1, VacancyCause::Unresponsive(9)))];
+        assert_eq!(
+            lines(vec![old, new]),
+            ["3000 [] node 2 was elected in term 3: node 1 lost its quorum: it heard from no \
+                 other voter (2 s earlier)"]
+        );
+    }
+
+    #[test]
+    fn election_does_not_take_the_cause_of_an_earlier_one_whose_record_is_gone() {
+        let records = vec![(1, 1, lost(3, VacancyCause::ShutDown)), (2, 8, elected(2, 7))];
+        assert_eq!(
+            lines(vec![records]),
+            ["2 [] node 2 was elected in term 8: no member that responded knows why"]
+        );
+    }
+
+    #[test]
+    fn change_follows_its_election_despite_the_clocks_and_ignores_an_overwritten_request() {
+        let action = Action::ChangeUsers(LogIndex(5));
+        let done = Fact::Done { action, message: "role added".to_owned(), user: None };
+        let request = |address: &str, is_reported| Fact::Requested {
+            action,
+            user: None,
+            address: Some(address.to_owned()),
+            is_reported,
+        };
+        let deposed = vec![(10, 1, request("wrong:1", false)), (10, 2, done.clone())];
+        let leader = vec![
+            (50, 2, elected(2, 1)),
+            (51, 2, request("gateway:1", false)),
+            (52, 2, done),
+            (53, 2, request("caller:1", true)),
+            (54, 2, lost(2, VacancyCause::ShutDown)),
+        ];
+        assert_eq!(
+            lines(vec![deposed, leader]),
+            [
+                "50 [] node 2 was elected in term 2: no member that responded knows why",
+                "10 [caller:1 via gateway:1] role added",
+                "54 [] no later election is recorded: node 2 shut down",
+            ]
+        );
+    }
+}

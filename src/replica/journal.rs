@@ -1,0 +1,336 @@
+//! Keeps this node's [`Journal`], which `kv_client events` reads. [`EventLog`] passes it the
+//! events that it logs.
+//!
+//! [`EventLog`]: super::event_log::EventLog
+
+use std::sync::mpsc::Receiver;
+
+use kvstore_core::raft::{Cause, Raft, RaftEvent, StepDown};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{LogIndex, NodeId, Term};
+use kvstore_core::wire::entry::Member;
+use kvstore_protocol::client::MemberNames;
+use kvstore_protocol::client::journal::{
+    Action, Fact, Journal, JournalRequest, Record, Topic, VacancyCause,
+};
+use kvstore_protocol::client::users::Author;
+
+use super::event_log::describe_contact;
+use super::transport::{ClientConnection, Transport};
+use super::users::audit;
+use super::{CatchUp, Replica};
+
+/// The names of former members are forgotten when the journal has more names than this.
+const MAX_NAMES: usize = 64;
+/// If a leader exits within this time of a transfer, its shutdown is taken to be the cause.
+const EXIT_AFTER_TRANSFER: Duration = Duration::from_secs(5);
+
+/// A leader and its term.
+#[derive(Clone, Copy)]
+struct Leadership {
+    leader: NodeId,
+    term: Term,
+}
+
+/// Turns this node's observations into records.
+///
+/// Invariant: the journal has at most [`Topic::CAPACITY`] records of each topic.
+#[derive(Default)]
+pub(super) struct Recorder {
+    journal: Journal,
+    /// A number that increases with each change of `journal`.
+    version: u64,
+    /// The wall-clock time of [`Instant::ZERO`], since the Unix epoch.
+    unix_origin: Duration,
+    /// The term when this process started, or `None` if its log was empty.
+    recovered_term: Option<Term>,
+    /// The latest leader that this process has known, and the one before it.
+    latest: Option<Leadership>,
+    previous: Option<Leadership>,
+    /// The last leader that asked this node to take over, and when it did so.
+    predecessor: Option<(Leadership, Instant)>,
+    /// The term and the target of this leader's last transfer, and its cause.
+    transfer: Option<(Term, Member, VacancyCause)>,
+    /// The end and the length of the last pause that was long enough to cause an election.
+    stall: Option<(Instant, Duration)>,
+    is_stopping: bool,
+    /// The requests of this turn with their users. Only the transport knows their addresses.
+    requests: Vec<(Action, Term, ClientConnection, Option<String>)>,
+}
+
+impl Recorder {
+    pub(super) fn new(raft: &Raft) -> Self {
+        let has_log = raft.log().last_index() > LogIndex::ZERO;
+        Self { recovered_term: has_log.then(|| raft.term()), ..Self::default() }
+    }
+
+    /// Returns the names of the current members and of recent former ones.
+    pub(super) fn names(&self) -> &MemberNames {
+        &self.journal.names
+    }
+
+    /// Records the names of the `current` members.
+    pub(super) fn set_names(&mut self, current: MemberNames) {
+        let mut names = self.journal.names.clone();
+        names.extend(&current);
+        if names != self.journal.names {
+            self.journal.names = if names.len() > MAX_NAMES { current } else { names };
+            self.version += 1;
+        }
+    }
+
+    /// Adds a record about `term`, and drops the oldest of its topic if that is full.
+    pub(super) fn add(&mut self, now: Instant, term: Term, fact: Fact) {
+        let records = &mut self.journal.records;
+        let is_same_topic = |record: &Record| record.fact.topic() == fact.topic();
+        if records.iter().filter(|record| is_same_topic(record)).count() >= Topic::CAPACITY
+            && let Some(oldest) = records.iter().position(is_same_topic)
+        {
+            records.remove(oldest);
+        }
+        let unix_ms = (self.unix_origin + now.since(Instant::ZERO)).as_millis() as u64;
+        records.push(Record { unix_ms, term, fact });
+        self.version += 1;
+    }
+
+    /// Notes that `client` has requested `action` in `term`, as `user`.
+    pub(super) fn on_request(
+        &mut self,
+        action: Action,
+        term: Term,
+        client: ClientConnection,
+        user: Option<String>,
+    ) {
+        self.requests.push((action, term, client, user));
+    }
+
+    /// Records this turn's requests, with the addresses of their clients.
+    pub(super) fn record_requests(&mut self, now: Instant, transport: &dyn Transport) {
+        for (action, term, client, user) in std::mem::take(&mut self.requests) {
+            let is_relayed = client == ClientConnection::RELAY;
+            let address = if is_relayed { None } else { transport.client_address(client) };
+            self.add(now, term, Fact::Requested { action, user, address, is_reported: false });
+        }
+    }
+
+    /// States why `raft` has just begun to transfer its leadership. The cause is recorded only if
+    /// the transfer succeeds.
+    pub(super) fn explain_transfer(&mut self, raft: &Raft, cause: VacancyCause) {
+        self.transfer = raft.status().transferring_to().map(|to| (raft.term(), to, cause));
+    }
+
+    /// Notes that this process was paused or blocked for `length`, until `now`.
+    pub(super) fn on_stalled(&mut self, now: Instant, length: Duration, raft: &Raft) {
+        if length >= raft.config().election_min {
+            self.stall = Some((now, length));
+        }
+    }
+
+    /// Records that a graceful shutdown begins.
+    pub(super) fn on_stopping(&mut self, now: Instant, raft: &Raft) {
+        self.is_stopping = true;
+        self.add(now, raft.term(), Fact::Stopping);
+        // A leader without a successor exits without stepping down.
+        if raft.is_leader() {
+            let lost = Leadership { leader: raft.member().id, term: raft.term() };
+            self.add_vacancy(now, lost, VacancyCause::ShutDown);
+        }
+    }
+
+    /// Records that the process of `peer` is gone, if that explains an election. Call it before
+    /// Raft forgets that leader.
+    pub(super) fn on_peer_dead(&mut self, now: Instant, peer: Member, raft: &Raft) {
+        if raft.leader() == Some(peer) {
+            let lost = Leadership { leader: peer.id, term: raft.term() };
+            self.add_vacancy(now, lost, VacancyCause::Crashed);
+        } else if let Some((lost, at)) = self.predecessor.take_if(|(old, _)| old.leader == peer.id)
+            && now.since(at) < EXIT_AFTER_TRANSFER
+        {
+            self.add_vacancy(now, lost, VacancyCause::Exited);
+        }
+    }
+
+    /// Records what `event` shows about an election or its cause.
+    pub(super) fn on_raft_event(&mut self, now: Instant, event: RaftEvent, raft: &Raft) {
+        let local = raft.member();
+        match event {
+            RaftEvent::ElectionStarted { cause: Cause::LeadershipTransfer, .. } => {
+                self.on_taking_over(now, raft)
+            }
+            RaftEvent::Won { term } => self.on_leader(now, local, term, raft),
+            RaftEvent::NewLeader { leader, term } => self.on_leader(now, leader, term, raft),
+            RaftEvent::Elected { timeline, .. } => {
+                // The other causes have been recorded when they occurred.
+                if timeline.cause == Cause::Timeout
+                    && let Some(lost) = self.previous.filter(|old| old.leader != local.id)
+                {
+                    let waited_ms = timeline.noticed.since(timeline.last_heard).as_millis() as u64;
+                    self.add_vacancy(now, lost, VacancyCause::Unresponsive(waited_ms));
+                }
+            }
+            RaftEvent::SteppingDown { from, cause, .. } => {
+                let cause = self.step_down_cause(now, from, cause, raft);
+                self.add_vacancy(now, Leadership { leader: local.id, term: from }, cause);
+            }
+            RaftEvent::ElectionStarted { .. } | RaftEvent::ProtocolViolation { .. } => {}
+        }
+    }
+
+    /// Records that the leader has asked this node to take over.
+    fn on_taking_over(&mut self, now: Instant, raft: &Raft) {
+        let Some(lost) = self.latest else { return };
+        self.predecessor = Some((lost, now));
+        // The journal of a leader that is being removed will not be available to explain this.
+        let cause = match raft.log().member_record(lost.leader).and_then(|record| record.goal) {
+            Some(_) => VacancyCause::SteppedAside("it was being removed".to_owned()),
+            None => VacancyCause::Transferred,
+        };
+        self.add_vacancy(now, lost, cause);
+    }
+
+    /// Records the election of `leader` in `term`, if this node has witnessed it.
+    fn on_leader(&mut self, now: Instant, leader: Member, term: Term, raft: &Raft) {
+        // A follower can lose its leader and find it again.
+        if self.latest.is_some_and(|known| known.term == term) {
+            return;
+        }
+        self.previous = self.latest.replace(Leadership { leader: leader.id, term });
+        if self.previous.is_none() {
+            // The first leader of this process may have been elected long ago, unless the process
+            // has voted for it.
+            if raft.status().hard_state().voted_for != Some(leader)
+                || self.recovered_term >= Some(term)
+            {
+                return;
+            }
+            let is_new = self.recovered_term.is_none();
+            let cause = if is_new { VacancyCause::Bootstrap } else { VacancyCause::Start };
+            self.add(now, Term(term.0.saturating_sub(1)), Fact::Vacancy { leader: None, cause });
+        }
+        let previous = self.previous.map_or(Term::ZERO, |old| old.term);
+        self.add(now, term, Fact::Elected { leader: leader.id, previous });
+    }
+
+    /// Returns why this node has stopped leading `term`.
+    fn step_down_cause(
+        &mut self,
+        now: Instant,
+        term: Term,
+        cause: StepDown,
+        raft: &Raft,
+    ) -> VacancyCause {
+        let stall = self.stall.filter(|(end, _)| now.since(*end) <= raft.status().election_max());
+        match (cause, stall) {
+            (StepDown::Transfer(_), _) if self.is_stopping => VacancyCause::ShutDown,
+            (StepDown::Transfer(to), _) => match self.transfer.take() {
+                Some((began_in, target, cause)) if (began_in, target) == (term, to) => cause,
+                _ => VacancyCause::Transferred,
+            },
+            (StepDown::HungDisk(waited), None) => VacancyCause::HungDisk(waited.as_millis() as u64),
+            // After a pause, the quorum and the disk only appear to have failed.
+            (_, Some((_, length))) => VacancyCause::Stalled(length.as_millis() as u64),
+            (StepDown::NoQuorum { responding, others }, None) => {
+                VacancyCause::NoQuorum(describe_contact(responding, others))
+            }
+            (StepDown::HigherTerm, None) => VacancyCause::Deposed,
+        }
+    }
+
+    fn add_vacancy(&mut self, now: Instant, lost: Leadership, cause: VacancyCause) {
+        self.add(now, lost.term, Fact::Vacancy { leader: Some(lost.leader), cause });
+    }
+}
+
+// Only the server loads and saves the journal, so the simulator's disks never see it.
+impl Replica {
+    /// Loads the journal of earlier processes, and records that this one has started. Call it
+    /// before the first turn, after [`Replica::set_wall_clock`].
+    pub(crate) fn open_journal(&mut self, now: Instant) {
+        let recorder = &mut self.event_log.recorder;
+        recorder.journal =
+            self.storage.read_journal(self.raft.member().incarnation).unwrap_or_default();
+        recorder.set_names(self.membership.names(&self.raft));
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        recorder.add(now, self.raft.term(), Fact::Started { version });
+    }
+
+    /// Reports the time since the Unix epoch at `now`. Only the journal uses it.
+    pub(crate) fn set_wall_clock(&mut self, now: Instant, unix_time: Duration) {
+        self.event_log.recorder.unix_origin = unix_time.saturating_sub(now.since(Instant::ZERO));
+    }
+
+    /// Returns a number that increases whenever the journal or [`Replica::member_names`] changes.
+    pub(crate) fn journal_version(&self) -> u64 {
+        self.event_log.recorder.version
+    }
+
+    /// Begins to save the journal. The returned channel disconnects when the attempt has ended.
+    pub(crate) fn save_journal(&mut self) -> Receiver<()> {
+        let journal = self.event_log.recorder.journal.clone();
+        self.storage.save_journal(self.raft.member().incarnation, journal)
+    }
+
+    /// Returns the names of the current members and of recent former ones.
+    pub(crate) fn member_names(&self) -> &MemberNames {
+        self.event_log.recorder.names()
+    }
+
+    /// Returns the index after which this node applies entries at about the time of their commit,
+    /// or `None` while it catches up. The journal omits earlier entries, whose time is unknown.
+    pub(super) fn timely_after(&self) -> Option<LogIndex> {
+        match self.catch_up {
+            CatchUp::Confirmed(index) if !self.raft.is_leader() => Some(index),
+            _ => self.raft.is_leader().then_some(LogIndex::ZERO),
+        }
+    }
+
+    /// Records that `by` has requested `action` on the connection `client`.
+    pub(super) fn record_request(&mut self, action: Action, client: ClientConnection, by: &Author) {
+        let user = audit::user_of(by, self.state.users());
+        self.event_log.recorder.on_request(action, self.raft.term(), client, user);
+    }
+
+    /// Serves a request about the journal, which `author` is permitted to make.
+    pub(super) fn serve_journal(
+        &mut self,
+        now: Instant,
+        request: JournalRequest,
+        author: &Author,
+    ) -> Journal {
+        match request {
+            JournalRequest::Read => self.event_log.recorder.journal.clone(),
+            JournalRequest::Names => {
+                Journal { names: self.membership.names(&self.raft), records: Vec::new() }
+            }
+            JournalRequest::ReportCaller { action, address } => {
+                let user = audit::user_of(author, self.state.users());
+                let fact =
+                    Fact::Requested { action, user, address: Some(address), is_reported: true };
+                self.event_log.recorder.add(now, self.raft.term(), fact);
+                Journal::default()
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flood_of_user_changes_displaces_only_older_user_changes() {
+        let mut recorder = Recorder::default();
+        let election = Fact::Elected { leader: NodeId(1), previous: Term::ZERO };
+        let change = |index: usize| {
+            let action = Action::ChangeUsers(LogIndex(index as u64));
+            Fact::Done { action, message: String::new(), user: None }
+        };
+        recorder.add(Instant::ZERO, Term(1), election.clone());
+        for index in 0..3 * Topic::CAPACITY {
+            recorder.add(Instant::ZERO, Term(1), change(index));
+        }
+        let kept = Vec::from_iter(recorder.journal.records.into_iter().map(|record| record.fact));
+        let latest = (2 * Topic::CAPACITY..3 * Topic::CAPACITY).map(change);
+        assert_eq!(kept, Vec::from_iter([election].into_iter().chain(latest)));
+    }
+}
