@@ -18,7 +18,7 @@ use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
     Command, ExportStep, ITEM_BYTES, MemberChange, Operation, Range, RangeResult, RenewalResult,
     RequestBody, RequestError, RequestResult, ResponseBody, SeenMembers, StoreError, StoreResult,
-    Txn, UnresponsiveLeader, UsageCursor, Write,
+    Txn, UnresponsiveLeader, Write,
 };
 use kvstore_protocol::peer::RelayRequest;
 use kvstore_store::{Recorded, StateMachine};
@@ -65,19 +65,7 @@ impl Replica {
             if self.awaits_root() {
                 self.authorize(&pending)?;
             }
-            if matches!(pending.request.body, RequestBody::RenewLeases(_))
-                && !self.membership.members.renews_in_batches(leader)
-            {
-                let message = "the leader is not known to accept batches: renew each lease alone";
-                return Err(RequestError::Malformed(message.to_owned()));
-            }
-            // Release 0.2 cannot decode this request either.
-            if matches!(pending.request.body, RequestBody::LeasedKeys { .. })
-                && !self.membership.members.renews_in_batches(leader)
-            {
-                let message = "the list of leased keys needs release 0.3 on the leader";
-                return Err(RequestError::Malformed(message.to_owned()));
-            }
+            self.check_leader_decodes(&pending.request.body, leader)?;
             pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
         }
@@ -127,6 +115,22 @@ impl Replica {
         }
         let is_behind = pending.local_after.is_some_and(|after| self.raft.log().applied() < after);
         if is_behind || !self.has_caught_up() { Timing::Read } else { Timing::Stale }
+    }
+
+    /// Rejects a request that is new in release 0.3, unless `leader` is known to run that release.
+    /// Release 0.2 would close the link over which the request is relayed.
+    fn check_leader_decodes(&self, body: &RequestBody, leader: Member) -> RequestResult {
+        let message = match body {
+            RequestBody::RenewLeases(_) => {
+                "the leader is not known to accept batches: renew each lease alone"
+            }
+            RequestBody::LeasedKeys { .. } => "the leader is not known to run release 0.3",
+            _ => return Ok(()),
+        };
+        if self.membership.members.is_newer_than_0_2(leader) {
+            return Ok(());
+        }
+        Err(RequestError::Malformed(message.to_owned()))
     }
 
     /// Executes a request that has waited as its [`Timing`] requires, and adds the work of a read
@@ -180,8 +184,54 @@ impl Replica {
                 *work_bytes += pending.work_bytes;
                 leases::list_leases(self.state.leases())
             }
+            R::LeasedKeys { .. }
+            | R::Usage { .. }
+            | R::Status
+            | R::Warnings
+            | R::LeaderWarnings
+            | R::History
+            | R::Hash { .. }
+            | R::Members
+            | R::Roster { .. }
+            | R::ChangeMembers { .. }
+            | R::Transfer { .. }
+            | R::ListSessions
+            | R::Snapshot
+            | R::Export(_)
+            | R::RecordBackup
+            | R::Top { .. }
+            | R::Journal(_) => return self.execute_for_operator(now, waiter, pending, work_bytes),
+            // The server has handled it on arrival.
+            R::Gateway(_) => return Ok(()),
+            R::LogIn { .. } if !self.state.users().is_enabled() => {
+                return Err(AuthError::NotEnabled.into());
+            }
+            R::LogIn { .. } | R::HashPassword { .. } => return self.passwords.push(pending),
+            R::Users(query) => {
+                ResponseBody::Users(self.state.users().report(&pending.author, &query)?)
+            }
+            R::AsUser { .. } | R::Local { .. } | R::Limited { .. } => {
+                unreachable!("a pending request has been unwrapped")
+            }
+        };
+        self.respond_within(waiter, body, max_bytes, work_bytes)
+    }
+
+    /// Executes a request that inspects or administers the cluster, for [`Replica::execute`].
+    fn execute_for_operator(
+        &mut self,
+        now: Instant,
+        waiter: Waiter,
+        pending: PendingRequest,
+        work_bytes: &mut u64,
+    ) -> RequestResult {
+        use RequestBody as R;
+        let max_bytes = pending.max_result_bytes;
+        let body = match pending.request.body {
             R::LeasedKeys { prefix, from } => self.leased_keys(now, &prefix, &from, work_bytes),
-            R::Usage { prefix, from } => self.usage_response(&prefix, &from, work_bytes),
+            R::Usage { prefix, from } => {
+                ResponseBody::Usage(self.state.usage(&prefix, &from, work_bytes))
+            }
             R::Status => ResponseBody::Status(Box::new(self.status())),
             R::Warnings | R::LeaderWarnings => ResponseBody::Warnings(self.warnings(now)),
             R::History => self.history_response(),
@@ -205,21 +255,10 @@ impl Replica {
                 ResponseBody::BackupRecorded
             }
             R::Top { after } => return self.on_top(waiter, after),
-            // The server has handled it on arrival.
-            R::Gateway(_) => return Ok(()),
             R::Journal(request) => {
                 ResponseBody::Journal(self.serve_journal(now, request, &pending.author))
             }
-            R::LogIn { .. } if !self.state.users().is_enabled() => {
-                return Err(AuthError::NotEnabled.into());
-            }
-            R::LogIn { .. } | R::HashPassword { .. } => return self.passwords.push(pending),
-            R::Users(query) => {
-                ResponseBody::Users(self.state.users().report(&pending.author, &query)?)
-            }
-            R::AsUser { .. } | R::Local { .. } | R::Limited { .. } => {
-                unreachable!("a pending request has been unwrapped")
-            }
+            _ => unreachable!("`execute` serves the other requests"),
         };
         self.respond_within(waiter, body, max_bytes, work_bytes)
     }
@@ -757,15 +796,6 @@ impl Replica {
     ) -> RequestResult<ResponseBody> {
         let hash = self.state.hash_at(revision, work_bytes).map_err(RequestError::Store)?;
         Ok(ResponseBody::Hash { hash, compacted: self.state.changes().compacted() })
-    }
-
-    fn usage_response(
-        &self,
-        prefix: &[u8],
-        from: &UsageCursor,
-        work_bytes: &mut u64,
-    ) -> ResponseBody {
-        ResponseBody::Usage(self.state.usage(prefix, from, work_bytes))
     }
 
     fn history_response(&self) -> ResponseBody {

@@ -128,9 +128,8 @@ impl Members {
         self.notices.get(&member).map(|(links, _)| links.clone()).unwrap_or_default()
     }
 
-    /// Returns whether `member` is known to accept a batch of renewals. Release 0.2 cannot decode
-    /// one, and would close the link over which it is relayed.
-    pub(crate) fn renews_in_batches(&self, member: Member) -> bool {
+    /// Returns whether `member` has reported a later release than 0.2.
+    pub(crate) fn is_newer_than_0_2(&self, member: Member) -> bool {
         self.notices.get(&member).is_some_and(|(_, version)| !version.starts_with("0.2."))
     }
 

@@ -93,6 +93,7 @@ pub trait Admin {
     fn journal(&self) -> Result<Reply<Journal>> {
         let take = part!(ResponseBody::Journal(journal) => journal);
         call(self.client(), RequestBody::Journal(JournalRequest::Read), take)
+            .map_err(|error| explain_old_node(error, "`events` needs release 0.3 on the node"))
     }
 
     /// Requests a membership change, and returns a message for the operator about its effect or the
@@ -140,7 +141,7 @@ pub trait Admin {
     fn usage(&self, prefix: &[u8], from: UsageCursor) -> Result<Reply<UsagePage>> {
         let body = RequestBody::Usage { prefix: Bytes::copy_from_slice(prefix), from };
         call(self.client(), body, part!(ResponseBody::Usage(page) => page))
-            .map_err(|error| explain_old_node(error, "du needs release 0.3 on the node it asks"))
+            .map_err(|error| explain_old_node(error, "`du` needs release 0.3 on the node"))
     }
 
     /// Returns the page at the key `from` of the keys with `prefix` that have a lease. Pass an
@@ -152,7 +153,7 @@ pub trait Admin {
     fn leased_keys(&self, prefix: &[u8], from: Bytes) -> Result<Reply<LeasedKeysPage>> {
         let body = RequestBody::LeasedKeys { prefix: Bytes::copy_from_slice(prefix), from };
         call(self.client(), body, part!(ResponseBody::LeasedKeys(page) => page)).map_err(|error| {
-            explain_old_node(error, "locks needs release 0.3 on the node it asks and on the leader")
+            explain_old_node(error, "`locks` needs release 0.3 on the node and on the leader")
         })
     }
 
@@ -205,6 +206,7 @@ pub trait Admin {
     /// [`Malformed`](crate::Rejection::Malformed) if the node runs release 0.2.0.
     fn load_reports(&self, after: Option<u64>) -> Result<Reply<LoadReports>> {
         call(self.client(), RequestBody::Top { after }, part!(ResponseBody::Top(all) => all))
+            .map_err(|error| explain_old_node(error, "`top` needs release 0.3 on the node"))
     }
 }
 

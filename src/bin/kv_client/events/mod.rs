@@ -7,7 +7,7 @@ use std::thread;
 
 use jiff::Timestamp;
 use kvstore::client::unstable::{Admin, NodeView};
-use kvstore::client::{Client, Error, Options, Rejection};
+use kvstore::client::{Client, Error, Options};
 use kvstore::status_json;
 use kvstore_cli::write_table;
 use kvstore_core::types::NodeId;
@@ -159,10 +159,6 @@ impl Report {
 /// Returns the failure for the `error` of a client with `options`.
 fn explained(error: Error, options: &Options) -> Failure {
     match error {
-        // Release 0.2.0 cannot decode the request.
-        Error::Rejected { reason: reason @ Rejection::Malformed, .. } => {
-            reason.error("`events` needs release 0.3 on the node".to_owned()).into()
-        }
         // The request itself never waits for a leader.
         Error::NoLeader | Error::TimedOut if options.user.is_some() => {
             Failure::before("a login with a password needs a leader, unlike a certificate", error)

@@ -8,7 +8,7 @@ use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::{HistoryInfo, LeaseOrigin, LeasedKey, QuotaStatus, SpaceUsage};
 use serde_json::{Value, json};
 
-use super::{Output, fields, put_bytes, scan_field, with_fields};
+use super::{Output, fields, put_bytes, scan_field, size, with_fields};
 use crate::held_locks::HeldLock;
 use crate::usage::Level;
 
@@ -213,15 +213,6 @@ fn contender_object(key: &LeasedKey) -> Value {
     });
     put_bytes(&mut object, "key", &key.key);
     object
-}
-
-/// Formats `bytes` in the largest binary unit that fits, up to GiB.
-fn size(bytes: u64) -> String {
-    let units = [("GiB", 1_u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
-    match units.into_iter().find(|(_, unit_bytes)| bytes >= *unit_bytes) {
-        Some((unit, unit_bytes)) => format!("{:.1} {unit}", bytes as f64 / unit_bytes as f64),
-        None => format!("{bytes} B"),
-    }
 }
 
 /// Formats milliseconds in at most two units. It rounds down, so that a lower limit remains one.

@@ -7,7 +7,7 @@ use kvstore_cli::write_table;
 use kvstore_protocol::client::load::{Dimension, Load};
 use serde_json::{Value, json};
 
-use super::{Output, put_bytes, scan_field, with_fields};
+use super::{Output, put_bytes, scan_field, size, with_fields};
 use crate::top::{Line, Sample, TopArguments};
 
 /// Each table, with its heading and its field in JSON.
@@ -88,16 +88,10 @@ fn row(dimension: Dimension, line: &Line, seconds: u64) -> Vec<String> {
 
 /// Formats the calls, the bytes in and the bytes out per second, and the number of watches.
 fn rates(load: Load, seconds: u64) -> [String; 4] {
-    let rate = |amount: u64| amount as f64 / seconds as f64;
-    let size = |bytes: f64| match bytes {
-        ..1024.0 => format!("{bytes:.0} B"),
-        ..1_048_576.0 => format!("{:.1} KiB", bytes / 1024.0),
-        _ => format!("{:.1} MiB", bytes / 1_048_576.0),
-    };
     [
-        format!("{:.1}", rate(load.calls)),
-        size(rate(load.bytes_in)),
-        size(rate(load.bytes_out)),
+        format!("{:.1}", load.calls as f64 / seconds as f64),
+        size(load.bytes_in / seconds),
+        size(load.bytes_out / seconds),
         load.watches.to_string(),
     ]
 }

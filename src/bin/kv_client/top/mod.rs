@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use kvstore::client::unstable::{Admin, NodeView};
-use kvstore::client::{Client, Error, Options, Rejection};
+use kvstore::client::{Client, Error, Options};
 use kvstore_cli::with_hint;
 use kvstore_protocol::client::load::{Load, LoadReports};
 pub(crate) use sample::{Line, Sample};
@@ -156,16 +156,8 @@ impl Sampler {
 fn poll(index: usize, client: &Client, origin: Instant, polls: &SyncSender<Poll>) {
     let mut after = None;
     loop {
-        let result = match client.load_reports(after) {
-            Ok(reply) => {
-                after = Some(reply.value.last);
-                Ok(reply.value)
-            }
-            Err(Error::Rejected { reason: Rejection::Malformed, .. }) => {
-                Err(Rejection::Malformed.error("`top` needs release 0.3: upgrade the node"))
-            }
-            Err(error) => Err(error),
-        };
+        let result = client.load_reports(after).map(|reply| reply.value);
+        after = result.as_ref().map_or(after, |reports| Some(reports.last));
         if polls.send((index, result)).is_err() {
             return;
         }
