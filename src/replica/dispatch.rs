@@ -23,6 +23,7 @@ use kvstore_protocol::client::{
 use kvstore_protocol::peer::RelayRequest;
 use kvstore_store::{Recorded, StateMachine};
 
+use super::leader_choice::priorities;
 use super::leases::Renewal;
 use super::membership::{Membership, is_joining, seen_members};
 use super::requests::{Pacer, PendingRequest, digest_of};
@@ -124,7 +125,11 @@ impl Replica {
             RequestBody::RenewLeases(_) => {
                 "the leader is not known to accept batches: renew each lease alone"
             }
-            RequestBody::LeasedKeys { .. } => "the leader is not known to run release 0.3",
+            RequestBody::LeasedKeys { .. }
+            | RequestBody::Priorities
+            | RequestBody::ChangeMembers { change: MemberChange::SetPriority { .. }, .. } => {
+                "the leader is not known to run release 0.3"
+            }
             _ => return Ok(()),
         };
         if self.membership.members.is_newer_than_0_2(leader) {
@@ -192,6 +197,7 @@ impl Replica {
             | R::History
             | R::Hash { .. }
             | R::Members
+            | R::Priorities
             | R::Roster { .. }
             | R::ChangeMembers { .. }
             | R::Transfer { .. }
@@ -237,13 +243,13 @@ impl Replica {
             R::History => self.history_response(),
             R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),
+            R::Priorities => ResponseBody::Priorities(priorities(&self.raft).collect()),
             R::Roster { stale } => {
                 ResponseBody::Roster(self.membership.roster(now, stale, &self.raft, &self.space)?)
             }
             R::ChangeMembers { seen, change } => {
                 return self.on_member_change(now, waiter, &pending.author, seen, &change);
             }
-            R::Transfer { to } if to == self.raft.member().id => ResponseBody::Transferred,
             R::Transfer { to } => return self.on_transfer(now, waiter, &pending.author, to),
             R::ListSessions => ResponseBody::Sessions(self.state.sessions()),
             R::Snapshot => {
@@ -716,7 +722,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Starts a leadership transfer to another node.
+    /// Starts a leadership transfer to node `to`, or keeps this leader if it is that node.
     fn on_transfer(
         &mut self,
         now: Instant,
@@ -724,7 +730,13 @@ impl Replica {
         author: &Author,
         to: NodeId,
     ) -> RequestResult {
+        if to == self.raft.member().id {
+            self.leader_choice.on_chosen(now);
+            self.respond(waiter, ResponseBody::Transferred);
+            return Ok(());
+        }
         self.leadership_transfer.request(now, waiter, to, &mut self.raft, &self.membership)?;
+        self.leader_choice.on_manual_transfer(self.raft.status().transferring_to());
         self.event_log.recorder.explain_transfer(&self.raft, VacancyCause::Requested);
         self.record_request(Action::Transfer(to), waiter.client, author);
         Ok(())

@@ -203,7 +203,8 @@ impl Replica {
         transport.begin_step("do_background_work", clock);
         self.membership.step(now, &mut self.raft, &self.space);
         self.manage_space(now);
-        self.slowness.check(now, &mut self.raft, &self.space);
+        self.slowness.check(now, &self.raft);
+        self.choose_leader(now, transport);
         self.report_to_peers(now, transport);
         self.check_integrity(now, transport);
         self.work_on_snapshots(now, clock, transport)?;
@@ -218,18 +219,22 @@ impl Replica {
     fn manage_space(&mut self, now: Instant) {
         if self.snapshots.has_state() {
             let offered_bytes = self.snapshots.offered_bytes(now);
-            if self.space.measure(
-                now,
-                offered_bytes,
-                &mut self.raft,
-                &mut self.storage,
-                &self.state,
-            ) {
+            if self.space.measure(now, offered_bytes, &self.raft, &mut self.storage, &self.state) {
                 self.snapshots.on_space_changed();
             }
         }
         self.space.propose_limits(now, &self.clock, &mut self.raft, &self.state);
         self.space.prepare_segment(now, &self.raft, &mut self.storage);
+    }
+
+    /// Transfers leadership if another voter is better. This depends on the free space, so it comes
+    /// after the measurement.
+    fn choose_leader(&mut self, now: Instant, transport: &mut dyn Transport) {
+        let Self { leader_choice, raft, membership, space, slowness, .. } = self;
+        leader_choice.notify_target(raft, transport);
+        if let Some(reason) = leader_choice.check(now, raft, membership, space, slowness) {
+            self.event_log.explain_transfer(&self.raft, reason);
+        }
     }
 
     /// Sends join requests to the leader, and this node's status to the members. The status

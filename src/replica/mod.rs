@@ -20,7 +20,8 @@
 //! | `defragmentation.rs` | copying the remaining data together after most of it is gone |
 //! | `retention.rs` | how long compacted changes are kept for scans and watches |
 //! | `slow_calls.rs` | the log of slow calls, and when entries became durable and committed |
-//! | `slowness.rs` | warnings about slow members; making a slow leader step aside |
+//! | `leader_choice.rs` | the rule that moves leadership to a better voter |
+//! | `slowness.rs` | warnings about slow members |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
 //! | `integrity/` | comparing digests with the other members, and scanning memory |
@@ -46,6 +47,7 @@ mod effects;
 mod event_log;
 mod integrity;
 mod journal;
+mod leader_choice;
 mod leased_keys;
 mod leases;
 mod load;
@@ -83,6 +85,7 @@ use kvstore_core::wire::entry::{ClusterSecret, Configuration, HighWaterMark, Mem
 use kvstore_protocol::client::Request;
 use kvstore_protocol::peer::{JoinRequest, PeerMessage};
 use kvstore_storage::{Recovered, Storage, WriteResult};
+use leader_choice::LeaderChoice;
 use leases::LeaseKeeper;
 pub(crate) use load::{OpenWatch, TopRequest};
 pub use membership::{Contact, ContactOf};
@@ -178,6 +181,7 @@ pub struct Replica {
     watches: Watches,
     membership: Membership,
     leadership_transfer: LeadershipTransfers,
+    leader_choice: LeaderChoice,
     snapshots: Snapshots,
     integrity: Integrity,
     space: Space,
@@ -261,6 +265,7 @@ impl Replica {
             watches: Watches::new(options.max_watches),
             membership,
             leadership_transfer: LeadershipTransfers::default(),
+            leader_choice: LeaderChoice::default(),
             snapshots,
             integrity: Integrity::new(now),
             space,
@@ -304,7 +309,13 @@ impl Replica {
             PeerMessage::Users(command) if self.is_member(from) => {
                 self.propose_user_command(now, command)
             }
-            PeerMessage::JoinRequest(_) | PeerMessage::Users(_) | PeerMessage::Introduction(_) => {}
+            PeerMessage::ManualTransfer if self.leader() == Some(from) => {
+                self.leader_choice.on_chosen(now)
+            }
+            PeerMessage::JoinRequest(_)
+            | PeerMessage::Users(_)
+            | PeerMessage::Introduction(_)
+            | PeerMessage::ManualTransfer => {}
             PeerMessage::RelayRequest(request) => self.on_relay_request(now, from, *request),
             PeerMessage::RelayResponse(relayed) => {
                 // This lets the client read its write here without a further round trip.
@@ -314,6 +325,7 @@ impl Replica {
             PeerMessage::PeerStatus(status) => {
                 if status.is_lagging {
                     self.pacer.on_member_lagging(now, &self.raft);
+                    self.leader_choice.on_unhealthy(from);
                 }
                 self.membership.on_peer_status(from, &status, &self.raft, &mut self.space)
             }
@@ -402,6 +414,7 @@ impl Replica {
         self.membership.members.on_link_up(now, peer, boot, address, versions);
         self.membership.announcements.on_link_up(peer);
         self.space.peers.on_link_up(peer);
+        self.leader_choice.on_unhealthy(peer);
         self.raft.on_link(now, peer, LinkEvent::Up);
         self.snapshots.sender.on_link_up(now, peer);
         // The new link may replace one that was carrying relayed requests.

@@ -1,8 +1,4 @@
-//! Finds out which members are slow, says so, and makes a slow leader step aside.
-//!
-//! Followers can commit entries without their leader's disk. But a leader with a slow disk needs
-//! more of them for each commit, and holds more unsynced entries in memory, so it is better off as
-//! a follower.
+//! Finds out which members are slow, and says so.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +9,14 @@ use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{Warning, WarningKind};
 
 use super::event_log::describe_contact;
-use super::space::Space;
 
 /// The minimum time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// A disk is slow if its syncs typically take this long. A follower is allowed twice as much,
 /// because an entry may have to wait for the previous sync.
-const SLOW_SYNC: Duration = Duration::from_millis(50);
+pub(super) const SLOW_SYNC: Duration = Duration::from_millis(50);
 /// A single write or pause is reported if it takes this long.
 const LONG_WAIT: Duration = Duration::from_millis(250);
-/// A leader steps aside if a majority is this many times faster. Its successor therefore has no
-/// reason to step aside in its turn.
-const SLOWER_FACTOR: u32 = 4;
-/// How long a leader must be that much slower. This is also the pause between attempts.
-const SLOWER_FOR: Duration = Duration::from_secs(3);
 /// How long a warning is shown after its cause has ended, and how often a lasting one is logged.
 const WARNING_TTL: Duration = Duration::from_secs(30);
 
@@ -59,9 +49,6 @@ pub(super) struct Slowness {
     /// When this leader last found that a follower had sent nothing for an election timeout.
     unresponsive_at: BTreeMap<NodeId, Instant>,
     checked_at: Instant,
-    /// The time for which this leader has been much slower than a majority, less the time for which
-    /// it has not. A brief delay on a follower therefore does not restart the wait.
-    slower_for: Duration,
     /// The leader that this node followed last, unless it has been elected since.
     followed: Option<Member>,
 }
@@ -157,11 +144,18 @@ impl Slowness {
         }
     }
 
-    /// Updates the warnings, and starts a leadership transfer if this leader is slow. Call this in
-    /// every turn.
-    pub(super) fn check(&mut self, now: Instant, raft: &mut Raft, space: &Space) {
-        let elapsed = now.since(self.checked_at);
-        if elapsed < CHECK_INTERVAL {
+    /// Records that this leader transfers leadership to `to` because its disk is slow.
+    pub(super) fn on_slow_leader(&mut self, now: Instant, raft: &Raft, to: Member) {
+        let reason = format!(
+            "syncing its log takes {} ms, so it transfers leadership to node {to}",
+            raft.status().write_latency().current(now).as_millis()
+        );
+        self.observe(now, raft.member(), Topic::Leadership, reason);
+    }
+
+    /// Updates the warnings. Call this in every turn.
+    pub(super) fn check(&mut self, now: Instant, raft: &Raft) {
+        if now.since(self.checked_at) < CHECK_INTERVAL {
             return;
         }
         self.checked_at = now;
@@ -189,8 +183,6 @@ impl Slowness {
             );
             self.observe(now, member, Topic::Timeouts, reason);
         }
-        // A pause of this process is no evidence about its disk.
-        self.step_aside(now, elapsed.min(raft.config().election_min), raft, space);
     }
 
     /// Observes a follower that is slow to acknowledge entries. A follower with a slow disk keeps
@@ -239,43 +231,6 @@ impl Slowness {
                 Topic::Writes,
                 format!("{work} takes {} ms", typical.as_millis()),
             );
-        }
-    }
-
-    fn step_aside(&mut self, now: Instant, elapsed: Duration, raft: &mut Raft, space: &Space) {
-        let local = raft.status().write_latency().current(now);
-        let voters = raft.log().voters();
-        let is_faster = |member: Member| {
-            raft.status().progress_of(member).is_some_and(|progress| {
-                // A new leader has timed too few writes for a median, which is then zero.
-                let typical = Some(progress.latency.typical()).filter(|typical| !typical.is_zero());
-                let latency = typical
-                    .unwrap_or(progress.latency.latest(now))
-                    .max(progress.latency.pending(now));
-                now.since(progress.heard_at) < raft.status().election_min()
-                    && latency * SLOWER_FACTOR <= local
-            })
-        };
-        if local < SLOW_SYNC
-            || voters.iter().filter(|voter| is_faster(*voter)).count() < voters.majority()
-        {
-            self.slower_for = self.slower_for.saturating_sub(elapsed);
-            return;
-        }
-        self.slower_for = SLOWER_FOR.min(self.slower_for + elapsed);
-        // A successor that is low on space would transfer leadership back.
-        if self.slower_for == SLOWER_FOR
-            && raft.status().write_latency().pending(now) >= SLOW_SYNC / 2
-            && let Some(to) =
-                raft.status().successor(|member| is_faster(member) && space.peer_has_space(member))
-            && raft.transfer_leadership(now, to).is_ok()
-        {
-            self.slower_for = Duration::ZERO;
-            let reason = format!(
-                "syncing its log takes {} ms, so it transfers leadership to node {to}",
-                local.as_millis()
-            );
-            self.observe(now, raft.member(), Topic::Leadership, reason);
         }
     }
 }

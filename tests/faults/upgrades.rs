@@ -19,8 +19,10 @@ use testkit::setup::{CALM, eventually, kv, prepared_with, program, run, voters};
 use crate::deaths::leave;
 use crate::scenario::{Scenario, ScenarioConfig};
 
-/// The newest cluster version of both releases, as `member list` shows it.
-const CLUSTER_VERSION: &str = "Cluster version 0.2\n";
+/// The newest cluster version of the previous release, as `member list` shows it.
+const PREVIOUS_VERSION: &str = "Cluster version 0.2";
+/// The newest cluster version of this build.
+const NEW_VERSION: &str = "Cluster version 0.3\n";
 /// Makes a node compact its log early, so that a member that was down needs a snapshot.
 const SHORT_LOG: [&str; 2] = ["--snapshot-log-kib", "64"];
 /// A part of the error for a directory that needs the formats of release 0.1.
@@ -52,11 +54,9 @@ fn change_program(scenario: &mut Scenario, node: usize, program: &Path) -> Resul
     })
 }
 
-/// Waits until `member list` shows [`CLUSTER_VERSION`].
-fn wait_for_cluster_version(cluster: &Cluster) -> Result<()> {
-    eventually(CLUSTER_VERSION, || {
-        kv(cluster, 0, "member list").ok()?.text().contains(CLUSTER_VERSION).then_some(())
-    })
+/// Waits until `member list` shows `text`.
+fn wait_for_member_list(cluster: &Cluster, text: &str) -> Result<()> {
+    eventually(text, || kv(cluster, 0, "member list").ok()?.text().contains(text).then_some(()))
 }
 
 /// Makes `node` the leader.
@@ -108,6 +108,34 @@ fn cluster_of_the_previous_release_upgrades_and_goes_back_under_load_and_fails_n
 }
 
 #[test]
+fn priorities_need_the_raised_cluster_version_which_locks_out_the_previous_release() -> Result<()> {
+    let (old, new) = (previous_release(), program());
+    let options = &["--upgrade-after-secs", "0"];
+    ScenarioConfig { options, ..on_previous_release("upgrade-raise") }.play(|scenario| {
+        // Node 2 is rolled back once, and node 3 keeps the cluster version down meanwhile.
+        for (node, program) in [(0, &new), (1, &new), (1, &old), (1, &new)] {
+            change_program(scenario, node, program)?;
+            transfer_to(&scenario.cluster, node)?;
+            let early = kv(&scenario.cluster, 0, "member priority 3 2")?;
+            ensure!(early.status != 0 && early.stderr.contains("needs release 0.3"), "{early:?}");
+        }
+        change_program(scenario, 2, &new)?;
+        wait_for_member_list(&scenario.cluster, NEW_VERSION)?;
+
+        let set = kv(&scenario.cluster, 0, "member priority 3 2")?;
+        ensure!(set.text() == "OK: node 3 has priority 2\n", "{set:?}");
+        eventually("node 3 as the leader", || (scenario.leader().ok()? == 2).then_some(()))?;
+
+        leave(scenario, 0)?;
+        let refused = run(command_of(&scenario.cluster, 0, &old), b"")?;
+        let hint = "the cluster version is 0.3, but this build supports at most 0.2";
+        ensure!(refused.status != 0 && refused.stderr.contains(hint), "{refused:?}");
+        scenario.cluster.start(0)?;
+        scenario.load.wait_for(50)
+    })
+}
+
+#[test]
 fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<()> {
     let old = previous_release();
     let new = program();
@@ -124,7 +152,7 @@ fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<
             let again = if leader == last { &old } else { &new };
             scenario.cluster.start_as(leader, command_of(&scenario.cluster, leader, again))?;
             change_program(scenario, last, &new)?;
-            wait_for_cluster_version(&scenario.cluster)?;
+            wait_for_member_list(&scenario.cluster, "Cluster version 0.2; upgrading to 0.3 in")?;
             scenario.load.wait_for(50)
         })?;
     }
@@ -234,17 +262,20 @@ fn both_releases_reach_the_same_state_with_users_and_leases() -> Result<()> {
 }
 
 /// Prepares a cluster of `nodes` nodes, of which the first has a copy of the golden directory
-/// `name`. The previous release raises its cluster version immediately, not after ten minutes.
+/// `name`.
 fn with_golden_directory(nodes: usize, name: &str) -> Result<Cluster> {
-    let cluster = prepared_with(nodes, &["--join", "--upgrade-after-secs", "0"])?;
+    let cluster = prepared_with(nodes, &["--join"])?;
     copy_directory(&golden(name), &cluster.data(0))?;
     Ok(cluster)
 }
 
-/// Starts `node` with the previous release, and waits until the cluster version has been raised.
+/// Starts `node` with the previous release, and waits until that has raised the cluster version,
+/// which it does immediately instead of after ten minutes.
 fn start_previous(cluster: &mut Cluster, node: usize) -> Result<()> {
-    cluster.start_as(node, command_of(cluster, node, &previous_release()))?;
-    wait_for_cluster_version(cluster)?;
+    let mut command = command_of(cluster, node, &previous_release());
+    command.args(["--upgrade-after-secs", "0"]);
+    cluster.start_as(node, command)?;
+    wait_for_member_list(cluster, PREVIOUS_VERSION)?;
     cluster.wait_until_whole().map(drop)
 }
 

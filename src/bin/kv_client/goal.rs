@@ -94,6 +94,7 @@ impl TrackedChange<'_> {
             | MemberChange::Move { id, .. }
             | MemberChange::Invite { id, .. }
             | MemberChange::Describe { id, .. }
+            | MemberChange::SetPriority { id, .. }
             | MemberChange::Replace { old: id, new: None } => (Some(*id), &[][..], Goal::Leave),
             MemberChange::Replace { old, new: Some(new) } => {
                 (Some(*new), slice::from_ref(old), Goal::ReplacedBy(*new))

@@ -10,7 +10,7 @@ use kvstore::status_json;
 use kvstore_cli::write_table;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::cluster_version::Release;
-use kvstore_core::wire::entry::{Goal, MemberRole};
+use kvstore_core::wire::entry::{Goal, LeaderPriority, MemberRole};
 use kvstore_protocol::address;
 use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList, MemberNames};
 use serde_json::{Value, json};
@@ -59,6 +59,10 @@ impl MemberCommand {
             }
             Self::Move { ref id, ref address, wait } => {
                 (MemberChange::Move { id: find(id)?, address: reachable(address)? }, wait)
+            }
+            Self::Priority { ref id, priority } => {
+                let priority = LeaderPriority(priority);
+                (MemberChange::SetPriority { id: find(id)?, priority }, Wait { wait: false })
             }
             Self::Remove { ref ids, force, wait } => {
                 let ids = ids.iter().flatten().map(find).collect::<Result<_, _>>()?;
@@ -127,11 +131,11 @@ pub(crate) fn print(
     let record = |member: &MemberInfo| {
         let MemberInfo { record, state, version, .. } = member.clone();
         let name = (!names.is_empty()).then(|| names.get(record.id).unwrap_or_default().to_owned());
-        let cells =
-            [record.id.to_string(), record.address, role(member).to_owned(), state, version];
+        let (role, priority) = (role(member).to_owned(), record.priority.to_string());
+        let cells = [record.id.to_string(), record.address, role, state, version, priority];
         cells.into_iter().chain(name).collect()
     };
-    let mut head = vec!["ID", "ADDRESS", "ROLE", "STATE", "VERSION"];
+    let mut head = vec!["ID", "ADDRESS", "ROLE", "STATE", "VERSION", "PRIORITY"];
     head.extend((!names.is_empty()).then_some("NAME"));
     write_table(out, &head, list.members.iter().map(record))?;
     writeln!(out, "{}", list.summary)?;
@@ -158,6 +162,7 @@ pub(crate) fn json(reply: &Reply<MemberList>, names: &MemberNames) -> Value {
             "id": status_json::id(member.record.id),
             "addr": member.record.address,
             "role": role(member),
+            "priority": member.record.priority.0,
             "goal": member.record.goal.map(goal),
             "state": member.state,
             "lag": member.lag,

@@ -84,6 +84,10 @@ fn describe(before: &Configuration, after: &Configuration) -> Vec<String> {
         if new.role == MemberRole::Voter && old.role != MemberRole::Voter {
             lines.push(line("promoted", new));
         }
+        if new.priority != old.priority {
+            let line = line("priority changed", new);
+            lines.push(format!("{line} priority={} old_priority={}", new.priority, old.priority));
+        }
         if old.goal == Some(Goal::Leave) && new.goal.is_none() {
             lines.push(line("removal cancelled", new));
         }

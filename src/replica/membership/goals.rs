@@ -7,7 +7,9 @@ use bytes::Bytes;
 use kvstore_core::raft::Log;
 use kvstore_core::types::{LogIndex, NodeId, in_words, nodes_in_words};
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
+use kvstore_core::wire::entry::{
+    Configuration, Goal, LeaderPriority, Member, MemberRecord, MemberRole,
+};
 use kvstore_protocol::address::parse_reachable;
 use kvstore_protocol::client::MemberChange;
 
@@ -36,6 +38,7 @@ pub(super) fn plan(
     facts: &ClusterFacts,
     change: &MemberChange,
 ) -> Result<ChangePlan, String> {
+    change.check_cluster_version(now.cluster_version)?;
     let next = match change {
         MemberChange::Add { id: NodeId(0), .. }
         | MemberChange::Invite { id: NodeId(0), .. }
@@ -78,25 +81,13 @@ pub(super) fn plan(
             records.push(MemberRecord { address, metadata, ..invited(*id, *read_only) });
         }),
         MemberChange::Describe { id, address, metadata } => {
-            // A wrong address must not cut off a member that runs, or that a majority may need. The
-            // only member has no links to lose, and its old address may be one that no other
-            // machine can use.
-            let is_needed =
-                facts.is_responsive(known(now, *id)?.member()) || facts.may_fail(now) < 0;
-            let keeps_address = is_needed && now.members().count() > 1;
-            with_record(now, *id, |record| {
-                record.metadata = Bytes::copy_from_slice(metadata);
-                match address.clone() {
-                    Some(address) if keeps_address && address != record.address => {
-                        record.next_address = address
-                    }
-                    Some(address) => {
-                        record.address = address;
-                        record.next_address.clear();
-                    }
-                    None => {}
-                }
-            })
+            return describe(now, facts, *id, address.as_deref(), metadata);
+        }
+        MemberChange::SetPriority { id, priority } => {
+            if known(now, *id)?.priority == *priority {
+                return Ok(ChangePlan::Nothing);
+            }
+            with_record(now, *id, |record| record.priority = *priority)
         }
         MemberChange::Add { id, read_only } => return add(now, *id, *read_only),
         MemberChange::Promote { id } => match known(now, *id)?.role {
@@ -151,6 +142,34 @@ fn add(now: &Configuration, id: NodeId, read_only: bool) -> Result<ChangePlan, S
         Some(_) => return Ok(ChangePlan::Nothing),
         None => with_records(now, |records| records.push(invited(id, read_only))),
     })
+}
+
+/// Plans a change of a member's metadata, and optionally of its address.
+fn describe(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    id: NodeId,
+    address: Option<&str>,
+    metadata: &[u8],
+) -> Result<ChangePlan, String> {
+    // A wrong address must not cut off a member that runs, or that a majority may need. The
+    // only member has no links to lose, and its old address may be one that no other
+    // machine can use.
+    let is_needed = facts.is_responsive(known(now, id)?.member()) || facts.may_fail(now) < 0;
+    let keeps_address = is_needed && now.members().count() > 1;
+    change_to(with_record(now, id, |record| {
+        record.metadata = Bytes::copy_from_slice(metadata);
+        match address.map(str::to_owned) {
+            Some(address) if keeps_address && address != record.address => {
+                record.next_address = address
+            }
+            Some(address) => {
+                record.address = address;
+                record.next_address.clear();
+            }
+            None => {}
+        }
+    }))
 }
 
 /// Plans `member move`.
@@ -301,6 +320,7 @@ fn replace(
         ));
     }
     let is_reader = record.role == MemberRole::Reader;
+    let priority = record.priority;
     let next = with_records(now, |records| {
         // If the old node was itself replacing another member, the new node takes over that
         // replacement too.
@@ -313,6 +333,12 @@ fn replace(
             Some(record) if new != old && !is_reader => record.role = MemberRole::Joining,
             Some(_) => {}
             None => records.push(invited(new, is_reader)),
+        }
+        // The new node takes over the priority, unless the operator has already given it one.
+        for record in records.iter_mut().filter(|record| record.id == new) {
+            if record.priority == LeaderPriority::default() {
+                record.priority = priority;
+            }
         }
     });
     next.map(ChangePlan::Change)

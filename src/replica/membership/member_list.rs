@@ -192,6 +192,10 @@ pub(super) fn describe_next_steps(
                 staying.unwrap_or_default()
             )
         }
+        MemberChange::SetPriority { id, priority } => {
+            let arbiter = if priority.is_arbiter() { ", so it is an arbiter" } else { "" };
+            format!("node {id} has priority {priority}{arbiter}")
+        }
         MemberChange::Move { .. } | MemberChange::Describe { .. } => String::new(),
     }
 }

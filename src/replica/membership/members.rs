@@ -124,7 +124,7 @@ impl Members {
     }
 
     /// Returns the peers that `member` last reported being connected to.
-    pub(super) fn links_of(&self, member: Member) -> Vec<Member> {
+    pub(crate) fn links_of(&self, member: Member) -> Vec<Member> {
         self.notices.get(&member).map(|(links, _)| links.clone()).unwrap_or_default()
     }
 

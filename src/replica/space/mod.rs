@@ -34,9 +34,6 @@ use quota::QuotaState;
 
 /// The minimum interval between measurements of free disk space.
 const PERIOD: Duration = Duration::from_millis(100);
-/// How long a leader that is low on disk space waits between attempts to transfer leadership, as a
-/// multiple of the maximum election timeout. One attempt takes at most one such timeout.
-const TRANSFER_TIMEOUTS: u32 = 2;
 /// The number of log segments for which a node keeps disk space free, in addition to the space for
 /// a snapshot.
 const RESERVED_SEGMENTS: u64 = 2;
@@ -66,9 +63,6 @@ pub(super) struct Space {
     taken_bytes: [usize; 2],
     /// The same for the entries that renew and expire leases.
     lease_bytes: [usize; 2],
-    /// The time and target of the last leadership transfer attempt. Cleared when this node stops
-    /// being the leader.
-    last_transfer: Option<(Instant, Member)>,
     /// The earliest time to retry creating a spare (preallocated) log segment after one did not fit
     /// on disk.
     no_segment_until: Option<Instant>,
@@ -114,15 +108,15 @@ impl Space {
         self.lease_bytes[0] += bytes;
     }
 
-    /// Measures the free disk space, at most once per [`PERIOD`], and transfers leadership if this
-    /// leader is low on space. Returns whether the node became low on space or recovered.
+    /// Measures the free disk space, at most once per [`PERIOD`]. Returns whether the node became
+    /// low on space or recovered.
     ///
     /// `offered_bytes` is the size of a snapshot from the leader that did not fit on disk, or 0.
     pub(super) fn measure(
         &mut self,
         now: Instant,
         offered_bytes: u64,
-        raft: &mut Raft,
+        raft: &Raft,
         storage: &mut Storage,
         state: &StateMachine,
     ) -> bool {
@@ -145,7 +139,6 @@ impl Space {
             announce_space(self.disk_space, state);
         }
         self.measure_capacity(now, state);
-        self.transfer_if_low_on_space(now, raft);
         has_changed
     }
 
@@ -342,34 +335,15 @@ impl Space {
             .any(|(member, space)| member == peer && space.level == SpaceLevel::Enough)
     }
 
-    /// Transfers leadership if this leader is low on space and a majority of the voters is not.
-    fn transfer_if_low_on_space(&mut self, now: Instant, raft: &mut Raft) {
-        if !raft.is_leader() {
-            self.last_transfer = None;
-            return;
-        }
-        let is_low = self.disk_space.level != SpaceLevel::Enough;
-        let pause = raft.config().election_max * TRANSFER_TIMEOUTS;
-        let is_early = self.last_transfer.is_some_and(|(then, _)| now.since(then) < pause);
-        if !is_low || is_early || raft.status().is_transferring() {
-            return;
-        }
-        if self.count_by_space(raft, |space| space.level == SpaceLevel::Enough).0
-            < raft.log().voters().majority()
-        {
-            return;
-        }
-        let has_space = |id: Member| self.peer_has_space(id);
-        // Prefer a different target after a failed attempt, since the last one may be unreachable
-        // or frozen.
-        let tried = self.last_transfer.map(|(_, to)| to);
-        let another = raft.status().successor(|id| has_space(id) && Some(id) != tried);
-        if let Some(to) = another.or_else(|| raft.status().successor(has_space))
-            && raft.transfer_leadership(now, to).is_ok()
-        {
-            self.last_transfer = Some((now, to));
-            log::warn!("transferring leadership to id={to}, which has more free disk space");
-        }
+    /// Returns whether this node is low on disk space.
+    pub(super) fn is_low(&self) -> bool {
+        self.disk_space.level != SpaceLevel::Enough
+    }
+
+    /// Returns whether a majority of the voters has enough disk space for all writes.
+    pub(super) fn majority_has_space(&self, raft: &Raft) -> bool {
+        let (with_space, _) = self.count_by_space(raft, |space| space.level == SpaceLevel::Enough);
+        with_space >= raft.log().voters().majority()
     }
 
     /// Returns how many voters' disks pass `has_space` and how many fail it, including this node's.

@@ -855,7 +855,7 @@ fn empty_node_rejects_a_member_of_release_0_1() {
 
 #[test]
 fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
-    let newer = PeerHello { versions: VersionRange { lowest: 3, highest: 4 }, ..hello(2, 1) };
+    let newer = PeerHello { versions: VersionRange { lowest: 4, highest: 5 }, ..hello(2, 1) };
     let peers = peers(1, &[2], None);
     assert_eq!(peers.view.check_cluster_version(&newer), Ok(()));
     assert_eq!(

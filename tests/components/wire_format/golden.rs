@@ -16,9 +16,10 @@ use kvstore_core::types::{
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
-    Configuration, Entry, HardState, HighWaterMark, Member, Payload, SnapshotId,
+    Configuration, Entry, HardState, HighWaterMark, LeaderPriority, Member, Payload, SnapshotId,
 };
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
+use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::*;
 use kvstore_protocol::hello::{
     Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Reject, ServerHello,
@@ -518,6 +519,43 @@ fn configuration_with_a_key() {
          01 AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  key
          AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  the rest of the key",
     );
+}
+
+#[test]
+fn configuration_with_a_priority_and_a_key() {
+    let bootstrap =
+        Configuration::bootstrap(ClusterId(0xFF), 3, [(member(1, 10), "a:1".to_owned())]);
+    let mut records = bootstrap.expect("one member").records().to_vec();
+    records[0].priority = LeaderPriority(7);
+    records[0].key = Some(kvstore_core::wire::entry::PublicKey([0xAB; 32]));
+    assert_eq!(Configuration::new(ClusterId(0xFF), 2, records.clone()), None);
+    assert_bytes(
+        &Configuration::new(ClusterId(0xFF), 3, records).expect("one member"),
+        "FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
+         03 00 00 00  cluster version: 3
+         00 00 00 00  an empty list announces keys
+         01 00 00 00  members: one
+         01 00 00 00 00 00 00 00  id: 1
+         01 0A 00 00 00 00 00 00 00  incarnation: 10
+         03 00 00 00 61 3A 31  address: a:1
+         03 00  voter, no goal
+         03 00 00 00  its cluster version: 3
+         00 00 00 00  no next address
+         00 00 00 00  no metadata
+         07  priority: 7
+         01 AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  key
+         AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  the rest of the key",
+    );
+}
+
+#[test]
+fn messages_about_priorities() {
+    assert_bytes(&PeerMessage::ManualTransfer, "16  type: manual transfer");
+    let change = MemberChange::SetPriority { id: NodeId(3), priority: LeaderPriority(2) };
+    assert_eq!(to_bytes(&change)[..], [8, 3, 0, 0, 0, 0, 0, 0, 0, 2]);
+    assert_eq!(to_bytes(&RequestBody::Priorities)[..], [45]);
+    let response = ResponseBody::Priorities(vec![(NodeId(3), LeaderPriority(2))]);
+    assert_eq!(to_bytes(&response)[..], [37, 1, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 2]);
 }
 
 #[test]

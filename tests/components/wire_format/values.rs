@@ -13,7 +13,7 @@ use kvstore_core::types::{
 };
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
-    Configuration, Entry, HighWaterMark, Member, Payload, PublicKey, SnapshotId,
+    Configuration, Entry, HighWaterMark, LeaderPriority, Member, Payload, PublicKey, SnapshotId,
 };
 use kvstore_protocol::client::journal::{
     Action, Fact, Journal, JournalRequest, Record, VacancyCause,
@@ -279,6 +279,7 @@ pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
             PeerMessage::JoinAccept(JoinAccept { index: LogIndex(index), configuration })
         }),
         1 => configuration().prop_map(PeerMessage::Introduction),
+        1 => Just(PeerMessage::ManualTransfer),
         2 => one_of(users::commands()).prop_map(PeerMessage::Users),
         2 => relay_request().prop_map(|request| PeerMessage::RelayRequest(Box::new(request))),
         2 => (any::<u64>(), response()).prop_map(|(boot, response)| {
@@ -362,6 +363,7 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         ]
         .prop_map(RequestBody::Gateway),
         1 => journal_request().prop_map(RequestBody::Journal),
+        1 => Just(RequestBody::Priorities),
         1 => Just(RequestBody::Warnings),
         1 => Just(RequestBody::LeaderWarnings),
         1 => any::<bool>().prop_map(|stale| RequestBody::Roster { stale }),
@@ -557,6 +559,8 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
         Just(ResponseBody::ReportWanted),
         load_reports().prop_map(ResponseBody::Top),
         journal().prop_map(ResponseBody::Journal),
+        vec(any::<(u64, u8)>().prop_map(|(id, it)| (NodeId(id), LeaderPriority(it))), 0..4)
+            .prop_map(ResponseBody::Priorities),
         any::<(u64, u64)>()
             .prop_map(|(hash, at)| ResponseBody::Hash { hash, compacted: Revision(at) }),
         vec(warning(), 0..3).prop_map(ResponseBody::Warnings),

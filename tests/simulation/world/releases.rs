@@ -1,10 +1,9 @@
 //! Byte mode: nodes are upgraded and downgraded in any order.
 //!
-//! A run with upgrades needs two cluster versions, and this release starts only at one. So its
-//! releases are this program with other ranges: the old one supports only cluster version 0.1,
-//! whose configurations the program can still read, and the new one supports both. This tests when
-//! the cluster version is raised and which nodes are rejected. `tests/faults/upgrades.rs` runs the
-//! real previous release.
+//! The releases are this program with other ranges: the old one supports only cluster version 0.1,
+//! whose configurations the program can still read, and the new one supports all versions. A run
+//! therefore raises the version step by step. This tests when it is raised and which nodes are
+//! rejected. `tests/faults/upgrades.rs` runs the real previous release.
 
 use kvstore_core::wire::cluster_version::{FIRST, VersionRange};
 
@@ -55,7 +54,7 @@ impl World {
     /// Handles a process that rejected the cluster version. Checks that it runs the old release,
     /// then installs the new one.
     pub(super) fn on_unfit(&mut self, node: usize, versions: VersionRange, why: &str) {
-        if versions != OLD || !self.checker.membership.has_seen_cluster_version(NEW.highest) {
+        if versions != OLD || !self.checker.membership.has_seen_cluster_version(OLD.highest + 1) {
             violated!("only an outdated release is rejected", "node {}: {why}", node + 1);
         }
         self.trace.line(self.now, || format!("node {} is unfit: {why}", node + 1));

@@ -70,6 +70,13 @@ pub trait Admin {
         client.block_on(client.0.members())
     }
 
+    /// Returns the same as [`Admin::members`], but with each member's priority instead of the
+    /// default. This takes a second request.
+    fn members_with_priorities(&self) -> Result<Reply<MemberList>> {
+        let client = self.client();
+        client.block_on(client.0.members_with_priorities())
+    }
+
     /// Returns the latest configuration in the log of the first endpoint that has one. It may be
     /// out of date.
     fn roster(&self) -> Result<Reply<Roster>> {

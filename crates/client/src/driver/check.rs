@@ -79,6 +79,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         | RequestBody::Status
         | RequestBody::Warnings
         | RequestBody::LeaderWarnings
+        | RequestBody::Priorities
         | RequestBody::Roster { .. }
         | RequestBody::Transfer { .. }
         | RequestBody::ListSessions

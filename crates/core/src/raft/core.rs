@@ -16,7 +16,7 @@ use super::snapshots::SnapshotInput;
 use super::timeouts::Timeouts;
 use crate::time::{Duration, Instant, nanos};
 use crate::types::{LogIndex, Term};
-use crate::wire::entry::{Entry, HardState, Member, Payload, Snapshot, SnapshotId};
+use crate::wire::entry::{Entry, HardState, LeaderPriority, Member, Payload, Snapshot, SnapshotId};
 use crate::wire::raft::{
     Message, PreVote, ReadIndex, ReadIndexResponse, RequestVote, RequestVoteResponse,
 };
@@ -191,6 +191,10 @@ impl Core {
     /// leader, because it would have to transfer leadership again.
     pub(super) fn is_to_leave(&self, member: Member) -> bool {
         self.log.member_record(member.id).is_some_and(|record| record.goal.is_some())
+    }
+
+    pub(super) fn priority_of(&self, member: Member) -> LeaderPriority {
+        self.log.member_record(member.id).map(|record| record.priority).unwrap_or_default()
     }
 
     /// Returns this node's zero-based position in the order in which voters campaign after the

@@ -24,6 +24,8 @@ pub struct MemberProgress {
     pub excess_lag: Option<Duration>,
     /// How long the member takes to acknowledge entries on its current connection.
     pub latency: WriteLatency,
+    /// The shortest round trip on that connection, or zero if none has been measured yet.
+    pub round_trip: Duration,
 }
 
 /// A leader's view of its followers. Any other node has no followers.
@@ -47,6 +49,7 @@ impl<'a> Status<'a> {
             is_ready: progress.lag.is_steady(),
             excess_lag: progress.lag.excess(&self.core.config, progress.latency.typical()),
             latency: progress.latency,
+            round_trip: progress.window.fastest_heartbeat(),
         })
     }
 
@@ -78,7 +81,8 @@ impl<'a> Status<'a> {
     }
 
     /// Returns the most up-to-date connected voter that satisfies `may_lead`, preferring voters
-    /// that are not leaving. Returns `None` if there is none or this node is not the leader.
+    /// that have a high priority and are not leaving. Returns `None` if there is none or this node
+    /// is not the leader.
     pub fn successor(self, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
         self.leading()?.successor(self.core, may_lead)
     }

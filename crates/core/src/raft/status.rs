@@ -9,7 +9,7 @@ use super::node::{Raft, Role};
 use super::timeouts::Stall;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
-use crate::wire::entry::{HardState, Member, SnapshotId};
+use crate::wire::entry::{HardState, LeaderPriority, Member, SnapshotId};
 use crate::wire::raft::RoleName;
 
 /// The state of a node, and the work that it has for the caller. Returned by [`Raft::status`].
@@ -131,6 +131,12 @@ impl<'a> Status<'a> {
     /// ends this node's quarantine.
     pub fn needs_snapshot(self, id: &SnapshotId) -> bool {
         self.core.needs_snapshot(id)
+    }
+
+    /// Returns the priority of `member` in the latest configuration, or the default if it is not
+    /// listed.
+    pub fn priority_of(self, member: Member) -> LeaderPriority {
+        self.core.priority_of(member)
     }
 
     /// Returns whether this node is connected to `peer`.

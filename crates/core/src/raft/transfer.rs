@@ -64,8 +64,12 @@ impl Leader {
     }
 
     /// Returns the best leadership transfer target among the connected voters that satisfy
-    /// `may_lead`. Prefers a voter that keeps up with the log and is not leaving the cluster, then
-    /// the highest match index, then the most recent heartbeat acknowledged, then the lowest id.
+    /// `may_lead`. Prefers the highest priority, then a voter that keeps up with the log and is not
+    /// leaving the cluster, then the highest match index, then the most recent heartbeat
+    /// acknowledged, then the lowest id.
+    ///
+    /// A priority counts only if the voter responds, has caught up and is not leaving. Otherwise a
+    /// frozen voter of high priority would be chosen for every attempt.
     pub(super) fn successor(
         &self,
         core: &Core,
@@ -76,9 +80,15 @@ impl Leader {
         };
         let linked =
             self.progress.iter().filter(|(id, progress)| may_win(**id, progress) && may_lead(**id));
+        let last_seen = self.progress.values().map(|progress| progress.seen_at).max()?;
         let best = linked.max_by_key(|(id, progress)| {
-            let stays = progress.lag.is_steady() && !core.is_to_leave(**id);
-            (stays, progress.match_index(), progress.acked_round, Reverse(**id))
+            let is_leaving = core.is_to_leave(**id);
+            let is_steady = progress.lag.is_steady();
+            let is_current = (is_steady || progress.match_index() >= core.log.committed())
+                && last_seen.since(progress.seen_at) < core.config.heartbeat * 2;
+            let priority = (is_current && !is_leaving).then(|| core.priority_of(**id));
+            let stays = is_steady && !is_leaving;
+            (priority, stays, progress.match_index(), progress.acked_round, Reverse(**id))
         });
         best.map(|(id, _)| *id)
     }

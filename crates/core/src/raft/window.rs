@@ -36,6 +36,9 @@ pub(super) struct Window {
     timed: Option<TimedHeartbeat>,
     /// The base round-trip time: the lowest latency of a heartbeat that had no data ahead of it.
     round_trip: Option<Duration>,
+    /// The lowest latency of any heartbeat. Under steady load, `round_trip` may rest on a single
+    /// early heartbeat whose response waited for the sync of a vote.
+    fastest_heartbeat: Option<Duration>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +65,7 @@ impl Window {
             width,
             timed: None,
             round_trip: None,
+            fastest_heartbeat: None,
         }
     }
 
@@ -90,6 +94,11 @@ impl Window {
     /// Returns the current limit on bytes in flight. A single entry or chunk may exceed it.
     pub(super) fn width(&self) -> usize {
         self.width
+    }
+
+    /// Returns the lowest latency of any heartbeat, or zero if none has been measured yet.
+    pub(super) fn fastest_heartbeat(&self) -> Duration {
+        self.fastest_heartbeat.unwrap_or_default()
     }
 
     /// Records that `bytes` bytes of entries up to `last_index` were sent.
@@ -131,6 +140,7 @@ impl Window {
     pub(super) fn on_heartbeat_response(&mut self, config: &Config, now: Instant, round: u64) {
         let Some(timed) = self.timed.take_if(|timed| timed.round <= round) else { return };
         let took = now.since(timed.left_at);
+        self.fastest_heartbeat = Some(self.fastest_heartbeat.unwrap_or(took).min(took));
         if timed.behind == 0 {
             self.round_trip = Some(self.round_trip.map_or(took, |shortest| shortest.min(took)));
         }

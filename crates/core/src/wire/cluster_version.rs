@@ -24,7 +24,7 @@ use super::layout::layout;
 
 /// The cluster versions that this build supports, in ascending order. Keep at least the newest one
 /// of the previous release, whose files this one must read (`docs/stability.md`).
-const VERSIONS: [u32; 1] = [2];
+const VERSIONS: [u32; 2] = [2, 3];
 
 /// Cluster version 0.1. No node starts at this version. But the log of a cluster that began on
 /// release 0.1 may still have such configurations, before the one that raised the version.
@@ -35,6 +35,10 @@ pub const MEMBER_METADATA: u32 = 2;
 
 /// The cluster version from which a configuration holds the members' keys and the cluster's secret.
 pub const MEMBER_KEYS: u32 = 2;
+
+/// The cluster version from which a configuration holds the members' priorities, and a leader
+/// announces a manual transfer to its target.
+pub const MEMBER_PRIORITIES: u32 = 3;
 
 /// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,6 +7,7 @@
 //!   type 1  configuration  cluster u128 | cluster version u32 | list of members, sorted by id
 //!                          since cluster version 0.2, for each member:
 //!                            next address string | metadata bytes
+//!                          since cluster version 0.3, for each member: priority u8
 //!                          if any member has a key: an empty list before the list of members,
 //!                            and at the end, for each member: option key (32 bytes)
 //!                          if there is a secret: two empty lists, and after the keys,
@@ -24,7 +25,9 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::cluster_version::{ClusterVersionError, MEMBER_KEYS, MEMBER_METADATA, VersionRange};
+use super::cluster_version::{
+    ClusterVersionError, MEMBER_KEYS, MEMBER_METADATA, MEMBER_PRIORITIES, VersionRange,
+};
 use super::codec::{DecodeError, DecodeResult, Reader, Writer};
 pub use super::high_water_mark::{HighWaterMark, RollbackEvidence};
 use super::layout::{Field, Omitted, formats, layout, put, take};
@@ -142,6 +145,41 @@ impl Field<Option<Goal>> for Goal {
     }
 }
 
+/// How much a member is preferred as the leader. A higher number is preferred, and the default is
+/// 1. It never affects a vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct LeaderPriority(pub u8);
+
+impl LeaderPriority {
+    /// Returns whether the priority is 0, so that the member leads only until another voter has
+    /// caught up.
+    pub fn is_arbiter(self) -> bool {
+        self.0 == 0
+    }
+}
+
+impl Default for LeaderPriority {
+    fn default() -> Self {
+        Self(1)
+    }
+}
+
+impl fmt::Display for LeaderPriority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Field for LeaderPriority {
+    fn put(priority: &Self, out: &mut Writer) {
+        out.u8(priority.0);
+    }
+
+    fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Self> {
+        bytes.u8().map(Self)
+    }
+}
+
 /// One node in a [`Configuration`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberRecord {
@@ -170,6 +208,8 @@ pub struct MemberRecord {
     /// replaces the member. It stays when `directory` changes because the holder of this key has
     /// set its data aside.
     pub key: Option<PublicKey>,
+    /// How much the member is preferred as the leader. It stays when `directory` changes.
+    pub priority: LeaderPriority,
 }
 
 impl MemberRecord {
@@ -186,6 +226,7 @@ impl MemberRecord {
             next_address: String::new(),
             metadata: Bytes::new(),
             key: None,
+            priority: LeaderPriority::default(),
         }
     }
 
@@ -220,7 +261,7 @@ impl MemberRecord {
 layout! {
     struct MemberRecord {
         id, directory, address, role, goal: Goal, cluster_version, next_address: Omitted,
-        metadata: Omitted, key: Omitted
+        metadata: Omitted, key: Omitted, priority: Omitted
     }
 }
 
@@ -229,7 +270,8 @@ layout! {
 /// Invariants: there are 1 to [`MAX_MEMBERS`] members with distinct ids in ascending order. At
 /// least one is a voter, and every voter has a data directory. Metadata is within its limit. Below
 /// the cluster version [`MEMBER_METADATA`], no member has metadata or a next address. Below
-/// [`MEMBER_KEYS`], none has a key, and there is no secret.
+/// [`MEMBER_KEYS`], none has a key, and there is no secret. Below [`MEMBER_PRIORITIES`], all have
+/// the default priority.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
     /// The cluster that these members form.
@@ -263,11 +305,14 @@ impl Configuration {
         });
         let keys_fit =
             cluster_version >= MEMBER_KEYS || records.iter().all(|record| record.key.is_none());
+        let priorities_fit = cluster_version >= MEMBER_PRIORITIES
+            || records.iter().all(|record| record.priority == LeaderPriority::default());
         (is_distinct
             && has_voters
             && voters_have_joined
             && is_encodable
             && keys_fit
+            && priorities_fit
             && records.len() <= MAX_MEMBERS)
             .then_some(Self { cluster, cluster_version, secret: None, records })
     }
@@ -315,6 +360,27 @@ impl Configuration {
             .filter(|record| record.role == MemberRole::Voter)
             .filter_map(MemberRecord::member)
     }
+
+    /// Returns the priorities other than the default, sorted by id.
+    pub fn priorities(&self) -> impl Iterator<Item = (NodeId, LeaderPriority)> {
+        let all = self.records.iter().map(|record| (record.id, record.priority));
+        all.filter(|(_, priority)| *priority != LeaderPriority::default())
+    }
+
+    /// Returns this configuration as release 0.2 can decode it: with default priorities, and with a
+    /// cluster version of at most 0.2.
+    #[must_use]
+    pub fn without_priorities(&self) -> Self {
+        let reset = |record: &MemberRecord| MemberRecord {
+            priority: LeaderPriority::default(),
+            ..record.clone()
+        };
+        Self {
+            cluster_version: self.cluster_version.min(MEMBER_PRIORITIES - 1),
+            records: self.records.iter().map(reset).collect(),
+            ..*self
+        }
+    }
 }
 
 formats! { part Configuration }
@@ -337,6 +403,11 @@ impl Field for Configuration {
             for record in records {
                 put(&record.next_address, out);
                 out.byte_string(&record.metadata);
+            }
+        }
+        if *cluster_version >= MEMBER_PRIORITIES {
+            for record in records {
+                put(&record.priority, out);
             }
         }
         if has_keys {
@@ -375,6 +446,11 @@ impl Field for Configuration {
                 // exists.
                 record.metadata =
                     Bytes::copy_from_slice(&bytes.byte_string("metadata", MAX_METADATA_BYTES)?);
+            }
+        }
+        if cluster_version >= MEMBER_PRIORITIES {
+            for record in &mut records {
+                record.priority = take(bytes, "priority")?;
             }
         }
         if has_keys {

@@ -32,6 +32,7 @@ impl Start<'_> {
             directory: Some(Incarnation(rand::random())),
             key: report.key,
             cluster_version: VersionRange::SUPPORTED.highest,
+            priority: report.record(report.id()).map(|old| old.priority).unwrap_or_default(),
             ..invited
         };
         let mut history = History { is_alone: false, ..report.note.history.clone() };

@@ -3,7 +3,10 @@
 use bytes::Bytes;
 use kvstore_core::types::{LogIndex, NodeId, Term};
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_core::wire::entry::{Configuration, MAX_METADATA_BYTES, MemberRecord, WithoutSecret};
+use kvstore_core::wire::cluster_version::{MEMBER_PRIORITIES, Release};
+use kvstore_core::wire::entry::{
+    Configuration, LeaderPriority, MAX_METADATA_BYTES, MemberRecord, WithoutSecret,
+};
 use kvstore_core::wire::layout::{UpTo, layout};
 
 use crate::limited_fields::Line;
@@ -67,6 +70,31 @@ pub enum MemberChange {
         /// The member's new [metadata](MemberRecord::metadata).
         metadata: Bytes,
     },
+    /// Sets how much a member is preferred as the leader. It needs cluster version 0.3.
+    SetPriority {
+        /// The id of the member.
+        id: NodeId,
+        /// The member's new priority.
+        priority: LeaderPriority,
+    },
+}
+
+impl MemberChange {
+    /// Checks that a cluster of this version can store the change.
+    ///
+    /// # Errors
+    /// Returns a message for the operator if the cluster must be upgraded first.
+    pub fn check_cluster_version(&self, cluster_version: u32) -> Result<(), String> {
+        if !matches!(self, Self::SetPriority { .. }) || cluster_version >= MEMBER_PRIORITIES {
+            return Ok(());
+        }
+        let needed = Release(MEMBER_PRIORITIES);
+        Err(format!(
+            "a priority needs release {needed} on every member, but the cluster version is {}. \
+             Upgrade all members, and wait until `member list` shows cluster version {needed}",
+            Release(cluster_version)
+        ))
+    }
 }
 
 /// Identifies the configuration that a client has seen, by the leader's term and the
@@ -108,6 +136,7 @@ impl MemberList {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
     /// The member's id and role in the configuration, with the address at which clients reach it.
+    /// Its priority is not sent: see [`RequestBody::Priorities`](super::RequestBody::Priorities).
     pub record: MemberRecord,
     /// A human-readable description of what the member is doing or waiting for.
     pub state: String,
@@ -122,6 +151,8 @@ pub struct MemberInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
     /// The committed configuration or, for a stale request, the latest one in the node's log.
+    /// Clients of release 0.2 must be able to decode it, so it comes
+    /// [without priorities](Configuration::without_priorities).
     pub configuration: Configuration,
     /// The node's term and the configuration's index, on which a change can be based if the node is
     /// the leader.
@@ -144,6 +175,7 @@ layout! {
         5 => Remove { ids: UpTo<MAX_MEMBERS>, force },
         6 => Invite { id, read_only, address, metadata: UpTo<MAX_METADATA_BYTES> },
         7 => Describe { id, address, metadata: UpTo<MAX_METADATA_BYTES> },
+        8 => SetPriority { id, priority },
     }
 }
 

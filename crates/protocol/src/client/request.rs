@@ -88,6 +88,9 @@ pub enum RequestBody {
     Journal(JournalRequest),
     /// Requests the leader's view of the members.
     Members,
+    /// Requests the members' priorities from the leader. Send it only if the cluster version is at
+    /// least 0.3. Below that version, all members have the default priority.
+    Priorities,
     /// Requests the [configuration](super::Roster).
     Roster {
         /// Whether the receiving node responds immediately. Otherwise the leader serves a
@@ -352,6 +355,7 @@ impl RequestBody {
             | RequestBody::Gateway(_)
             | RequestBody::Journal(_)
             | RequestBody::Members
+            | RequestBody::Priorities
             | RequestBody::Roster { .. }
             | RequestBody::ChangeMembers { .. }
             | RequestBody::History
@@ -421,6 +425,7 @@ layout! {
         42 => Usage { prefix: UpTo<MAX_BOUND_BYTES>, from },
         43 => LeasedKeys { prefix: UpTo<MAX_BOUND_BYTES>, from: UpTo<MAX_BOUND_BYTES> },
         44 => Journal(request),
+        45 => Priorities,
     }
 }
 

@@ -1,10 +1,10 @@
 //! The responses that nodes send to clients.
 
 use bytes::Bytes;
-use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Revision, Term, setters};
-use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
-use kvstore_core::wire::entry::SnapshotId;
+use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, NodeId, Revision, Term, setters};
+use kvstore_core::wire::entry::{LeaderPriority, SnapshotId};
 use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
+use kvstore_core::wire::{MAX_MEMBERS, MAX_SNAPSHOT_CHUNK_BYTES};
 
 use super::command::Outcome;
 use super::export::ExportId;
@@ -92,6 +92,8 @@ pub enum ResponseBody {
     Journal(Journal),
     /// The leader's view of the members.
     Members(MemberList),
+    /// The priorities other than the default, sorted by node id.
+    Priorities(Vec<(NodeId, LeaderPriority)>),
     /// The responding node's configuration.
     Roster(Box<Roster>),
     /// The membership change is committed and the leader is carrying it out, or no change was
@@ -342,6 +344,7 @@ layout! {
         34 => Usage(page),
         35 => LeasedKeys(page),
         36 => Journal(journal),
+        37 => Priorities(priorities: UpTo<MAX_MEMBERS>),
     }
 }
 

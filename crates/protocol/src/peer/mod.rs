@@ -9,6 +9,7 @@
 //! | DigestReport | every member | every other member | - |
 //! | Introduction | every member | every other member | - |
 //! | Users | follower | leader | - |
+//! | ManualTransfer | leader | the target of a transfer that a client requested | - |
 //! | RelayRequest | follower | leader | RelayResponse, when a client would get its response |
 
 mod digests;
@@ -49,6 +50,9 @@ pub enum PeerMessage {
     Introduction(Configuration),
     /// Asks the leader to propose a command.
     Users(UserCommand),
+    /// Informs the target of a leadership transfer that a client has requested it. It needs cluster
+    /// version 0.3.
+    ManualTransfer,
 }
 
 layout! {
@@ -61,6 +65,7 @@ layout! {
         19 => DigestReport(fields),
         20 => Introduction(fields),
         21 => Users(fields),
+        22 => ManualTransfer,
     } else Raft
 }
 formats! { whole PeerMessage }

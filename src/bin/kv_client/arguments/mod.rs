@@ -474,6 +474,14 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         wait: Wait,
     },
+    /// Set how much a member is preferred as the leader
+    Priority {
+        /// The id or name of the member
+        id: String,
+        /// From 0 to 255. The healthy voter with the highest priority leads, and the default is 1.
+        /// A member with 0 is an arbiter, which leads only until another voter has caught up
+        priority: u8,
+    },
     /// Remove members, one at a time, and wait until they have left
     Remove {
         /// The ids or names of the members to remove

@@ -230,7 +230,7 @@ impl Runner<'_> {
     }
 
     fn list_members(&mut self) -> Result<u8, Failure> {
-        let reply = self.client.members()?;
+        let reply = self.client.members_with_priorities()?;
         let ids = reply.value.records().map(|record| record.id);
         let names = names::fetch(&self.client, ids, self.arguments.options().timeout);
         done(self.output.members(&reply, &names))

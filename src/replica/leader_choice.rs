@@ -1,0 +1,364 @@
+//! The rule that decides which voter should lead.
+//!
+//! Elections ignore this rule, so a failover never waits for a preferred member. The winner then
+//! transfers leadership if another voter is better. Voters are compared by the first of these
+//! properties in which they differ:
+//!
+//! | a voter is better if it | the leader waits |
+//! |---|---|
+//! | 1. has enough disk space, as does a majority | not at all |
+//! | 2. is not an arbiter (priority 0) | until that voter has been healthy for 0.25 s |
+//! | 3. is not much slower than a majority | until it has been slow for 3 s |
+//! | 4. has a higher priority | until that voter has been healthy for 5 s |
+//!
+//! Followers can commit entries without their leader's disk. But a slow leader needs more of them
+//! for each commit, and holds more unsynced entries in memory, which is the reason for row 3.
+//!
+//! # Why leadership cannot flap
+//!
+//! *While the machines do not change,* a transfer for one row never goes to a voter that is worse
+//! in an earlier row. Every transfer therefore moves up in one fixed order, and the transfers end.
+//! Only row 3 depends on which node measures. A transfer for that row divides the leader's sync
+//! time by at least four, and a transfer for row 4 [avoids](would_be_slow) every voter that could
+//! find itself slow.
+//!
+//! *If the machines change, or the measurements are wrong,* a transfer can fail or be reversed. For
+//! example, the preferred voter crashes whenever it leads, or an idle cluster has not timed its
+//! disk yet. Each attempt therefore doubles the wait for the same voter, up to [`MAX_WAIT`]. For
+//! rows 2 and 4, a node keeps that count when it loses leadership. Row 1 needs no such limit,
+//! because a leader without space rejects writes anyway, and it regains space only with a margin.
+//!
+//! # Manual transfers
+//!
+//! A leader that transfers at a client's request sends [`PeerMessage::ManualTransfer`] to the
+//! target. The new leader then ignores rows 2 to 4 until its term ends or a priority changes. Row 3
+//! applies again once its disk has been fast, because the operator did not choose a later defect.
+
+use std::collections::BTreeMap;
+
+use kvstore_core::raft::{MemberProgress, Raft, WriteLatency};
+use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::{NodeId, Term};
+use kvstore_core::wire::cluster_version::MEMBER_PRIORITIES;
+use kvstore_core::wire::entry::{Configuration, LeaderPriority, Member};
+use kvstore_protocol::peer::PeerMessage;
+
+use super::membership::Membership;
+use super::slowness::{SLOW_SYNC, Slowness};
+use super::space::Space;
+use super::transport::Transport;
+
+/// The minimum time between two checks, unless this node is low on space.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// A leader is slow if a majority is this many times faster.
+const SLOWER_FACTOR: u32 = 4;
+/// How long a leader must be that much slower.
+const SLOWER_FOR: Duration = Duration::from_secs(3);
+/// How long a voter must be healthy before an arbiter first transfers leadership to it.
+const ARBITER_WAIT: Duration = Duration::from_millis(250);
+/// How long a voter of higher priority must be healthy before the first transfer to it.
+const PRIORITY_WAIT: Duration = Duration::from_secs(5);
+/// The longest wait between two attempts to transfer leadership to the same voter.
+const MAX_WAIT: Duration = Duration::from_secs(300);
+/// The time after the last attempt at which the wait for a voter is short again.
+const ATTEMPTS_TTL: Duration = Duration::from_secs(900);
+/// How long a leader that is low on space waits between attempts, as a multiple of the maximum
+/// election timeout. One attempt takes about one such timeout.
+const LOW_SPACE_TIMEOUTS: u32 = 2;
+/// How long the target of a manual transfer may take to win, which suffices for the slowest disks.
+/// If it wins later, the transfer has failed and the election has another cause.
+const MANUAL_TRANSFER_TTL: Duration = Duration::from_secs(30);
+
+/// The row of the rule in which another voter is better than the leader.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reason {
+    LowSpace,
+    Arbiter,
+    Slow,
+    Priority,
+}
+
+/// The recent attempts to transfer leadership to one voter for one reason.
+#[derive(Clone, Copy, Default)]
+struct Attempts {
+    count: u32,
+    last_at: Instant,
+}
+
+/// What a leader has observed in its current term.
+#[derive(Default)]
+struct Tenure {
+    term: Term,
+    /// Whether an operator chose this leader, and no priority has changed since.
+    is_manual: bool,
+    /// Whether this leader's disk has been fast since it was chosen.
+    has_been_fast: bool,
+    /// The time for which this leader has been much slower than a majority, less the time for which
+    /// it has not. A brief delay on a follower therefore does not restart the wait.
+    slower_for: Duration,
+    /// The voters that are better by their priority, and since when each has been healthy.
+    healthy_since: BTreeMap<Member, Instant>,
+}
+
+/// Applies the [rule](self) on this node.
+#[derive(Default)]
+pub(super) struct LeaderChoice {
+    checked_at: Instant,
+    tenure: Tenure,
+    /// The priorities other than the default, as of the last check as the leader.
+    priorities: Vec<(NodeId, LeaderPriority)>,
+    attempts: BTreeMap<(Reason, Member), Attempts>,
+    /// The target of a manual transfer that has not been notified yet.
+    to_notify: Option<Member>,
+    /// Until when this node counts as chosen by an operator if it finds itself the leader.
+    chosen_until: Instant,
+}
+
+impl LeaderChoice {
+    /// Records that this leader has started a transfer to `to` at a client's request.
+    pub(super) fn on_manual_transfer(&mut self, to: Option<Member>) {
+        self.to_notify = to;
+    }
+
+    /// Records that an operator wants this node to lead.
+    pub(super) fn on_chosen(&mut self, now: Instant) {
+        self.chosen_until = now + MANUAL_TRANSFER_TTL;
+    }
+
+    /// Restarts the wait for `member`, because it has reconnected or is slow to apply entries.
+    pub(super) fn on_unhealthy(&mut self, member: Member) {
+        self.tenure.healthy_since.remove(&member);
+    }
+
+    /// Notifies the target of a manual transfer. Call this in every turn. The message then precedes
+    /// the pre-vote response without which the target does not campaign.
+    pub(super) fn notify_target(&mut self, raft: &Raft, transport: &mut dyn Transport) {
+        if let Some(to) = self.to_notify.take()
+            && raft.log().configuration().is_some_and(|it| it.cluster_version >= MEMBER_PRIORITIES)
+        {
+            transport.send(to, &PeerMessage::ManualTransfer);
+        }
+    }
+
+    /// Starts a leadership transfer if this node leads and another voter is better. Call this in
+    /// every turn. Returns the reason for a transfer that has started, in words for the journal.
+    pub(super) fn check(
+        &mut self,
+        now: Instant,
+        raft: &mut Raft,
+        membership: &Membership,
+        space: &Space,
+        slowness: &mut Slowness,
+    ) -> Option<String> {
+        let elapsed = now.since(self.checked_at);
+        if elapsed < CHECK_INTERVAL && !space.is_low() {
+            return None;
+        }
+        self.checked_at = now;
+        if !raft.is_leader() {
+            return None;
+        }
+        self.update_tenure(now, raft);
+        // A pause of this process is no evidence about its disk.
+        self.observe(now, elapsed.min(raft.config().election_min), raft, membership, space);
+        if raft.status().is_transferring() {
+            return None;
+        }
+        let (reason, to) = self.choose(now, raft, space)?;
+        raft.transfer_leadership(now, to).ok()?;
+        let attempts = self.attempts.entry((reason, to)).or_default();
+        *attempts = Attempts { count: attempts.count.saturating_add(1), last_at: now };
+        Some(match reason {
+            Reason::LowSpace => {
+                log::warn!("transferring leadership to id={to}, which has more free disk space");
+                "it was low on disk space".to_owned()
+            }
+            Reason::Slow => {
+                self.tenure.slower_for = Duration::ZERO;
+                slowness.on_slow_leader(now, raft, to);
+                let sync_ms = raft.status().write_latency().current(now).as_millis();
+                format!("syncing its log took {sync_ms} ms")
+            }
+            Reason::Arbiter | Reason::Priority => {
+                let [local, higher] = [raft.member(), to].map(|it| raft.status().priority_of(it));
+                log::info!(
+                    "transferring leadership to id={to} port={}: its priority is {higher}, and \
+                     this node's is {local}",
+                    membership.members.port(to, raft),
+                );
+                format!("its priority was {local}, and its successor's was {higher}")
+            }
+        })
+    }
+
+    /// Forgets what no longer applies after a new term or a change of priorities.
+    fn update_tenure(&mut self, now: Instant, raft: &Raft) {
+        if self.tenure.term != raft.term() {
+            self.tenure = Tenure { term: raft.term(), ..Tenure::default() };
+            // A defect of this node must not be tolerated for longer because it has had it before.
+            self.attempts
+                .retain(|(reason, _), _| matches!(reason, Reason::Arbiter | Reason::Priority));
+        }
+        self.attempts.retain(|_, attempts| now.since(attempts.last_at) < ATTEMPTS_TTL);
+        if !priorities(raft).eq(self.priorities.iter().copied()) {
+            self.priorities = priorities(raft).collect();
+            self.tenure.is_manual = false;
+            self.attempts.clear();
+        }
+        if now < std::mem::take(&mut self.chosen_until) {
+            self.tenure = Tenure { term: raft.term(), is_manual: true, ..Tenure::default() };
+        }
+    }
+
+    /// Updates for how long this leader has been slow, and each better voter healthy.
+    fn observe(
+        &mut self,
+        now: Instant,
+        elapsed: Duration,
+        raft: &Raft,
+        membership: &Membership,
+        space: &Space,
+    ) {
+        let (status, log, tenure) = (raft.status(), raft.log(), &mut self.tenure);
+        let voters = log.voters();
+        // The vote and the first entry of the term are two recent syncs, which decide the median.
+        tenure.has_been_fast |= log.term_at(log.stable()) == Some(raft.term())
+            && status.write_latency().typical() < SLOW_SYNC;
+        let faster = voters.iter().filter(|voter| is_much_faster(now, raft, *voter));
+        let is_slow =
+            status.write_latency().current(now) >= SLOW_SYNC && faster.count() >= voters.majority();
+        tenure.slower_for = if is_slow {
+            SLOWER_FOR.min(tenure.slower_for + elapsed)
+        } else {
+            tenure.slower_for.saturating_sub(elapsed)
+        };
+
+        let local = status.priority_of(raft.member());
+        let is_better = |voter: &Member| {
+            status.priority_of(*voter) > local
+                && space.peer_has_space(*voter)
+                && is_healthy(now, raft, membership, *voter)
+                && (local.is_arbiter() || !would_be_slow(now, raft, *voter))
+        };
+        let since = |voter| (voter, tenure.healthy_since.get(&voter).copied().unwrap_or(now));
+        tenure.healthy_since = voters.iter().filter(is_better).map(since).collect();
+    }
+
+    /// Returns the voter to which this leader should transfer leadership now, if there is one.
+    fn choose(&self, now: Instant, raft: &Raft, space: &Space) -> Option<(Reason, Member)> {
+        let status = raft.status();
+        if space.is_low() && space.majority_has_space(raft) {
+            return Some((Reason::LowSpace, self.choose_for_space(now, raft, space)?));
+        }
+        let Tenure { is_manual, has_been_fast, slower_for, healthy_since, .. } = &self.tenure;
+        let is_arbiter = status.priority_of(raft.member()).is_arbiter();
+        let by_priority = || {
+            let (reason, first_wait) = match is_arbiter {
+                true => (Reason::Arbiter, ARBITER_WAIT),
+                false => (Reason::Priority, PRIORITY_WAIT),
+            };
+            let is_due = |voter| {
+                healthy_since.get(&voter).is_some_and(|since| {
+                    !is_manual && self.has_waited(now, (reason, voter), *since, first_wait)
+                })
+            };
+            Some((reason, status.successor(is_due)?))
+        };
+        // Earlier syncs alone do not count, because an idle disk may have recovered.
+        let is_slow = *slower_for == SLOWER_FOR
+            && status.write_latency().pending(now) >= SLOW_SYNC / 2
+            && (!is_manual || *has_been_fast);
+        let is_faster = |voter| {
+            is_slow
+                && is_much_faster(now, raft, voter)
+                && space.peer_has_space(voter)
+                && (is_arbiter || !status.priority_of(voter).is_arbiter())
+                && self.has_waited(now, (Reason::Slow, voter), Instant::ZERO, SLOWER_FOR / 2)
+        };
+        by_priority().or_else(|| Some((Reason::Slow, status.successor(is_faster)?)))
+    }
+
+    /// Returns the successor of a leader that is low on space, unless its last attempt is recent.
+    fn choose_for_space(&self, now: Instant, raft: &Raft, space: &Space) -> Option<Member> {
+        let attempts = self.attempts.iter().filter(|((reason, _), _)| *reason == Reason::LowSpace);
+        let last = attempts.map(|((_, to), attempts)| (attempts.last_at, *to)).max();
+        let pause = raft.config().election_max * LOW_SPACE_TIMEOUTS;
+        if last.is_some_and(|(at, _)| now.since(at) < pause) {
+            return None;
+        }
+        // Prefer a different target after a failed attempt, since the last one may be unreachable
+        // or frozen.
+        let tried = last.map(|(_, to)| to);
+        let has_space = |voter| space.peer_has_space(voter);
+        let another = raft.status().successor(|voter| has_space(voter) && Some(voter) != tried);
+        another.or_else(|| raft.status().successor(has_space))
+    }
+
+    /// Returns whether `first_wait`, doubled for each earlier attempt of this `kind`, has passed
+    /// both since `since` and since the last of those attempts.
+    fn has_waited(
+        &self,
+        now: Instant,
+        kind: (Reason, Member),
+        since: Instant,
+        first_wait: Duration,
+    ) -> bool {
+        let Attempts { count, last_at } = self.attempts.get(&kind).copied().unwrap_or_default();
+        let wait = first_wait.saturating_mul(2u32.saturating_pow(count)).min(MAX_WAIT);
+        now.since(since.max(last_at)) >= wait
+    }
+}
+
+/// Returns the priorities other than the default in the latest configuration, sorted by id.
+pub(super) fn priorities(raft: &Raft) -> impl Iterator<Item = (NodeId, LeaderPriority)> {
+    raft.log().configuration().into_iter().flat_map(Configuration::priorities)
+}
+
+/// Returns the progress of `voter` if it has responded within an election timeout.
+fn responsive_progress(now: Instant, raft: &Raft, voter: Member) -> Option<MemberProgress> {
+    let progress = raft.status().progress_of(voter)?;
+    (now.since(progress.heard_at) < raft.status().election_min()).then_some(progress)
+}
+
+/// Returns whether `voter` keeps up with the log, stays in the cluster, and reaches a majority.
+fn is_healthy(now: Instant, raft: &Raft, membership: &Membership, voter: Member) -> bool {
+    let voters = raft.log().voters();
+    let links = membership.members.links_of(voter);
+    let reached = voters.iter().filter(|other| *other == voter || links.contains(other));
+    responsive_progress(now, raft, voter).is_some_and(|progress| progress.is_ready)
+        && raft.log().member_record(voter.id).is_some_and(|record| record.goal.is_none())
+        && !raft.status().quarantined().contains_key(&voter)
+        && reached.count() >= voters.majority()
+}
+
+/// Returns how long a write usually takes. A new connection has too few writes for a median.
+fn usual(now: Instant, latency: WriteLatency) -> Duration {
+    Some(latency.typical()).filter(|typical| !typical.is_zero()).unwrap_or(latency.latest(now))
+}
+
+/// Returns whether `voter` acknowledges entries [`SLOWER_FACTOR`] times faster than this leader
+/// syncs them.
+fn is_much_faster(now: Instant, raft: &Raft, voter: Member) -> bool {
+    responsive_progress(now, raft, voter).is_some_and(|MemberProgress { latency, .. }| {
+        usual(now, latency).max(latency.pending(now)) * SLOWER_FACTOR
+            <= raft.status().write_latency().current(now)
+    })
+}
+
+/// Returns whether `voter` could find itself much slower than a majority if it were the leader.
+///
+/// Apart from the round trip, an acknowledgement takes one sync or two, because an entry may wait
+/// for the previous sync. Half of [`SLOWER_FACTOR`] therefore errs on the side of "slow".
+fn would_be_slow(now: Instant, raft: &Raft, voter: Member) -> bool {
+    let sync_of = |member: Member| {
+        if member == raft.member() {
+            return Some(usual(now, raft.status().write_latency()));
+        }
+        let progress = responsive_progress(now, raft, member)?;
+        Some(usual(now, progress.latency).saturating_sub(progress.round_trip))
+    };
+    let Some(sync) = sync_of(voter).filter(|sync| *sync >= SLOW_SYNC) else { return false };
+    let voters = raft.log().voters();
+    let faster = voters.iter().filter_map(sync_of).filter(|it| *it * (SLOWER_FACTOR / 2) <= sync);
+    faster.count() >= voters.majority()
+}
