@@ -218,6 +218,16 @@ fn client_of_each_release_gets_the_responses_that_its_own_node_sent() -> Result<
 
 /// Such a backup has the format of the snapshot files that a node still writes.
 #[test]
+fn directory_of_cluster_version_0_3_keeps_its_priorities_and_its_data() -> Result<()> {
+    let cluster = started_on_a_copy(&golden("0.3.0/directory"))?;
+    assert_transcript(&cluster, &golden("0.2.0/keys.txt"))?;
+    let list = kv(&cluster, 0, "--json --user root:secret member list")?.json();
+    let priorities = [0, 1].map(|member| list["members"][member]["priority"].as_u64());
+    assert_eq!((priorities, list["level"].as_str()), ([Some(7), Some(0)], Some("0.3")));
+    Ok(())
+}
+
+#[test]
 fn backup_of_release_0_1_restores_its_keys_and_leases() -> Result<()> {
     assert_transcript(&restored_from(&golden("0.1.0/backup"))?, &golden("0.1.0/keys.txt"))
 }

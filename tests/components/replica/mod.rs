@@ -39,6 +39,7 @@ mod loading_snapshots;
 mod local_reads;
 mod pacing;
 mod peer_status;
+mod priorities;
 // These tests flip bits through `/proc`.
 #[cfg(target_os = "linux")]
 mod quarantine;

@@ -18,7 +18,7 @@ impl World {
         world
     }
 
-    fn set_syncs(&mut self, sync_ms: &[u64]) {
+    pub(super) fn set_syncs(&mut self, sync_ms: &[u64]) {
         for (disk, ms) in self.free.iter().zip(sync_ms) {
             disk.sync_ms.set(*ms);
         }
@@ -27,7 +27,11 @@ impl World {
     /// Advances time until `is_done` holds, which must take at most `limit_ms`. Returns the time
     /// that passed.
     #[track_caller]
-    fn time_until(&mut self, limit_ms: u64, mut is_done: impl FnMut(&mut Self) -> bool) -> u64 {
+    pub(super) fn time_until(
+        &mut self,
+        limit_ms: u64,
+        mut is_done: impl FnMut(&mut Self) -> bool,
+    ) -> u64 {
         self.settle();
         let mut passed_ms = 0;
         while !is_done(self) {
@@ -38,7 +42,7 @@ impl World {
         passed_ms
     }
 
-    fn wait(&mut self, ms: u64) {
+    pub(super) fn wait(&mut self, ms: u64) {
         for _ in 0..ms / STEP_MS {
             self.step(STEP_MS);
         }
@@ -46,7 +50,7 @@ impl World {
 
     /// Sends `body` to the leader, which must respond within `limit_ms`.
     #[track_caller]
-    fn call_within(&mut self, limit_ms: u64, body: RequestBody) -> ResponseBody {
+    pub(super) fn call_within(&mut self, limit_ms: u64, body: RequestBody) -> ResponseBody {
         self.ask(self.leader().expect("there is a leader"), 0, body);
         self.time_until(limit_ms, |world| {
             world.network.responses.iter().any(|(_, response)| response.id == 0)
@@ -62,7 +66,7 @@ impl World {
     }
 
     /// Sends the leader a put every 50 ms, without waiting for the responses.
-    fn write_for(&mut self, ms: u64) {
+    pub(super) fn write_for(&mut self, ms: u64) {
         for _ in 0..ms / 50 {
             let number = self.now.as_millis();
             self.ask(self.leader().unwrap_or(0), number, put(number, "key", "value"));

@@ -335,3 +335,20 @@ fn connections_on_both_ports_cannot_take_the_descriptors_for_a_snapshot() -> Res
     client.put("colour", "green")?;
     Ok(())
 }
+
+#[test]
+fn leader_that_is_made_an_arbiter_by_its_name_gives_up_leadership() -> Result<()> {
+    let members = running(3)?;
+    let first = leader(&members)?;
+    let (port, name) = (members[first].client_port.number(), &members[first].name);
+    let error = kv_client(port, &["member", "priority", "nameless", "0"]).unwrap_err();
+    assert!(format!("{error:#}").contains("no member has the name"), "{error:#}");
+    kv_client(port, &["member", "priority", name, "0"])?;
+    eventually("another leader", || leader(&members).ok().filter(|now| *now != first))?;
+    let listed = kv_client(port, &["--json", "member", "list"])?;
+    assert_eq!(listed.matches(r#""priority":0"#).count(), 1, "{listed}");
+    assert_eq!(listed.matches(r#""priority":1"#).count(), 2, "{listed}");
+    eventually("a line about the change", || {
+        members[first].log().contains(" priority=0 old_priority=1").then_some(())
+    })
+}

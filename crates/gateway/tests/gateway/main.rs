@@ -1,5 +1,6 @@
 //! Tests the `kv_gateway` binary in front of real nodes, with etcd's own clients as the judges.
 
+mod arbiter;
 mod certificates;
 mod clients;
 mod differential;
