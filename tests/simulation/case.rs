@@ -82,6 +82,10 @@ impl Case {
         let rng = &mut Rng::new(self.seed, 3_591);
         plan.clients.has_users = may_have_users && rng.chance(200_000);
         plan.token_ttl = Duration::from_secs(rng.pick(&[2, 300]));
+        let may_operate = !(self.mode == Mode::Bytes && plan.clients.has_users);
+        // This stream selects none of the seeds that were kept before members had priorities.
+        plan.changes_priorities =
+            may_operate && !has_deadlines && Rng::new(self.seed, 248_188).chance(150_000);
         if !self.is_whole() {
             let kept = faults.iter().filter(|due| !skipped.contains(due.number));
             plan.faults.fixed = Some(kept.cloned().collect());

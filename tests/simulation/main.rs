@@ -179,6 +179,19 @@ fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
     }
 }
 
+/// Runs seeds in which an operator changes priorities. `SIM_PRIORITIES=n` runs n of them in each
+/// mode.
+#[test]
+fn a_few_seeds_with_priorities_violate_no_rule() {
+    let from = number("SIM_FROM").unwrap_or(1);
+    let count = number("SIM_PRIORITIES").unwrap_or(1);
+    for mode in modes().into_iter().filter(|mode| *mode != Mode::Gateway) {
+        let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).changes_priorities);
+        let (_, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
+        assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
+    }
+}
+
 #[test]
 fn majority_serves_although_one_of_it_has_missed_the_move_of_the_other() {
     // The seed decides whether the old address refuses connections or is silent, so run seeds until

@@ -278,6 +278,8 @@ pub(crate) struct Plan {
     pub(crate) token_ttl: Duration,
     /// Whether bits flip in the memory of one node.
     pub(crate) flips_bits: bool,
+    /// Whether an operator changes the members' priorities during the faults.
+    pub(crate) changes_priorities: bool,
     /// How the run uses slow machines, if it does.
     pub(crate) slowness: Option<Slowness>,
     pub(crate) snapshots: SnapshotOptions,
@@ -313,6 +315,7 @@ impl Plan {
             quota_bytes: None,
             token_ttl: Duration::from_secs(300),
             flips_bits: false,
+            changes_priorities: false,
             slowness: None,
             snapshots: draw_snapshots(rng),
             faults: draw_faults(rng, temper),

@@ -85,6 +85,7 @@ fn play(world: &mut World, case: &Case) {
         }
         world.reach_goals();
         world.check_no_second_bootstrap();
+        world.check_priorities();
         world.check_liveness();
         world.check_rest();
     }

@@ -22,6 +22,7 @@ pub(crate) mod missed_move;
 mod moves;
 pub(crate) mod narrow;
 mod pipes;
+mod priorities;
 mod releases;
 mod slow;
 mod turns;
@@ -168,6 +169,8 @@ enum SimEvent {
     Block(Vec<(usize, usize)>),
     /// An operator sends a request to a node.
     Operator { node: usize, request: Request },
+    /// An operator asks the leader to change the priority of a node.
+    SetPriority { node: usize, priority: u8 },
     /// A packet arrives on a connection.
     Flight { pipe: Connection, flight: Packet },
     /// A temporary byte-mode fault ends.
@@ -283,6 +286,7 @@ impl World {
             plan,
         };
         world.schedule_beginning();
+        world.schedule_priorities(seed);
         world
     }
 
@@ -350,6 +354,7 @@ impl World {
             SimEvent::Block(ways) if self.phase == Phase::Faults => self.block(&ways),
             SimEvent::Unblock(_) | SimEvent::Block(_) => {} // all routes have been healed since
             SimEvent::Operator { node, request } => self.on_operator(node, &request),
+            SimEvent::SetPriority { node, priority } => self.set_priority(node, priority),
             SimEvent::Flight { pipe, flight } => self.on_flight(pipe, flight),
             SimEvent::Relief(relief) => self.on_relief(relief),
             SimEvent::Leave { node, process } => self.on_leave(node, process),

@@ -4,8 +4,9 @@ use kvstore_core::time::{Duration, Instant};
 use testkit::sim_disk::End;
 
 use super::episodes::{Crash, Episode};
-use super::rules::ELECTION_STEPS;
+use super::rules::{ELECTION_STEPS, SLACK};
 use super::{Stalled, Stalls};
+use crate::operations::Asked;
 use crate::pipe_plan::Mode;
 use crate::plan::Plan;
 use crate::settings::number;
@@ -98,4 +99,52 @@ fn only_voter_leads_without_waiting_for_a_timeout() {
     world.start(0);
     world.run_until(world.now + world.plan.timing.election_min / 2);
     assert_eq!(world.leader(), Some(0));
+}
+
+/// Runs the cluster for ten seconds, and returns the time within which nine in ten writes ended.
+fn write_time(world: &mut World) -> Duration {
+    let first = world.operations.records().len();
+    world.serve(Duration::from_secs(10), SLACK);
+    let records = world.operations.records()[first..].iter();
+    let writes = records.filter(|record| matches!(record.asked, Asked::Write(_)));
+    let mut times = Vec::from_iter(writes.filter_map(|it| Some(it.ended?.since(it.began))));
+    times.sort_unstable();
+    times[times.len() * 9 / 10]
+}
+
+#[test]
+fn puts_are_as_fast_with_a_slow_and_distant_arbiter_as_without_it() {
+    // Only message mode can delay single routes.
+    let cluster = |nodes| {
+        let plan = Plan { nodes, ..Plan::draw(1, Mode::Messages).healthy() };
+        let mut world = World::new(1, plan, number("SIM_TRACE").is_some());
+        world.start_serving();
+        world
+    };
+    let without = write_time(&mut cluster(2));
+
+    let mut world = cluster(3);
+    let arbiter = world.await_leader(SLACK);
+    let (sync, delay) = (Duration::from_millis(200), Duration::from_millis(100));
+    world.slow_down_disks(&[arbiter], &[sync], Instant::MAX);
+    for other in (0..3 + world.plan.clients.count).filter(|site| *site != arbiter) {
+        world.network.delay((arbiter, other), Instant::MAX, delay);
+        world.network.delay((other, arbiter), Instant::MAX, delay);
+    }
+    let election = (sync + delay * 2) * ELECTION_STEPS;
+    world.commit_priority(arbiter, 0);
+    // Each good machine is lost while it leads, and then returns.
+    for _ in 0..2 {
+        world.serve(election, election);
+        let leaders = world.checker.leader_count();
+        let with = write_time(&mut world);
+        assert!(with <= without * 5 / 4, "{with:?} with the arbiter, and {without:?} without it");
+        world.check_elections(leaders, 0);
+
+        let lost = world.await_leader(SLACK);
+        world.end_process(lost, End::PowerCut);
+        world.serve(election * 2, election);
+        assert_eq!(world.leader(), (0..3).find(|node| ![arbiter, lost].contains(node)));
+        world.start(lost);
+    }
 }
