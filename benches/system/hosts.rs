@@ -17,11 +17,13 @@ pub(crate) struct Hosts {
     pub(crate) disks: Option<SlowDisks>,
     /// The delay between any two nodes, in each direction.
     pub(crate) link_delay: Duration,
+    /// The node of kvstore that gets priority 0. If there is one, only its links are delayed.
+    pub(crate) arbiter: Option<usize>,
 }
 
 impl Default for Hosts {
     fn default() -> Self {
-        Self { nodes: NODES, disks: None, link_delay: Duration::ZERO }
+        Self { nodes: NODES, disks: None, link_delay: Duration::ZERO, arbiter: None }
     }
 }
 
@@ -31,10 +33,12 @@ impl Hosts {
         self.disks.as_ref().map(|disks| disks.wrap(node, &command)).unwrap_or(command)
     }
 
-    /// Reserves the proxies through which the nodes must connect, or returns `None` if the links
-    /// have no delay.
+    /// Reserves the proxies through which the nodes must connect, or returns `None` if no link
+    /// needs one.
     pub(crate) fn mesh(&self) -> Result<Option<Mesh>> {
-        (!self.link_delay.is_zero()).then(|| Mesh::new(self.nodes)).transpose()
+        (!self.link_delay.is_zero() || self.arbiter.is_some())
+            .then(|| Mesh::new(self.nodes))
+            .transpose()
     }
 
     /// Returns the conditions that the proxies must apply between two nodes.

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, Port, free_ports, list_of_others};
 use rustix::process::Pid;
-use testkit::setup::program;
+use testkit::setup::{eventually, kv, program};
 
 use crate::etcd::{Etcd, Program};
 use crate::hosts::Hosts;
@@ -118,7 +118,7 @@ impl Kvstore {
         })?;
         if let Some(mesh) = mesh {
             mesh.connect(|node| cluster.endpoint(node))?;
-            for node in 0..hosts.nodes {
+            for node in hosts.arbiter.map_or(0..hosts.nodes, |arbiter| arbiter..arbiter + 1) {
                 mesh.set_around(node, hosts.link());
             }
         }
@@ -126,6 +126,13 @@ impl Kvstore {
             cluster.start_as(node, hosts.command(node, cluster.command(node)))?;
         }
         cluster.wait_until_whole()?;
+        if let Some(arbiter) = hosts.arbiter {
+            let set = kv(&cluster, 0, &format!("member priority {} 0", arbiter + 1))?;
+            ensure!(set.status == 0, "{set:?}");
+            eventually("another leader", || {
+                cluster.wait_until_whole().ok().filter(|it| *it != arbiter)
+            })?;
+        }
         let ports = free_ports(gateways)?;
         let gateways = ports.iter().map(|port| {
             Gateway::start((0..hosts.nodes).map(|node| cluster.port(node)), port.number())

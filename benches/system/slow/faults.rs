@@ -19,9 +19,10 @@ const STALL: Duration = Duration::from_millis(500);
 /// The time from the end of one stall or pause to the start of the next.
 const BETWEEN_STALLS: Duration = Duration::from_millis(1_500);
 const LINK_DELAY: Duration = Duration::from_millis(30);
+const ARBITER: usize = NODES - 1;
 const RESTARTS: usize = 5;
 
-pub(super) const ROWS: [Row; 12] = [
+pub(super) const ROWS: [Row; 14] = [
     Row::new("healthy", "None", Fault::Syncs([0, 0, 0])),
     Row::new("slow-followers", "Syncs of 400 ms on both followers", Fault::Syncs([0, 400, 400])),
     Row::new("lease", "Syncs of 600 ms on all nodes", Fault::SyncsAndLease([600; NODES])),
@@ -37,6 +38,16 @@ pub(super) const ROWS: [Row; 12] = [
     Row::new("leader-pauses", "The leader pauses for 500 ms every 2 s", Fault::LeaderPauses),
     Row::new("slow-leader", "Syncs of 100 ms on the leader", Fault::Syncs([100, 0, 0])),
     Row::new("slow-links", "30 ms between nodes, each way", Fault::SlowLinks),
+    Row::new(
+        "near-arbiter",
+        "An arbiter, as a baseline",
+        Fault::Arbiter { sync_ms: 0, link_ms: 0 },
+    ),
+    Row::new(
+        "far-arbiter",
+        "An arbiter with syncs of 200 ms, 100 ms away",
+        Fault::Arbiter { sync_ms: 200, link_ms: 100 },
+    ),
     Row::new("sole-voter", "A sole voter restarts five times", Fault::SoleVoterRestarts),
 ];
 
@@ -66,6 +77,12 @@ pub(super) enum Fault {
     HostPauses,
     LeaderPauses,
     SlowLinks,
+    /// Makes one node an arbiter, and delays its syncs and each direction of its links. etcd has no
+    /// arbiters.
+    Arbiter {
+        sync_ms: u64,
+        link_ms: u64,
+    },
     SoleVoterRestarts,
 }
 
@@ -83,8 +100,12 @@ impl Fault {
         let directory = TempDir::with_prefix("kvstore-slow-")?;
         let disks = SlowDisks::new(directory.path())?;
         let nodes = if self == Fault::SoleVoterRestarts { 1 } else { NODES };
-        let link_delay = if self == Fault::SlowLinks { LINK_DELAY } else { Duration::ZERO };
-        let mut servers = start(Hosts { nodes, disks: Some(disks.clone()), link_delay })?;
+        let (link_delay, arbiter) = match self {
+            Fault::SlowLinks => (LINK_DELAY, None),
+            Fault::Arbiter { link_ms, .. } => (Duration::from_millis(link_ms), Some(ARBITER)),
+            _ => (Duration::ZERO, None),
+        };
+        let mut servers = start(Hosts { nodes, disks: Some(disks.clone()), link_delay, arbiter })?;
         let port = servers.endpoints()[0];
         Caller::connect(port)?.make(Call::Put)?;
         let (first_term, leader) = term_and_leader(&*servers, nodes)?;
@@ -97,9 +118,15 @@ impl Fault {
                 slow_nodes.push(node);
             }
         }
+        if let Fault::Arbiter { sync_ms: sync_ms @ 1.., .. } = self {
+            disks.set_delay(ARBITER, Duration::from_millis(sync_ms))?;
+            slow_nodes.push(ARBITER);
+        }
         let end = Instant::now() + length;
         let (calls, lease_life) = match self {
-            Fault::Syncs(_) | Fault::SlowLinks => under_load(port, end, || Ok(None))?,
+            Fault::Syncs(_) | Fault::SlowLinks | Fault::Arbiter { .. } => {
+                under_load(port, end, || Ok(None))?
+            }
             Fault::SyncsAndLease(_) => {
                 under_load(port, end, || Ok(Some(Caller::connect(port)?.abandon_lease())))?
             }

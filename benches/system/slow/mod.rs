@@ -24,7 +24,7 @@ use clap::builder::PossibleValuesParser;
 use clap::{Parser, value_parser};
 
 use self::calls::CALL_TIMEOUT;
-use self::faults::{Measurement, ROWS, Row, Start};
+use self::faults::{Fault, Measurement, ROWS, Row, Start};
 use crate::etcd::{self, Etcd};
 use crate::gateway::servers::Kvstore;
 use crate::machine::machine;
@@ -83,6 +83,7 @@ pub(crate) fn run(words: &[String]) -> Result<()> {
     let mut notes = Vec::new();
     let mut broken = Vec::new();
     for row in ROWS.iter().filter(|row| options.includes(row)) {
+        let systems = if matches!(row.fault, Fault::Arbiter { .. }) { &[KVSTORE] } else { systems };
         // The load is light, so the systems can run side by side. They then also suffer the same
         // noise.
         let results: Vec<Result<Measurement>> = thread::scope(|scope| {
