@@ -262,7 +262,10 @@ impl LeaderChoice {
                     !is_manual && self.has_waited(now, (reason, voter), *since, first_wait)
                 })
             };
-            Some((reason, status.successor(is_due)?))
+            let due = healthy_since.keys().copied().filter(|voter| is_due(*voter));
+            let highest = due.map(|voter| status.priority_of(voter)).max()?;
+            let is_best = |voter| is_due(voter) && status.priority_of(voter) == highest;
+            Some((reason, status.successor(is_best)?))
         };
         // Earlier syncs alone do not count, because an idle disk may have recovered.
         let is_slow = *slower_for == SLOWER_FOR

@@ -172,6 +172,16 @@ fn leader_that_shuts_down_prefers_the_highest_priority_that_responds() {
 }
 
 #[test]
+fn leader_that_shuts_down_does_not_wait_for_a_preferred_voter_with_a_slow_disk() {
+    let mut world = World::with_priorities(&[1, 1, 2]);
+    world.set_syncs(&[0, 0, 1_000]);
+    world.write_for(3_000);
+    let now = world.now;
+    world.node(0).begin_leadership_transfer(now);
+    world.time_until_led_by(1, 100);
+}
+
+#[test]
 fn manual_transfer_holds_until_a_priority_changes() {
     for node in [1, 2] {
         let mut world = World::with_priorities(&[2, 1, 0]);

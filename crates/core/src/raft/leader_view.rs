@@ -81,8 +81,8 @@ impl<'a> Status<'a> {
     }
 
     /// Returns the most up-to-date connected voter that satisfies `may_lead`, preferring voters
-    /// that have a high priority and are not leaving. Returns `None` if there is none or this node
-    /// is not the leader.
+    /// that are neither arbiters nor leaving. Returns `None` if there is none or this node is not
+    /// the leader.
     pub fn successor(self, may_lead: impl Fn(Member) -> bool) -> Option<Member> {
         self.leading()?.successor(self.core, may_lead)
     }

@@ -64,12 +64,13 @@ impl Leader {
     }
 
     /// Returns the best leadership transfer target among the connected voters that satisfy
-    /// `may_lead`. Prefers the highest priority, then a voter that keeps up with the log and is not
-    /// leaving the cluster, then the highest match index, then the most recent heartbeat
-    /// acknowledged, then the lowest id.
+    /// `may_lead`. Prefers a voter that is no arbiter, then one that keeps up with the log and is
+    /// not leaving the cluster, then the highest match index, then the highest priority, then the
+    /// most recent heartbeat acknowledged, then the lowest id.
     ///
-    /// A priority counts only if the voter responds, has caught up and is not leaving. Otherwise a
-    /// frozen voter of high priority would be chosen for every attempt.
+    /// The match index comes before the priority, so that a leader that must leave does not wait
+    /// for a preferred voter with a slow disk. A priority counts only if the voter responds, has
+    /// caught up and is not leaving. Otherwise a frozen voter would be chosen for every attempt.
     pub(super) fn successor(
         &self,
         core: &Core,
@@ -88,7 +89,9 @@ impl Leader {
                 && last_seen.since(progress.seen_at) < core.config.heartbeat * 2;
             let priority = (is_current && !is_leaving).then(|| core.priority_of(**id));
             let stays = is_steady && !is_leaving;
-            (priority, stays, progress.match_index(), progress.acked_round, Reverse(**id))
+            let is_no_arbiter = priority.map(|priority| !priority.is_arbiter());
+            let matched = progress.match_index();
+            (is_no_arbiter, stays, matched, priority, progress.acked_round, Reverse(**id))
         });
         best.map(|(id, _)| *id)
     }
