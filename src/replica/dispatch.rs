@@ -730,8 +730,9 @@ impl Replica {
         author: &Author,
         to: NodeId,
     ) -> RequestResult {
-        if to == self.raft.member().id {
-            self.leader_choice.on_chosen(now);
+        // During a transfer, this leader cannot promise to stay, and Raft rejects the request.
+        if to == self.raft.member().id && !self.raft.status().is_transferring() {
+            self.leader_choice.on_chosen(now, self.raft.term());
             self.respond(waiter, ResponseBody::Transferred);
             return Ok(());
         }

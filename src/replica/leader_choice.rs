@@ -105,13 +105,14 @@ struct Tenure {
 pub(super) struct LeaderChoice {
     checked_at: Instant,
     tenure: Tenure,
-    /// The priorities other than the default, as of the last check as the leader.
-    priorities: Vec<(NodeId, LeaderPriority)>,
+    /// The priorities of all members, as of the last check as the leader.
+    priorities: BTreeMap<NodeId, LeaderPriority>,
     attempts: BTreeMap<(Reason, Member), Attempts>,
     /// The target of a manual transfer that has not been notified yet.
     to_notify: Option<Member>,
-    /// Until when this node counts as chosen by an operator if it finds itself the leader.
-    chosen_until: Instant,
+    /// The term in which an operator chose this node, and until when that counts if the node is
+    /// the next leader.
+    chosen: Option<(Term, Instant)>,
 }
 
 impl LeaderChoice {
@@ -120,9 +121,9 @@ impl LeaderChoice {
         self.to_notify = to;
     }
 
-    /// Records that an operator wants this node to lead.
-    pub(super) fn on_chosen(&mut self, now: Instant) {
-        self.chosen_until = now + MANUAL_TRANSFER_TTL;
+    /// Records that an operator has asked in `term` that this node lead.
+    pub(super) fn on_chosen(&mut self, now: Instant, term: Term) {
+        self.chosen = Some((term, now + MANUAL_TRANSFER_TTL));
     }
 
     /// Restarts the wait for `member`, because it has reconnected or is slow to apply entries.
@@ -156,6 +157,7 @@ impl LeaderChoice {
         }
         self.checked_at = now;
         if !raft.is_leader() {
+            self.chosen.take_if(|(term, _)| raft.leader().is_some() && raft.term() > *term);
             return None;
         }
         self.update_tenure(now, raft);
@@ -200,12 +202,23 @@ impl LeaderChoice {
                 .retain(|(reason, _), _| matches!(reason, Reason::Arbiter | Reason::Priority));
         }
         self.attempts.retain(|_, attempts| now.since(attempts.last_at) < ATTEMPTS_TTL);
-        if !priorities(raft).eq(self.priorities.iter().copied()) {
-            self.priorities = priorities(raft).collect();
-            self.tenure.is_manual = false;
-            self.attempts.clear();
+        let records = || raft.log().configuration().into_iter().flat_map(Configuration::records);
+        let current = || records().map(|record| (record.id, record.priority));
+        if !current().eq(self.priorities.iter().map(|(id, priority)| (*id, *priority))) {
+            // Adding or removing a member says nothing about which member should lead.
+            if current().any(|(id, new)| self.priorities.get(&id).is_some_and(|old| *old != new)) {
+                self.tenure.is_manual = false;
+                self.attempts.clear();
+            }
+            self.priorities = current().collect();
         }
-        if now < std::mem::take(&mut self.chosen_until) {
+        if self.chosen.take().is_some_and(|(_, until)| now < until) {
+            if priorities(raft).next().is_some() {
+                log::info!(
+                    "this node was chosen by hand, so it ignores the priorities until the next \
+                     election or change of a priority"
+                );
+            }
             self.tenure = Tenure { term: raft.term(), is_manual: true, ..Tenure::default() };
         }
     }

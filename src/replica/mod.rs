@@ -310,7 +310,7 @@ impl Replica {
                 self.propose_user_command(now, command)
             }
             PeerMessage::ManualTransfer if self.leader() == Some(from) => {
-                self.leader_choice.on_chosen(now)
+                self.leader_choice.on_chosen(now, self.raft.term())
             }
             PeerMessage::JoinRequest(_)
             | PeerMessage::Users(_)

@@ -194,6 +194,18 @@ fn manual_transfer_holds_until_a_priority_changes() {
 }
 
 #[test]
+fn manual_transfer_outlasts_the_removal_of_an_arbiter() {
+    let mut world = World::with_priorities(&[2, 1, 1, 0]);
+    world.transfer_by_hand(1);
+    world.wait(300);
+    let response = world.change_members(MemberChange::Remove { ids: vec![NodeId(4)], force: true });
+    assert!(matches!(response, ResponseBody::MembersChanged(_)), "{response:?}");
+    world.wait(12_000);
+    assert_eq!(world.node(1).raft().log().voters().len(), 3);
+    assert_eq!(world.leader_and_term(), (1, 2));
+}
+
+#[test]
 fn manual_transfer_to_the_leader_keeps_it() {
     let mut world = World::with_priorities(&[1, 1, 2]);
     world.transfer_by_hand(0);
