@@ -19,10 +19,10 @@ use kvstore_protocol::client::journal::Journal;
 use super::jobs::JobWork;
 use super::{Disk, Storage, disk};
 
-/// The name of the file.
-pub(super) const JOURNAL: &str = "events";
+/// The name of the file. A directory that is shared with other programs may well have an `events`.
+pub(super) const JOURNAL: &str = "events.journal";
 /// The name of the file while it is being written.
-pub(super) const UNFINISHED_JOURNAL: &str = "events.tmp";
+pub(super) const UNFINISHED_JOURNAL: &str = "events.journal.tmp";
 /// A larger file is not read. No journal reaches half of this size.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
