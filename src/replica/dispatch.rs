@@ -262,7 +262,7 @@ impl Replica {
             }
             R::Top { after } => return self.on_top(waiter, after),
             R::Journal(request) => {
-                ResponseBody::Journal(self.serve_journal(now, request, &pending.author))
+                ResponseBody::Journal(self.serve_journal(now, request, &pending.author)?)
             }
             _ => unreachable!("`execute` serves the other requests"),
         };

@@ -276,7 +276,7 @@ impl Replica {
         for download in self.snapshots.downloads.take_started() {
             self.event_log.on_download(now, self.raft.term(), download);
         }
-        self.event_log.recorder.record_requests(now, transport);
+        self.event_log.recorder.end_turn(now, transport);
         for event in &self.event_log.events {
             self.slowness.on_event(now, &self.raft, *event);
         }

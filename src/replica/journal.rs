@@ -9,19 +9,21 @@ use kvstore_core::raft::{Cause, Raft, RaftEvent, StepDown};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::Member;
-use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::client::journal::{
     Action, Fact, Journal, JournalRequest, Record, Topic, VacancyCause,
 };
 use kvstore_protocol::client::users::Author;
+use kvstore_protocol::client::{MemberNames, RequestResult};
 
 use super::event_log::describe_contact;
-use super::transport::{ClientConnection, Transport};
+use super::transport::{ClientConnection, Transport, busy};
 use super::users::audit;
 use super::{CatchUp, Replica};
 
 /// The names of former members are forgotten when the journal has more names than this.
 const MAX_NAMES: usize = 64;
+/// The most reads of the journal in one turn. Each copies and encodes up to 2 MiB.
+const MAX_READS_PER_TURN: usize = 4;
 /// If a leader exits within this time of a transfer, its shutdown is taken to be the cause.
 const EXIT_AFTER_TRANSFER: Duration = Duration::from_secs(5);
 
@@ -54,6 +56,8 @@ pub(super) struct Recorder {
     /// The end and the length of the last pause that was long enough to cause an election.
     stall: Option<(Instant, Duration)>,
     is_stopping: bool,
+    /// The number of reads of the journal in this turn.
+    reads: usize,
     /// The requests of this turn with their users. Only the transport knows their addresses.
     requests: Vec<(Action, Term, ClientConnection, Option<String>)>,
 }
@@ -104,8 +108,9 @@ impl Recorder {
         self.requests.push((action, term, client, user));
     }
 
-    /// Records this turn's requests, with the addresses of their clients.
-    pub(super) fn record_requests(&mut self, now: Instant, transport: &dyn Transport) {
+    /// Records this turn's requests, with the addresses of their clients, and allows further reads.
+    pub(super) fn end_turn(&mut self, now: Instant, transport: &dyn Transport) {
+        self.reads = 0;
         for (action, term, client, user) in std::mem::take(&mut self.requests) {
             let is_relayed = client == ClientConnection::RELAY;
             let address = if is_relayed { None } else { transport.client_address(client) };
@@ -296,9 +301,15 @@ impl Replica {
         now: Instant,
         request: JournalRequest,
         author: &Author,
-    ) -> Journal {
-        match request {
-            JournalRequest::Read => self.event_log.recorder.journal.clone(),
+    ) -> RequestResult<Journal> {
+        Ok(match request {
+            JournalRequest::Read if self.event_log.recorder.reads == MAX_READS_PER_TURN => {
+                return Err(busy("too many clients are reading the journal"));
+            }
+            JournalRequest::Read => {
+                self.event_log.recorder.reads += 1;
+                self.event_log.recorder.journal.clone()
+            }
             JournalRequest::Names => {
                 Journal { names: self.membership.names(&self.raft), records: Vec::new() }
             }
@@ -309,7 +320,7 @@ impl Replica {
                 self.event_log.recorder.add(now, self.raft.term(), fact);
                 Journal::default()
             }
-        }
+        })
     }
 }
 

@@ -834,6 +834,7 @@ fn is_read_response(response: &Response) -> bool {
             | ResponseBody::Members(_)
             | ResponseBody::Sessions(_)
             | ResponseBody::Top(_)
+            | ResponseBody::Journal(_)
             | ResponseBody::Roster(_)
             | ResponseBody::ExportChunk { .. }
     )
