@@ -84,33 +84,53 @@ struct OpenCall {
     load: Load,
 }
 
-/// The latest reports, oldest first, each after its number.
+/// The latest reports of each sender.
 ///
-/// Invariant: `bytes` is the sum of [`size_of_report`] over `reports`, and is at most
-/// [`MAX_QUEUE_BYTES`].
+/// Invariant: `bytes` is the sum over `senders`, and is at most [`MAX_QUEUE_BYTES`]. Every sender
+/// has a report.
 #[derive(Debug, Default)]
 struct ReportQueue {
-    reports: VecDeque<(u64, StoredReport)>,
+    senders: BTreeMap<Option<[u8; 16]>, SenderReports>,
     bytes: usize,
-    /// The number of the last report that was dropped.
+    /// The highest number of a report that was dropped.
     dropped: u64,
 }
 
+/// The reports from one address.
+#[derive(Debug, Default)]
+struct SenderReports {
+    /// The reports, oldest first, each after its number.
+    reports: VecDeque<(u64, StoredReport)>,
+    /// The sum of [`size_of_report`] over `reports`.
+    bytes: usize,
+}
+
 impl ReportQueue {
+    /// Adds a report. At the limit, the sender with the most bytes loses its oldest reports, so
+    /// that a flood from one address cannot displace the reports of the others.
     fn push(&mut self, number: u64, report: StoredReport) {
+        let sender = self.senders.entry(report.sender).or_default();
+        sender.bytes += size_of_report(&report);
         self.bytes += size_of_report(&report);
-        self.reports.push_back((number, report));
+        sender.reports.push_back((number, report));
         while self.bytes > MAX_QUEUE_BYTES
-            && let Some((number, oldest)) = self.reports.pop_front()
+            && let Some(largest) = self.senders.values_mut().max_by_key(|sender| sender.bytes)
+            && let Some((number, oldest)) = largest.reports.pop_front()
         {
+            largest.bytes -= size_of_report(&oldest);
             self.bytes -= size_of_report(&oldest);
-            self.dropped = number;
+            self.dropped = self.dropped.max(number);
+            if largest.reports.is_empty() {
+                self.senders.remove(&oldest.sender);
+            }
         }
     }
 
     fn after(&self, last: u64) -> impl Iterator<Item = StoredReport> {
-        let start = self.reports.partition_point(|(number, _)| *number <= last);
-        self.reports.range(start..).map(|(_, report)| report.clone())
+        self.senders.values().flat_map(move |SenderReports { reports, .. }| {
+            let start = reports.partition_point(|(number, _)| *number <= last);
+            reports.range(start..).map(|(_, report)| report.clone())
+        })
     }
 }
 
@@ -371,5 +391,23 @@ fn is_extra_attempt(response: &ResponseBody) -> bool {
             matches!(error, NotLeader { .. } | NoLeader | NoCluster(_) | Busy(_))
         }
         _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flood_of_reports_displaces_only_those_of_its_sender() {
+        let report =
+            |host, bytes| StoredReport { sender: Some([host; 16]), encoded: vec![0; bytes].into() };
+        let mut queue = ReportQueue::default();
+        queue.push(1, report(1, 1_000));
+        for number in 2..100 {
+            queue.push(number, report(2, 100_000));
+        }
+        assert!(queue.bytes <= MAX_QUEUE_BYTES);
+        assert!(queue.after(0).any(|kept| kept == report(1, 1_000)));
     }
 }

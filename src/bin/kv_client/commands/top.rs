@@ -2,22 +2,28 @@
 
 use std::io::{self, IsTerminal};
 
+use kvstore::client::unstable::Admin;
+
 use super::coordination::is_closed;
 use super::{DONE, NO, Runner};
-use crate::Failure;
 use crate::top::{Sampler, TopArguments};
+use crate::{Failure, names};
 
 impl Runner<'_> {
     /// Prints samples of the load. The exit status is 1 if the last one lacks a member.
     pub(super) fn top(&mut self, flags: &TopArguments) -> Result<u8, Failure> {
         let is_live = io::stdout().is_terminal() && flags.count.is_none();
         let count = flags.count.unwrap_or(if is_live { u64::MAX } else { 1 });
-        let sampler = Sampler::start(&self.client, &self.arguments.options())?;
+        let options = self.arguments.options();
+        let members = self.client.cluster_status()?;
+        let ids = members.iter().filter_map(|member| member.id);
+        let names = names::fetch(&self.client, ids, options.timeout);
+        let sampler = Sampler::start(members, &options)?;
         let mut status = DONE;
         for _ in 0..count {
             let sample = sampler.sample(flags.seconds);
             status = if sample.missing().next().is_some() { NO } else { DONE };
-            let printed = self.output.top(&sample, flags, is_live);
+            let printed = self.output.top(&sample, &names, flags, is_live);
             if is_closed(printed.and_then(|()| self.output.flush()))? {
                 break;
             }

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use kvstore::status_json;
 use kvstore_cli::write_table;
+use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::client::load::{Dimension, Load};
 use serde_json::{Value, json};
 
@@ -28,6 +29,7 @@ impl Output {
     pub(crate) fn top(
         &mut self,
         sample: &Sample,
+        names: &MemberNames,
         flags: &TopArguments,
         is_live: bool,
     ) -> io::Result<()> {
@@ -50,7 +52,7 @@ impl Output {
              {bytes_out}/s out, {watches} watches"
         )?;
         for (member, why) in sample.missing() {
-            let id = member.id.map_or("?".to_owned(), |id| id.to_string());
+            let id = member.id.map_or("?".to_owned(), |id| names.label(id));
             let line = format!("missing: node {id} ({}): {why}", member.address);
             writeln!(self.out, "{}", scan_field(line.as_bytes()))?;
         }

@@ -83,13 +83,12 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Makes the members of `client`'s cluster count, and returns once they and their gateways do.
-    /// `options` are for the connections to the members.
+    /// Makes `members` count, and returns once they and their gateways do. `options` are for the
+    /// connections to them.
     ///
     /// # Errors
     /// Fails if no member accepts the request.
-    pub(crate) fn start(client: &Client, options: &Options) -> Result<Self, Failure> {
-        let members = client.cluster_status()?;
+    pub(crate) fn start(members: Vec<NodeView>, options: &Options) -> Result<Self, Failure> {
         let (sender, polls) = mpsc::sync_channel(members.len());
         let origin = Instant::now();
         for (index, member) in members.iter().enumerate() {

@@ -173,6 +173,8 @@ impl<'a> Sample<'a> {
         lines.sort_by_key(|line| Reverse((order.of(line.load), line.load.weight())));
         for line in lines.split_off(limit.min(lines.len())) {
             other.load.add(line.load);
+            let new = Vec::from_iter(line.via.into_iter().filter(|via| !other.via.contains(via)));
+            other.via.extend(new);
         }
         lines.extend((other.load != Load::default()).then_some(other));
         lines
