@@ -148,7 +148,9 @@ impl EventLog {
                 RaftEvent::SteppingDown { from, to, cause } => {
                     let cause = match cause {
                         StepDown::HigherTerm => "higher term".to_owned(),
-                        StepDown::Transfer(to) => format!("transfer to node {to}"),
+                        StepDown::Transfer(to) => {
+                            format!("transfer to node {}", self.recorder.names().label(to.id))
+                        }
                         StepDown::NoQuorum { responding, others } => {
                             format!("no quorum: {}", describe_contact(responding, others))
                         }

@@ -73,12 +73,23 @@ impl MemberNames {
     /// word "node", "nodes" or "member". Other ids stay, because they may be part of a command.
     ///
     /// A field `id=` stays too, because scripts parse it. A field `name=` is appended instead.
+    /// Text in double quotes is never changed, because it may be a client's key or name.
     #[must_use]
     pub fn apply_to(&self, message: &str) -> String {
         let mut result = String::with_capacity(message.len());
         let mut field = None;
         let mut expects_id = false;
+        let (mut is_quoted, mut is_escaped) = (false, false);
         for part in message.split_inclusive(' ') {
+            if is_quoted || part.contains('"') {
+                for c in part.chars() {
+                    is_quoted ^= c == '"' && !is_escaped;
+                    is_escaped = c == '\\' && !is_escaped;
+                }
+                result += part;
+                expects_id = false;
+                continue;
+            }
             let word = part.trim_matches(|c: char| !c.is_alphanumeric());
             let id = word.parse::<NodeId>().ok().filter(|_| expects_id);
             match id {
@@ -112,6 +123,10 @@ mod tests {
             ),
             (format!("leader id={b} term=2"), format!("leader id={b} term=2 name=\"db2\"")),
             (format!("id={unnamed} (node 007)"), format!("id={unnamed} (node 007)")),
+            (
+                format!(r#"key="\" node {a} id={a} \\" on node {a}"#),
+                format!(r#"key="\" node {a} id={a} \\" on node db{}1"#, '\u{FFFD}'),
+            ),
         ] {
             assert_eq!(names.apply_to(&message), expected);
         }
