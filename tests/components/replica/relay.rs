@@ -283,5 +283,5 @@ fn new_requests_are_not_relayed_to_a_leader_of_release_0_2() {
     let response = world.relayed(full_batch(LeaseId(7)));
     assert!(matches!(response, ResponseBody::Error(RequestError::Malformed(_))), "{response:?}");
     let response = world.relayed(RequestBody::LeasedKeys { prefix: "".into(), from: "".into() });
-    assert!(format!("{response:?}").contains("needs release 0.3"), "{response:?}");
+    assert!(format!("{response:?}").contains("to run release 0.3"), "{response:?}");
 }

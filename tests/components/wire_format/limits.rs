@@ -308,11 +308,11 @@ fn each_message_type_belongs_either_to_raft_or_to_the_node() {
     for tag in 0..=u8::MAX {
         let bytes = Bytes::from(vec![tag]);
         let unknown = DecodeError::UnknownTag { what: "message type", tag };
-        let is_known = PeerMessage::decode(bytes.clone()).unwrap_err() != unknown;
+        let is_known = PeerMessage::decode(bytes.clone()).err().as_ref() != Some(&unknown);
         let is_for_raft = Message::decode(bytes).unwrap_err() != unknown;
         assert_eq!(
             (is_known, is_for_raft),
-            (matches!(tag, 1..=21), matches!(tag, 1..=11 | 13 | 14)),
+            (matches!(tag, 1..=22), matches!(tag, 1..=11 | 13 | 14)),
             "tag {tag}"
         );
     }

@@ -342,7 +342,7 @@ fn leader_that_is_made_an_arbiter_by_its_name_gives_up_leadership() -> Result<()
     let first = leader(&members)?;
     let (port, name) = (members[first].client_port.number(), &members[first].name);
     let error = kv_client(port, &["member", "priority", "nameless", "0"]).unwrap_err();
-    assert!(format!("{error:#}").contains("no member has the name"), "{error:#}");
+    assert!(format!("{error:#}").contains("nor the name of a member"), "{error:#}");
     kv_client(port, &["member", "priority", name, "0"])?;
     eventually("another leader", || leader(&members).ok().filter(|now| *now != first))?;
     let listed = kv_client(port, &["--json", "member", "list"])?;
