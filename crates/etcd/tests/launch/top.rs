@@ -188,8 +188,7 @@ fn calls_and_watches_at_nodes_and_gateways_count_once_and_a_dead_member_is_named
 
 #[test]
 fn rows_name_the_users_of_all_kinds_of_caller_and_only_root_sees_them() -> Result<()> {
-    let mut members =
-        new_cluster(3, |member| set_root_password(member.add_options(&["--gateway-loops=2"])))?;
+    let mut members = new_cluster(3, set_root_password)?;
     start_all(&mut members)?;
     let follower = setup::eventually("a follower", || {
         members.iter().find(|member| {
