@@ -25,7 +25,8 @@ pub(super) struct JournalUpkeep {
 }
 
 impl JournalUpkeep {
-    /// Reacts to changes of the journal, and saves it if that is due. Call it after each turn.
+    /// Schedules a write if the journal has changed, and passes the members' names to the logger.
+    /// Starts a write that is due. Call it after each turn.
     pub(super) fn step(&mut self, now: Instant, replica: &mut Replica) {
         if self.version != replica.journal_version() {
             self.version = replica.journal_version();

@@ -5,7 +5,8 @@ use super::flags::Treatment::{self, Security, Used};
 
 /// A flag that has an effect.
 pub(super) struct Description {
-    /// The flag, in the notation of [`flags`](super::flags).
+    /// The flag's name, followed by `=VALUE` unless it is a boolean. A leading `?` means that the
+    /// flag is also accepted with the prefix `experimental-`.
     pub(super) entry: &'static str,
     /// What applies if the flag is not set. A test compares it with the real settings.
     pub(super) default: &'static str,

@@ -73,7 +73,8 @@ pub(crate) struct Sample<'a> {
     traffic: Sums,
     /// The latest watches of each source. They are not added up over time.
     watches: BTreeMap<Source, (Via, Vec<Row>)>,
-    /// The number of rows of gateways in `watches`.
+    /// The number of rows in `watches` that gateways have reported. Any client can pose as a
+    /// gateway, so this number is limited.
     gateway_watch_rows: usize,
 }
 

@@ -152,7 +152,7 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Counts `load` once under each of its `labels`.
+    /// Adds `load` to the rows of the user, the address and the prefix in `labels`.
     pub fn add(&mut self, labels: Labels, load: Load) {
         self.users.add(labels.user, load);
         self.addresses.add(&labels.address, load);
