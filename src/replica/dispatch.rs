@@ -7,28 +7,24 @@
 use kvstore_core::raft::ProposeError;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
-use kvstore_core::types::account::Account;
-use kvstore_core::types::{ClientId, ClusterTime, LogIndex, NodeId, Revision};
+use kvstore_core::types::{ClientId, ClusterTime, LogIndex, Revision};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::layout::to_bytes;
-use kvstore_protocol::client::journal::{Action, VacancyCause};
+use kvstore_protocol::client::journal::Action;
 use kvstore_protocol::client::properties::{Flag, Route, Timing};
-use kvstore_protocol::client::users::{AuthError, Author};
+use kvstore_protocol::client::users::AuthError;
 use kvstore_protocol::client::{
     Command, ExportStep, ITEM_BYTES, MemberChange, Operation, Range, RangeResult, RenewalResult,
-    RequestBody, RequestError, RequestResult, ResponseBody, SeenMembers, StoreError, StoreResult,
-    Txn, UnresponsiveLeader, Write,
+    RequestBody, RequestError, RequestResult, ResponseBody, StoreError, StoreResult, Txn,
+    UnresponsiveLeader, Write,
 };
 use kvstore_protocol::peer::RelayRequest;
-use kvstore_store::{Recorded, StateMachine};
+use kvstore_store::Recorded;
 
-use super::leader_choice::priorities;
 use super::leases::Renewal;
-use super::membership::{Membership, is_joining, seen_members};
-use super::requests::{Pacer, PendingRequest, digest_of};
+use super::membership::is_joining;
+use super::requests::{Pacer, PendingRequest};
 use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, at_limit, busy};
-use super::users::audit;
 use super::watches::NewWatch;
 use super::{Replica, leases};
 
@@ -223,52 +219,6 @@ impl Replica {
         self.respond_within(waiter, body, max_bytes, work_bytes)
     }
 
-    /// Executes a request that inspects or administers the cluster, for [`Replica::execute`].
-    fn execute_for_operator(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        pending: PendingRequest,
-        work_bytes: &mut u64,
-    ) -> RequestResult {
-        use RequestBody as R;
-        let max_bytes = pending.max_result_bytes;
-        let body = match pending.request.body {
-            R::LeasedKeys { prefix, from } => self.leased_keys(now, &prefix, &from, work_bytes),
-            R::Usage { prefix, from } => {
-                ResponseBody::Usage(self.state.usage(&prefix, &from, work_bytes))
-            }
-            R::Status => ResponseBody::Status(Box::new(self.status())),
-            R::Warnings | R::LeaderWarnings => ResponseBody::Warnings(self.warnings(now)),
-            R::History => self.history_response(),
-            R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
-            R::Members => return self.on_members(now, waiter),
-            R::Priorities => ResponseBody::Priorities(priorities(&self.raft).collect()),
-            R::Roster { stale } => {
-                ResponseBody::Roster(self.membership.roster(now, stale, &self.raft, &self.space)?)
-            }
-            R::ChangeMembers { seen, change } => {
-                return self.on_member_change(now, waiter, &pending.author, seen, &change);
-            }
-            R::Transfer { to } => return self.on_transfer(now, waiter, &pending.author, to),
-            R::ListSessions => ResponseBody::Sessions(self.state.sessions()),
-            R::Snapshot => {
-                return self.snapshots.request_snapshot(waiter, self.raft.log().applied());
-            }
-            R::Export(step) => return self.on_export_step(now, pending, step),
-            R::RecordBackup => {
-                self.counters.last_backup = Some(now);
-                ResponseBody::BackupRecorded
-            }
-            R::Top { after } => return self.on_top(waiter, after),
-            R::Journal(request) => {
-                ResponseBody::Journal(self.serve_journal(now, request, &pending.author)?)
-            }
-            _ => unreachable!("`execute` serves the other requests"),
-        };
-        self.respond_within(waiter, body, max_bytes, work_bytes)
-    }
-
     fn value_response(&mut self, key: &[u8]) -> ResponseBody {
         self.counters.operations.ranges += 1;
         ResponseBody::Value(self.state.get(key))
@@ -319,7 +269,7 @@ impl Replica {
     }
 
     /// Sends `body` unless its payload exceeds `max_bytes`, and adds its size to `work_bytes`.
-    fn respond_within(
+    pub(super) fn respond_within(
         &mut self,
         waiter: Waiter,
         body: ResponseBody,
@@ -628,121 +578,6 @@ impl Replica {
         scan.map_or(0, |scan| self.respond_to_read(now, scan))
     }
 
-    /// Serves one request of an export. `Begin` must have waited for its read index.
-    fn on_export_step(
-        &mut self,
-        now: Instant,
-        pending: PendingRequest,
-        step: ExportStep,
-    ) -> RequestResult {
-        // An export belongs to its account. A node that has restarted without a leader cannot check
-        // users, so it must be impossible to get this account without the same token or
-        // certificate.
-        let account = match &pending.author {
-            Author::Anonymous => pending.connection_account,
-            author => Account(digest_of(&to_bytes(author)) as u64),
-        };
-        let waiter = Waiter { account, ..pending.waiter() };
-        let user = audit::user_of(&pending.author, self.state.users());
-        let awaits_root = self.awaits_root();
-        let authorize = move |state: &StateMachine| {
-            if awaits_root && !state.users().is_enabled() {
-                return Err(AuthError::Denied);
-            }
-            state.require_root(&pending.author)?;
-            Ok(audit::user_of(&pending.author, state.users()))
-        };
-        match step {
-            // This node may only be lagging, and its log would then lack writes that `Begin` waits
-            // for.
-            ExportStep::BeginLocal if self.raft.status().is_sticky(now) => {
-                Err(busy("this node has a leader: request an ordinary export"))
-            }
-            ExportStep::BeginLocal if !self.can_export_log() => Err(RequestError::NoLeader),
-            ExportStep::Begin | ExportStep::BeginLocal => self.snapshots.downloads.begin_export(
-                now,
-                (waiter, user),
-                (self.raft.member().id, (step == ExportStep::BeginLocal).then_some(authorize)),
-                self.snapshots.verification.clone(),
-                &self.state,
-                &mut self.storage,
-            ),
-            ExportStep::Read { export, offset } => {
-                self.snapshots.downloads.read(waiter, export, offset)
-            }
-            ExportStep::End { export } => {
-                self.snapshots.downloads.end_export(waiter, export);
-                self.respond(waiter, ResponseBody::ExportEnded);
-                Ok(())
-            }
-        }
-    }
-
-    /// Returns whether a local export can begin: the state and the log are at rest, and neither is
-    /// known to be incomplete or disputed.
-    fn can_export_log(&self) -> bool {
-        let is_disputed = self
-            .integrity
-            .warnings(&self.raft)
-            .any(|warning| warning.member == self.raft.member().id);
-        self.has_state()
-            && !(self.state.is_busy()
-                || self.has_unsynced()
-                || is_joining(&self.raft)
-                || is_disputed)
-    }
-
-    /// Responds with the leader's view of the members.
-    fn on_members(&mut self, now: Instant, waiter: Waiter) -> RequestResult {
-        let progress = |member| self.snapshots.sender.progress(member);
-        if let Some(list) = self.membership.list(now, &self.raft, &self.space, progress) {
-            self.respond(waiter, ResponseBody::Members(list));
-        }
-        Ok(())
-    }
-
-    /// Proposes a membership change, unless the members differ from those that the client has
-    /// `seen`.
-    fn on_member_change(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        author: &Author,
-        seen: SeenMembers,
-        change: &MemberChange,
-    ) -> RequestResult {
-        if seen != seen_members(&self.raft) {
-            return Err(RequestError::MembersMoved);
-        }
-        let Membership { reconfiguration, members, .. } = &mut self.membership;
-        let facts = reconfiguration.facts(now, &self.raft, members, &self.space);
-        let index = reconfiguration.begin_change(now, waiter, change, &facts, &mut self.raft)?;
-        self.record_request(Action::ChangeMembers(index), waiter.client, author);
-        self.requests.writes.wait_for_entry(waiter, index, self.raft.log());
-        Ok(())
-    }
-
-    /// Starts a leadership transfer to node `to`, or keeps this leader if it is that node.
-    fn on_transfer(
-        &mut self,
-        now: Instant,
-        waiter: Waiter,
-        author: &Author,
-        to: NodeId,
-    ) -> RequestResult {
-        // During a transfer, this leader cannot promise to stay, and Raft rejects the request.
-        if to == self.raft.member().id && !self.raft.status().is_transferring() {
-            self.leader_choice.on_chosen(now, self.raft.term());
-            self.respond(waiter, ResponseBody::Transferred);
-            return Ok(());
-        }
-        self.leadership_transfer.request(now, waiter, to, &mut self.raft, &self.membership)?;
-        self.leader_choice.on_manual_transfer(self.raft.status().transferring_to());
-        self.event_log.recorder.explain_transfer(&self.raft, VacancyCause::Requested);
-        self.record_request(Action::Transfer(to), waiter.client, author);
-        Ok(())
-    }
-
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.
     fn respond_to_read(&mut self, now: Instant, mut pending: PendingRequest) -> u64 {
         // The login may have been applied only while the read waited.
@@ -800,24 +635,6 @@ impl Replica {
             self.counters.operations += kvstore_store::OperationCounts::of_txn(txn, result);
         }
         Ok(body)
-    }
-
-    fn hash_response(
-        &self,
-        revision: Revision,
-        work_bytes: &mut u64,
-    ) -> RequestResult<ResponseBody> {
-        let hash = self.state.hash_at(revision, work_bytes).map_err(RequestError::Store)?;
-        Ok(ResponseBody::Hash { hash, compacted: self.state.changes().compacted() })
-    }
-
-    fn history_response(&self) -> ResponseBody {
-        let quota = self.space.quota_status(&self.raft, &self.state);
-        ResponseBody::History(
-            self.state.history(),
-            quota,
-            self.state.move_record().cloned().map(Box::new),
-        )
     }
 
     /// Returns the response for a page of `range`, and holds its revision if more pages may follow.

@@ -33,9 +33,9 @@
 //! [`Replica`] connects them: this file has its inputs, `effects.rs` the order of its effects,
 //! `steps.rs` applies entries and responds, `dispatch.rs` routes client requests,
 //! `authorization.rs` checks their users, `viewers.rs` those of the live view, `quarantine.rs`
-//! handles a wrong state, and `queries.rs` has its read-only views. For the operator, `load.rs`
-//! serves `kv_client top`, `leased_keys.rs` reports the holders of leases, and `journal.rs` records
-//! events.
+//! handles a wrong state, and `queries.rs` has its read-only views. `operator.rs` executes the
+//! operator's requests. For those, `load.rs` serves `kv_client top`, `leased_keys.rs` reports the
+//! holders of leases, and `journal.rs` records events.
 
 mod authorization;
 mod budget;
@@ -52,6 +52,7 @@ mod leased_keys;
 mod leases;
 mod load;
 mod membership;
+mod operator;
 mod quarantine;
 mod queries;
 mod recovered;
