@@ -73,7 +73,7 @@ impl Replica {
             (Sender::Client(_), None) => return LeaseOrigin::Unknown,
         };
         // A member's name comes from its operator, and must be a valid string of the protocol.
-        let name = self.name_of_member(member);
+        let name = self.member_names().label(member);
         LeaseOrigin::Member(if is_valid_name(&name) { name } else { member.to_string() })
     }
 }

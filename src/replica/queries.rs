@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::raft::{Raft, RaftEvent};
 use kvstore_core::time::Instant;
-use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Configuration, JoinRecord, Member};
 use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning};
 use kvstore_protocol::hello::ServerHello;
@@ -201,12 +201,6 @@ impl Replica {
             members: self.membership.members.all_addresses(&self.raft),
             resources: self.resources(),
         }
-    }
-
-    /// Returns the name of the member `id`, or that id if it has no name.
-    pub(crate) fn name_of_member(&self, id: NodeId) -> String {
-        let name = self.membership.contact(id, &self.raft).map(|contact| contact.name);
-        name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.to_string())
     }
 
     /// Returns the problems that this node currently knows of, with itself or with other members.

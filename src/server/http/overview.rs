@@ -64,7 +64,7 @@ fn members(node: &NodeRef<'_>, status: &NodeStatus) -> Vec<Value> {
         let acknowledged = acknowledged.iter().find(|(member, _)| member.id == known.id);
         json!({
             "id": status_json::id(known.id),
-            "name": node.replica.name_of_member(known.id),
+            "name": node.replica.member_names().label(known.id),
             "address": known.address,
             "votes": record.is_none_or(|record| record.role == MemberRole::Voter),
             "link": known.id == status.id || has_link,
