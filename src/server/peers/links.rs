@@ -193,23 +193,23 @@ impl Links {
         cause: &CloseCause,
     ) {
         let now = connections.now();
-        let address = self.peers.address(entry);
+        let (address, target) = (self.peers.address(entry), self.peers.describe(entry));
         if let CloseCause::Rejecting(rejection) = cause {
             let line = format!("rejected {address}: {}", rejection.message);
             self.peers.on_rejected(entry, &line);
             connections.log_rejection(Some(rejection.reason), line);
         } else if let Some(error) = cause.tls_error() {
-            let line = format!("no link to {address}: {error}");
+            let line = format!("no link to {target}: {error}");
             self.peers.on_rejected(entry, &line);
             connections.warn(line);
         } else if !self.peers.expects_failed_dials()
             && let CloseCause::Io(error) = cause
             && error.kind() != ErrorKind::UnexpectedEof
         {
-            connections.warn(format!("no link to {address}: {error}; retrying"));
+            connections.warn(format!("no link to {target}: {error}; retrying"));
         } else if !self.peers.expects_failed_dials() && matches!(cause, CloseCause::TimedOut) {
             connections.warn(format!(
-                "no link to {address}: {cause}; retrying (if that node is running, raise the \
+                "no link to {target}: {cause}; retrying (if that node is running, raise the \
                  heartbeat interval to the round-trip time)"
             ));
         }

@@ -273,6 +273,15 @@ impl Peers {
         self.book[entry].address()
     }
 
+    /// Returns how a message refers to an address book entry: by its address, and by the member
+    /// that the log records there, if there is exactly one.
+    pub fn describe(&self, entry: usize) -> String {
+        match self.book[entry].noted() {
+            [id] => format!("node {id} at {}", self.address(entry)),
+            _ => self.address(entry).to_owned(),
+        }
+    }
+
     /// Returns whether a `HOST:PORT` is in `--peers` or in the log.
     pub fn is_address_of_cluster(&self, address: &str) -> bool {
         self.book.iter().any(|dialler| dialler.address() == address && dialler.is_of_cluster())
