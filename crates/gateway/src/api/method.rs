@@ -278,3 +278,37 @@ impl Method {
         )
     }
 }
+
+impl Request {
+    /// Returns the key under which the request is logged and counted: its first key, or the name
+    /// of its lock or election. Returns `None` if it has neither.
+    pub fn first_key(&self) -> Option<&[u8]> {
+        Some(match self {
+            Self::Range(range) => &range.key,
+            Self::RangeStream(stream) => &stream.0.key,
+            Self::Put(put) => &put.key,
+            Self::DeleteRange(delete) => &delete.key,
+            Self::Txn(txn) => return first_key_of_txn(txn),
+            Self::Watch(watch) => &watch.create_request.as_ref()?.key,
+            Self::Lock(lock) => &lock.name,
+            Self::Unlock(unlock) => &unlock.key,
+            Self::Campaign(campaign) => &campaign.name,
+            Self::Leader(leader) => &leader.name,
+            Self::Observe(observe) => &observe.name,
+            Self::Proclaim(proclaim) => &proclaim.leader.as_ref()?.key,
+            Self::Resign(resign) => &resign.leader.as_ref()?.key,
+            _ => return None,
+        })
+    }
+}
+
+/// Returns the key of the first operation of `txn`, or of its first compare if it has no operation.
+fn first_key_of_txn(txn: &TxnRequest) -> Option<&[u8]> {
+    let Some(operation) = txn.success.first().or(txn.failure.first()) else {
+        return txn.compare.first().map(|compare| &compare.key[..]);
+    };
+    (operation.request_range.as_ref().map(|range| &range.key[..]))
+        .or(operation.request_put.as_ref().map(|put| &put.key[..]))
+        .or(operation.request_delete_range.as_ref().map(|delete| &delete.key[..]))
+        .or_else(|| first_key_of_txn(operation.request_txn.as_ref()?))
+}

@@ -19,7 +19,7 @@ use kvstore_protocol::client::users::Secret;
 use prost::Message;
 use rustc_hash::FxHashMap;
 
-use crate::api::{Request, Response, TxnRequest};
+use crate::api::{Request, Response};
 use crate::call::{CallHead, CallKey, EncodedEvent, Input, Payload};
 use crate::pool::lock;
 use crate::service::Service;
@@ -144,7 +144,7 @@ impl Meter {
 
     fn on_request(&mut self, key: CallKey, request: &Request) {
         let Some(call) = self.calls.get_mut(&key) else { return };
-        call.prefix = Name::new(first_key(request).map(prefix_of).unwrap_or_default());
+        call.prefix = Name::new(request.first_key().map(prefix_of).unwrap_or_default());
         if self.census.is_none() {
             return;
         }
@@ -280,34 +280,4 @@ fn merged<'a>(rows: impl Iterator<Item = &'a Row>) -> Vec<Row> {
     let mut tally = Tally::default();
     rows.for_each(|row| tally.add_row(row));
     tally.take_rows()
-}
-
-/// Returns the first key of `request`, or the name of its lock or election.
-fn first_key(request: &Request) -> Option<&[u8]> {
-    Some(match request {
-        Request::Range(range) => &range.key,
-        Request::RangeStream(stream) => &stream.0.key,
-        Request::Put(put) => &put.key,
-        Request::DeleteRange(delete) => &delete.key,
-        Request::Txn(txn) => return first_key_of_txn(txn),
-        Request::Watch(watch) => &watch.create_request.as_ref()?.key,
-        Request::Lock(lock) => &lock.name,
-        Request::Unlock(unlock) => &unlock.key,
-        Request::Campaign(campaign) => &campaign.name,
-        Request::Leader(leader) => &leader.name,
-        Request::Observe(observe) => &observe.name,
-        Request::Proclaim(proclaim) => &proclaim.leader.as_ref()?.key,
-        Request::Resign(resign) => &resign.leader.as_ref()?.key,
-        _ => return None,
-    })
-}
-
-fn first_key_of_txn(txn: &TxnRequest) -> Option<&[u8]> {
-    let Some(operation) = txn.success.first().or(txn.failure.first()) else {
-        return txn.compare.first().map(|compare| &compare.key[..]);
-    };
-    (operation.request_range.as_ref().map(|range| &range.key[..]))
-        .or(operation.request_put.as_ref().map(|put| &put.key[..]))
-        .or(operation.request_delete_range.as_ref().map(|delete| &delete.key[..]))
-        .or_else(|| first_key_of_txn(operation.request_txn.as_ref()?))
 }

@@ -53,7 +53,7 @@ use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::handler::Handler;
 use super::lane::{Claim, Lane};
 use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout_status};
-use crate::api::{RangeStreamRequest, Request, RequestOp, Status};
+use crate::api::{Request, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::pool::Places;
 use crate::server::limits::STALL_TIMEOUT;
@@ -286,7 +286,7 @@ impl UnaryCalls {
     fn accept(&self, head: CallHead, request: Request, turn: &Turn) -> Result<Call, Status> {
         let Turn { now, ref cluster, .. } = *turn;
         let scans = cost::scans(&request);
-        let key_prefix = KeyPrefix::of(first_key(&request).unwrap_or_default());
+        let key_prefix = KeyPrefix::of(request.first_key().unwrap_or_default());
         // A lease records its caller, which is how `kv_client locks` finds the holder's address.
         let caller = match (&request, head.address) {
             (Request::LeaseGrant(_), Some(address)) => head.caller.with_address(address),
@@ -741,21 +741,4 @@ fn claim(caller: Caller, handler: &Handler, scans: usize, request_bytes: usize) 
 
 fn deadline(head: &CallHead, now: Instant) -> Instant {
     head.deadline.unwrap_or(now + DEFAULT_TIMEOUT)
-}
-
-/// Returns the key under which a request is logged. For a transaction, that is the key of its first
-/// compare or operation.
-fn first_key(request: &Request) -> Option<&[u8]> {
-    Some(match request {
-        Request::Range(range) | Request::RangeStream(RangeStreamRequest(range)) => &range.key,
-        Request::Put(put) => &put.key,
-        Request::DeleteRange(delete) => &delete.key,
-        Request::Txn(txn) => match (txn.compare.first(), txn.success.first()) {
-            (Some(compare), _) => &compare.key,
-            (_, Some(RequestOp { request_put: Some(put), .. })) => &put.key,
-            (_, Some(RequestOp { request_range: Some(range), .. })) => &range.key,
-            (_, op) => &op?.request_delete_range.as_ref()?.key,
-        },
-        _ => return None,
-    })
 }
