@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use jiff::SignedDuration;
 use kvstore_core::types::LeaseId;
 
 /// The options of `put` that attach the key to a lease.
@@ -125,32 +126,14 @@ pub(crate) struct ElectArguments {
     pub(crate) program: Vec<OsString>,
 }
 
-/// Parses a duration in Go's syntax, such as `500ms`, `1.5s` or `1h30m`, and rounds it to
-/// milliseconds. A number that is too large saturates, so that the cluster reports it like any
-/// other TTL that is out of range.
+/// Parses a duration such as `500ms`, `1.5s` or `1h30m`, and rounds it down to milliseconds.
 pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
-    const INVALID: &str = "a duration is a number and a unit, such as 500ms, 10s, 1m30s or 2h";
-    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
-    let mut millis = 0.0;
-    let mut rest = text;
-    loop {
-        let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c)).ok_or(INVALID)?);
-        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
-        let unit_ms = match unit {
-            "ns" => 1e-6,
-            "us" | "µs" => 1e-3,
-            "ms" => 1.0,
-            "s" => 1_000.0,
-            "m" => 60_000.0,
-            "h" => 3_600_000.0,
-            _ => return Err(INVALID),
-        };
-        millis += unit_ms * number.parse::<f64>().map_err(|_| INVALID)?;
-        if after.is_empty() {
-            return Ok(Duration::from_millis(millis.round() as u64));
-        }
-        rest = after;
-    }
+    // jiff also accepts `03:12:00`, by which the user of `events --since` means a time of day.
+    let parsed = text.parse::<SignedDuration>().ok().filter(|_| !text.contains(':'));
+    parsed
+        .and_then(|duration| duration.as_millis().try_into().ok())
+        .map(Duration::from_millis)
+        .ok_or("a duration is a number and a unit, such as 500ms, 10s, 1m30s or 2h")
 }
 
 /// Parses a lease id. Rejects zero, which means "no lease" in the protocol: `put --lease` would
@@ -165,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn duration_has_the_syntax_of_go() {
+    fn duration_has_a_unit_and_is_not_negative() {
         for (text, millis) in [
             ("500ms", 500),
             ("10s", 10_000),
@@ -175,11 +158,22 @@ mod tests {
             ("1h0m0.5s", 3_600_500),
             ("1.001s", 1_001),
             ("2000us", 2),
+            ("10 sec", 10_000),
         ] {
             assert_eq!(duration(text), Ok(Duration::from_millis(millis)));
         }
-        assert_eq!(duration("99999999999999999999h"), Ok(Duration::from_millis(u64::MAX)));
-        for text in ["", "10", "s", "1.2.3s", ".s", "-1s", "10 s", "10sec", "1m30", "1e3s"] {
+        for text in [
+            "",
+            "10",
+            "s",
+            "1.2.3s",
+            ".s",
+            "-1s",
+            "1m30",
+            "1e3s",
+            "03:12:00",
+            "99999999999999999999h",
+        ] {
             assert!(duration(text).is_err(), "{text}");
         }
     }
