@@ -184,11 +184,12 @@ fn key_with_a_tab_and_a_newline_is_one_object_in_json() {
 
 #[test]
 fn scan_prints_any_key_and_value_as_one_line_with_two_fields() {
-    let cases: [(&[u8], &str); 7] = [
+    let cases: [(&[u8], &str); 8] = [
         (b"a\nb\tc", r"$'a\nb\tc'"),
         (b"\r\x1b[2J", r"$'\r\x1b[2J'"),
         (b"\xff'\\", r"$'\xff\'\\'"),
         ("a\u{2028}".as_bytes(), r"$'a\xe2\x80\xa8'"),
+        ("a\u{202e}b".as_bytes(), r"$'a\xe2\x80\xaeb'"),
         (br"$'a\nb'", r"$'$\'a\\nb\''"),
         (br#"{"a": "b\n"}"#, r#"{"a": "b\n"}"#),
         ("grün".as_bytes(), "grün"),

@@ -8,7 +8,7 @@ use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::{HistoryInfo, LeaseOrigin, LeasedKey, QuotaStatus, SpaceUsage};
 use serde_json::{Value, json};
 
-use super::{Output, fields, put_bytes, scan_field, size, with_fields};
+use super::{Output, fields, put_bytes, row_name, scan_field, size, with_fields};
 use crate::held_locks::HeldLock;
 use crate::usage::Level;
 
@@ -86,7 +86,7 @@ fn usage_rows(levels: &[Level], indent: &str) -> Vec<Vec<String>> {
         let below = if at == 0 { deeper } else { &[] };
         // The next level has a longer prefix if all keys of this row share that.
         let path = below.first().map_or_else(|| level.path_of(item), |next| next.prefix.clone());
-        rows.push(usage_row(item.usage, format!("{indent}{}", scan_field(&path))));
+        rows.push(usage_row(item.usage, format!("{indent}{}", row_name(&path))));
         rows.extend(usage_rows(below, &format!("{indent}  ")));
     }
     if level.other_count > 0 {

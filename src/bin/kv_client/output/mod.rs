@@ -253,12 +253,24 @@ impl Output {
 /// which bash can parse. Text that starts with `$'` is quoted too, so that different bytes never
 /// print the same.
 fn scan_field(bytes: &[u8]) -> Cow<'_, str> {
-    // Escape Unicode's line and paragraph separators too, because some tools split lines at them.
-    let needs_escape = |c: char| c.is_control() || matches!(c, '\u{2028}' | '\u{2029}');
+    // Some tools split lines at Unicode's line and paragraph separators. Its overrides and isolates
+    // can reverse the rest of a line on a terminal.
+    let needs_escape =
+        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     match str::from_utf8(bytes) {
         Ok(text) if !text.contains(needs_escape) && !text.starts_with("$'") => text.into(),
-        _ => format!("$'{}'", bytes.escape_ascii()).into(),
+        _ => quoted(bytes),
     }
+}
+
+/// Formats a client's key or name for a table that also has rows such as `(other)`, so that it
+/// cannot pass for one of those.
+fn row_name(bytes: &[u8]) -> Cow<'_, str> {
+    if bytes.starts_with(b"(") { quoted(bytes) } else { scan_field(bytes) }
+}
+
+fn quoted(bytes: &[u8]) -> Cow<'_, str> {
+    format!("$'{}'", bytes.escape_ascii()).into()
 }
 
 fn session_row(session: &SessionInfo) -> Vec<String> {
@@ -388,6 +400,12 @@ fn size(bytes: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn client_cannot_name_a_row_like_a_total() {
+        assert_eq!(row_name(b"(total)"), "$'(total)'");
+        assert_eq!(row_name(b"jobs/(1)"), "jobs/(1)");
+    }
 
     #[test]
     fn bytes_in_json_are_text_or_hexadecimal() {

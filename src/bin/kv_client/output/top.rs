@@ -8,7 +8,7 @@ use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::client::load::{Dimension, Load};
 use serde_json::{Value, json};
 
-use super::{Output, put_bytes, scan_field, size, with_fields};
+use super::{Output, put_bytes, row_name, scan_field, size, with_fields};
 use crate::top::{Line, Sample, TopArguments};
 
 /// Each table, with its heading and its field in JSON.
@@ -77,7 +77,7 @@ fn row(dimension: Dimension, line: &Line, seconds: u64) -> Vec<String> {
         (Dimension::User, Some(b"")) => "(no user)".into(),
         (Dimension::Prefix, Some(b"")) => "(no key)".into(),
         (Dimension::Prefix, Some(b"\0")) => "(all keys)".into(),
-        (_, Some(name)) => scan_field(name),
+        (_, Some(name)) => row_name(name),
     };
     let via = match line.via.len() {
         // An empty cell would be shown as a dash.
