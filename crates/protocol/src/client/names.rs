@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use kvstore_core::types::NodeId;
-use kvstore_core::wire::MAX_ADDRESS_BYTES;
-use kvstore_core::wire::layout::layout;
+use kvstore_core::wire::layout::{Field, put, take};
+use kvstore_core::wire::{DecodeError, DecodeResult, MAX_ADDRESS_BYTES, Reader, Writer};
 
 /// The names of those members that have one.
 ///
@@ -17,7 +17,21 @@ pub struct MemberNames {
     names: BTreeMap<NodeId, String>,
 }
 
-layout! { struct MemberNames { names } }
+/// A list of ids and names, sorted by id. The names are printed and logged, so the decoder rejects
+/// any that break the invariant.
+impl Field for MemberNames {
+    fn put(value: &Self, out: &mut Writer) {
+        put(&value.names, out);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Self> {
+        let pairs: Vec<(NodeId, String)> = take(bytes, name)?;
+        let mut value = Self::default();
+        pairs.iter().for_each(|(id, name)| value.insert(*id, name));
+        let is_unchanged = value.names.iter().eq(pairs.iter().map(|(id, name)| (id, name)));
+        is_unchanged.then_some(value).ok_or(DecodeError::Invalid("list of members' names"))
+    }
+}
 
 impl MemberNames {
     /// Sets the name of the member `id`, unless `name` is empty. Replaces its control characters,
@@ -107,7 +121,21 @@ impl MemberNames {
 
 #[cfg(test)]
 mod tests {
+    use kvstore_core::wire::layout::to_bytes;
+
     use super::*;
+
+    #[test]
+    fn decoder_rejects_unsorted_ids_and_unprintable_names() {
+        let decodes = |pairs: [(u64, &str); 2]| {
+            let bytes = to_bytes(&Vec::from(pairs.map(|(id, name)| (NodeId(id), name.to_owned()))));
+            take::<MemberNames>(&mut Reader::new(bytes), "names").is_ok()
+        };
+        assert!(decodes([(1, "db1"), (2, "db2")]));
+        for second in [(0, "db0"), (1, "db1"), (2, ""), (2, "db\x1b[2J")] {
+            assert!(!decodes([(1, "db1"), second]), "{second:?}");
+        }
+    }
 
     #[test]
     fn names_replace_ids_in_prose_but_not_in_fields_or_commands() {
