@@ -167,11 +167,15 @@ fn backup_of_each_release_restores_its_keys_and_leases() -> Result<()> {
 
 #[test]
 fn frames_of_each_release_decode_to_their_messages_and_encode_back() -> Result<()> {
-    for_each_release(|release| {
+    // The frames of 0.3.0 are only those that it has added.
+    RELEASES.into_iter().chain(["0.3.0"]).try_for_each(|name| {
+        let release = golden(name);
         let mut differences = Vec::new();
         for file in ["client.frames", "peer.frames"] {
             for recorded in recorded_frames(&fs::read_to_string(release.join(file))?)? {
-                let (message, encoded) = decode_and_encode(&recorded.frame).context(file)?;
+                let file = format!("{name}/{file}");
+                let (message, encoded) =
+                    decode_and_encode(&recorded.frame).context(file.clone())?;
                 if message != recorded.message {
                     differences.push(format!(
                         "{file}\nrecorded: {}\n decoded: {message}",
@@ -216,7 +220,6 @@ fn client_of_each_release_gets_the_responses_that_its_own_node_sent() -> Result<
     })
 }
 
-/// Such a backup has the format of the snapshot files that a node still writes.
 #[test]
 fn directory_of_cluster_version_0_3_keeps_its_priorities_and_its_data() -> Result<()> {
     let cluster = started_on_a_copy(&golden("0.3.0/directory"))?;
@@ -227,6 +230,7 @@ fn directory_of_cluster_version_0_3_keeps_its_priorities_and_its_data() -> Resul
     Ok(())
 }
 
+/// Such a backup has the format of the snapshot files that a node still writes.
 #[test]
 fn backup_of_release_0_1_restores_its_keys_and_leases() -> Result<()> {
     assert_transcript(&restored_from(&golden("0.1.0/backup"))?, &golden("0.1.0/keys.txt"))
