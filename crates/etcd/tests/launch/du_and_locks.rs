@@ -75,7 +75,8 @@ fn locks_shows_each_user_and_member_and_both_commands_need_root() -> Result<()> 
     for command in ["du", "locks"] {
         let error = kv_client(port, &[&app, command, "app/"]).unwrap_err().to_string();
         assert!(error.contains("permission denied"), "{error}");
-        assert!(kv_client(port, &[command]).is_err());
+        let error = kv_client(port, &[command]).unwrap_err().to_string();
+        assert!(error.contains("the request names no user"), "{error}");
     }
     Ok(())
 }

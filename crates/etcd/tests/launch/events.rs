@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use rustix::process::Signal;
-use serde_json::Value;
+use serde_json::{Value, json};
 use testkit::setup::eventually;
 
 use crate::harness::{Member, leader, new_cluster, start_all};
@@ -70,6 +70,7 @@ fn each_election_appears_once_with_its_cause_and_survives_a_restart_of_all_membe
     let killed = leader(&members)?;
     members[killed].kill()?;
     let frozen = winner(&members, next(killed), &format!("node m{killed} crashed"))?;
+    members[frozen].wait_for_log(&format!("no link to node m{killed} at "))?;
     let table = run(&members[frozen], &["events"])?;
     assert!(
         table.contains(&format!("WARNING: the record of node m{killed} is missing")),
@@ -106,7 +107,7 @@ fn each_election_appears_once_with_its_cause_and_survives_a_restart_of_all_membe
     start_all(&mut members)?;
     winner(&members, 0, &format!("node {target} lost its quorum"))?;
     assert_eq!(events(&members[0])?[..before.len()], before);
-    assert_eq!(run_json(&members[0], &["events", "--since=2999-01-01"])?["events"][0], Value::Null);
+    assert_eq!(run_json(&members[0], &["events", "--since=2999-01-01"])?["events"], json!([]));
     Ok(())
 }
 

@@ -128,8 +128,8 @@ fn calls_and_watches_at_nodes_and_gateways_count_once_and_a_dead_member_is_named
     let (cluster, leader) = setup::running(3)?;
     let follower = (leader + 1) % 3;
     let endpoint = cluster.endpoint(follower);
-    let start = || Gateway::start(&["--endpoints", &endpoint, "--loops", "2"]);
-    let gateways = [start()?, start()?];
+    let start = |loops| Gateway::start(&["--endpoints", &endpoint, "--loops", loops]);
+    let gateways = [start("2")?, start("1")?];
     let native = Client::connect(native_options(cluster.port(follower)))?;
     for key in ["big/a", "big/b", "big/c"] {
         native.put(key, vec![0; VALUE_BYTES])?;
@@ -142,7 +142,11 @@ fn calls_and_watches_at_nodes_and_gateways_count_once_and_a_dead_member_is_named
     let key = "/service/main/leader";
     let mut streams = [watch(&mut callers[0], &[], key, 3)?, watch(&mut callers[1], &[], key, 2)?];
     let mut watcher = native.watch(KeyRange::prefix("/service/"), WatchOptions::default())?;
+    let mut idle_caller = gateways[1].client()?;
+    let _idle_stream = watch(&mut idle_caller, &[], "idle", 1)?;
     let mut top = Top::start(cluster.port(follower), &[])?;
+    // Each loop of each gateway has a watch, and counts calls once it has reported that.
+    top.wait_until(|top| top.latest()["total"]["watches"] == 7)?;
 
     // The follower redirects this new client's first write.
     let redirected = Client::connect(native_options(cluster.port(follower)))?;
@@ -162,7 +166,7 @@ fn calls_and_watches_at_nodes_and_gateways_count_once_and_a_dead_member_is_named
     }
     top.wait_for_calls(&["last/a/", "last/b/", "/service/main/"])?;
     top.wait_until(|top| {
-        top.latest()["total"]["watches"] == 6
+        top.latest()["total"]["watches"] == 7
             && top.sum("prefixes", "/service/", "bytes_out") > 0
             && top.sum("prefixes", "big/", "bytes_out") >= 6 * VALUE_BYTES as u64
     })?;
@@ -176,7 +180,7 @@ fn calls_and_watches_at_nodes_and_gateways_count_once_and_a_dead_member_is_named
     assert_eq!(["/service/main/", "/service/"].map(|name| top.watches("prefixes", name)), [5, 1]);
 
     drop(callers);
-    top.wait_until(|top| top.latest()["total"]["watches"] == 1)?;
+    top.wait_until(|top| top.latest()["total"]["watches"] == 2)?;
     let dead = (leader + 2) % 3;
     cluster.signal(dead, Signal::KILL)?;
     top.wait_until(|top| top.latest()["missing"][0]["id"] == dead + 1)?;
@@ -218,6 +222,8 @@ fn rows_name_the_users_of_all_kinds_of_caller_and_only_root_sees_them() -> Resul
         assert_eq!(setup::run(command, b"")?.json()["error"], "forbidden", "{user:?}");
     }
     let mut top = Top::start(port, &["--user", &format!("root:{PASSWORD}")])?;
+    // Both gateways count calls once they have reported their watches.
+    top.wait_until(|top| top.latest()["total"]["watches"] == 4)?;
     // The member relays this write to the leader.
     etcdctl(port, &format!("--user=alice:{PASSWORD} put alice/key value"))?;
     etcdctl(gateway.port.number(), &format!("--user=bob:{PASSWORD} put bob/key value"))?;
