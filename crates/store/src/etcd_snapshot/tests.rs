@@ -342,11 +342,13 @@ fn damaged_switch_or_user_is_rejected_instead_of_opening_the_store() {
             "the state of authentication cannot be decoded",
         );
     }
-    // This record has only a name, of 257 bytes.
-    let long_name = [&[0x0A, 0x81, 0x02][..], &[b'x'; 257]].concat();
+    // The user x has a role with a name of 257 bytes.
+    let long_role = [&[0x0A, 1, b'x', 0x1A, 0x81, 0x02][..], &[b'x'; 257]].concat();
+    let file = with(users::USERS_BUCKET, "x", &long_role);
+    assert_rejected(&file, "its users and roles cannot be stored");
     for bucket in [users::USERS_BUCKET, users::ROLES_BUCKET] {
         assert_rejected(&with(bucket, "x", &[0xFF]), "a user or a role cannot be decoded");
-        assert_rejected(&with(bucket, "x", &long_name), "its users and roles cannot be stored");
+        assert_rejected(&with(bucket, "x", &[]), "stored under another name than its own");
         assert_rejected(&with(bucket, "x", &vec![0; 3 << 20]), "they exceed 2097152 bytes");
     }
 }

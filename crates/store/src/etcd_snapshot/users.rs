@@ -89,6 +89,7 @@ pub(super) fn read(
     database.for_each(users, |entry| {
         let UserRecord { name, hash, mut roles, has_no_password } =
             decode(&entry, &mut total_bytes)?;
+        check_name(&entry, &name)?;
         roles.sort();
         roles.dedup();
         let hash = (has_no_password != Some(true)).then(|| Secret::new(hash));
@@ -99,6 +100,7 @@ pub(super) fn read(
     let mut first_role = None;
     database.for_each(roles, |entry| {
         let RoleRecord { name, grants: records } = decode(&entry, &mut total_bytes)?;
+        check_name(&entry, &name)?;
         let grants = Vec::from_iter(records.iter().filter_map(GrantRecord::to_grant));
         if grants.len() < records.len() {
             dropped += records.len() - grants.len();
@@ -125,6 +127,16 @@ fn decode<M: Message + Default>(entry: &Entry, total_bytes: &mut usize) -> Resul
     *total_bytes += entry.value.len();
     check_size(*total_bytes)?;
     M::decode(entry.value.clone()).map_err(|_| entry.damaged("a user or a role cannot be decoded"))
+}
+
+/// Checks that a user or a role is stored under its `name`, as in every file of etcd. That name is
+/// then unique and not empty, so it can be the key in a later snapshot.
+fn check_name(entry: &Entry, name: &str) -> Result<(), Error> {
+    if entry.key == name {
+        Ok(())
+    } else {
+        Err(entry.damaged("a user or a role is stored under another name than its own"))
+    }
 }
 
 fn check_size(bytes: usize) -> Result<(), Error> {
