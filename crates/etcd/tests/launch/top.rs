@@ -145,7 +145,8 @@ fn calls_and_watches_at_nodes_and_gateways_count_once_and_a_dead_member_is_named
     let mut idle_caller = gateways[1].client()?;
     let _idle_stream = watch(&mut idle_caller, &[], "idle", 1)?;
     let mut top = Top::start(cluster.port(follower), &[])?;
-    // Each loop of each gateway has a watch, and counts calls once it has reported that.
+    // A gateway's event loop ignores calls until it learns that `top` is running. Each loop has a
+    // watch, so all of them are counting once `top` shows every watch.
     top.wait_until(|top| top.latest()["total"]["watches"] == 7)?;
 
     // The follower redirects this new client's first write.

@@ -17,8 +17,8 @@ pub struct MemberNames {
     names: BTreeMap<NodeId, String>,
 }
 
-/// A list of ids and names, sorted by id. The names are printed and logged, so the decoder rejects
-/// any that break the invariant.
+/// A list of ids and names, sorted by id. The decoder rejects unsorted or repeated ids and empty
+/// names, so that each value has only one encoding.
 impl Field for MemberNames {
     fn put(value: &Self, out: &mut Writer) {
         put(&value.names, out);
