@@ -7,7 +7,7 @@ use kv_gateway::api::{LeaseGrantRequest, PutRequest};
 use serde_json::Value;
 use testkit::setup::{ChildGuard, bootstrapped, eventually};
 
-use crate::harness::{leader, new_cluster, start_all};
+use crate::harness::{leader, new_cluster, running_with_long_timeouts, start_all};
 use crate::native::{Gateway, kv_client};
 use crate::users::{PASSWORD, add_user, set_root_password};
 
@@ -84,11 +84,7 @@ fn locks_shows_each_user_and_member_and_both_commands_need_root() -> Result<()> 
 #[test]
 fn new_leader_keeps_the_address_of_a_holder_and_learns_its_member_from_a_renewal() -> Result<()> {
     // An election for any other reason would make the leader forget the member too.
-    let mut members = new_cluster(3, |member| {
-        member.add_options(&["--heartbeat-interval=200", "--election-timeout=4000"]);
-        Ok(())
-    })?;
-    start_all(&mut members)?;
+    let mut members = running_with_long_timeouts(3)?;
     let old = leader(&members)?;
     let survivor = (old + 1) % 3;
     let port = members[survivor].client_port.number();

@@ -323,6 +323,16 @@ pub(crate) fn start_all(members: &mut [Member]) -> Result<()> {
     members.iter().try_for_each(|member| member.wait_for_log(READY).map(drop))
 }
 
+/// Starts a new cluster with an election timeout of 4 s, which a busy machine does not reach.
+pub(crate) fn running_with_long_timeouts(size: usize) -> Result<Vec<Member>> {
+    let mut members = new_cluster(size, |member| {
+        member.add_options(&["--heartbeat-interval=200", "--election-timeout=4000"]);
+        Ok(())
+    })?;
+    start_all(&mut members)?;
+    Ok(members)
+}
+
 /// Starts a new cluster without TLS.
 pub(crate) fn running(size: usize) -> Result<Vec<Member>> {
     let mut members = new_cluster(size, |_| Ok(()))?;

@@ -20,7 +20,10 @@ use rustix::process::Signal;
 use testkit::grpc_client::GrpcClient;
 use testkit::setup::{ChildGuard, eventually};
 
-use crate::harness::{Member, READY, http_get, leader, new_cluster, output_of, running, start_all};
+use crate::harness::{
+    Member, READY, http_get, leader, new_cluster, output_of, running, running_with_long_timeouts,
+    start_all,
+};
 use crate::peer_port::{receive, send};
 use crate::users::{PASSWORD, add_user, set_root_password};
 
@@ -339,11 +342,7 @@ fn connections_on_both_ports_cannot_take_the_descriptors_for_a_snapshot() -> Res
 #[test]
 fn leader_that_is_made_an_arbiter_by_its_name_gives_up_leadership() -> Result<()> {
     // With long timeouts, only the priority causes an election.
-    let mut members = new_cluster(3, |member| {
-        member.add_options(&["--heartbeat-interval=200", "--election-timeout=4000"]);
-        Ok(())
-    })?;
-    start_all(&mut members)?;
+    let mut members = running_with_long_timeouts(3)?;
     let first = leader(&members)?;
     let (port, name) = (members[first].client_port.number(), &members[first].name);
     let error = kv_client(port, &["member", "priority", "nameless", "0"]).unwrap_err();
