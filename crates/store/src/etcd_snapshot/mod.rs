@@ -84,6 +84,12 @@ pub enum EtcdSnapshotError {
         /// What the keys and leases count towards the quota, or an upper limit of that.
         live_bytes: u64,
     },
+    /// The file's revision is above [`EtcdSnapshot::MAX_REVISION`].
+    #[error(
+        "its revision {0} is so high that later writes could overflow it. If --bump-revision has \
+         raised it, use a snapshot from before that"
+    )]
+    Revision(Revision),
     /// kvstore cannot hold the users and roles, for this reason.
     #[error(
         "its users and roles cannot be stored: {0}. Change them in etcd, and save a new snapshot"

@@ -104,6 +104,13 @@ pub struct EtcdSnapshot {
 }
 
 impl EtcdSnapshot {
+    /// The highest revision, and the highest version of a key, that a file may have.
+    ///
+    /// Writes raise these numbers, and neither a node's snapshot nor etcd's API can hold a revision
+    /// above `i64::MAX`. A million writes per second would need 36,000 years to get there from this
+    /// limit.
+    pub const MAX_REVISION: Revision = Revision((1 << 63) - (1 << 60));
+
     /// Returns all warnings for the operator: about a missing checksum, and about the data.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = self.data_warnings.clone();
@@ -119,8 +126,8 @@ impl EtcdSnapshot {
     /// Reads and verifies `file`, which need not be trustworthy.
     ///
     /// # Errors
-    /// Fails if the file is truncated, damaged or not etcd's, or has a key or value that is too
-    /// large for kvstore.
+    /// Fails if the file is truncated, damaged or not etcd's, or has a key, a value or a revision
+    /// that is too large for kvstore.
     pub fn read(file: impl Read + Seek) -> Result<Self, Error> {
         Self::read_within(file, u64::MAX)
     }
@@ -151,6 +158,9 @@ impl EtcdSnapshot {
         let Meta { compacted, applied_index, is_index_exact, cluster } =
             read_meta(&mut database, meta)?;
         let index = locate_pairs(&mut database, keys, compacted, max_bytes)?;
+        if index.revision > Self::MAX_REVISION {
+            return Err(Error::Revision(index.revision));
+        }
         let mut builder = StateBuilder::new(index.revision);
         let live_bytes = index.live_bytes + add_leases(&mut database, leases, &mut builder)?;
         if live_bytes > max_bytes {
@@ -341,8 +351,8 @@ fn add_pairs(
     for Location { offset, record_bytes, .. } in locations {
         let record = KeyValueRecord::decode(database.read_at(offset, record_bytes as usize)?);
         let record = record.map_err(|_| Error::Damaged { offset, what: UNDECODABLE_CHANGE })?;
-        if i64::try_from(record.version).is_err() {
-            return Err(Error::Damaged { offset, what: "a key has a negative version" });
+        if record.version > EtcdSnapshot::MAX_REVISION.0 {
+            return Err(Error::Damaged { offset, what: "a key's version is negative or too high" });
         }
         let mut pair = KeyValue {
             key: record.key,

@@ -208,6 +208,30 @@ fn pair_that_does_not_fit_is_named() {
 }
 
 #[test]
+fn revision_or_version_that_later_writes_could_overflow_is_rejected() {
+    let with_put = |revision| database(vec![put(revision, b"key", b"", 0)], Vec::new(), Vec::new());
+    let with_compaction = |revision| {
+        let compaction = (SCHEDULED_COMPACTION.to_vec(), revision_key(Revision(revision), 0));
+        database(Vec::new(), Vec::new(), vec![compaction])
+    };
+    let with_version = |version| {
+        let (key, value) = put(2, b"key", b"", 0);
+        let record = KeyValueRecord { version, ..KeyValueRecord::decode(&value[..]).unwrap() };
+        database(vec![(key, record.encode_to_vec())], Vec::new(), Vec::new())
+    };
+    let highest = EtcdSnapshot::MAX_REVISION.0;
+    for file in [with_put(highest), with_compaction(highest), with_version(highest)] {
+        read(&file).unwrap();
+    }
+    for file in [with_put(highest + 1), with_compaction(highest + 1)] {
+        assert_rejected(&file, "later writes could overflow it");
+    }
+    for version in [highest + 1, u64::MAX] {
+        assert_rejected(&with_version(version), "version is negative or too high");
+    }
+}
+
+#[test]
 fn missing_leases_and_extreme_ttls_do_not_prevent_a_restore() {
     let keys = vec![put(2, b"b", b"", 8), put(3, b"a", b"", 9), put(4, b"c", b"", 1)];
     let read = read(&database(keys, vec![lease(1, -5), lease(2, i64::MAX)], Vec::new())).unwrap();

@@ -40,7 +40,7 @@ impl EtcdSnapshotWriter {
         // deletes of the state's revision. With an extra, empty revision, a watch that has seen
         // those resumes, and every earlier one fails.
         let revision = state.revision();
-        let end = revision.next().min(Revision(i64::MAX.cast_unsigned()));
+        let end = revision.next();
         let is_corrupt = Arc::default();
         let buckets = [
             (KEY_BUCKET, key_bucket(state.keyspace.store, revision, Arc::clone(&is_corrupt))),

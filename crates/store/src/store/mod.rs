@@ -117,7 +117,8 @@ impl Store {
                 .cloned()
                 .or_else(|| SharedValue::new(pair.value));
             let (create_revision, version) = previous.map_or((revision, 1), |previous| {
-                (previous.pair.create_revision, previous.pair.version + 1)
+                // A backup can contain any version.
+                (previous.pair.create_revision, previous.pair.version.saturating_add(1))
             });
             let new = Pair { shared: shared.as_ref(), create_revision, version, ..pair }.hashed();
             self.sums.add(new);
@@ -273,6 +274,14 @@ mod tests {
             store.delete_in_leaf(key, 1, None, |_| ());
         }
         exists
+    }
+
+    #[test]
+    fn highest_version_does_not_overflow() {
+        let mut store = Store::default();
+        assert!(store.push(Pair { key: b"key", version: u64::MAX, ..Pair::default() }));
+        put(&mut store, b"key", b"value");
+        assert_eq!(store.pair(b"key").unwrap().version, u64::MAX);
     }
 
     /// Deleting a range from its start empties the first leaves, and then the first branch.

@@ -34,17 +34,17 @@ pub fn etcd_snapshot(data: &[u8]) {
             *old = new;
         }
     }
-    if let Ok(EtcdSnapshot { state, .. }) = EtcdSnapshot::read(Cursor::new(file)) {
+    // The writer adds a revision, so a state at the highest one cannot be read again.
+    if let Ok(EtcdSnapshot { state, .. }) = EtcdSnapshot::read(Cursor::new(file))
+        && state.revision() != EtcdSnapshot::MAX_REVISION
+    {
         let again = EtcdSnapshot::read(Cursor::new(write(state.clone())))
             .expect("a written snapshot is valid");
         let summary = |state: &StateMachine| {
             (state.data_bytes(), state.leases().len(), state.users().digest())
         };
         assert_eq!(summary(&again.state), summary(&state));
-        assert_eq!(
-            again.state.revision().0,
-            state.revision().next().0.min(i64::MAX.cast_unsigned())
-        );
+        assert_eq!(again.state.revision(), state.revision().next());
     }
 }
 
