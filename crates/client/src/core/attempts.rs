@@ -27,11 +27,15 @@
 //! | `SequenceReused` | definite error | the same |
 //! | `SessionExpired`, unused id, generated | retry once in a new session, then definite error | the same |
 //! | `SessionExpired`, unused id, given | definite error | the same |
-//! | `SessionExpired` otherwise, generated | retry once in a new session, then definite error | the same if the attempts in flight are rejected too, otherwise unknown |
+//! | `SessionExpired` otherwise, generated | retry once in a new session, then definite error | unknown |
 //! | `SessionExpired` otherwise, given | unknown | unknown |
 //! | `OutcomeForgotten`, generated | definite error | unknown |
 //! | `OutcomeForgotten`, given | unknown | unknown |
 //! | none before the deadline | definite: the last error, or "no node reachable" | unknown |
+//!
+//! If the table says "unknown" while other attempts are in flight, the write waits for them, and
+//! the response is then judged again. Otherwise a follower that has not yet redirected its attempt
+//! would turn a slow leader's definite error into an unknown outcome.
 //!
 //! `SequenceReused` holds for all attempts. A sequence number has only one result, and this one
 //! belongs to a different write, so no attempt of this write was or will be applied.
@@ -73,9 +77,6 @@ pub(super) enum RetryDecision {
     RetryLater,
     /// Retry in a new session.
     Renew,
-    /// Wait for the other attempts, and retry in a new session if none of them can have been
-    /// applied.
-    RenewIfAllRejected,
     /// Fail the request with this error.
     Fail(Error),
 }
@@ -218,7 +219,6 @@ pub(super) fn meaning_of(
             RetryDecision::Fail(error)
         }
     };
-    let may_renew = named_by == NamedBy::Dispatcher;
     let doubt_of_session = doubt || named_by == NamedBy::Caller;
     match rejection {
         RequestError::NotLeader { .. }
@@ -234,13 +234,12 @@ pub(super) fn meaning_of(
         RequestError::MembersMoved => definite(Error::MembersMoved),
         RequestError::Store(error) => definite(Error::Store(*error)),
         RequestError::SequenceReused => RetryDecision::Fail(Error::SequenceReused),
-        RequestError::SessionExpired { unused: false, .. } if doubt && may_renew => {
-            RetryDecision::RenewIfAllRejected
-        }
         RequestError::SessionExpired { unused: false, .. } if doubt_of_session => {
             unknown(UnknownReason::SessionExpired)
         }
-        RequestError::SessionExpired { .. } if may_renew => RetryDecision::Renew,
+        RequestError::SessionExpired { .. } if named_by == NamedBy::Dispatcher => {
+            RetryDecision::Renew
+        }
         RequestError::SessionExpired { .. } => RetryDecision::Fail(Error::SessionExpired),
         RequestError::OutcomeForgotten if doubt_of_session => {
             unknown(UnknownReason::OutcomeForgotten)
@@ -261,7 +260,6 @@ mod tests {
             RetryDecision::RetryNow => "ask on",
             RetryDecision::RetryLater => "ask later",
             RetryDecision::Renew => "renew",
-            RetryDecision::RenewIfAllRejected => "wait",
             RetryDecision::Fail(error) if error.is_definite() => "definite",
             RetryDecision::Fail(_) => "unknown",
         }
@@ -291,7 +289,7 @@ mod tests {
             (RequestError::NoSpace(message()), ["definite", "unknown", "definite", "unknown"]),
             (RequestError::SequenceReused, ["definite"; 4]),
             (expired(true), ["renew", "renew", "definite", "definite"]),
-            (expired(false), ["renew", "wait", "unknown", "unknown"]),
+            (expired(false), ["renew", "unknown", "unknown", "unknown"]),
             (RequestError::OutcomeForgotten, ["definite", "unknown", "unknown", "unknown"]),
         ];
         for (error, expected) in rows {

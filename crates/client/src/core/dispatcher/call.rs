@@ -5,13 +5,13 @@ use kvstore_core::types::account::Caller;
 use kvstore_core::types::{NodeId, Revision};
 use kvstore_protocol::client::properties::Flag;
 use kvstore_protocol::client::users::Requester;
-use kvstore_protocol::client::{ExportStep, Operation, RequestBody, ResponseBody};
+use kvstore_protocol::client::{ExportStep, Operation, RequestBody, RequestError, ResponseBody};
 
 use super::{
     EXPORT_HEDGE_DELAY, GIVE_UP, LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX, PARKED_HEDGE_DELAY,
     READ_HEDGE_DELAY, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
 };
-use crate::core::attempts::{Attempt, Attempts, NamedBy};
+use crate::core::attempts::{Attempt, Attempts, NamedBy, RetryDecision, meaning_of};
 use crate::core::ephemeral_sessions::Slot;
 use crate::core::error::{Error, Rejection, UnknownReason, WriteId};
 use crate::core::known_nodes::{KnownNode, KnownNodes, Round, Route};
@@ -111,9 +111,9 @@ pub(super) struct Pending {
     pub(super) probe_at: Instant,
     /// When the call tries the nodes again, or `None` if it is not pausing before a retry.
     pub(super) pause_until: Option<Instant>,
-    /// Whether a node has rejected the write's session as expired, and the write waits for the
-    /// responses to its other attempts.
-    pub(super) has_expired_session: bool,
+    /// A rejection whose meaning depends on the attempts that are still in flight. The call waits
+    /// for them, and sends no more.
+    pub(super) undecided: Option<RequestError>,
     /// The latest error that led to a retry. It is reported if the deadline passes.
     pub(super) rejection: Option<Error>,
     /// A revision that the cluster had already reached before the first attempt was sent. A cached
@@ -153,7 +153,7 @@ impl Pending {
             has_living_leader: false,
             probe_at: Instant::MAX,
             pause_until: None,
-            has_expired_session: false,
+            undecided: None,
             rejection: None,
             revision_before: Revision(0),
         }
@@ -223,6 +223,11 @@ impl Pending {
         self.asked.has_effect() && self.attempts.perhaps_applied()
     }
 
+    /// Returns what `rejection` means, given the call's other attempts.
+    pub(super) fn judge(&self, rejection: &RequestError) -> RetryDecision {
+        meaning_of(rejection, self.named_by, self.is_in_doubt(), self.identity.as_ref())
+    }
+
     /// Returns the error for a call that ends early because retrying cannot succeed until an
     /// operator intervenes.
     pub(super) fn early_error(&self, error: Error) -> Error {
@@ -235,7 +240,11 @@ impl Pending {
 
     /// Returns the error for a call whose deadline has passed.
     pub(super) fn error_at_deadline(&self, known: &KnownNodes) -> Error {
-        if self.is_in_doubt() {
+        if let Some(rejection) = &self.undecided
+            && let RetryDecision::Fail(error) = self.judge(rejection)
+        {
+            error
+        } else if self.is_in_doubt() {
             self.unknown(UnknownReason::Deadline)
         } else {
             self.blocking_error(known).unwrap_or(Error::TimedOut)
@@ -245,6 +254,7 @@ impl Pending {
     /// Returns the error that is delaying the call, or `None` if the cause is unknown.
     pub(super) fn blocking_error(&self, known: &KnownNodes) -> Option<Error> {
         match &self.rejection {
+            _ if self.undecided.is_some() => None,
             // Followers redirect the hedged attempts of a call that only waits for a slow commit.
             Some(Error::NoLeader) if known.leaders().any(|leader| self.is_held_by(leader)) => None,
             Some(Error::NoLeader) => Some(known.unreachable_leader().unwrap_or(Error::NoLeader)),

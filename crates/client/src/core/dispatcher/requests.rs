@@ -12,8 +12,8 @@ use super::{
     Action, Dispatcher, ENDPOINT_CHECK_TIMEOUT, GIVE_UP, InFlight, LinkId, PAUSE_MAX, PAUSE_MIN,
     PROBING_CALLS, SPARE_PAUSE_MAX,
 };
-use crate::core::attempts::Attempt;
-use crate::core::error::{Error, UnknownReason, WriteId};
+use crate::core::attempts::{Attempt, RetryDecision};
+use crate::core::error::{Error, WriteId};
 use crate::core::known_nodes::{KnownNode, LinkState, Route};
 use crate::core::send_queue::SizeClass;
 
@@ -50,7 +50,7 @@ impl Dispatcher {
             self.withdraw_waiting(pending);
             return Step::Fail(pending.error_at_deadline(&self.known));
         }
-        if let Some(step) = self.replace_expired_session(pending) {
+        if let Some(step) = self.decide_rejection(pending) {
             return step;
         }
         if let Some(step) = self.check_endpoints(pending, now) {
@@ -101,21 +101,24 @@ impl Dispatcher {
         }
     }
 
-    /// Moves a write whose session has expired to a new one, once all of its attempts have been
-    /// rejected. Returns the call's next step, or `None` if the write may be sent.
-    fn replace_expired_session(&mut self, pending: &mut Pending) -> Option<Step> {
-        if !pending.has_expired_session {
-            return None;
-        }
+    /// Acts on the call's undecided rejection, once no attempt is in flight. Returns the call's
+    /// next step, or `None` if the call may be sent.
+    fn decide_rejection(&mut self, pending: &mut Pending) -> Option<Step> {
+        let rejection = pending.undecided.as_ref()?;
         if !pending.attempts.in_flight.is_empty() {
             let at = pending.attempts.next_due().min(pending.deadline);
             return Some(Step::Wait(Wake { at, on_link_change: false }));
         }
-        if pending.is_in_doubt() {
-            return Some(Step::Fail(pending.unknown(UnknownReason::SessionExpired)));
+        match pending.judge(rejection) {
+            RetryDecision::Fail(error) => Some(Step::Fail(error)),
+            RetryDecision::Renew => {
+                self.renew(pending);
+                None
+            }
+            RetryDecision::RetryNow | RetryDecision::RetryLater => {
+                unreachable!("a plain retry does not depend on the other attempts")
+            }
         }
-        self.renew(pending);
-        None
     }
 
     /// Handles a call that has no node left to try in this round: waits for a recent dial, pauses

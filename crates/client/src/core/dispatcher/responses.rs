@@ -7,7 +7,7 @@ use kvstore_protocol::client::{RequestBody, RequestError, Response, ResponseBody
 use super::call::{Call, Pending};
 use super::calls::Wake;
 use super::{Action, BUSY_FACTOR, CallResult, Completion, Dispatcher, LastError};
-use crate::core::attempts::{Attempt, NamedBy, RetryDecision, meaning_of};
+use crate::core::attempts::{Attempt, NamedBy, RetryDecision};
 use crate::core::error::{Error, Rejection};
 use crate::core::known_nodes::{Route, WRONG_NODE};
 use crate::core::watches::StreamId;
@@ -133,7 +133,6 @@ impl Dispatcher {
         index: usize,
         rejection: &RequestError,
     ) -> Option<Error> {
-        let doubt = pending.is_in_doubt();
         let is_lost = matches!(rejection, RequestError::NoLeader | RequestError::NoCluster(_));
         let is_redirect = matches!(rejection, RequestError::NotLeader { .. });
         let route = pending.route;
@@ -142,7 +141,7 @@ impl Dispatcher {
             && route == Route::Given
             && !has_untried_node;
         let node = &self.known.nodes[index];
-        match meaning_of(rejection, pending.named_by, doubt, pending.identity.as_ref()) {
+        match pending.judge(rejection) {
             RetryDecision::RetryNow if is_final => return pending.rejection.take(),
             // The node holds the next attempt until it has a leader, so a pause would only lengthen
             // the failover.
@@ -170,7 +169,12 @@ impl Dispatcher {
                 self.pause(pending, now, BUSY_FACTOR);
             }
             RetryDecision::Renew => self.renew(pending),
-            RetryDecision::RenewIfAllRejected => pending.has_expired_session = true,
+            RetryDecision::Fail(Error::Unknown { .. })
+                if !pending.attempts.in_flight.is_empty() =>
+            {
+                self.withdraw_waiting(pending);
+                pending.undecided = Some(rejection.clone());
+            }
             RetryDecision::Fail(error) => return Some(error),
         }
         None
@@ -271,7 +275,7 @@ impl Dispatcher {
         self.ephemeral.release(pending.slot.take().expect("only a generated id is renewed"));
         self.stop_awaiting(pending, false);
         pending.identity = None;
-        pending.has_expired_session = false;
+        pending.undecided = None;
         pending.named_by = NamedBy::Renewal;
         pending.attempts.on_all_void();
         pending.round = self.known.begin_round(|_| false);

@@ -18,13 +18,10 @@ fn token_works_in_each_header_at_any_gateway_and_after_a_failover() -> Result<()
     let other = Gateway::start(&store.cluster)?;
     let token = user.token.expect("the user has logged in");
     for header in ["Authorization: ", "authorization: Bearer ", "Grpc-Metadata-Token: "] {
-        let header = format!("{header}{token}\r\n");
-        // The user may write app/a, but not read it. A forbidden write would have an unknown
-        // outcome if the gateway had already sent it to a second node.
-        for (request, status) in [("POST /v3/kv/put", 200), ("POST /v3/kv/range", 403)] {
-            let response = http(other.port(), request, &header, r#"{"key":"YXBwL2E="}"#)?;
-            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
-        }
+        let put =
+            |body| http(other.port(), "POST /v3/kv/put", &format!("{header}{token}\r\n"), body);
+        assert!(put(r#"{"key":"YXBwL2E="}"#)?.starts_with("HTTP/1.1 200")); // app/a
+        assert!(put(r#"{"key":"YQ=="}"#)?.starts_with("HTTP/1.1 403"));
     }
     for header in ["token", "authorization"] {
         other.client()?.call_with(

@@ -41,6 +41,40 @@ fn write_on_a_broken_connection_stays_unknown_after_rejections() {
 }
 
 #[test]
+fn slow_rejection_is_definite_once_the_other_attempts_are_rejected_too() {
+    let rejected_while_b_holds_an_attempt = || {
+        let mut script = Script::with_put_at_leader();
+        script.advance(100);
+        script.pull();
+        script.server_hello(B);
+        assert!(script.pull().starts_with("put b"));
+        script.rejected(A, RequestError::NoSpace("full".into()));
+        let words = script.pull();
+        assert!(words.starts_with("wait"), "the call neither ends nor is sent again: {words}");
+        script
+    };
+    let no_space = Rejection::NoSpace.error("full");
+
+    let mut script = rejected_while_b_holds_an_attempt();
+    script.redirect(B, 5, Some(A));
+    assert_eq!(script.pull(), "failed");
+    assert_eq!(script.error(), no_space);
+
+    let mut script = rejected_while_b_holds_an_attempt();
+    script.lost(B);
+    assert_eq!(script.pull(), "failed");
+    let at_deadline = rejected_while_b_holds_an_attempt().error_at_deadline();
+    for error in [script.error(), at_deadline] {
+        let Error::Unknown { reason, .. } = error else { panic!("b may have applied it: {error}") };
+        assert_eq!(reason, UnknownReason::LaterRejection(Box::new(no_space.clone())));
+    }
+
+    let mut script = rejected_while_b_holds_an_attempt();
+    script.written(B, 11, false);
+    script.done();
+}
+
+#[test]
 fn sequence_reused_is_definite_even_after_a_lost_attempt() {
     let mut script = Script::with_put_at_leader();
     script.lost(A);
