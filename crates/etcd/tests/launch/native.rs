@@ -342,7 +342,7 @@ fn connections_on_both_ports_cannot_take_the_descriptors_for_a_snapshot() -> Res
 #[test]
 fn leader_that_is_made_an_arbiter_by_its_name_gives_up_leadership() -> Result<()> {
     // With long timeouts, only the priority causes an election.
-    let mut members = running_with_long_timeouts(3)?;
+    let members = running_with_long_timeouts(3)?;
     let first = leader(&members)?;
     let (port, name) = (members[first].client_port.number(), &members[first].name);
     let error = kv_client(port, &["member", "priority", "nameless", "0"]).unwrap_err();
