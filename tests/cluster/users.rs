@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
-use kvstore::client::{Client, Error, KeyRange, Options, StoreError, WatchOptions};
+use kvstore::client::{Client, Error, KeyRange, Options, StoreError, UnknownReason, WatchOptions};
 use kvstore::replica::hash_password;
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{ClientId, Sequence};
@@ -63,7 +63,13 @@ fn closed(nodes: usize) -> Result<Cluster> {
     for node in 0..nodes {
         cluster.start_as(node, with_root_password(&cluster, node, ROOT_PASSWORD)?)?;
     }
-    assert_eq!(cluster.client()?.put("first", "call").err(), Some(failure(AuthError::NoUser)));
+    // During a slow bootstrap, the client closes its connections to nodes that had no cluster yet.
+    // If one of them had an attempt, the outcome is unknown until the key is read.
+    let rejection = match cluster.client()?.put("first", "call").err() {
+        Some(Error::Unknown { reason: UnknownReason::LaterRejection(error), .. }) => Some(*error),
+        error => error,
+    };
+    assert_eq!(rejection, Some(failure(AuthError::NoUser)));
     assert_eq!(client_as(&cluster, ROOT, ROOT_PASSWORD)?.get("first")?.value, None);
     let grant = Grant { keys: KeyRange::prefix("app/"), access: Access::ReadWrite };
     for change in [

@@ -169,8 +169,11 @@ impl Dispatcher {
                 self.pause(pending, now, BUSY_FACTOR);
             }
             RetryDecision::Renew => self.renew(pending),
+            // Only a write waits. The caller of a membership change reads the members and tries
+            // again, which a deposed leader that still holds an attempt must not delay.
             RetryDecision::Fail(Error::Unknown { .. })
-                if !pending.attempts.in_flight.is_empty() =>
+                if matches!(pending.asked, Call::Write(_))
+                    && !pending.attempts.in_flight.is_empty() =>
             {
                 self.withdraw_waiting(pending);
                 pending.undecided = Some(rejection.clone());

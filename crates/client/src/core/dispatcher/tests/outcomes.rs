@@ -1,5 +1,7 @@
 //! Tests of when a failed write was certainly not applied, and when its outcome is unknown.
 
+use kvstore_protocol::client::{MemberChange, SeenMembers};
+
 use super::*;
 use crate::core::Rejection;
 
@@ -72,6 +74,26 @@ fn slow_rejection_is_definite_once_the_other_attempts_are_rejected_too() {
     let mut script = rejected_while_b_holds_an_attempt();
     script.written(B, 11, false);
     script.done();
+}
+
+#[test]
+fn rejected_membership_change_does_not_wait_for_a_deposed_leader() {
+    let mut script = Script::new(&[A, B, C]);
+    let body = RequestBody::ChangeMembers {
+        seen: SeenMembers { term: Term(5), index: LogIndex(1) },
+        change: MemberChange::Remove { ids: vec![id(C)], force: false },
+    };
+    script.dispatcher.begin(script.now, script.now + Duration::from_secs(5), body);
+    script.pull();
+    script.server_hello(A);
+    script.pull();
+    script.advance(100);
+    script.pull();
+    script.server_hello(B);
+    assert!(script.pull().starts_with("ask b"));
+    script.rejected(B, RequestError::MembersMoved);
+    assert_eq!(script.pull(), "failed");
+    assert!(!script.error().is_definite());
 }
 
 #[test]
