@@ -86,8 +86,8 @@ pub enum EtcdSnapshotError {
     },
     /// The file's revision is above [`EtcdSnapshot::MAX_REVISION`].
     #[error(
-        "its revision {0} is so high that later writes could overflow it. If --bump-revision has \
-         raised it, use a snapshot from before that"
+        "its revision {0} is so high that later writes could overflow it. If a restore by etcd has \
+         raised it, use a snapshot from before that restore"
     )]
     Revision(Revision),
     /// kvstore cannot hold the users and roles, for this reason.
