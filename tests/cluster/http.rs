@@ -382,37 +382,40 @@ fn surviving_nodes_report_the_election_steps_in_order() -> Result<()> {
     let killed = Instant::now();
     cluster.signal(0, Signal::KILL)?;
     // The new leader logs this line after its first commit, which is the last step.
-    let leader = cluster
-        .wait_for(killed, |line| line.node != 0 && line.text.contains("elected leader"))?
-        .node;
-    let follower = 3 - leader;
-    let mut reported = Vec::new();
-    for (node, by) in [(leader, "winner"), (follower, "voter")] {
+    let line =
+        cluster.wait_for(killed, |line| line.node != 0 && line.text.contains("elected leader"))?;
+    let term = line.text.split(' ').find_map(|word| word.strip_prefix("term="));
+    let term: u64 = term.context("no term")?.parse()?;
+    let of_winner = [
+        "known dead",
+        "pre-vote asked out",
+        "pre-vote answered in",
+        "vote asked out",
+        "vote answered in",
+        "first commit",
+    ];
+    let of_voter =
+        ["pre-vote asked in", "pre-vote answered out", "vote asked in", "vote answered out"];
+    // Each node is checked alone. A step usually has the time at which its turn began, so a message
+    // can seem to arrive before another node has sent it.
+    for (node, expected) in [(line.node, &of_winner[..]), (3 - line.node, &of_voter[..])] {
+        let mut reported = Vec::new();
         for step in watch(&cluster, node)?.0 {
             let what = step["what"].as_str().context("no name")?;
             let way = step["way"].as_str().map(|way| format!(" {way}")).unwrap_or_default();
-            reported
-                .push((step["at_us"].as_u64().context("no time")?, format!("{by}: {what}{way}")));
+            // Skip the bootstrap election. The death of a peer belongs to no term.
+            if step["term"] == term || what == "known dead" {
+                reported.push((step["at_us"].as_u64().context("no time")?, format!("{what}{way}")));
+            }
         }
-    }
-    reported.sort_by_key(|(at, _)| *at); // a stable sort keeps each node's steps in order
-    let reported: Vec<&str> = reported.iter().map(|(_, step)| step.as_str()).collect();
-    // Search in order, skipping the bootstrap election. The timestamps are comparable because both
-    // nodes run on one machine.
-    let mut rest = reported.iter();
-    for expected in [
-        "winner: known dead",
-        "winner: pre-vote asked out",
-        "voter: pre-vote asked in",
-        "voter: pre-vote answered out",
-        "winner: pre-vote answered in",
-        "winner: vote asked out",
-        "voter: vote asked in",
-        "voter: vote answered out",
-        "winner: vote answered in",
-        "winner: first commit",
-    ] {
-        ensure!(rest.any(|step| *step == expected), "no {expected} in its place: {reported:#?}");
+        reported.sort_by_key(|(at, _)| *at); // a stable sort keeps the steps of one turn in order
+        let mut rest = reported.iter();
+        for expected in expected {
+            ensure!(
+                rest.any(|(_, step)| step == expected),
+                "no {expected} in its place: {reported:#?}"
+            );
+        }
     }
     Ok(())
 }

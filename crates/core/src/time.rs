@@ -91,8 +91,12 @@ impl Clock {
     /// Creates a clock whose origin is the current time.
     #[must_use]
     pub fn start() -> Self {
-        let unix_origin = Self::unix_time();
-        Self { origin: std::time::Instant::now(), unix_origin, last: Cell::default() }
+        let origin = std::time::Instant::now();
+        // If the thread is preempted between the readings of the two clocks, the estimate is too
+        // early by that pause, which can be longer than an election. The largest estimate is best.
+        let estimate = || Self::unix_time().saturating_sub(origin.elapsed());
+        let unix_origin = estimate().max(estimate()).max(estimate());
+        Self { origin, unix_origin, last: Cell::default() }
     }
 
     /// Returns the wall-clock time, as a duration since the Unix epoch. It can jump, so it is for
