@@ -245,6 +245,23 @@ fn failover_of_a_frozen_leader_takes_as_long_in_the_view_as_in_the_log() -> Resu
 }
 
 #[test]
+fn late_first_commit_belongs_to_the_election_of_its_term() -> Result<()> {
+    let browser = Browser::open()?;
+    let cluster = bootstrapped(1)?;
+    browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
+    browser.wait_for_text("choice", "Term 1: node 1")?;
+    // These are the steps of an election whose voter stalls for two seconds after its vote.
+    let title = browser.run(
+        "const feed = [...feeds.values()].find((feed) => feed.state);
+         const steps = [['elected', 0], ['new leader', 2000], ['first commit', 2001]];
+         feed.steps = new Map(steps.map(([what, ms]) => [what, { what, term: 7, at_us: ms * 1000 }]));
+         return elections()[0].title",
+    )?;
+    ensure!(title == "Term 7: node 1, 2001.0 ms", "{title}");
+    Ok(())
+}
+
+#[test]
 fn warnings_leave_the_picture_and_play_on_the_screen_of_a_projector() -> Result<()> {
     let browser = Browser::open()?;
     let cluster = bootstrapped(5)?;

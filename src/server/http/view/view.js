@@ -365,9 +365,10 @@ function elections() {
   steps.sort((a, b) => a.at - b.at);
   const groups = [];
   steps.forEach((step, place) => {
-    // A slow disk can delay the first commit, which still belongs to the election before it.
-    if (!place || step.what !== "first commit" && step.at - steps[place - 1].at > 1000) groups.push([]);
-    groups.at(-1).push(step);
+    // A slow disk or a stalled voter can delay the first commit, which still belongs to the election of its term.
+    const own = step.what === "first commit" && groups.find((group) => group.some(({ what, term }) => what === "elected" && term === step.term));
+    if (!own && (!place || step.at - steps[place - 1].at > 1000)) groups.push([]);
+    (own || groups.at(-1)).push(step);
   });
   return groups.filter((group) => group.some(({ what, way }) => what === "vote asked" && way === "out" || what === "elected")).slice(-6).reverse().map(describeElection);
 }
