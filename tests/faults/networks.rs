@@ -159,10 +159,11 @@ fn check_no_unexcused_election(scenario: &mut Scenario, since: Instant) -> Resul
     for line in scenario.cluster.lines_since(since, |line| line.contains("election started")) {
         let window = (line.at - EXCUSE_WINDOW, line.at);
         let stall = scenario.longest_stall(window.0, window.1);
-        // A node logs its stall only when it runs again, which may be after the election.
+        // A node logs a long turn or a stall only when it ends, which may be after the election.
         let slow = scenario.cluster.lines_since(window.0, |_| true).into_iter().find(|slow| {
-            slow.text.contains("an event loop turn took") && slow.at <= window.1
-                || slow.text.contains("its process stalled") && slow.at <= window.1 + EXCUSE_WINDOW
+            let is_excuse = slow.text.contains("an event loop turn took")
+                || slow.text.contains("its process stalled");
+            is_excuse && slow.at <= window.1 + EXCUSE_WINDOW
         });
         ensure!(stall > EXCUSE || slow.is_some(), "{line:?}");
         println!("{stall:?} of stall before {}; {slow:?}", line.text);
