@@ -99,9 +99,11 @@ fn forced_clone_at_the_address_of_a_dead_member_only_raises_an_alert() -> Result
     clone.peer_port = members[2].peer_port.clone();
     clone.start()?;
     for member in [&members[0], &members[1], &clone] {
-        let alert = member.wait_for_log(CONFLICT)?;
+        // The alert repeats. It has the commands for joining the clone only once the clone leads at
+        // its new address.
+        let alert = member.wait_for_log("etcdctl member add")?;
         assert!(alert.contains(&format!(":{}", clone.peer_port.number())), "{alert}");
-        assert!(alert.contains("etcdctl member add"), "{alert}");
+        assert!(alert.contains(CONFLICT), "{alert}");
         eventually("the metric", || {
             let (_, metrics) = http_get(member.client_port.number(), "/metrics").ok()?;
             metrics.contains("kvstore_cluster_conflict 1").then_some(())
