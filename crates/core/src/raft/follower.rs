@@ -28,6 +28,8 @@ pub(super) struct Follower {
     heard_at: Instant,
     /// When this node last [reassured](Self::reassure_leader) the leader.
     reassured_at: Instant,
+    /// Whether the leader has asked for a pre-vote since `heard_at`, and so has stepped down.
+    has_leader_resigned: bool,
     /// How long this process has been stalled since `heard_at`.
     stalled: Duration,
     /// When to start a pre-vote.
@@ -57,6 +59,7 @@ impl Follower {
             leader: None,
             heard_at,
             reassured_at: heard_at,
+            has_leader_resigned: false,
             stalled: Duration::ZERO,
             election_deadline: now + core.election_timeout(),
             cause: Cause::Timeout,
@@ -165,9 +168,16 @@ impl Follower {
     /// Postpones the election if `from` is the leader, because bytes that are waiting to be read
     /// show that the leader is alive.
     pub(super) fn on_unread(&mut self, now: Instant, from: Option<Member>, config: &Config) {
-        if self.leader == from {
+        if self.leader == from && !self.has_leader_resigned {
             self.election_deadline = self.election_deadline.max(now + config.heartbeat);
         }
+    }
+
+    /// Notes that `from` campaigns for a later term. If it was the leader, its unread bytes are no
+    /// longer heartbeats. A node that can send but not receive would otherwise keep its followers
+    /// sticky with its pre-votes.
+    pub(super) fn on_campaign(&mut self, from: Member) {
+        self.has_leader_resigned |= self.leader == Some(from);
     }
 
     /// Keeps in contact with the leader `from` while its heartbeats are stuck behind a large entry.
@@ -177,6 +187,7 @@ impl Follower {
     pub(super) fn reassure_leader(&mut self, core: &mut Core, now: Instant, from: Option<Member>) {
         if let Some(leader) = self.leader
             && from == Some(leader)
+            && !self.has_leader_resigned
             && now.since(self.contact_at()) >= core.config.heartbeat
         {
             self.reassured_at = now;
@@ -239,6 +250,7 @@ impl Follower {
     /// Forgets the current leader and fails the reads that were waiting for it, so that the caller
     /// retries them.
     pub(super) fn forget_leader(&mut self, core: &mut Core) {
+        self.has_leader_resigned = false;
         self.leader = None;
         self.may_resume = false;
         self.undecided_until = None;
@@ -267,6 +279,7 @@ impl Follower {
             core.timeouts.observe(&core.config, late, began, now);
         }
         self.heard_at = now;
+        self.has_leader_resigned = false;
         self.stalled = Duration::ZERO;
         self.election_deadline = now + core.election_timeout();
         self.cause = Cause::Timeout;

@@ -119,6 +119,11 @@ impl Raft {
     /// response changes neither the term nor the vote, and the election timer only on a
     /// [slow disk](super::rivals).
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: Member, message: PreVote) {
+        if let Role::Follower(follower) = &mut self.role
+            && message.term > self.core.term()
+        {
+            follower.on_campaign(from);
+        }
         if self.ignores_pre_votes(now) {
             return;
         }
