@@ -92,8 +92,8 @@ impl Clock {
     #[must_use]
     pub fn start() -> Self {
         let origin = std::time::Instant::now();
-        // If the thread is preempted between the readings of the two clocks, the estimate is too
-        // early by that pause, which can be longer than an election. The largest estimate is best.
+        // The wall clock and the monotonic clock cannot be read at once. A preemption between the
+        // two readings makes the origin seem earlier than it was, so take the largest of three.
         let estimate = || Self::unix_time().saturating_sub(origin.elapsed());
         let unix_origin = estimate().max(estimate()).max(estimate());
         Self { origin, unix_origin, last: Cell::default() }

@@ -99,8 +99,8 @@ fn forced_clone_at_the_address_of_a_dead_member_only_raises_an_alert() -> Result
     clone.peer_port = members[2].peer_port.clone();
     clone.start()?;
     for member in [&members[0], &members[1], &clone] {
-        // The alert repeats. It has the commands for joining the clone only once the clone leads at
-        // its new address.
+        // A member logs the conflict every few seconds. Until the clone has elected itself, that
+        // line lacks the commands for joining it, so wait for a line that has them.
         let alert = member.wait_for_log("etcdctl member add")?;
         assert!(alert.contains(&format!(":{}", clone.peer_port.number())), "{alert}");
         assert!(alert.contains(CONFLICT), "{alert}");
