@@ -353,6 +353,12 @@ impl Replica {
         self.raft.on_unread(now, from);
     }
 
+    /// Notifies Raft that all data that has arrived from `from` has been read, so no heartbeat is
+    /// waiting behind it.
+    pub fn on_drained(&mut self, now: Instant, from: Member) {
+        self.raft.on_drained(now, from);
+    }
+
     /// Reports that this process was paused or blocked from `began` until `now`. Call it before
     /// passing in the messages that arrived meanwhile.
     pub fn on_stalled(&mut self, began: Instant, now: Instant) {

@@ -192,7 +192,8 @@ impl Node {
 
     /// Fires the timers that are due. An election is postponed in two cases: the connection from
     /// the leader has unread input, which shows that the leader is alive, or this node's data
-    /// directory may have been cloned from a running node.
+    /// directory may have been cloned from a running node. Raft also learns when that input has
+    /// been read, so that it stops trusting input that brings no heartbeat.
     fn fire_timers(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) {
         self.bus.begin_step("fire_timers", clock);
         self.bus.fire_timers(now);
@@ -204,6 +205,8 @@ impl Node {
         };
         if is_awaited {
             self.replica.on_unread(now, leader);
+        } else if let Some(leader) = leader.filter(|leader| self.bus.is_drained(*leader)) {
+            self.replica.on_drained(now, leader);
         }
         if self.replica.next_wake().is_some_and(|wake| wake <= now) {
             self.note_arriving_messages(now);

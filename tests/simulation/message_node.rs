@@ -330,6 +330,8 @@ impl MessageNode {
             |input: &Input| matches!(input, Input::Peer { from, .. } if is_leader(from));
         if self.inbox.iter().any(of_leader) {
             self.replica.on_unread(now, Some(leader));
+        } else {
+            self.replica.on_drained(now, leader);
         }
     }
 

@@ -363,6 +363,12 @@ impl MessageBus {
         self.links.has_unread(&self.connections, node)
     }
 
+    /// Returns whether `node` is connected, and its connection has neither unread input nor an
+    /// incomplete frame.
+    pub(super) fn is_drained(&self, node: Member) -> bool {
+        self.links.is_drained(&self.connections, node)
+    }
+
     /// Returns what this node responds to a survey.
     pub(super) fn survey_response(&self, raft: &Raft) -> SurveyResponse {
         // A starting member commits itself to joining the cluster that it finds, so it must not

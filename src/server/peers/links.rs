@@ -593,6 +593,13 @@ impl Links {
         })
     }
 
+    /// Returns whether `node` has a link with neither unread input nor an incomplete frame. A frame
+    /// that has stopped arriving is not [unread](Self::has_unread), but it is still incomplete.
+    pub(crate) fn is_drained(&self, connections: &Connections, node: Member) -> bool {
+        let link = self.peers.link(node).and_then(|id| connections.get(id));
+        link.is_some_and(|link| !link.has_input() && link.awaits_input_since().is_none())
+    }
+
     /// Handles the bootstrap timer, which fires every [`MAX_PAUSE`] while it is needed. Advances
     /// the bootstrap delay, logs why there is no cluster yet, and resends `JoinAccept` to members
     /// that have not received it.

@@ -28,8 +28,8 @@ pub(super) struct Follower {
     heard_at: Instant,
     /// When this node last [reassured](Self::reassure_leader) the leader.
     reassured_at: Instant,
-    /// Whether the leader has asked for a pre-vote since `heard_at`, and so has stepped down.
-    has_leader_resigned: bool,
+    /// Whether bytes from the leader are waiting to be read, and whether they count as contact.
+    backlog: Backlog,
     /// How long this process has been stalled since `heard_at`.
     stalled: Duration,
     /// When to start a pre-vote.
@@ -51,6 +51,20 @@ pub(super) struct Follower {
     reads: ForwardedReads,
 }
 
+/// The state of the bytes that have arrived from the leader, but have not been read as messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Backlog {
+    Empty,
+    /// Bytes are waiting. They count as contact, because a heartbeat may be queued behind them.
+    Unread,
+    /// The last backlog held no heartbeat although one was overdue, so bytes do not count as
+    /// contact until the next heartbeat, entries or connection.
+    ///
+    /// A leader that can send but not receive steps down, and goes on sending pre-votes and status
+    /// messages. Those would otherwise keep its followers sticky whenever they arrive in pieces.
+    Ignored,
+}
+
 impl Follower {
     /// Creates a follower whose election timer starts now. `heard_at` is when the node last heard
     /// from a leader.
@@ -59,7 +73,7 @@ impl Follower {
             leader: None,
             heard_at,
             reassured_at: heard_at,
-            has_leader_resigned: false,
+            backlog: Backlog::Empty,
             stalled: Duration::ZERO,
             election_deadline: now + core.election_timeout(),
             cause: Cause::Timeout,
@@ -167,27 +181,30 @@ impl Follower {
 
     /// Postpones the election if `from` is the leader, because bytes that are waiting to be read
     /// show that the leader is alive.
-    pub(super) fn on_unread(&mut self, now: Instant, from: Option<Member>, config: &Config) {
-        if self.leader == from && !self.has_leader_resigned {
-            self.election_deadline = self.election_deadline.max(now + config.heartbeat);
+    pub(super) fn on_unread(&mut self, core: &mut Core, now: Instant, from: Option<Member>) {
+        if self.leader == from && self.backlog != Backlog::Ignored {
+            self.backlog = Backlog::Unread;
+            self.election_deadline = self.election_deadline.max(now + core.config.heartbeat);
+            self.reassure_leader(core, now);
         }
     }
 
-    /// Notes that `from` campaigns for a later term. If it was the leader, its unread bytes are no
-    /// longer heartbeats. A node that can send but not receive would otherwise keep its followers
-    /// sticky with its pre-votes.
-    pub(super) fn on_campaign(&mut self, from: Member) {
-        self.has_leader_resigned |= self.leader == Some(from);
+    /// Notes that everything that has arrived from `from` has been read. If that was the leader's
+    /// backlog, and this node has still had no heartbeat or entries for the minimum election
+    /// timeout, then no heartbeat was queued behind it.
+    pub(super) fn on_drained(&mut self, now: Instant, from: Member, core: &Core) {
+        if self.leader == Some(from) && self.backlog == Backlog::Unread {
+            let is_overdue = now.since(self.heard_at) >= core.election_min() + self.stalled;
+            self.backlog = if is_overdue { Backlog::Ignored } else { Backlog::Empty };
+        }
     }
 
-    /// Keeps in contact with the leader `from` while its heartbeats are stuck behind a large entry.
+    /// Keeps in contact with the leader while its heartbeats are stuck behind a large entry.
     ///
     /// Without responses the leader would step down, so this sends one (with round 0) in each
     /// heartbeat interval. It also restarts the election timer, as the heartbeat would have done.
-    pub(super) fn reassure_leader(&mut self, core: &mut Core, now: Instant, from: Option<Member>) {
+    fn reassure_leader(&mut self, core: &mut Core, now: Instant) {
         if let Some(leader) = self.leader
-            && from == Some(leader)
-            && !self.has_leader_resigned
             && now.since(self.contact_at()) >= core.config.heartbeat
         {
             self.reassured_at = now;
@@ -219,7 +236,8 @@ impl Follower {
     pub(super) fn on_link_up(&mut self, now: Instant, peer: Member, config: &Config) {
         if self.leader == Some(peer) {
             self.undecided_until = None;
-            self.on_unread(now, Some(peer), config);
+            self.backlog = Backlog::Empty;
+            self.election_deadline = self.election_deadline.max(now + config.heartbeat);
         }
     }
 
@@ -250,7 +268,7 @@ impl Follower {
     /// Forgets the current leader and fails the reads that were waiting for it, so that the caller
     /// retries them.
     pub(super) fn forget_leader(&mut self, core: &mut Core) {
-        self.has_leader_resigned = false;
+        self.backlog = Backlog::Empty;
         self.leader = None;
         self.may_resume = false;
         self.undecided_until = None;
@@ -279,7 +297,7 @@ impl Follower {
             core.timeouts.observe(&core.config, late, began, now);
         }
         self.heard_at = now;
-        self.has_leader_resigned = false;
+        self.backlog = Backlog::Empty;
         self.stalled = Duration::ZERO;
         self.election_deadline = now + core.election_timeout();
         self.cause = Cause::Timeout;

@@ -92,15 +92,22 @@ impl Raft {
     /// Reports that bytes from `from` are waiting to be read, or that its message is still
     /// arriving. Heartbeats or their responses may be queued behind them, so a follower postpones
     /// its election and a leader does not step down. If no leader is known, pass `None` for bytes
-    /// from a peer that might be the leader.
+    /// from a peer that might be the leader. Call [`Self::on_drained`] once they have been read.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         match (&mut self.role, from) {
-            (Role::Follower(follower), _) => {
-                follower.on_unread(now, from, &self.core.config);
-                follower.reassure_leader(&mut self.core, now, from);
-            }
+            (Role::Follower(follower), _) => follower.on_unread(&mut self.core, now, from),
             (Role::Leader(leader), Some(from)) => leader.note_contact(now, from),
             _ => {}
+        }
+    }
+
+    /// Reports that everything that has arrived from `from` has been read, and that no message is
+    /// partly received. If a follower counted those bytes as contact, but has had no heartbeat or
+    /// entries for the minimum election timeout, it ignores [`Self::on_unread`] until it hears from
+    /// a leader again.
+    pub fn on_drained(&mut self, now: Instant, from: Member) {
+        if let Role::Follower(follower) = &mut self.role {
+            follower.on_drained(now, from, &self.core);
         }
     }
 
@@ -119,11 +126,6 @@ impl Raft {
     /// response changes neither the term nor the vote, and the election timer only on a
     /// [slow disk](super::rivals).
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: Member, message: PreVote) {
-        if let Role::Follower(follower) = &mut self.role
-            && message.term > self.core.term()
-        {
-            follower.on_campaign(from);
-        }
         if self.ignores_pre_votes(now) {
             return;
         }

@@ -99,6 +99,7 @@ fn drip(world: &mut World, bytes: usize) -> bool {
 fn partial_frame_counts_as_unread_while_bytes_keep_arriving() {
     let mut world = World::bootstrapped(2);
     assert!(!world.node(2).bus.has_unread(member(1)));
+    assert!(world.node(2).bus.is_drained(member(1)));
     for _ in 0..20 {
         assert!(drip(&mut world, 10_000));
         world.pass(29);
@@ -109,6 +110,7 @@ fn partial_frame_counts_as_unread_while_bytes_keep_arriving() {
         !world.node(2).bus.has_unread(member(1)),
         "no bytes arrived for one heartbeat interval"
     );
+    assert!(!world.node(2).bus.is_drained(member(1)), "the frame is still incomplete");
     assert!(drip(&mut world, 1));
     (0..world.network.pipes()).for_each(|pipe| world.network.reset(pipe));
     world.turn_of(1);

@@ -238,7 +238,8 @@ scripts! {
     unread_bytes_from_the_leader_postpone_the_election
     unread_bytes_keep_a_leader_whose_heartbeats_are_behind_a_large_entry
     unread_bytes_from_the_leader_never_shorten_the_timeout
-    unread_bytes_of_a_leader_that_campaigns_are_no_heartbeats
+    unread_bytes_stop_counting_once_they_brought_no_heartbeat
+    unread_bytes_keep_counting_while_the_leader_is_not_overdue
     unread_messages_lost_with_a_replaced_link_postpone_the_election
     members_learner_gets_only_committed_entries_and_is_in_no_quorum
     members_voter_is_added_when_the_entry_is_appended
