@@ -26,16 +26,16 @@ pub(super) struct Summary<'a> {
 /// Prints a title and the column headings for [`progress`].
 pub(super) fn heading(what: &str) {
     print_error(format_args!(
-        "{what}\n{:>8} {:>10} {:>9} {:>9} {:>7} {:>7}",
-        "seconds", "per second", "p50 us", "p99 us", "leader", "errors"
+        "{what}\n{:>8} {:>10} {:>9} {:>9} {:>7}  leader",
+        "seconds", "per second", "p50 us", "p99 us", "errors"
     ));
 }
 
-/// Prints one progress line to stderr.
+/// Prints one progress line to stderr. The leader comes last, because an id has up to 16 digits.
 pub(super) fn progress(interval: &Interval, leader: Option<NodeId>) {
     let leader = leader.map_or("-".to_owned(), |leader| leader.to_string());
     print_error(format_args!(
-        "{:>8.1} {:>10.0} {:>9.0} {:>9.0} {leader:>7} {:>7}",
+        "{:>8.1} {:>10.0} {:>9.0} {:>9.0} {:>7}  {leader}",
         interval.at.as_secs_f64(),
         interval.responses_per_second(),
         interval.p50_us,
