@@ -83,7 +83,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{ClusterSecret, Configuration, HighWaterMark, Member, PublicKey};
-use kvstore_protocol::client::Request;
+use kvstore_protocol::client::{Request, ResponseBody};
 use kvstore_protocol::peer::{JoinRequest, PeerMessage};
 use kvstore_storage::{Recovered, Storage, WriteResult};
 use leader_choice::LeaderChoice;
@@ -319,6 +319,10 @@ impl Replica {
             | PeerMessage::ManualTransfer => {}
             PeerMessage::RelayRequest(request) => self.on_relay_request(now, from, *request),
             PeerMessage::RelayResponse(relayed) => {
+                // A former leader responds too, but only with errors.
+                if !matches!(relayed.response.body, ResponseBody::Error(_)) {
+                    self.raft.on_still_leading(from);
+                }
                 // This lets the client read its write here without a further round trip.
                 self.raft.on_leader_applied(from, relayed.response.term, relayed.response.index);
                 self.relay.on_response(from, *relayed, &mut self.responses)
@@ -336,7 +340,9 @@ impl Replica {
             }
             // The log must not overtake the snapshot that is being loaded. The leader sends the
             // entries again.
-            PeerMessage::Raft(Message::AppendEntries(_)) if !self.snapshots.has_state() => {}
+            PeerMessage::Raft(Message::AppendEntries(_)) if !self.snapshots.has_state() => {
+                self.raft.on_still_leading(from)
+            }
             PeerMessage::Raft(message) => {
                 if let Message::AppendEntries(append) = &message {
                     self.membership.join.on_append_entries(append.leader_commit);

@@ -3,7 +3,7 @@
 use kvstore_core::raft::{AppendEntriesResponse, AppendResult};
 use kvstore_core::types::{BootNumber, LeaseId};
 use kvstore_protocol::client::{KeyRange, LeaseBatch, LeaseGroup, Put, Range, RenewalResult, Txn};
-use kvstore_protocol::peer::RelayRequest;
+use kvstore_protocol::peer::{RelayRequest, RelayResponse};
 
 use super::*;
 
@@ -284,4 +284,26 @@ fn new_requests_are_not_relayed_to_a_leader_of_release_0_2() {
     assert!(matches!(response, ResponseBody::Error(RequestError::Malformed(_))), "{response:?}");
     let response = world.relayed(RequestBody::LeasedKeys { prefix: "".into(), from: "".into() });
     assert!(format!("{response:?}").contains("to run release 0.3"), "{response:?}");
+}
+
+/// On a slow link, results delay the leader's heartbeats, and a read can end between any two of
+/// them. A former leader responds only with errors, which must not prevent an election.
+#[test]
+fn results_but_not_errors_keep_a_leader_whose_heartbeats_are_behind_them() {
+    for (body, leader) in [(written(false), Some(member(1))), (LOST, None)] {
+        let mut world = World::bootstrapped(3);
+        let mut now = world.now;
+        let follower = world.node(1);
+        for id in 0..100 {
+            now += Duration::from_millis(20);
+            follower.on_unread(now, Some(member(1)));
+            let (revision, index, term) = Default::default();
+            let response = Response { id, revision, index, term, body: body.clone() };
+            let relayed = RelayResponse { boot: BootNumber::default(), response };
+            follower.on_message(now, member(1), PeerMessage::RelayResponse(relayed.into()));
+            follower.on_drained(now, member(1));
+            follower.tick(now, |_| {});
+        }
+        assert_eq!(follower.leader(), leader, "{body:?}");
+    }
 }

@@ -58,7 +58,7 @@ enum Backlog {
     /// Bytes are waiting. They count as contact, because a heartbeat may be queued behind them.
     Unread,
     /// The last backlog held no heartbeat although one was overdue, so bytes do not count as
-    /// contact until the next heartbeat, entries or connection.
+    /// contact until the next connection, or the next message that only a leader sends.
     ///
     /// A leader that can send but not receive steps down, and goes on sending pre-votes and status
     /// messages. Those would otherwise keep its followers sticky whenever they arrive in pieces.
@@ -196,6 +196,14 @@ impl Follower {
         if self.leader == Some(from) && self.backlog == Backlog::Unread {
             let is_overdue = now.since(self.heard_at) >= core.election_min() + self.stalled;
             self.backlog = if is_overdue { Backlog::Ignored } else { Backlog::Empty };
+        }
+    }
+
+    /// Starts a new backlog if `from` is the leader, because it was still leading when it sent the
+    /// bytes that have just been read.
+    pub(super) fn on_still_leading(&mut self, from: Member) {
+        if self.leader == Some(from) {
+            self.backlog = Backlog::Empty;
         }
     }
 

@@ -104,10 +104,20 @@ impl Raft {
     /// Reports that everything that has arrived from `from` has been read, and that no message is
     /// partly received. If a follower counted those bytes as contact, but has had no heartbeat or
     /// entries for the minimum election timeout, it ignores [`Self::on_unread`] until it hears from
-    /// a leader again.
+    /// a leader again or reconnects to it.
     pub fn on_drained(&mut self, now: Instant, from: Member) {
         if let Role::Follower(follower) = &mut self.role {
             follower.on_drained(now, from, &self.core);
+        }
+    }
+
+    /// Reports a message from `from` that only a leader sends, but that is not passed to
+    /// [`Self::step`], such as the result of a relayed request. On a slow link, a heartbeat can be
+    /// queued behind thousands of them, and a read can end between any two. So the bytes that
+    /// follow such a message count as contact, even after [`Self::on_drained`].
+    pub fn on_still_leading(&mut self, from: Member) {
+        if let Role::Follower(follower) = &mut self.role {
+            follower.on_still_leading(from);
         }
     }
 

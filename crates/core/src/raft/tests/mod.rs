@@ -240,6 +240,7 @@ scripts! {
     unread_bytes_from_the_leader_never_shorten_the_timeout
     unread_bytes_stop_counting_once_they_brought_no_heartbeat
     unread_bytes_keep_counting_while_the_leader_is_not_overdue
+    unread_bytes_keep_counting_while_the_leader_sends_results
     unread_messages_lost_with_a_replaced_link_postpone_the_election
     members_learner_gets_only_committed_entries_and_is_in_no_quorum
     members_voter_is_added_when_the_entry_is_appended

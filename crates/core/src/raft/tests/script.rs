@@ -27,7 +27,7 @@
 //! | `members 1 1,2,3 4 leaving=3` | asks node 1 to change to these voters, learners and leaving member |
 //! | `resign 1` | makes node 1 transfer leadership as if it were about to leave |
 //! | `cut 1 2`, `cut 1 > 2`, `heal` | drops messages in both directions or in one; `heal` removes all cuts |
-//! | `link-down 2 1`, `link-up 2 1`, `peer-dead 2 1`, `unread 2 1`, `drained 2 1` | notifies node 2 about its link to node 1 |
+//! | `link-down 2 1`, `link-up 2 1`, `peer-dead 2 1`, `unread 2 1`, `drained 2 1`, `still-leading 2 1` | notifies node 2 about its link to node 1 |
 //! | `crash 1`, `restart 1` | crashes node 1; restarts it from its disk |
 //! | `empty 3` | crashes node 3 and starts node 13, which has the same id and an empty disk |
 //! | `stop 1`, `continue 1` | pauses or resumes node 1; `run` and `elapse` skip it and keep its messages queued |
@@ -366,6 +366,10 @@ fn environment(cluster: &mut Cluster, command: &str, words: &Arguments) {
         "drained" => {
             let peer = member(words.id(1));
             cluster.call(words.id(0), |raft, now| raft.on_drained(now, peer));
+        }
+        "still-leading" => {
+            let peer = member(words.id(1));
+            cluster.call(words.id(0), |raft, _| raft.on_still_leading(peer));
         }
         "begin-reads" => _ = cluster.begin_reads(words.id(0)),
         "finish-reads" => cluster.finish_reads(words.id(0)),
