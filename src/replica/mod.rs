@@ -319,7 +319,7 @@ impl Replica {
             | PeerMessage::ManualTransfer => {}
             PeerMessage::RelayRequest(request) => self.on_relay_request(now, from, *request),
             PeerMessage::RelayResponse(relayed) => {
-                // A former leader responds too, but only with errors.
+                // A former leader soon runs out of results, but can reject requests for ever.
                 if !matches!(relayed.response.body, ResponseBody::Error(_)) {
                     self.raft.on_still_leading(from);
                 }

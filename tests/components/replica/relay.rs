@@ -287,7 +287,7 @@ fn new_requests_are_not_relayed_to_a_leader_of_release_0_2() {
 }
 
 /// On a slow link, results delay the leader's heartbeats, and a read can end between any two of
-/// them. A former leader responds only with errors, which must not prevent an election.
+/// them. A former leader rejects every new request, which must not prevent an election.
 #[test]
 fn results_but_not_errors_keep_a_leader_whose_heartbeats_are_behind_them() {
     for (body, leader) in [(written(false), Some(member(1))), (LOST, None)] {
