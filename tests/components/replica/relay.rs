@@ -292,18 +292,17 @@ fn new_requests_are_not_relayed_to_a_leader_of_release_0_2() {
 fn results_but_not_errors_keep_a_leader_whose_heartbeats_are_behind_them() {
     for (body, leader) in [(written(false), Some(member(1))), (LOST, None)] {
         let mut world = World::bootstrapped(3);
-        let mut now = world.now;
-        let follower = world.node(1);
         for id in 0..100 {
-            now += Duration::from_millis(20);
+            world.now += Duration::from_millis(20);
+            let (now, follower) = (world.now, world.node(1));
             follower.on_unread(now, Some(member(1)));
             let (revision, index, term) = Default::default();
             let response = Response { id, revision, index, term, body: body.clone() };
             let relayed = RelayResponse { boot: BootNumber::default(), response };
             follower.on_message(now, member(1), PeerMessage::RelayResponse(relayed.into()));
             follower.on_drained(now, member(1));
-            follower.tick(now, |_| {});
+            world.turn(1);
         }
-        assert_eq!(follower.leader(), leader, "{body:?}");
+        assert_eq!(world.node(1).leader(), leader, "{body:?}");
     }
 }
