@@ -319,7 +319,8 @@ impl Replica {
             | PeerMessage::ManualTransfer => {}
             PeerMessage::RelayRequest(request) => self.on_relay_request(now, from, *request),
             PeerMessage::RelayResponse(relayed) => {
-                // A former leader soon runs out of results, but can reject requests for ever.
+                // Errors do not show that the sender still leads. A former leader has only a few
+                // results left to send, but it can keep rejecting requests indefinitely.
                 if !matches!(relayed.response.body, ResponseBody::Error(_)) {
                     self.raft.on_still_leading(from);
                 }

@@ -199,8 +199,8 @@ impl Follower {
         }
     }
 
-    /// Starts a new backlog if `from` is the leader, because it was still leading when it sent the
-    /// bytes that have just been read.
+    /// Lets the leader's next unread bytes count as contact again, if `from` is the leader. The
+    /// message that has just been read shows that it was still leading when it sent that message.
     pub(super) fn on_still_leading(&mut self, from: Member) {
         if self.leader == Some(from) {
             self.backlog = Backlog::Empty;
