@@ -17,6 +17,10 @@ use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::raft::{Message, TimeoutNow};
 
+/// The most extra time that slow writes earn a transfer target that does not keep up with the log.
+/// Proposals are rejected meanwhile, and such a target may be minutes behind.
+const LAGGING_TARGET_ALLOWANCE: Duration = Duration::from_millis(700);
+
 /// A leadership transfer in progress. The leader rejects proposals during it, so that the target
 /// can catch up.
 #[derive(Clone, Copy, Debug)]
@@ -97,7 +101,8 @@ impl Leader {
     }
 
     /// Starts a transfer to `to`. If it does not finish within [`Leader::transfer_timeout`], the
-    /// leader abandons it and accepts proposals again.
+    /// leader abandons it and accepts proposals again. A target that does not keep up with the log
+    /// gets at most [`LAGGING_TARGET_ALLOWANCE`] on top of the maximum election timeout.
     fn transfer_leadership(
         &mut self,
         core: &mut Core,
@@ -113,10 +118,13 @@ impl Leader {
             None if !core.links.contains_key(&to) => return Err(TransferError::NoLink),
             None => {}
         }
-        let deadline = now + self.transfer_timeout(core, to);
+        let mut timeout = self.transfer_timeout(core, to);
+        if !self.progress[&to].lag.is_steady() {
+            timeout = timeout.min(core.election_max() + LAGGING_TARGET_ALLOWANCE);
+        }
         self.transfer = Some(Transfer {
             to,
-            deadline,
+            deadline: now + timeout,
             stage_deadline: Instant::MAX,
             stage: TransferStage::CatchingUp,
         });

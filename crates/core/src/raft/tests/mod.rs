@@ -78,7 +78,7 @@
 //! | a request waits if its client found the current leader unresponsive | `request_that_reports_the_leader_as_unresponsive_is_parked`, `request_that_reports_an_unresponsive_leader_of_a_later_term_is_parked`, `request_that_names_the_present_leader_unresponsive_in_an_earlier_term_is_parked` |
 //! | waiting requests are limited in number and size | `number_of_parked_requests_follows_the_memory`, `parked_requests_are_limited_by_their_bytes_too` |
 //! | time arithmetic overflows | `quorum_leader_paused_for_weeks_steps_down_once`, `clocks::deadlines_near_the_maximum_instant_do_not_wrap` |
-//! | a transfer accepts writes, never ends, or reaches the wrong node | `transfer_to_a_lagging_follower_waits_for_it_to_catch_up`, `transfer_that_times_out_is_abandoned`, `transfer_ends_when_the_link_to_its_target_is_lost`, `transfer_invalid_request_is_rejected`, `transfer_timeout_now_from_a_non_leader_is_ignored` |
+//! | a transfer accepts writes, never ends, or reaches the wrong node | `transfer_to_a_lagging_follower_waits_for_it_to_catch_up`, `transfer_that_times_out_is_abandoned`, `transfer_to_a_follower_that_does_not_keep_up_is_abandoned_within_a_second`, `transfer_ends_when_the_link_to_its_target_is_lost`, `transfer_invalid_request_is_rejected`, `transfer_timeout_now_from_a_non_leader_is_ignored` |
 //! | TimeoutNow arrives late, early, or at a node that then dies | `transfer_late_timeout_now_does_not_depose_the_leader`, `transfer_timeout_now_is_resent_once_the_target_catches_up`, `transfer_timeout_now_is_resent_on_a_replaced_link`, `transfer_timeout_now_is_accepted_by_a_pre_candidate`, `transfer_ends_when_the_target_dies_after_timeout_now` |
 //! | leader stickiness blocks a transfer, or a transfer blocks reads | `transfer_flag_overrides_leader_stickiness`, `transfer_flag_applies_to_one_term_only`, `transfer_does_not_stop_reads` |
 //!
@@ -188,6 +188,7 @@ scripts! {
     read_rejection_for_an_earlier_term_is_ignored
     transfer_to_an_up_to_date_follower_is_immediate
     transfer_to_a_lagging_follower_waits_for_it_to_catch_up
+    transfer_to_a_follower_that_does_not_keep_up_is_abandoned_within_a_second
     transfer_that_times_out_is_abandoned
     transfer_ends_when_the_link_to_its_target_is_lost
     transfer_invalid_request_is_rejected
