@@ -12,6 +12,11 @@
 //! Only queueing delay counts, not the link's base round-trip time. A follower times out on long
 //! gaps between heartbeats, and a constant delay does not cause gaps.
 //!
+//! A new route can lengthen the round trip of an open link, which looks like queueing. If all
+//! responses are delayed for [`REMEASURE_AFTER`], the leader therefore sends no more entries until
+//! those in flight are acknowledged, and times a heartbeat on the idle link. BBR's ProbeRTT state
+//! does the same (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016).
+//!
 //! The same window limits the [snapshot](super::snapshots) data in flight. At its smallest, it
 //! allows one chunk.
 
@@ -20,6 +25,10 @@ use std::collections::VecDeque;
 use super::config::Config;
 use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
+
+/// How long heartbeat responses must be delayed before the round trip is measured again. Each
+/// measurement leaves the link idle for up to one write of the follower and one heartbeat interval.
+const REMEASURE_AFTER: Duration = Duration::from_secs(10);
 
 /// The flow-control window of one follower.
 ///
@@ -34,11 +43,23 @@ pub(super) struct Window {
     width: usize,
     /// The heartbeat whose latency is being measured. Only one is measured at a time.
     timed: Option<TimedHeartbeat>,
-    /// The base round-trip time: the lowest latency of a heartbeat that had no data ahead of it.
+    /// The base round-trip time. Only a heartbeat with no data ahead of it can set or raise it, but
+    /// any heartbeat can lower it.
     round_trip: Option<Duration>,
-    /// The lowest latency of any heartbeat. Under steady load, `round_trip` may rest on a single
-    /// early heartbeat whose response waited for the sync of a vote.
+    /// The current run of delayed responses, or `None` if the latest response was not delayed.
+    delayed: Option<DelayedResponses>,
+    /// The lowest latency of any heartbeat. Unlike `round_trip`, it is known even if the link has
+    /// never been idle.
     fastest_heartbeat: Option<Duration>,
+}
+
+/// Consecutive heartbeat responses that each exceeded the base round trip by a heartbeat interval.
+#[derive(Clone, Copy, Debug)]
+struct DelayedResponses {
+    since: Instant,
+    lowest_latency: Duration,
+    /// Whether new entries must wait, so that a heartbeat can be timed on an idle link.
+    is_draining: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -65,6 +86,7 @@ impl Window {
             width,
             timed: None,
             round_trip: None,
+            delayed: None,
             fastest_heartbeat: None,
         }
     }
@@ -82,7 +104,12 @@ impl Window {
     /// bytes.
     pub(super) fn has_capacity(&self, config: &Config, entry_bytes: usize) -> bool {
         let fits = self.in_flight_bytes.saturating_add(entry_bytes) <= self.width;
-        self.is_empty() || (fits && self.in_flight.len() < config.window_messages)
+        !self.is_draining()
+            && (self.is_empty() || (fits && self.in_flight.len() < config.window_messages))
+    }
+
+    fn is_draining(&self) -> bool {
+        self.delayed.is_some_and(|delayed| delayed.is_draining)
     }
 
     /// Returns the maximum number of entry bytes for the next AppendEntries. A single entry may
@@ -129,6 +156,15 @@ impl Window {
         round: u64,
         behind: usize,
     ) {
+        if self.is_draining() && self.is_empty() {
+            // Time this heartbeat. If snapshot chunks are ahead of it, it cannot measure the round
+            // trip, and the entries must not wait for the whole snapshot.
+            self.timed = None;
+            self.delayed = self
+                .delayed
+                .filter(|_| behind == 0)
+                .map(|delayed| DelayedResponses { is_draining: false, ..delayed });
+        }
         let timed = self.timed.get_or_insert(TimedHeartbeat { round, left_at: now, behind });
         if now.since(timed.left_at) >= timeout(config) + self.round_trip.unwrap_or_default() {
             self.width = narrowest(config);
@@ -141,9 +177,7 @@ impl Window {
         let Some(timed) = self.timed.take_if(|timed| timed.round <= round) else { return };
         let took = now.since(timed.left_at);
         self.fastest_heartbeat = Some(self.fastest_heartbeat.unwrap_or(took).min(took));
-        if timed.behind == 0 {
-            self.round_trip = Some(self.round_trip.map_or(took, |shortest| shortest.min(took)));
-        }
+        self.update_round_trip(config, now, took, timed.behind == 0);
         let waited = took.saturating_sub(self.round_trip.unwrap_or_default()).as_nanos();
         let twice = self.width.saturating_mul(2);
         // Reduce the allowed delay by one heartbeat interval. The heartbeat may have been sent up
@@ -152,6 +186,29 @@ impl Window {
         let most = (timeout(config) - config.heartbeat).as_nanos();
         if waited * (twice as u128) < most * (timed.behind as u128) {
             self.width = twice.min(config.window_bytes);
+        }
+    }
+
+    /// Updates the base round trip from a heartbeat whose response arrived after `took`. `was_idle`
+    /// says whether the heartbeat had no data ahead of it.
+    fn update_round_trip(&mut self, config: &Config, now: Instant, took: Duration, was_idle: bool) {
+        self.round_trip = self.round_trip.map(|base| base.min(took)).or(was_idle.then_some(took));
+        if took < self.round_trip.unwrap_or_default() + config.heartbeat {
+            self.delayed = None;
+            return;
+        }
+        let first = DelayedResponses { since: now, lowest_latency: took, is_draining: false };
+        let delayed = self.delayed.get_or_insert(first);
+        delayed.lowest_latency = delayed.lowest_latency.min(took);
+        if now.since(delayed.since) < REMEASURE_AFTER {
+            return;
+        }
+        if was_idle {
+            // The follower may have been paused during this one heartbeat, so use the lowest.
+            self.round_trip = Some(delayed.lowest_latency);
+            self.delayed = None;
+        } else {
+            delayed.is_draining = true;
         }
     }
 }
@@ -230,5 +287,65 @@ mod tests {
             4,
             "a heartbeat would be late behind twice as much data"
         );
+    }
+
+    /// Returns a window with a base round trip of 1 ms, whose heartbeats have since taken 100 ms
+    /// behind one entry for long enough to start a new measurement. The time is then 11,100 ms.
+    fn draining_window(config: &Config) -> Window {
+        let mut window = Window::new(config);
+        window.on_heartbeat(config, at(0), 0, 0);
+        window.on_heartbeat_response(config, at(1), 0);
+        window.on_sent(LogIndex(1), 1);
+        for round in 1..=11 {
+            assert!(window.has_capacity(config, 1), "entries do not wait in round {round}");
+            window.on_heartbeat(config, at(round * 1_000), round, 1);
+            window.on_heartbeat_response(config, at(round * 1_000 + 100), round);
+        }
+        window.on_heartbeat(config, at(11_100), 12, 1);
+        window.on_match(LogIndex(1));
+        assert!(!window.has_capacity(config, 1), "entries wait for a heartbeat on the idle link");
+        window
+    }
+
+    #[test]
+    fn width_grows_again_after_the_round_trip_has_grown() {
+        let config = Config::new(Member::default(), 0);
+        let mut window = draining_window(&config);
+        window.on_heartbeat(&config, at(11_130), 13, 0);
+        assert!(window.has_capacity(&config, 1), "entries do not wait for the response");
+        window.on_heartbeat_response(&config, at(11_200), 12);
+        window.on_heartbeat_response(&config, at(11_630), 13);
+        assert_eq!(window.round_trip, Some(Duration::from_millis(100)), "one pause is ignored");
+
+        let width = window.width();
+        window.on_heartbeat(&config, at(12_000), 14, width);
+        window.on_heartbeat_response(&config, at(12_100), 14);
+        assert_eq!(window.width(), 2 * width);
+
+        window.on_heartbeat(&config, at(13_000), 15, width);
+        window.on_heartbeat_response(&config, at(13_002), 15);
+        assert_eq!(window.round_trip, Some(Duration::from_millis(2)), "a busy link can lower it");
+    }
+
+    #[test]
+    fn queueing_on_a_slow_link_does_not_raise_the_round_trip() {
+        let config = Config::new(Member::default(), 0);
+        let mut window = draining_window(&config);
+        window.on_heartbeat(&config, at(11_130), 13, 0);
+        window.on_heartbeat_response(&config, at(11_131), 13);
+        window.on_heartbeat(&config, at(12_000), 14, 1);
+        window.on_heartbeat_response(&config, at(12_100), 14);
+        assert_eq!(window.round_trip, Some(Duration::from_millis(1)));
+        assert!(window.has_capacity(&config, 1), "the next measurement is not due yet");
+    }
+
+    #[test]
+    fn entries_do_not_wait_for_snapshot_chunks_to_drain() {
+        let config = Config::new(Member::default(), 0);
+        let mut window = draining_window(&config);
+        window.on_heartbeat(&config, at(11_130), 13, window.width());
+        window.on_heartbeat_response(&config, at(11_230), 13);
+        assert!(window.has_capacity(&config, 1));
+        assert_eq!(window.round_trip, Some(Duration::from_millis(1)));
     }
 }
