@@ -17,8 +17,8 @@ use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::raft::{Message, TimeoutNow};
 
-/// The most extra time that slow writes earn a transfer target that does not keep up with the log.
-/// Proposals are rejected meanwhile, and such a target may be minutes behind.
+/// The maximum time, beyond the election timeout, that a transfer target with a backlog gets to
+/// catch up. Proposals are rejected meanwhile, and such a target may be minutes behind.
 const LAGGING_TARGET_ALLOWANCE: Duration = Duration::from_millis(700);
 
 /// A leadership transfer in progress. The leader rejects proposals during it, so that the target
@@ -101,8 +101,8 @@ impl Leader {
     }
 
     /// Starts a transfer to `to`. If it does not finish within [`Leader::transfer_timeout`], the
-    /// leader abandons it and accepts proposals again. A target that does not keep up with the log
-    /// gets at most [`LAGGING_TARGET_ALLOWANCE`] on top of the maximum election timeout.
+    /// leader abandons it and accepts proposals again. A target with a backlog gets at most
+    /// [`LAGGING_TARGET_ALLOWANCE`] beyond the maximum election timeout to catch up.
     fn transfer_leadership(
         &mut self,
         core: &mut Core,
@@ -119,7 +119,10 @@ impl Leader {
             None => {}
         }
         let mut timeout = self.transfer_timeout(core, to);
-        if !self.progress[&to].lag.is_steady() {
+        // A few writes are enough for a target that keeps up, or that has been sent all committed
+        // entries. The lag alone cannot show that soon after an election.
+        let progress = &self.progress[&to];
+        if !progress.lag.is_steady() && progress.next_index() <= core.log.committed() {
             timeout = timeout.min(core.election_max() + LAGGING_TARGET_ALLOWANCE);
         }
         self.transfer = Some(Transfer {
