@@ -15,7 +15,8 @@
 //! A new route can lengthen the round trip of an open link, which looks like queueing. If all
 //! responses are delayed for [`REMEASURE_AFTER`], the leader therefore sends no more entries until
 //! those in flight are acknowledged, and times a heartbeat on the idle link. BBR's ProbeRTT state
-//! does the same (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016).
+//! does the same (Cardwell et al., "BBR: Congestion-Based Congestion Control", 2016). Snapshot
+//! chunks do not wait, so the round trip cannot rise during a snapshot transfer.
 //!
 //! The same window limits the [snapshot](super::snapshots) data in flight. At its smallest, it
 //! allows one chunk.
@@ -27,7 +28,8 @@ use crate::time::{Duration, Instant};
 use crate::types::LogIndex;
 
 /// How long heartbeat responses must be delayed before the round trip is measured again. Each
-/// measurement leaves the link idle for up to one write of the follower and one heartbeat interval.
+/// measurement holds new entries back for up to two of the follower's syncs, a round trip and a
+/// heartbeat interval. That delays commits if the quorum needs this follower.
 const REMEASURE_AFTER: Duration = Duration::from_secs(10);
 
 /// The flow-control window of one follower.
@@ -53,7 +55,8 @@ pub(super) struct Window {
     fastest_heartbeat: Option<Duration>,
 }
 
-/// Consecutive heartbeat responses that each exceeded the base round trip by a heartbeat interval.
+/// Consecutive heartbeat responses that each took at least a heartbeat interval longer than the
+/// base round trip.
 #[derive(Clone, Copy, Debug)]
 struct DelayedResponses {
     since: Instant,
@@ -157,8 +160,8 @@ impl Window {
         behind: usize,
     ) {
         if self.is_draining() && self.is_empty() {
-            // Time this heartbeat. If snapshot chunks are ahead of it, it cannot measure the round
-            // trip, and the entries must not wait for the whole snapshot.
+            // Discard the current measurement, so that this heartbeat is timed instead. If snapshot
+            // chunks are ahead of it, give up, because entries must not wait for a whole snapshot.
             self.timed = None;
             self.delayed = self
                 .delayed
@@ -315,7 +318,7 @@ mod tests {
         assert!(window.has_capacity(&config, 1), "entries do not wait for the response");
         window.on_heartbeat_response(&config, at(11_200), 12);
         window.on_heartbeat_response(&config, at(11_630), 13);
-        assert_eq!(window.round_trip, Some(Duration::from_millis(100)), "one pause is ignored");
+        assert_eq!(window.round_trip, Some(Duration::from_millis(100)), "the lowest counts");
 
         let width = window.width();
         window.on_heartbeat(&config, at(12_000), 14, width);
