@@ -285,13 +285,18 @@ fn warnings_leave_the_picture_and_play_on_the_screen_of_a_projector() -> Result<
 #[test]
 fn event_loop_panel_shows_the_turn_of_a_write_on_the_chosen_node() -> Result<()> {
     let browser = Browser::open()?;
-    let cluster = bootstrapped(3)?;
+    // A node that reads an entry during a sync writes it in a later turn, so no other write may
+    // overlap the one that the panel shows. With two voters, the first put returns only when both
+    // have synced their logs. The client stays open, because closing its session appends an entry.
+    let cluster = bootstrapped(2)?;
+    let client = cluster.client()?;
+    client.put("colour", "red")?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
     eventually("turns of all nodes", || {
-        let script = "return [1, 2, 3].every((id) => feeds.get(id)?.turns.length)";
+        let script = "return [1, 2].every((id) => feeds.get(id)?.turns.length)";
         (browser.run(script).ok()? == true).then_some(())
     })?;
-    cluster.client()?.put("colour", "blue")?;
+    client.put("colour", "blue")?;
     let turn = browser.wait_for_text("turn", "read a client's write request")?;
     for expected in ["sent AppendEntries to node 2", "passed 1 entry to the log's thread"] {
         ensure!(turn.contains(expected), "{turn}");
