@@ -216,7 +216,7 @@ fn damaged_log_is_reported_with_file_and_offset_and_left_unchanged() -> Result<(
     for number in 0..20 {
         kv(&cluster, 0, &format!("put key{number} value-to-damage-{number}-"))?;
     }
-    cluster.wait_until_whole()?;
+    wait_until_durable(&cluster)?;
     cluster.signal(2, Signal::KILL)?;
     cluster.wait_for_exit(2)?;
 

@@ -186,12 +186,15 @@ fn metrics_match_the_docs_and_counters_never_decrease() -> Result<()> {
 
     kv(&cluster, 0, "put k w")?;
     kv(&cluster, 0, "get nothing")?;
-    // Nodes 1 and 3 are a majority, so node 2 may not have responded yet.
+    // Any two nodes are a majority, so node 2 may not have responded yet, or node 1 may still be
+    // syncing its log.
     let received = "kvstore_peer_received_bytes_total{member=\"2\"}";
-    let later = eventually("updated metrics, and a message from node 2", || {
+    let syncs = "kvstore_log_sync_duration_seconds_count";
+    let later = eventually("updated metrics, a sync, and a message from node 2", || {
         let later = Scrape::of(&cluster, 0).ok()?;
         let is_updated = later.samples["kvstore_responses_total{result=\"no\"}"] == 1.0
-            && later.samples[received] > first.samples[received];
+            && later.samples[received] > first.samples[received]
+            && later.samples[syncs] > first.samples[syncs];
         is_updated.then_some(later)
     })?;
     for (name, before) in &first.samples {
@@ -202,7 +205,6 @@ fn metrics_match_the_docs_and_counters_never_decrease() -> Result<()> {
     let rose = |name: &str| later.samples[name] > first.samples[name];
     for name in [
         "kvstore_commit_duration_seconds_count",
-        "kvstore_log_sync_duration_seconds_count",
         "kvstore_requests_total{kind=\"write\"}",
         "kvstore_commit_index",
         "kvstore_peer_sent_bytes_total{member=\"2\"}",

@@ -48,11 +48,12 @@ fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {
     Ok(())
 }
 
-/// Waits until every member has all committed entries on its disk. `wait_until_whole` does not show
-/// that, because a follower can apply an entry before it has written it.
+/// Waits until every follower has all committed entries on its disk. `wait_until_whole` does not
+/// show that, because a node can apply an entry before it has written it. The leader may still be
+/// writing.
 pub(crate) fn wait_until_durable(cluster: &Cluster) -> Result<()> {
     let client = cluster.client()?;
-    eventually("the whole log on all disks", || {
+    eventually("the whole log on the followers' disks", || {
         let members = client.members().ok()?.value.members;
         members.iter().all(|member| member.lag == Some(0)).then_some(())
     })

@@ -16,6 +16,8 @@ use testkit::setup::{
     with_options,
 };
 
+use crate::members::wait_until_durable;
+
 /// The heartbeat interval of [`CALM`].
 const HEARTBEAT: Duration = Duration::from_millis(200);
 
@@ -52,7 +54,7 @@ fn put_back(cluster: &mut Cluster, node: usize) -> Result<()> {
     cluster.start(node)?;
     cluster.wait_until_whole()?;
     ensure!(kv(cluster, node, "put key new")?.status == 0);
-    cluster.wait_until_whole()?;
+    wait_until_durable(cluster)?;
     kill(cluster, node)?;
     wait_until_rejected(cluster, node)?;
     exchange(cluster, node, &old)

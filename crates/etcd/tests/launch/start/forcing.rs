@@ -7,6 +7,7 @@ fn force_new_cluster_acts_only_once() -> Result<()> {
     let mut members = running(3)?;
     members[0].put("key", "kept")?;
     all_have(&members, "key", "kept")?;
+    wait_until_stored(&members[1], &members[0])?;
     let (cluster, id, _) = header(&members[0])?;
     members[0].terminate()?;
     let missed = members[1].put("missed", "")?;

@@ -208,6 +208,8 @@ fn restore_ends_the_streams_and_changes_the_cluster_id() -> Result<()> {
 fn one_restored_node_is_served_once_the_old_majority_is_known_to_be_gone() -> Result<()> {
     let (mut cluster, mut gateway, mut client) = start(3)?;
     let old = client.call(&put("k", "v"))?.header.unwrap();
+    // The followers can commit the put before node 1 has stored it, but a snapshot waits for that.
+    ensure!(kv(&cluster, 0, "snapshot")?.status == 0);
     stop(&cluster, 1)?;
     stop(&cluster, 2)?;
     kill(&mut cluster, 0)?;
