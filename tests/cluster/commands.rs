@@ -212,7 +212,11 @@ fn binary_and_maximum_size_keys_and_values_round_trip() -> Result<()> {
 #[test]
 fn too_large_is_definite_and_empty_keys_are_wrong_usage() -> Result<()> {
     let cluster = bootstrapped(3)?;
-    let before = cluster.status(0)?.commit;
+    // The first leader sets the quota in an entry that follows its first commit.
+    let before = eventually("a quota", || {
+        let status = cluster.status(0).ok()?;
+        (status.quota.quota_bytes < u64::MAX).then_some(status.commit)
+    })?;
     let mut too_large =
         vec![with_input(&cluster, 0, "put k -", &vec![0; kvstore::client::MAX_VALUE_BYTES + 1])?];
     let mut put = words(&["put"], &vec![b'k'; (4 << 10) + 1]);

@@ -148,6 +148,10 @@ fn damaged_log_is_salvaged_or_replaced_as_advised() -> Result<()> {
         for (key, value) in [("key", "kept"), ("other", "to be damaged"), ("last", "")] {
             members[0].put(key, value)?;
         }
+        if let [member, observer, ..] = &members[..] {
+            all_have(&members, "other", "to be damaged")?;
+            wait_until_stored(observer, member)?;
+        }
         members[0].terminate()?;
         for entry in fs::read_dir(file(&members[0], "kvstore"))? {
             let path = entry?.path();
