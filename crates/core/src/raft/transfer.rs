@@ -120,7 +120,8 @@ impl Leader {
         }
         let mut timeout = self.transfer_timeout(core, to);
         // A few writes are enough for a target that keeps up, or that has been sent all committed
-        // entries. The lag alone cannot show that soon after an election.
+        // entries. The second condition matters soon after an election, when the leader has not
+        // watched the target for long enough to know that its lag is steady.
         let progress = &self.progress[&to];
         if !progress.lag.is_steady() && progress.next_index() <= core.log.committed() {
             timeout = timeout.min(core.election_max() + LAGGING_TARGET_ALLOWANCE);
