@@ -181,9 +181,11 @@ fn view_shows_the_data_against_the_quota() -> Result<()> {
     cluster.client()?.put("key", vec![b'v'; 512 << 10])?;
     browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
     browser.wait_for_text("quota", " KiB of ")?;
+    // A real warning, such as one about a slow disk, would change the label of the quota's warning.
     let draw = |quota: Value| {
         browser.run(&format!(
-            "stateOf(1).quota = {quota}; drawQuota(); drawWarnings();
+            "Object.assign(stateOf(1), {{ quota: {quota}, warnings: [] }});
+             drawQuota(); drawWarnings();
              return ['#quota span', '#quota .full b', '#warnings .quota']
                  .map((selector) => document.querySelector(selector)?.textContent)"
         ))
@@ -272,7 +274,7 @@ fn warnings_leave_the_picture_and_play_on_the_screen_of_a_projector() -> Result<
     let bottom = browser.run(
         "for (const feed of feeds.values()) { feed.source.close(); feed.updatedAt = Infinity; }
          const warning = (_, count) => ({ kind: 'slow', message: 'is slow '.repeat(30 + count) });
-         feeds.get(1).state.warnings = Array.from({ length: 12 }, warning);
+         for (const state of fresh()) state.warnings = Array.from({ length: 12 }, warning);
          drawWarnings();
          const shown = [...document.querySelectorAll('#ring, #logs, button.play')];
          return Math.max(...shown.map((element) => element.getBoundingClientRect().bottom))",
