@@ -14,6 +14,8 @@ use testkit::setup::{
     kv_client, run, stop,
 };
 
+use crate::quota::wait_for_quota;
+
 /// Runs a script with lines of the form `arguments => status stdout`, where `$` stands for a
 /// newline and `^` for a tab. The lines are sent to the three nodes in turn.
 pub(crate) fn check(cluster: &Cluster, script: &str) -> Result<()> {
@@ -143,7 +145,9 @@ fn json_has_the_documented_fields() -> Result<()> {
 fn status_table_shows_every_node_and_marks_unreachable_ones() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     let table = kv(&cluster, 1, "status")?;
-    ensure!(table.status == 0 && table.text().lines().count() == 5, "{table:?}");
+    // A warning, such as one about a slow disk, may follow the table.
+    let lines = table.text().lines().filter(|line| !line.starts_with("WARNING: "));
+    ensure!(table.status == 0 && lines.count() == 5, "{table:?}");
     ensure!(table.text().starts_with("node 1 leads\n"), "{table:?}");
     let head: Vec<&str> = table.text().lines().nth(1).unwrap_or("").split_whitespace().collect();
     let columns = "ID ADDRESS ROLE TERM LEADER COMMIT APPLIED LAST LAG FREE VERSION";
@@ -212,11 +216,7 @@ fn binary_and_maximum_size_keys_and_values_round_trip() -> Result<()> {
 #[test]
 fn too_large_is_definite_and_empty_keys_are_wrong_usage() -> Result<()> {
     let cluster = bootstrapped(3)?;
-    // The first leader sets the quota in an entry that follows its first commit.
-    let before = eventually("a quota", || {
-        let status = cluster.status(0).ok()?;
-        (status.quota.quota_bytes < u64::MAX).then_some(status.commit)
-    })?;
+    let before = wait_for_quota(&cluster)?.commit;
     let mut too_large =
         vec![with_input(&cluster, 0, "put k -", &vec![0; kvstore::client::MAX_VALUE_BYTES + 1])?];
     let mut put = words(&["put"], &vec![b'k'; (4 << 10) + 1]);

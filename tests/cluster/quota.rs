@@ -11,9 +11,10 @@ use std::{env, thread};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, LeaseId, Put, Rejection, StoreError, Txn};
 use kvstore_local_cluster::Cluster;
+use kvstore_protocol::client::NodeStatus;
 use testkit::cgroup::Cgroup;
 use testkit::footprint::Footprint;
-use testkit::setup::{CALM, client_of, kv, kv_client, prepared_with};
+use testkit::setup::{CALM, client_of, eventually, kv, kv_client, prepared_with};
 
 const DEFAULT_MEMORY_MIB: u64 = 160;
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,6 +34,14 @@ enum Writer {
 
 const WRITERS: [Writer; 4] =
     [Writer::LargeValues, Writer::TinyKeys, Writer::Overwrites, Writer::Leases];
+
+/// Waits until node 1 has applied the quota, and returns its status. The first leader sets the
+/// quota after its first commit, so `wait_until_whole` may return earlier.
+pub(crate) fn wait_for_quota(cluster: &Cluster) -> Result<NodeStatus> {
+    eventually("a quota", || {
+        cluster.status(0).ok().filter(|status| status.quota.quota_bytes < u64::MAX)
+    })
+}
 
 /// Writes until the quota has rejected many writes and, for large values, `bytes` have been sent.
 fn write_without_pause(client: &Client, writer: Writer, bytes: usize) -> Result<()> {
@@ -127,7 +136,7 @@ fn writer_that_never_stops_kills_no_node_and_deleting_everything_lets_writes_res
     }
     cluster.wait_until_whole()?;
     ensure!(
-        cluster.status(0)?.quota.quota_bytes < memory_bytes / 3,
+        wait_for_quota(&cluster)?.quota.quota_bytes < memory_bytes / 3,
         "the node has not found its limit"
     );
 

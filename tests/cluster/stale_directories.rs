@@ -315,6 +315,12 @@ fn diverged_copy_of_the_only_voter_neither_overwrites_nor_removes_its_former_lea
             cluster.wait_for_exit(0)?;
         }
         cluster.start(2)?;
+        cluster.wait_for(since, |line| line.node != 0 && line.text.contains("elected leader"))?;
+        if removes {
+            // Stop the copy, as its log advises. A client learns its address from the other nodes,
+            // and may read from it if they are slow to respond.
+            kill(&mut cluster, 0)?;
+        }
         let value = client_of(&cluster, &[1, 2], TIMEOUT)?.get(b"key")?.value;
         ensure!(value.as_deref() == Some(b"real"), "{value:?}");
     }
