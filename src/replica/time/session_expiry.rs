@@ -30,9 +30,13 @@ impl SessionExpiry {
         raft: &mut Raft,
         state: &StateMachine,
     ) {
-        self.postpone(now + raft.config().election_max);
         let time = clock.read(now, state.cluster_time());
-        if raft.is_leader() && time >= state.next_expiry() {
+        if time < state.next_expiry() {
+            // The timer fires early if a session or a token was renewed after it was set.
+            return;
+        }
+        self.postpone(now + raft.config().election_max);
+        if raft.is_leader() {
             // If the proposal fails, the timer fires again and retries it.
             let _ = raft.propose(time, Command::ExpireSessions.to_bytes(), Priority::Normal);
         }
@@ -47,5 +51,35 @@ impl SessionExpiry {
     /// sessions, so more may be waiting to expire.
     pub(crate) fn on_applied(&mut self) {
         self.not_before = Instant::ZERO;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore_core::raft::{Config, HardState};
+    use kvstore_core::time::Duration;
+    use kvstore_core::wire::entry::Member;
+    use kvstore_store::SessionLimits;
+
+    use super::super::LeaseState;
+    use super::*;
+
+    #[test]
+    fn timer_that_fires_early_does_not_delay_the_expiry() {
+        let start = Instant::ZERO;
+        let config = Config::new(Member::default(), 0);
+        let mut raft = Raft::new(config, HardState::default(), None, &[], Vec::new(), start);
+        let state = StateMachine::new(SessionLimits::STANDARD);
+        let mut clock = ClusterClock::default();
+        clock.start(state.cluster_time(), start);
+        clock.extend(start, &raft, LeaseState::None);
+        let mut expiry = SessionExpiry::default();
+        let due = expiry.deadline(&clock, &state).unwrap();
+
+        let early = start + (due.since(start) - Duration::from_millis(1));
+        expiry.propose(early, &clock, &mut raft, &state);
+        assert_eq!(expiry.deadline(&clock, &state), Some(due));
+        expiry.propose(due, &clock, &mut raft, &state);
+        assert_eq!(expiry.deadline(&clock, &state), Some(due + raft.config().election_max));
     }
 }
