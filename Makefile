@@ -91,7 +91,7 @@ compare:
 	cargo build --release --bin kv_client --bin kv_gateway --bin kv_etcd --bench system
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --etcd-kills 10 --rounds 8
 	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --kv-etcd --etcd-kills 10 --rounds 8
-	python3 benches/system/plot.py docs/plots/leader-kill.jsonl
+	python3 etcd/benches/plot.py docs/plots/leader-kill.jsonl
 
 # Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it
 # downloads. `make capacity OPTIONS=--help` lists the steps and sizes. See docs/performance.md.
@@ -130,8 +130,8 @@ loads:
 # binaries that are already built. See docs/internals/testing.md. `make conformance ETCD_3_6=FOLDER`
 # first converts the data of etcd 3.6 in that folder.
 conformance: $(if $(BINARIES),,all)
-	$(if $(ETCD_3_6),tests/conformance/etcd-3.6 $(ETCD_3_6),@echo "ETCD_3_6 is not set, so no data of etcd 3.6 is converted")
-	tests/conformance/run $(NAME)
+	$(if $(ETCD_3_6),etcd/conformance/etcd-3.6 $(ETCD_3_6),@echo "ETCD_3_6 is not set, so no data of etcd 3.6 is converted")
+	etcd/conformance/run $(NAME)
 	$(if $(NAME),,SNAPSHOT_KEYS=100000 tests/run move_from_etcd_and_back)
 
 # Builds the package and the image, boots machines with systemd and kubelets, and runs the guides'

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Draws each given NAME.jsonl as NAME.svg.
 
-    python3 benches/system/plot.py docs/plots/*.jsonl
+    python3 etcd/benches/plot.py docs/plots/*.jsonl
 
 Each file has one JSON object per line, and the first has the plot's title and conditions. There are
 two kinds of plot:

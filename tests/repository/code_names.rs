@@ -169,7 +169,7 @@ impl<'a> Code<'a> {
     fn is_ambiguous(&self, name: &str) -> bool {
         self.types.get(name).is_some_and(|count| *count > 1)
             && !self.has_in(name, |path| {
-                ["crates/core/src/wire", "crates/protocol", "crates/gateway/src/api"]
+                ["crates/core/src/wire", "crates/protocol", "etcd/api/src"]
                     .iter()
                     .any(|folder| path.starts_with(folder))
             })

@@ -13,11 +13,11 @@ use crate::layers::sources;
 /// The folders whose code runs in both `kvstore` and `kv_etcd`, or in both `kv_gateway` and
 /// `kv_etcd`.
 const SHARED: &str = "crates/store/src src/replica src/server crates/core/src crates/protocol/src \
-     crates/tls/src crates/net/src crates/storage/src crates/client/src crates/gateway/src";
+     crates/tls/src crates/net/src crates/storage/src crates/client/src etcd/gateway/src";
 /// The files in those folders that belong to one program, or whose flags are in responses to
 /// `kv_client` only.
-const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs crates/gateway/src/config.rs \
-     crates/gateway/src/main.rs src/replica/membership/goals.rs crates/storage/src/backup.rs";
+const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs etcd/gateway/src/config.rs \
+     etcd/gateway/src/main.rs src/replica/membership/goals.rs crates/storage/src/backup.rs";
 /// The flags that mean the same in each program that can print them.
 const COMMON_FLAGS: &str = "--data-dir --cert-file --key-file --trusted-ca-file --client-cert-auth \
      --client-crl-file --cacert --cert --key --root-password-file --reset-root-password \

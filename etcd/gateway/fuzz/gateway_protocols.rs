@@ -1,6 +1,6 @@
 #![no_main]
 
-#[path = "../../crates/gateway/tests/gateway/server/fuzz_target.rs"]
+#[path = "../tests/gateway/server/fuzz_target.rs"]
 mod fuzz_target;
 
 libfuzzer_sys::fuzz_target!(|data: &[u8]| {

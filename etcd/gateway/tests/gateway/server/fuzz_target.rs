@@ -1,4 +1,4 @@
-//! The fuzz target for both of the gateway's protocols. `fuzz/targets/gateway_protocols.rs`
+//! The fuzz target for both of the gateway's protocols. `etcd/gateway/fuzz/gateway_protocols.rs`
 //! includes this file.
 
 use std::collections::BTreeMap;
