@@ -45,16 +45,16 @@ test-all:
 test-loops:
 	KVSTORE_GATEWAY_LOOPS=3 ETCD_GATEWAY_LOOPS=3 tests/run -E 'binary(/^(gateway|etcdctl|launch)$$/)' $(NAME)
 
-# Applies each patch in tests/planted to a temporary tree, and checks that its test fails.
+# Applies each patch in tests/tools/planted to a temporary tree, and checks that its test fails.
 # `make planted NAME=figure_8` runs only one.
 planted:
-	tests/planted/run $(NAME)
+	tests/tools/planted/run $(NAME)
 
-# Runs the tests against the mutants of the files in tests/mutants/scope.toml. See
+# Runs the tests against the mutants of the files in tests/tools/mutants/scope.toml. See
 # docs/internals/testing.md.
 mutants:
 	rm -f $${CARGO_TARGET_DIR:-target}/mutants/state.json
-	tests/mutants/run
+	tests/tools/mutants/run
 
 demo: all
 	./build/kvstore demo
@@ -138,7 +138,7 @@ conformance: $(if $(BINARIES),,all)
 # commands on them. Needs root. `make machines NAME=debian` runs one part, and
 # `make machines OPTIONS=--help` lists the others.
 machines: $(if $(BINARIES),,all)
-	tests/machines/run $(if $(BINARIES),--binaries $(BINARIES)) $(OPTIONS) $(NAME)
+	tests/tools/machines/run $(if $(BINARIES),--binaries $(BINARIES)) $(OPTIONS) $(NAME)
 
 ci:
 	.ci/run

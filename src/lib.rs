@@ -28,7 +28,7 @@
 //! replica connects Raft and the log on disk to the state machine in [`kvstore_store`]. These
 //! modules are not a stable API. `docs/learning/architecture.md` explains how they fit together.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// The simulator needs this crate to be deterministic, so .clippy.toml disallows nondeterministic
 // APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has

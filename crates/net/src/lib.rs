@@ -21,7 +21,7 @@
 //! semantics, and runs the same stream code on them. A node uses both as trait objects, because a
 //! virtual call costs far less than the system call behind it.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// The simulator needs this crate to be deterministic, so .clippy.toml disallows nondeterministic
 // APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has

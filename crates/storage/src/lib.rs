@@ -32,7 +32,7 @@
 //! One kind of damage cannot be detected. If power is lost before the next write or sync marker,
 //! damage to the last record looks like a torn write. Safety then depends on the other nodes.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// The simulator needs this crate to be deterministic, so .clippy.toml disallows nondeterministic
 // APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has

@@ -37,7 +37,7 @@
 //! on another thread while the event loop keeps applying entries. [`SnapshotReader`] rebuilds the
 //! state incrementally as the bytes arrive.
 
-// The simulator needs this crate to be deterministic, so clippy.toml disallows nondeterministic
+// The simulator needs this crate to be deterministic, so .clippy.toml disallows nondeterministic
 // APIs.
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 // Disallow `println!` and `eprintln!`, because they panic if the output is a pipe whose reader has

@@ -1,6 +1,6 @@
 //! Code shared by the test suites, the benches and the fuzz targets of kvstore.
 //!
-//! This crate has no tests of its own. They are in `tests/components` and `tests/exhaustive`.
+//! This crate has no tests of its own. They are in `tests/quick/components` and `tests/slow/exhaustive`.
 
 #![expect(missing_docs, reason = "this crate is not published")]
 

@@ -3,7 +3,7 @@
 //! that the simulator can replace it.
 //!
 //! The check reads paths from the text of each file, in `use` declarations and elsewhere. It skips
-//! unit tests, and it does not follow glob imports or `as` renames. `clippy.toml` has the other
+//! unit tests, and it does not follow glob imports or `as` renames. `.clippy.toml` has the other
 //! rules for determinism.
 
 use std::collections::{BTreeMap, BTreeSet};

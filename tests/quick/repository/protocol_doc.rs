@@ -20,8 +20,8 @@ use kvstore_protocol::client::*;
 use kvstore_protocol::hello::{MemberAddress, Reject, RejectReason, ServerHello};
 
 const CLUSTER: ClusterId = ClusterId(0x0102_0304_0506_0708_090A_0B0C_0D0E_0F10);
-const DOCUMENT: &str = include_str!("../../docs/reference/protocol.md");
-const TEST_VECTORS: &str = include_str!("../../docs/examples/frames.txt");
+const DOCUMENT: &str = include_str!("../../../docs/reference/protocol.md");
+const TEST_VECTORS: &str = include_str!("../../../docs/examples/frames.txt");
 
 /// Returns the name and bytes of each hex listing in the document and its test vectors.
 fn listings() -> Vec<(&'static str, Vec<u8>)> {

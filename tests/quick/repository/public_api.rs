@@ -109,7 +109,7 @@ fn violations(exports: &str, code: &str, protocol: &str) -> Vec<String> {
 }
 
 /// The root of the client's crate, whose re-exports are the stable API.
-const EXPORTS: &str = include_str!("../../crates/client/src/lib.rs");
+const EXPORTS: &str = include_str!("../../../crates/client/src/lib.rs");
 
 fn code_in(folders: &[&str]) -> String {
     folders.iter().flat_map(|folder| sources(Path::new(folder))).map(|(_, text)| text).collect()

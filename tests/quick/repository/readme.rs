@@ -4,7 +4,7 @@ use std::fs;
 
 use crate::docs::root;
 
-const README: &str = include_str!("../../README.md");
+const README: &str = include_str!("../../../README.md");
 
 #[test]
 fn file_sizes_in_the_readme_are_within_a_fifth_of_the_real_ones() {

@@ -108,7 +108,7 @@ fn a_few_seeds_with_whole_messages_violate_no_rule() {
     assert_seeds_pass(Mode::Messages, 1..=5);
 }
 
-/// Each of these seeds catches one of the bugs in `tests/planted`.
+/// Each of these seeds catches one of the bugs in `tests/tools/planted`.
 #[test]
 #[ignore = "slow: `make test-all` runs it"]
 fn a_few_seeds_with_a_gateway_violate_no_rule() {

@@ -2,13 +2,13 @@
 //! `cargo test --test cluster` does not build examples.
 
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
-#[path = "../../examples/lock.rs"]
+#[path = "../../../examples/lock.rs"]
 mod lock;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
-#[path = "../../examples/transfer.rs"]
+#[path = "../../../examples/transfer.rs"]
 mod transfer;
 #[expect(dead_code, reason = "the test calls `run` instead of `main`")]
-#[path = "../../examples/watch.rs"]
+#[path = "../../../examples/watch.rs"]
 mod watch;
 
 use std::error::Error;

@@ -1,7 +1,7 @@
 //! The tests on real processes that `cargo test` runs: the README's failover, durability, and the
 //! Rust client.
 //!
-//! They need no special program or privilege. `tests/cluster` has the other tests of this kind.
+//! They need no special program or privilege. `tests/slow/cluster` has the other tests of this kind.
 
 mod durability;
 mod elections;

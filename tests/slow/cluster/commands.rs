@@ -309,7 +309,7 @@ fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
 /// Returns each limit in the table of docs/reference/bounds.md, with its value if that is a plain
 /// number.
 fn documented_limits() -> BTreeMap<&'static str, Option<u64>> {
-    let page = include_str!("../../docs/reference/bounds.md");
+    let page = include_str!("../../../docs/reference/bounds.md");
     let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
     rows.map(|(name, rest)| {
         let limit = rest.split(" |").next().unwrap_or_default();

@@ -246,7 +246,7 @@ fn directory_with_a_completed_live_move_in_its_snapshot_keeps_its_data() -> Resu
     Ok(())
 }
 
-/// `tests/faults/upgrades.rs` follows the steps in the error.
+/// `tests/slow/faults/upgrades.rs` follows the steps in the error.
 #[test]
 fn directory_that_needs_release_0_1_is_rejected_and_left_unchanged() -> Result<()> {
     for name in ["0.1.0/directory", "live-move/in-log", "live-move/unfinished"] {

@@ -172,7 +172,7 @@ fn metrics_match_the_docs_and_counters_never_decrease() -> Result<()> {
     let cluster = bootstrapped(3)?;
     kv(&cluster, 0, "put k v")?;
     let first = Scrape::of(&cluster, 0)?;
-    let table = include_str!("../../docs/reference/metrics.md");
+    let table = include_str!("../../../docs/reference/metrics.md");
     let rows = table.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
     let documented: BTreeSet<(String, String)> = rows
         .map(|(name, rest)| (name.to_owned(), rest.split(" |").next().unwrap_or("").to_owned()))

@@ -15,7 +15,7 @@ use testkit::setup::{eventually, program};
 use crate::guide::blocks;
 use crate::sandbox::{self, output_of, repository_path};
 
-const GUIDE: &str = include_str!("../../docs/operating/deploy/debian.md");
+const GUIDE: &str = include_str!("../../../docs/operating/deploy/debian.md");
 const UNITS: &str =
     "kvstore.service kv-gateway.service kvstore-backup.service kvstore-backup.timer";
 /// Runs before each script. A slow machine must not make a request time out, and the machines have
@@ -35,7 +35,7 @@ fn package() -> Result<PathBuf> {
     Ok(directory)
 }
 
-/// Machines, numbered from 1, that the script `tests/deploy/machines` runs. They share the
+/// Machines, numbered from 1, that the script `tests/slow/deploy/machines` runs. They share the
 /// directory `/mnt`, which stands for the checkout on the workstation.
 struct Machines {
     script: Child,
@@ -57,7 +57,7 @@ impl Machines {
         copy.arg(package).arg(program());
         output_of(copy.current_dir(&shared))?;
 
-        let mut command = Command::new(repository_path("tests/deploy/machines"));
+        let mut command = Command::new(repository_path("tests/slow/deploy/machines"));
         command.arg(count.to_string()).arg(shared.path());
         // In its own process group, the script survives Ctrl-C and can clean up.
         let mut script =
@@ -447,7 +447,7 @@ fn installing_starts_nothing_and_the_services_need_their_settings() -> Result<()
     )
 }
 
-/// `tests/machines` upgrades from the real package of 0.2.0, which takes minutes to build.
+/// `tests/tools/machines` upgrades from the real package of 0.2.0, which takes minutes to build.
 #[test]
 fn settings_or_data_of_release_0_1_never_lead_to_a_new_or_open_cluster() -> Result<()> {
     let machines = installed_alone()?;

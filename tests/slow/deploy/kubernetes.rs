@@ -1,5 +1,5 @@
 //! Checks that a real kube-apiserver accepts the manifests in `deploy/kubernetes`. No pod runs
-//! here: `tests/machines/manifests.py` runs the manifests under a kubelet.
+//! here: `tests/tools/machines/manifests.py` runs the manifests under a kubelet.
 
 use std::fs::{self, File};
 use std::process::Command;

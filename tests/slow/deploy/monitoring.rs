@@ -18,10 +18,10 @@ use testkit::setup::{ChildGuard, bootstrapped, eventually, program};
 
 use crate::json::{list, text};
 
-const ALERTS: &str = include_str!("../../deploy/monitoring/alerts.yml");
+const ALERTS: &str = include_str!("../../../deploy/monitoring/alerts.yml");
 const CASES: &str = concat!(include_str!("alerts.yml"), include_str!("backup_alert.yml"));
-const CONFIG: &str = include_str!("../../deploy/monitoring/prometheus.yml");
-const DASHBOARD: &str = include_str!("../../deploy/monitoring/dashboard.json");
+const CONFIG: &str = include_str!("../../../deploy/monitoring/prometheus.yml");
+const DASHBOARD: &str = include_str!("../../../deploy/monitoring/dashboard.json");
 /// The width of Grafana's grid, in columns.
 const GRID_WIDTH: u64 = 24;
 
@@ -82,7 +82,7 @@ fn each_alert_fires_when_it_should_and_not_otherwise() -> Result<()> {
     require_program("promtool");
     for arguments in [
         "check config deploy/monitoring/prometheus.yml",
-        "test rules tests/deploy/alerts.yml tests/deploy/backup_alert.yml",
+        "test rules tests/slow/deploy/alerts.yml tests/slow/deploy/backup_alert.yml",
     ] {
         let mut command = Command::new("promtool");
         let output =

@@ -143,7 +143,7 @@ class Machine:
             ip netns exec {name} sh -c 'echo 1 >/proc/sys/net/ipv4/ip_forward'""")
         self.cgroups = create_cgroups(self.lab.cgroups, name)
         namespaces = f"nsenter --net=/run/netns/{name} unshare --mount --pid --uts --ipc --cgroup --fork".split()
-        boot = [ROOT / "tests/machines/boot", name, self.disk, self.lab.layers]
+        boot = [ROOT / "tests/tools/machines/boot", name, self.disk, self.lab.layers]
         with (self.lab.logs / f"{name}.boot").open("a") as log:
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
             self.process = subprocess.Popen(in_cgroups(self.cgroups) + namespaces + boot, **streams)

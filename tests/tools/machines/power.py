@@ -133,7 +133,7 @@ def power(lab):
     """A gateway on the client's loopback hides that any member is killed, is frozen or loses power."""
     step("booting four machines, and building the Go client")
     leader, *followers, client = in_parallel(lab.boot, [*debian.MEMBERS, debian.CLIENT])
-    source = ROOT / "tests/machines/load.go"
+    source = ROOT / "tests/tools/machines/load.go"
     shell(f"GO111MODULE=off GOPATH=/usr/share/gocode CGO_ENABLED=0 go build -o {client.path('load')} '{source}'")
     debian.install_cluster(lab)
     debian.install_local_gateway(lab, client)

@@ -3,7 +3,7 @@
 import re
 
 FENCED_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.M | re.S)
-# tests/repository/quotations.rs checks these blocks.
+# tests/quick/repository/quotations.rs checks these blocks.
 QUOTATION = re.compile(r"^<!-- \{\{#include [^\n]*\n```rust\n.*?^```$", re.M | re.S)
 # This matches a block as well, so that a comment in a block is not mistaken for a heading.
 BLOCK_OR_HEADING = re.compile(FENCED_BLOCK.pattern + r"|^#+ ([^\n]*)", re.M | re.S)
@@ -69,5 +69,5 @@ class Page:
         for heading, blocks in self.remaining.items():
             assert not blocks, (
                 f"{self.path}: no test checks this block below {heading!r}. "
-                f"Add it to tests/walkthrough/run.\n{blocks[0][1]}"
+                f"Add it to tests/tools/walkthrough/run.\n{blocks[0][1]}"
             )

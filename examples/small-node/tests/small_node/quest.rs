@@ -1,6 +1,6 @@
 //! Runs the test with which `kvstore` checks the eight requirements of the quest.
 
-#[path = "../../../../tests/smoke/quest/requirements.rs"]
+#[path = "../../../../tests/quick/smoke/quest/requirements.rs"]
 mod requirements;
 
 use anyhow::Result;

@@ -3,7 +3,7 @@
 //! The releases are this program with other ranges: the old one supports only cluster version 0.1,
 //! whose configurations the program can still read, and the new one supports all versions. A run
 //! therefore raises the version step by step. This tests when it is raised and which nodes are
-//! rejected. `tests/faults/upgrades.rs` runs the real previous release.
+//! rejected. `tests/slow/faults/upgrades.rs` runs the real previous release.
 
 use kvstore_core::wire::cluster_version::{FIRST, VersionRange};
 

@@ -24,7 +24,7 @@ use testkit::{require_etcd, require_program};
 use crate::guide::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS, blocks};
 use crate::sandbox::{self, ContainerSpec, Mount, output_of, repository_path};
 
-const GUIDE: &str = include_str!("../../../docs/operating/deploy/container.md");
+const GUIDE: &str = include_str!("../../../../docs/operating/deploy/container.md");
 const MEMBERS: [&str; 3] = ["m1", "m2", "m3"];
 /// The volume with the certificates.
 const CERTS: &str = "kvstore_certs";

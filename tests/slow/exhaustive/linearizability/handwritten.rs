@@ -1,4 +1,4 @@
-//! Checks the handwritten histories in `tests/exhaustive/linearizability/histories`. The first line
+//! Checks the handwritten histories in `tests/slow/exhaustive/linearizability/histories`. The first line
 //! of each file describes it and gives the expected result of both checks. The file name says
 //! whether it is a violation.
 
@@ -49,7 +49,7 @@ fn by_revision(history: &History) -> String {
 /// Reads the history file `name`.
 fn read(name: &str) -> String {
     let folder =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/exhaustive/linearizability/histories");
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/slow/exhaustive/linearizability/histories");
     fs::read_to_string(folder.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
@@ -61,7 +61,7 @@ fn history(name: &str) -> History {
 #[test]
 fn handwritten_histories_get_their_expected_verdicts() {
     let folder =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/exhaustive/linearizability/histories");
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/slow/exhaustive/linearizability/histories");
     let files =
         fs::read_dir(folder).expect("a readable folder").map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> =

@@ -11,7 +11,7 @@ use super::{STEP_LIMIT, jepsen, kv_log, one_key};
 /// Returns the directory of a set of histories.
 fn folder(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/exhaustive/linearizability/recorded")
+        .join("tests/slow/exhaustive/linearizability/recorded")
         .join(name)
 }
 

@@ -50,8 +50,8 @@
 //! | 10.2.1 writing to the leader's disk in parallel | `replicate_leader_counts_itself_only_after_its_disk_write`, `replicate_majority_without_the_leaders_disk_commits` |
 //!
 //! This implementation's failover rules, and known pitfalls from other implementations. Tests that
-//! are not scripts are in `src/server/`, `tests/cluster/`, `tests/faults/`, `tests/components/` or
-//! `tests/simulation/`.
+//! are not scripts are in `src/server/`, `tests/slow/cluster/`, `tests/slow/faults/`, `tests/quick/components/` or
+//! `tests/quick/simulation/`.
 //!
 //! | rule or pitfall | script or test |
 //! |---|---|
@@ -85,7 +85,7 @@
 //! The `members_*` scripts test membership changes (thesis chapter 4).
 //!
 //! Snapshots (paper section 7) are tested in `snapshots.rs`, compacted logs in `log.rs`, and
-//! snapshots on complete nodes in `tests/components/replica/taking_snapshots.rs`.
+//! snapshots on complete nodes in `tests/quick/components/replica/taking_snapshots.rs`.
 //!
 //! The remaining scripts cover failure detection (`evidence_*`, `held_pre_vote_*`, `unread_*`),
 //! bootstrap (`bootstrap_*`), small clusters (`single_node_*`, `two_node_*`) and invalid messages
