@@ -16,7 +16,7 @@ from functools import cache
 from pathlib import Path
 from tempfile import TemporaryFile
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 # The limit for every wait that is not measured.
 TIMEOUT_SECONDS = 300
 WORKSTATION = 100
