@@ -37,7 +37,6 @@
 
 pub mod replica;
 pub mod server;
-pub mod status_json;
 
 #[doc(inline)]
 pub use kvstore_client as client;

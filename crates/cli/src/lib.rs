@@ -3,7 +3,7 @@
 //! - Input: the options for [endpoints](find_nodes) and [TLS](DialFlags), and options that come
 //!   from [environment variables](Variables).
 //! - Output: [tables](write_table), [progress](ProgressReporter), [hints for errors](with_hint),
-//!   and [man pages and shell completions](GenerateFlags).
+//!   [a node's status as JSON](status_json), and [man pages and shell completions](GenerateFlags).
 //!
 //! This crate is not a stable API.
 
@@ -16,6 +16,7 @@ mod environment;
 mod errors;
 mod generate;
 mod progress;
+pub mod status_json;
 mod tls;
 
 use std::env;

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 use std::{slice, thread};
 
-use kvstore::client::unstable::Admin;
-use kvstore::client::{Client, Reply};
 use kvstore_cli::{ProgressReporter, print_error, with_hint};
+use kvstore_client::unstable::Admin;
+use kvstore_client::{Client, Reply};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::entry::{Goal, MemberRole};
 use kvstore_protocol::client::{MemberChange, MemberList};

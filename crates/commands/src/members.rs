@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use kvstore::client::unstable::Admin;
-use kvstore::client::{Bytes, Client, Error, Reply};
-use kvstore::status_json;
-use kvstore_cli::write_table;
+use kvstore_cli::{status_json, write_table};
+use kvstore_client::unstable::Admin;
+use kvstore_client::{Bytes, Client, Error, Reply};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::cluster_version::Release;
 use kvstore_core::wire::entry::{Goal, LeaderPriority, MemberRole};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use kvstore::client::unstable::Admin;
-use kvstore::client::{Client, Error, Rejection};
+use kvstore_client::unstable::Admin;
+use kvstore_client::{Client, Error, Rejection};
 use kvstore_core::types::{NodeId, in_words};
 use kvstore_protocol::client::MemberNames;
 

@@ -1,7 +1,7 @@
 //! Tells the operator how to start the node that a `member` command has invited.
 
-use kvstore::client::Client;
-use kvstore::client::unstable::Admin;
+use kvstore_client::Client;
+use kvstore_client::unstable::Admin;
 use kvstore_core::types::NodeId;
 use kvstore_protocol::client::{MemberChange, MemberInfo};
 

@@ -3,9 +3,8 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 
-use kvstore::client::unstable::NodeView;
-use kvstore::status_json;
-use kvstore_cli::{print_error, write_table};
+use kvstore_cli::{print_error, status_json, write_table};
+use kvstore_client::unstable::NodeView;
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, in_words};
 use kvstore_protocol::client::{MemberNames, NodeStatus, RoleName};
 use kvstore_tls::{NOTICE_SECONDS, day, unix_now};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::{Deadline, WatchOptions};
+use kvstore_client::{Deadline, WatchOptions};
 use kvstore_core::types::Revision;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::client::{KeyRange, Put, Txn};

@@ -1,11 +1,18 @@
 //! `kvstore demo`: demonstrates and checks failover on three real processes, or starts the
 //! playground.
+//!
+//! The demo starts its nodes from the current executable, so only the `kvstore` program can call
+//! [`run`]. This crate is not a stable API.
+
+// Warn about `println!` and `eprintln!`, because they panic if the output is a pipe that its reader
+// has closed.
+#![warn(clippy::print_stdout, clippy::print_stderr)]
 
 /// Prints a line on standard output. Unlike `println!`, returns an error instead of panicking if
 /// the pipe is closed.
 macro_rules! say {
     ($($line:tt)*) => {
-        $crate::demo::print(format_args!("{}\n", format_args!($($line)*)))
+        $crate::print(format_args!("{}\n", format_args!($($line)*)))
     };
 }
 
@@ -18,6 +25,7 @@ use std::fmt;
 use std::io::{self, ErrorKind, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -28,7 +36,7 @@ use thiserror::Error;
 
 /// The arguments of `kvstore demo`.
 #[derive(Debug, Args)]
-pub(crate) struct DemoFlags {
+pub struct DemoFlags {
     /// Runs a cluster that you control in a browser: write keys, kill or freeze nodes, cut links
     /// and drop messages.
     #[arg(long)]
@@ -42,11 +50,25 @@ pub(crate) struct DemoFlags {
     remove: Option<PathBuf>,
 }
 
+/// A node's default timing, which the playground multiplies by `--slow`.
+#[derive(Clone, Copy, Debug)]
+pub struct DefaultTiming {
+    /// The interval between heartbeats.
+    pub heartbeat: Duration,
+    /// The shortest election timeout.
+    pub election_min: Duration,
+    /// The longest election timeout.
+    pub election_max: Duration,
+}
+
 /// Runs the mode of the demo that `flags` selects, and returns the exit status.
-pub(crate) fn run(flags: &DemoFlags) -> ExitCode {
+///
+/// The playground slows down `timing`, and appends its controls to `view_html`, which is a node's
+/// live view without closing tags.
+pub fn run(flags: &DemoFlags, timing: DefaultTiming, view_html: &str) -> ExitCode {
     let result = match &flags.remove {
         Some(directory) => cleanup::remove_after_demo(directory),
-        None if flags.view => playground::play(flags.slow),
+        None if flags.view => playground::play(flags.slow, timing, view_html),
         None => quest::play(),
     };
     match result {

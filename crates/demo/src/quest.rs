@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::client::WriteId;
+use kvstore_client::WriteId;
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_local_cluster::cleanup::prepare;
 use kvstore_local_cluster::stall_detector::StallDetector;

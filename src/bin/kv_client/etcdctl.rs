@@ -8,15 +8,15 @@ use std::ffi::OsString;
 
 use kvstore_cli::{Nodes, Scheme, find_nodes};
 
-use super::{Arguments, parse_timeout};
+use crate::arguments::{Arguments, parse_timeout};
 
-pub(super) const ENDPOINTS_VARIABLE: &str = "ETCDCTL_ENDPOINTS";
+pub(crate) const ENDPOINTS_VARIABLE: &str = "ETCDCTL_ENDPOINTS";
 
 /// The default of etcdctl, at which `kv_etcd` listens by default.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 
 /// Returns the endpoints that etcdctl would use.
-pub(super) fn endpoints() -> Result<OsString, &'static str> {
+pub(crate) fn endpoints() -> Result<OsString, &'static str> {
     match env::var_os(ENDPOINTS_VARIABLE) {
         Some(endpoints) => Ok(endpoints),
         // The default could be another cluster than the one that the user means.
@@ -30,7 +30,7 @@ pub(super) fn endpoints() -> Result<OsString, &'static str> {
 /// Returns whether etcdctl's variables are meant for `nodes`, which the user has named in another
 /// way. The certificates of another cluster would break the connection, and its password would be
 /// revealed. If they are, `nodes` gets the scheme that etcdctl would use, unless it has one.
-pub(super) fn adopt(nodes: &mut Nodes, arguments: &Arguments) -> bool {
+pub(crate) fn adopt(nodes: &mut Nodes, arguments: &Arguments) -> bool {
     let Some(list) = env::var_os(ENDPOINTS_VARIABLE) else {
         if is_verified_by_etcdctl_ca(arguments) {
             nodes.scheme.get_or_insert(Scheme::Https);
@@ -55,7 +55,7 @@ fn is_verified_by_etcdctl_ca(arguments: &Arguments) -> bool {
 }
 
 /// Fills in the settings that neither an option nor a `KVSTORE_*` variable has set.
-pub(super) fn complete(arguments: &mut Arguments) -> Result<(), String> {
+pub(crate) fn complete(arguments: &mut Arguments) -> Result<(), String> {
     arguments.tls = arguments.tls.clone().or_etcdctl_variables()?;
     // A false value asks for TLS without naming a file. Go accepts `0`, `f` and `false`.
     if variable("ETCDCTL_INSECURE_TRANSPORT").is_some_and(|text| text.starts_with(['0', 'f', 'F']))

@@ -8,10 +8,10 @@ use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 
 /// The variable that replaces `--user`. Other users of the machine can see a command line, but not
 /// the environment.
-pub(super) const USER_VARIABLE: &str = "KVSTORE_USER";
+pub(crate) const USER_VARIABLE: &str = "KVSTORE_USER";
 
 /// Splits `NAME[:PASSWORD]`. Asks for a missing password on the terminal.
-pub(super) fn read(user: Option<String>) -> io::Result<Option<(String, Secret)>> {
+pub(crate) fn read(user: Option<String>) -> io::Result<Option<(String, Secret)>> {
     let Some(text) = user.filter(|text| !text.is_empty()) else {
         return Ok(None);
     };

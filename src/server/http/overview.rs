@@ -1,5 +1,6 @@
 //! Builds the summary of a node's state that is sent periodically to the live view in the browser.
 
+use kvstore_cli::status_json;
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
@@ -9,7 +10,6 @@ use serde_json::{Value, json};
 
 use super::pages::STATE_CHECK_PERIOD;
 use crate::server::metrics::NodeRef;
-use crate::status_json;
 
 /// The number of most recent log entries whose terms are sent to the view.
 const LAST_ENTRIES: u64 = 12;

@@ -1,6 +1,7 @@
 //! Builds the response for each HTTP route from the node's state.
 
 use bytes::Bytes;
+use kvstore_cli::status_json;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_protocol::hello::MemberAddress;
@@ -9,7 +10,6 @@ use super::overview;
 use super::protocol::{HttpResponse, HttpRoute, Viewer};
 use crate::replica::Replica;
 use crate::server::metrics::{NodeRef, is_joining, prometheus};
-use crate::status_json;
 
 /// The HTML page of the live cluster view. It contacts only cluster members and never interprets
 /// their data as HTML.

@@ -4,13 +4,12 @@
 use std::cell::OnceCell;
 use std::collections::VecDeque;
 
+use kvstore_cli::status_json;
 use kvstore_core::raft::{Cause, Message, RaftEvent, Timeline};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, NodeId, Term};
 use kvstore_protocol::peer::PeerMessage;
 use serde_json::json;
-
-use crate::status_json;
 
 /// The number of most recent steps to keep.
 const KEPT: usize = 512;

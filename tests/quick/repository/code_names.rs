@@ -14,6 +14,10 @@ const EXCEPTIONS: &str = "
     TypeError watch_once test_get_key_serializable test_get_prefix_serializable test_member_list
     test_snapshot test_user_pwd_auth TestCtlV3RoleAddTimeout TestCtlV3UserAddTimeout";
 
+/// The folders with the code of the programs and the libraries.
+const PRODUCT_FOLDERS: [&str; 5] =
+    ["src", "crates", "etcd/api/src", "etcd/gateway/src", "etcd/kv_etcd/src"];
+
 /// The names in the repository's files, apart from those in comments.
 #[derive(Default)]
 struct Code<'a> {
@@ -116,7 +120,7 @@ impl<'a> Code<'a> {
         let identifiers: HashSet<&str> = tokens.iter().copied().chain(module_of(path)).collect();
         self.words.extend(identifiers.iter().flat_map(|token| token.split(|c| !is_word_part(c))));
         self.identifiers.insert(path, identifiers);
-        let is_product = (path.starts_with("src") || path.starts_with("crates"))
+        let is_product = PRODUCT_FOLDERS.iter().any(|folder| path.starts_with(folder))
             && !["tests", "testkit", "test_util", "examples"]
                 .iter()
                 .any(|part| path.to_string_lossy().contains(part));

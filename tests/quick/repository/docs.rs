@@ -122,7 +122,7 @@ fn links_of_each_document_lead_to_files_and_headings_that_exist() {
 #[test]
 fn pages_that_other_files_name_exist() {
     let mut paths = Vec::new();
-    for directory in ["src", "crates", "benches", "examples", "deploy"] {
+    for directory in ["src", "crates", "etcd", "benches", "examples", "deploy"] {
         files_below(&root().join(directory), "", &mut paths);
     }
     let mut missing = Vec::new();

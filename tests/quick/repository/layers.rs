@@ -13,10 +13,10 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::docs::packages;
+use crate::docs::{packages, root};
 
-/// Each crate, and the others that it may depend on. Its tests may also use the
-/// testkit and a local cluster.
+/// Each crate, and the others that it may depend on. Its tests may also use [`TEST_HELPERS`]. The
+/// crates before the gateway are the libraries of `kvstore` and `kv_client`.
 const CRATES: &[(&str, &str)] = &[
     ("core", ""),
     ("protocol", "core"),
@@ -27,13 +27,31 @@ const CRATES: &[(&str, &str)] = &[
     ("storage", "core protocol"),
     ("store", "core protocol"),
     ("client", "core protocol tls net"),
-    ("cli", "protocol tls process client"),
+    ("cli", "core protocol tls process client"),
     ("local-cluster", "core protocol client"),
-    ("gateway", "core protocol tls process net http client cli"),
-    ("etcd", "core protocol tls process net http storage store client cli gateway node"),
+    // The commands must not depend on the node or the store. They use storage for backup files.
+    ("commands", "core protocol tls process net http storage client cli"),
+    ("demo", "core protocol process http client cli local-cluster"),
+    ("gateway", "core protocol tls process net http client cli etcd_api"),
+    ("etcd_api", ""),
+    ("etcd", "core protocol tls process net http storage store client cli etcd_api gateway node"),
     ("small-node", "core"),
-    // The testkit's gRPC client uses the gateway's messages.
-    ("testkit", "core protocol tls net storage client local-cluster gateway"),
+    ("testkit", "core protocol tls net storage client local-cluster"),
+    ("etcd-testkit", "core protocol tls net client local-cluster testkit etcd_api"),
+    ("same-features", ""),
+];
+
+/// The crates that every crate may have as a dev-dependency.
+const TEST_HELPERS: &[&str] = &["testkit", "etcd-testkit", "local-cluster", "same-features"];
+
+/// The packages that [`CRATES`] does not restrict: the node, and those that only test or measure.
+const UNRESTRICTED: &[&str] = &[
+    "node",
+    "component-tests",
+    "simulator",
+    "gateway-simulation",
+    "latency-benches",
+    "etcd-benches",
 ];
 
 /// The modules that are layers inside their crate, and the parts of kvstore that each may import.
@@ -58,13 +76,12 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "kvstore::server",
-        "kvstore::replica kvstore::status_json kvstore_core kvstore_protocol kvstore_tls \
-         kvstore_net kvstore_http kvstore_storage kvstore_store kvstore_process kvstore_cli",
+        "kvstore::replica kvstore_core kvstore_protocol kvstore_tls kvstore_net \
+         kvstore_http kvstore_storage kvstore_store kvstore_process kvstore_cli",
     ),
     (
         "kvstore::bin::kv_client",
-        "kvstore::client kvstore::status_json kvstore_client kvstore_core kvstore_protocol \
-         kvstore_tls kvstore_net kvstore_http kvstore_storage kvstore_process kvstore_cli",
+        "kvstore_commands kvstore_client kvstore_tls kvstore_process kvstore_cli",
     ),
 ];
 
@@ -75,10 +92,14 @@ const WITHOUT_RAFT: &[&str] = &[
     "kvstore_protocol",
     "kvstore_process",
     "kvstore_local_cluster",
+    "kvstore_commands",
     "kvstore::bin::kv_client",
 ];
 
-/// Each source of I/O or real time, and parts of the paths that may use it. The binaries may use
+/// The folders of the programs, which the simulator never runs.
+const PROGRAMS: [&str; 3] = ["src/bin/", "crates/commands/", "crates/demo/"];
+
+/// Each source of I/O or real time, and parts of the paths that may use it. [`PROGRAMS`] may use
 /// all of them.
 const IO: &[(&str, &str)] = &[
     (
@@ -209,8 +230,7 @@ fn forbidden(imports: &[Import]) -> BTreeSet<String> {
             is_within(&module, layer)
                 && !lower.split(' ').chain([*layer]).any(|allowed| is_within(target, allowed))
         };
-        let is_in =
-            |homes: &str| homes.split(' ').chain(["src/bin/"]).any(|home| file.contains(home));
+        let is_in = |homes: &str| homes.split(' ').chain(PROGRAMS).any(|home| file.contains(home));
         target.starts_with("kvstore") && LAYERS.iter().any(breaks_layer)
             || is_within(target, "kvstore_core::raft")
                 && WITHOUT_RAFT.iter().any(|part| is_within(&module, part))
@@ -293,13 +313,19 @@ pub(crate) fn sources(folder: &Path) -> Vec<(String, String)> {
     files
 }
 
-/// Returns the sources of the node and of the crates that it depends on.
+/// Returns the sources of `kvstore` and `kv_client`, and of the crates that they depend on.
 fn node_and_libraries() -> Vec<(String, String)> {
     let libraries = CRATES
         .iter()
         .take_while(|(name, _)| *name != "gateway")
         .flat_map(|(name, _)| sources(&Path::new("crates").join(name).join("src")));
     libraries.chain(sources(Path::new("src"))).collect()
+}
+
+/// Returns the dependencies of `package` that are in this repository, of every kind.
+fn local_dependencies(package: &Value) -> impl Iterator<Item = &Value> {
+    let dependencies = package["dependencies"].as_array().expect("a list of dependencies");
+    dependencies.iter().filter(|dependency| dependency["path"].is_string())
 }
 
 /// Cargo allows a dev-dependency on a dependant, and then compiles the crate twice for its unit
@@ -314,27 +340,42 @@ fn crates_depend_only_on_lower_crates() {
             .trim_start_matches("kv_")
             .to_owned()
     };
-    for package in packages()
-        .iter()
-        .filter(|package| package["name"] != "kvstore-node" && package["name"] != "latency-benches")
-    {
+    for package in &packages() {
         let name = short_name(package);
+        if UNRESTRICTED.contains(&&*name) {
+            continue;
+        }
         let (_, lower) =
             CRATES.iter().find(|(known, _)| *known == name).expect("every crate is in CRATES");
-        let ours = package["dependencies"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|each| each["path"].is_string());
-        for dependency in ours {
+        for dependency in local_dependencies(package) {
             let is_for_tests = dependency["kind"] == "dev";
             let dependency = short_name(dependency);
-            if is_for_tests && ["testkit", "local-cluster"].contains(&&*dependency) {
+            if is_for_tests && TEST_HELPERS.contains(&&*dependency) {
                 continue;
             }
             assert!(
                 lower.split(' ').any(|lower| lower == dependency),
                 "{name} depends on {dependency}"
+            );
+        }
+    }
+}
+
+/// Building or testing the store must not compile etcd's front, so dev-dependencies count too.
+#[test]
+fn packages_outside_the_etcd_folder_depend_on_none_inside_it() {
+    let etcd = root().join("etcd");
+    let is_inside = |path: &Value| Path::new(path.as_str().expect("a path")).starts_with(&etcd);
+    let (inside, outside): (Vec<_>, Vec<_>) =
+        packages().into_iter().partition(|package| is_inside(&package["manifest_path"]));
+    assert!(!inside.is_empty(), "the packages in etcd/ were not found");
+    for package in &outside {
+        for dependency in local_dependencies(package) {
+            assert!(
+                !is_inside(&dependency["path"]),
+                "{} depends on {}: move the code that needs it to a package in etcd/",
+                package["name"],
+                dependency["name"]
             );
         }
     }

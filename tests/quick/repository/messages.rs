@@ -13,7 +13,8 @@ use crate::layers::sources;
 /// The folders whose code runs in both `kvstore` and `kv_etcd`, or in both `kv_gateway` and
 /// `kv_etcd`.
 const SHARED: &str = "crates/store/src src/replica src/server crates/core/src crates/protocol/src \
-     crates/tls/src crates/net/src crates/storage/src crates/client/src etcd/gateway/src";
+     crates/tls/src crates/net/src crates/storage/src crates/client/src etcd/api/src \
+     etcd/gateway/src";
 /// The files in those folders that belong to one program, or whose flags are in responses to
 /// `kv_client` only.
 const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs etcd/gateway/src/config.rs \

@@ -11,7 +11,7 @@ use kvstore_core::types::LeaseId;
 #[derive(Debug, Args)]
 pub(crate) struct PutLease {
     /// Delete the key after this time, such as 10s, by granting a lease for this key alone
-    #[arg(long, value_name = "D", value_parser = duration, conflicts_with = "lease")]
+    #[arg(long, value_name = "D", value_parser = parse_duration, conflicts_with = "lease")]
     pub(crate) ttl: Option<Duration>,
     /// Delete the key when this lease ends
     #[arg(long, value_name = "ID", value_parser = lease_id)]
@@ -57,7 +57,7 @@ pub(crate) enum LeaseCommand {
     /// Create a lease and print its id
     Grant {
         /// How long the lease lives without a renewal, such as 10s; at least 500ms
-        #[arg(long, value_name = "D", value_parser = duration)]
+        #[arg(long, value_name = "D", value_parser = parse_duration)]
         ttl: Duration,
     },
     /// Renew a lease until interrupted, through any outage
@@ -97,7 +97,7 @@ pub(crate) struct LockArguments {
     /// The name of the lock. Its keys are NAME/LEASE_ID
     pub(crate) name: OsString,
     /// How long the lock outlives a holder that has died or is cut off; at least 500ms
-    #[arg(long, value_name = "D", value_parser = duration, default_value = "10s")]
+    #[arg(long, value_name = "D", value_parser = parse_duration, default_value = "10s")]
     pub(crate) ttl: Duration,
     /// Exit with 1 instead of waiting if the lock is held
     #[arg(long)]
@@ -116,7 +116,7 @@ pub(crate) struct ElectArguments {
     #[arg(required_unless_present = "observe", allow_negative_numbers = true)]
     pub(crate) value: Option<OsString>,
     /// How long the leadership outlives a leader that has died or is cut off; at least 500ms
-    #[arg(long, value_name = "D", value_parser = duration, default_value = "10s")]
+    #[arg(long, value_name = "D", value_parser = parse_duration, default_value = "10s")]
     pub(crate) ttl: Duration,
     /// Print the value of the current leader and of each later one, instead of campaigning
     #[arg(long, conflicts_with_all = ["value", "ttl", "program"])]
@@ -127,7 +127,10 @@ pub(crate) struct ElectArguments {
 }
 
 /// Parses a duration such as `500ms`, `1.5s` or `1h30m`, and rounds it down to milliseconds.
-pub(super) fn duration(text: &str) -> Result<Duration, &'static str> {
+///
+/// # Errors
+/// Returns a message for the user if `text` is negative or is not a duration.
+pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
     // jiff also accepts `03:12:00`, by which the user of `events --since` means a time of day.
     let parsed = text.parse::<SignedDuration>().ok().filter(|_| !text.contains(':'));
     parsed
@@ -160,7 +163,7 @@ mod tests {
             ("2000us", 2),
             ("10 sec", 10_000),
         ] {
-            assert_eq!(duration(text), Ok(Duration::from_millis(millis)));
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)));
         }
         for text in [
             "",
@@ -174,7 +177,7 @@ mod tests {
             "03:12:00",
             "99999999999999999999h",
         ] {
-            assert!(duration(text).is_err(), "{text}");
+            assert!(parse_duration(text).is_err(), "{text}");
         }
     }
 }

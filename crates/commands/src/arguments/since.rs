@@ -4,12 +4,12 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use super::coordination::duration;
+use super::coordination::parse_duration;
 
 /// Parses an age or a time, and returns the milliseconds since the Unix epoch.
 pub(super) fn parse(text: &str) -> Result<u64, &'static str> {
     let unix_ms = |time: Timestamp| u64::try_from(time.as_millisecond()).unwrap_or(0);
-    if let Ok(age) = duration(text) {
+    if let Ok(age) = parse_duration(text) {
         return Ok(unix_ms(Timestamp::now()).saturating_sub(age.as_millis() as u64));
     }
     let in_utc = |_| TimeZone::UTC.to_timestamp(text.parse::<DateTime>()?);

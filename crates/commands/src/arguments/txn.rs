@@ -21,7 +21,7 @@ use super::coordination::TxnArguments;
 type DecodeKey<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
 
 /// Builds the transaction. An error names the option and the text that could not be parsed.
-pub(super) fn parse(arguments: &TxnArguments, decode: DecodeKey<'_>) -> Result<Txn, String> {
+pub(crate) fn parse(arguments: &TxnArguments, decode: DecodeKey<'_>) -> Result<Txn, String> {
     Ok(Txn::new(
         parse_each("--if", &arguments.conditions, |text| condition(text, decode))?,
         parse_each("--then", &arguments.then, |text| operation(text, decode))?,

@@ -10,9 +10,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use kvstore::client::unstable::{Admin, ExportChunk};
-use kvstore::client::{Client, Reply};
 use kvstore_cli::{ProgressReporter, print_error, with_hint};
+use kvstore_client::unstable::{Admin, ExportChunk};
+use kvstore_client::{Client, Reply};
 use kvstore_core::types::LogIndex;
 use kvstore_process::stdout;
 use kvstore_storage::{BackupError, BackupWriter, FileDisk};

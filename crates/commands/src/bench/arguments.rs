@@ -1,7 +1,7 @@
 //! The command-line options of `kv_client bench`.
 
 use clap::{Args, ValueEnum};
-use kvstore::client::MAX_VALUE_BYTES;
+use kvstore_client::MAX_VALUE_BYTES;
 
 use super::watchers::TIMESTAMP_BYTES;
 

@@ -10,10 +10,10 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use kvstore::client::nonblocking::{CallId, Completion, Driver, Registration, TOKENS_PER_DRIVER};
-use kvstore::client::unstable::dispatcher::Dispatcher;
-use kvstore::client::{Error, Options};
 use kvstore_cli::print_error;
+use kvstore_client::nonblocking::{CallId, Completion, Driver, Registration, TOKENS_PER_DRIVER};
+use kvstore_client::unstable::dispatcher::Dispatcher;
+use kvstore_client::{Error, Options};
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::types::NodeId;
 use mio::{Registry, Token};

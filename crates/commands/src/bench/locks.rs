@@ -8,7 +8,7 @@ use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
 
-use kvstore::client::{Client, Deadline, Error, Lock, Options};
+use kvstore_client::{Client, Deadline, Error, Lock, Options};
 use kvstore_core::time::{Clock, Duration};
 use kvstore_protocol::client::Outcome;
 

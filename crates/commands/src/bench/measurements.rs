@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hdrhistogram::Histogram;
-use kvstore::client::Error;
+use kvstore_client::Error;
 use kvstore_core::time::{Duration, Instant, nanos};
 use kvstore_protocol::client::Outcome;
 
@@ -181,7 +181,7 @@ impl Interval {
 
 #[cfg(test)]
 mod tests {
-    use kvstore::client::Rejection;
+    use kvstore_client::Rejection;
 
     use super::*;
 

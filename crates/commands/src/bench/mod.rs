@@ -26,8 +26,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use arguments::{BenchArguments, Op};
 use clients::{Clients, Phase};
-use kvstore::client::{Client, Error, Options};
 use kvstore_cli::{ProgressReporter, print_error};
+use kvstore_client::{Client, Error, Options};
 use kvstore_core::time::Duration;
 use kvstore_net as net;
 use kvstore_process::{exit_on_second_signal, pid_one};

@@ -8,7 +8,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvstore::client::{Client, Error, Options, WatchOptions, Watcher};
+use kvstore_client::{Client, Error, Options, WatchOptions, Watcher};
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::KeyRange;
 

@@ -5,9 +5,9 @@ use std::io::{self, ErrorKind};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kvstore::client::unstable::{Admin, MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
-use kvstore::client::{Error, WatchOptions, WriteId};
 use kvstore_cli::ignore_broken_pipe;
+use kvstore_client::unstable::{Admin, MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
+use kvstore_client::{Error, WatchOptions, WriteId};
 use kvstore_core::time::millis;
 use kvstore_core::types::{LeaseId, Revision, fnv1a};
 use kvstore_protocol::client::{HistoryInfo, KeyRange, LeaseInfo, Operation, Outcome, StoreError};
@@ -27,7 +27,7 @@ const CONTACT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Runner<'_> {
     pub(super) fn txn(&mut self, arguments: &TxnArguments) -> Result<u8, Failure> {
-        let txn = self.arguments.transaction(arguments).map_err(Failure::Usage)?;
+        let txn = self.settings.transaction(arguments).map_err(Failure::Usage)?;
         let reply = self.writer()?.txn(txn)?;
         ended(if reply.value.succeeded { DONE } else { NO }, self.output.txn(&reply))
     }
@@ -40,7 +40,7 @@ impl Runner<'_> {
         value: Vec<u8>,
         ttl: Duration,
     ) -> Result<u8, Failure> {
-        let identity = self.arguments.identity()?;
+        let identity = self.settings.identity()?;
         let granted = match &identity {
             Some(identity) => self.grant_repeatably(identity, &key, ttl),
             None => self.client.grant_lease(ttl).map(|reply| reply.value),
@@ -88,11 +88,11 @@ impl Runner<'_> {
     }
 
     pub(super) fn watch(&mut self, arguments: &WatchArguments) -> Result<u8, Failure> {
-        let key = self.arguments.name(&arguments.key)?;
+        let key = self.settings.name(&arguments.key)?;
         let keys = if arguments.prefix { KeyRange::prefix(key) } else { KeyRange::key(key) };
         let from = Revision(arguments.from.unwrap_or(0));
         let mut remaining = arguments.count.unwrap_or(u64::MAX);
-        let options = WatchOptions::default().with_from(from).with_previous(self.arguments.json);
+        let options = WatchOptions::default().with_from(from).with_previous(self.settings.json);
         let mut watcher = self.client.watch(keys, options)?;
         let mut contact = Contact::default();
         loop {
@@ -166,8 +166,7 @@ impl Runner<'_> {
         }
         // A failed renewal is repeated, so a long timeout only delays the report. But slow disks
         // can delay every renewal, which does no harm up to half of the TTL.
-        self.client
-            .set_timeout(self.arguments.options().timeout.min(REPORT_AFTER.max(reply.value / 2)));
+        self.client.set_timeout(self.options.timeout.min(REPORT_AFTER.max(reply.value / 2)));
         // Report an outage once, not once per renewal.
         self.client.on_retryable_error(|_| {});
         let mut contact = Contact::default();
@@ -189,7 +188,7 @@ impl Runner<'_> {
     pub(super) fn lock(&mut self, arguments: &LockArguments) -> Result<u8, Failure> {
         let LockArguments { name, ttl, no_wait, program } = arguments;
         let claim = Claim {
-            name: self.arguments.name(name)?,
+            name: self.settings.name(name)?,
             value: Vec::new(),
             ttl: *ttl,
             waits: !no_wait,
@@ -201,12 +200,12 @@ impl Runner<'_> {
         let ElectArguments { name, value, ttl, program, .. } = arguments;
         let Some(value) = value else { return self.observe(name) };
         let claim =
-            Claim { name: self.arguments.name(name)?, value: bytes(value), ttl: *ttl, waits: true };
+            Claim { name: self.settings.name(name)?, value: bytes(value), ttl: *ttl, waits: true };
         lock::run(&self.client, &claim, program)
     }
 
     fn observe(&mut self, name: &OsString) -> Result<u8, Failure> {
-        for leader in self.client.observe(self.arguments.name(name)?)? {
+        for leader in self.client.observe(self.settings.name(name)?)? {
             if is_closed(self.output.leader(&leader?))? {
                 break;
             }

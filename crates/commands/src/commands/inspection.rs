@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use kvstore::client::Error;
-use kvstore::client::unstable::Admin;
 use kvstore_cli::{ProgressReporter, print_error};
+use kvstore_client::Error;
+use kvstore_client::unstable::Admin;
 use kvstore_protocol::client::{KeyRange, Range, Txn, UsageCursor};
 
 use super::coordination::is_closed;
@@ -34,7 +34,7 @@ impl Runner<'_> {
         });
         let mut levels: Vec<Level> = Vec::new();
         let mut lease_bytes = 0;
-        let mut next = Some(self.arguments.name(prefix)?);
+        let mut next = Some(self.settings.name(prefix)?);
         for _ in 0..MAX_PASSES {
             let Some(prefix) = next else { break };
             // A level with one segment says nothing that the next level does not.
@@ -77,7 +77,7 @@ impl Runner<'_> {
     /// Prints the locks and elections whose keys start with `prefix`.
     pub(super) fn locks(&mut self, prefix: Option<&OsString>) -> Result<u8, Failure> {
         let mut finder = Finder::new(prefix.is_some());
-        let prefix = prefix.map(|prefix| self.arguments.name(prefix)).transpose()?;
+        let prefix = prefix.map(|prefix| self.settings.name(prefix)).transpose()?;
         let prefix = prefix.unwrap_or_default();
         let counted = Arc::new(AtomicUsize::new(0));
         let shown = Arc::clone(&counted);

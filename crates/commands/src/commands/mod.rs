@@ -12,12 +12,11 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use clap::CommandFactory;
 use coordination::is_closed;
-use kvstore::client::unstable::Admin;
-use kvstore::client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
-use kvstore::client::{Client, Consistency, Error, Options, Rejection};
 use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, with_hint};
+use kvstore_client::unstable::Admin;
+use kvstore_client::unstable::dispatcher::ENDPOINT_CHECK_TIMEOUT;
+use kvstore_client::{Client, Consistency, Error, Options, Rejection};
 use kvstore_core::types::Revision;
 use kvstore_core::wire::MAX_VALUE_BYTES;
 use kvstore_process::stdin;
@@ -29,13 +28,13 @@ use serde_json::json;
 
 use crate::arguments::coordination::PutLease;
 use crate::arguments::{
-    Arguments, Cas, ClientCommand, MemberCommand, Scan, SessionCommand, bytes, parse_client_id,
+    Cas, ClientCommand, MemberCommand, Scan, SessionCommand, bytes, parse_client_id,
 };
 use crate::backup::{self, Target};
 use crate::newcomer::Newcomer;
 use crate::output::Output;
 use crate::status::{ClusterStatus, warning_lines};
-use crate::{Failure, bench, events, goal, members, names, view};
+use crate::{ClientSettings, Failure, bench, events, goal, members, names, view};
 
 /// The exit status for a negative result, such as a missing key or a mismatch.
 const NO: u8 = 1;
@@ -45,37 +44,43 @@ const NOT_DONE: u8 = 4;
 /// The longest time for which a command that has timed out asks the nodes for their warnings.
 const MAX_DIAGNOSIS_TIME: Duration = Duration::from_millis(500);
 
-/// Runs the command in `arguments`, and returns its exit status.
-pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Failure> {
-    if let ClientCommand::Generate(flags) = &arguments.command {
-        flags.run(Arguments::command()).map_err(|error| Failure::Place(error.to_string()))?;
+/// Runs `command`, and returns its exit status. `definition` returns the command line that
+/// `generate` documents.
+pub(crate) fn run(
+    command: &ClientCommand,
+    settings: &ClientSettings,
+    definition: fn() -> clap::Command,
+    output: &mut Output,
+) -> Result<u8, Failure> {
+    if let ClientCommand::Generate(flags) = command {
+        flags.run(definition()).map_err(|error| Failure::Place(error.to_string()))?;
         return Ok(DONE);
     }
-    if matches!(arguments.command, ClientCommand::View) {
-        let Options { endpoints, tls, .. } = arguments.options();
+    let options = settings.options(command);
+    if matches!(command, ClientCommand::View) {
         // Report authentication errors here, since a browser would not show them. Ignore other
         // errors: the nodes may start later.
-        if tls.is_some()
+        if options.tls.is_some()
             && let Err(unauthenticated @ Error::Unauthenticated(_)) =
-                Client::connect(arguments.options())?.cluster_status()
+                Client::connect(options.clone())?.cluster_status()
         {
             return Err(unauthenticated.into());
         }
-        return view::open(tls, endpoints).map(|never| match never {});
+        return view::open(options.tls, options.endpoints).map(|never| match never {});
     }
-    let mut client = Client::connect(arguments.options())?;
+    let mut client = Client::connect(options.clone())?;
     if io::stderr().is_terminal() {
         client.on_retryable_error(|error| {
             print_error(format_args!("kv_client: {}; still trying", with_hint(error)));
         });
     }
-    let mut runner = Runner { arguments, client, output };
-    let result = runner.run();
+    let mut runner = Runner { settings, options: &options, client, output };
+    let result = runner.run(command);
     if let Err(Failure::Client(error) | Failure::Preparation { error, .. }) = &result
         && matches!(error, Error::NoLeader | Error::TimedOut | Error::Unknown { .. })
     {
         // A slow member looks like a stopped one from here. Only the nodes know the difference.
-        runner.client.set_timeout((arguments.options().timeout / 10).min(MAX_DIAGNOSIS_TIME));
+        runner.client.set_timeout((options.timeout / 10).min(MAX_DIAGNOSIS_TIME));
         for line in warning_lines(&runner.client.cluster_status().unwrap_or_default()) {
             print_error(line);
         }
@@ -83,16 +88,18 @@ pub(crate) fn run(arguments: &Arguments, output: &mut Output) -> Result<u8, Fail
     result
 }
 
-/// Everything a command needs: its arguments, the client, and the output.
+/// Everything a command needs: the settings, the client, and the output.
 struct Runner<'a> {
-    arguments: &'a Arguments,
+    settings: &'a ClientSettings,
+    /// The options with which `client` was created.
+    options: &'a Options,
     client: Client,
     output: &'a mut Output,
 }
 
 impl Runner<'_> {
-    fn run(&mut self) -> Result<u8, Failure> {
-        match &self.arguments.command {
+    fn run(&mut self, command: &ClientCommand) -> Result<u8, Failure> {
+        match command {
             ClientCommand::Put { key, value, lease } => self.put(key, value, lease),
             ClientCommand::Get { key, prefix: true, revision, .. } => {
                 self.scan(&Scan { prefix: key.clone(), revision: *revision, ..Scan::default() })
@@ -132,7 +139,7 @@ impl Runner<'_> {
                 done(self.output.sessions(&self.client.sessions()?))
             }
             ClientCommand::Session(SessionCommand::Close { id }) => {
-                let client = parse_client_id(&self.arguments.name(id)?)?;
+                let client = parse_client_id(&self.settings.name(id)?)?;
                 let reply = self.writer()?.write(Operation::CloseSession { client })?;
                 let existed = reply.value == Outcome::Done;
                 let words = if !existed {
@@ -147,15 +154,14 @@ impl Runner<'_> {
             ClientCommand::Member(command) => self.member(command),
             ClientCommand::Bench(load) => {
                 self.check_one_cluster()?;
-                let all_answered =
-                    bench::run(load, &self.arguments.options(), self.arguments.json)?;
+                let all_answered = bench::run(load, self.options, self.settings.json)?;
                 Ok(if all_answered { DONE } else { NO })
             }
         }
     }
 
     fn backup(&mut self, file: &OsString, may_replace: bool) -> Result<u8, Failure> {
-        let target = if self.arguments.is_stream(file) {
+        let target = if self.settings.is_stream(file) {
             Target::Stdout
         } else {
             Target::File { path: Path::new(file), may_replace }
@@ -179,7 +185,7 @@ impl Runner<'_> {
         match self.client.cluster_status() {
             Ok(nodes) => {
                 let ids = nodes.iter().filter_map(|node| node.id);
-                let names = names::fetch(&self.client, ids, self.arguments.options().timeout);
+                let names = names::fetch(&self.client, ids, self.options.timeout);
                 let cluster = ClusterStatus::of(&nodes, names);
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }
@@ -196,20 +202,18 @@ impl Runner<'_> {
 
     fn events(&mut self, since_ms: u64) -> Result<u8, Failure> {
         self.check_one_cluster()?;
-        let options = self.arguments.options();
-        self.client.set_timeout(options.timeout);
-        done(self.output.events(&events::Report::fetch(&self.client, &options, since_ms)?))
+        self.client.set_timeout(self.options.timeout);
+        done(self.output.events(&events::Report::fetch(&self.client, self.options, since_ms)?))
     }
 
     /// Returns an error if the endpoints belong to different clusters. `bench`, `events` and
     /// `snapshot` need this check because they open separate connections. Other errors are ignored
     /// here, since those commands report them later.
     fn check_one_cluster(&mut self) -> Result<(), Error> {
-        let Options { endpoints, timeout, .. } = self.arguments.options();
-        if endpoints.len() == 1 {
+        if self.options.endpoints.len() == 1 {
             return Ok(());
         }
-        self.client.set_timeout(timeout.min(4 * ENDPOINT_CHECK_TIMEOUT));
+        self.client.set_timeout(self.options.timeout.min(4 * ENDPOINT_CHECK_TIMEOUT));
         match self.client.status() {
             Err(error @ Error::DifferentClusters { .. }) => Err(error),
             _ => Ok(()),
@@ -220,7 +224,7 @@ impl Runner<'_> {
         let change = command.change(&self.client)?;
         // Reserve a quarter of the timeout, so that after a failure there is time to find out which
         // members are unreachable.
-        let limit = self.arguments.options().timeout;
+        let limit = self.options.timeout;
         self.client.set_timeout(limit - limit / 4);
         let ended = match &change {
             None => self.list_members(),
@@ -232,7 +236,7 @@ impl Runner<'_> {
     fn list_members(&mut self) -> Result<u8, Failure> {
         let reply = self.client.members_with_priorities()?;
         let ids = reply.value.records().map(|record| record.id);
-        let names = names::fetch(&self.client, ids, self.arguments.options().timeout);
+        let names = names::fetch(&self.client, ids, self.options.timeout);
         done(self.output.members(&reply, &names))
     }
 
@@ -240,8 +244,7 @@ impl Runner<'_> {
     /// unless `--timeout` is given. A removal is always awaited, because the leader cancels one
     /// that it cannot complete.
     fn change_members(&mut self, change: &MemberChange, waits: bool) -> Result<u8, Failure> {
-        let limit =
-            if waits { self.arguments.limit() } else { Some(self.arguments.options().timeout) };
+        let limit = if waits { self.settings.timeout } else { Some(self.options.timeout) };
         let deadline = limit.map(|limit| Instant::now() + limit);
         let newcomer = Newcomer::of(change, &self.client)?;
         let mut reply = self.client.change_members(change)?;
@@ -253,7 +256,7 @@ impl Runner<'_> {
         }
         // Print the text result before waiting, because it may name a step that the operator must
         // take for the change to complete. JSON output is a single object, printed after the wait.
-        if !self.arguments.json {
+        if !self.settings.json {
             ignore_broken_pipe(
                 self.output.members_changed(&reply).and_then(|()| self.output.flush()),
             )?;
@@ -261,11 +264,11 @@ impl Runner<'_> {
         if waits || matches!(change, MemberChange::Remove { .. }) {
             goal::wait_for(&mut self.client, change, reply.index, deadline)?;
         }
-        if self.arguments.json { done(self.output.members_changed(&reply)) } else { Ok(DONE) }
+        if self.settings.json { done(self.output.members_changed(&reply)) } else { Ok(DONE) }
     }
 
     fn put(&mut self, key: &OsString, value: &OsString, lease: &PutLease) -> Result<u8, Failure> {
-        let key = self.arguments.name(key)?;
+        let key = self.settings.name(key)?;
         let value = self.value(value)?;
         if let Some(ttl) = lease.ttl {
             return self.put_with_ttl(key, value, ttl);
@@ -280,7 +283,7 @@ impl Runner<'_> {
 
     /// Returns the value to write: the argument itself, or standard input if it is `-`.
     fn value(&self, last: &OsString) -> Result<Vec<u8>, Failure> {
-        if self.arguments.is_stream(last) { read_value() } else { Ok(bytes(last)) }
+        if self.settings.is_stream(last) { read_value() } else { Ok(bytes(last)) }
     }
 
     fn get(
@@ -290,7 +293,7 @@ impl Runner<'_> {
         raw: bool,
         revision: Option<u64>,
     ) -> Result<u8, Failure> {
-        let key = self.arguments.name(key)?;
+        let key = self.settings.name(key)?;
         let reply = match revision {
             None if stale => self.client.with_consistency(Consistency::Stale).get_pair(key)?,
             None => self.client.get_pair(key)?,
@@ -306,7 +309,7 @@ impl Runner<'_> {
     }
 
     fn delete_prefix(&mut self, prefix: &OsString) -> Result<u8, Failure> {
-        let keys = KeyRange::prefix(self.arguments.name(prefix)?);
+        let keys = KeyRange::prefix(self.settings.name(prefix)?);
         let reply = self.writer()?.txn(Txn::default().then(DeleteRange::new(keys)))?;
         let [OpResult::Delete { deleted, .. }] = reply.value.results[..] else {
             return Err(Error::unexpected_result().into());
@@ -316,7 +319,7 @@ impl Runner<'_> {
     }
 
     fn delete(&mut self, key: &OsString) -> Result<u8, Failure> {
-        let key = self.arguments.name(key)?;
+        let key = self.settings.name(key)?;
         let reply = self.writer()?.delete(key)?;
         if reply.value {
             done(self.output.done(&reply))
@@ -331,7 +334,7 @@ impl Runner<'_> {
             None => (None, &cas.second),
         };
         let operation = Operation::CompareAndSet {
-            key: self.arguments.name(&cas.key)?.into(),
+            key: self.settings.name(&cas.key)?.into(),
             expected,
             new: self.value(new)?.into(),
         };
@@ -349,7 +352,7 @@ impl Runner<'_> {
     /// of the first node that failed.
     fn snapshots(&mut self) -> Result<u8, Failure> {
         self.check_one_cluster()?;
-        let options = self.arguments.options();
+        let options = self.options;
         let _progress =
             ProgressReporter::begin("kv_client", || "waiting for a snapshot".to_owned());
         let take = |endpoint: &String| {
@@ -397,7 +400,7 @@ impl Runner<'_> {
     /// Prints a scan page by page. All pages come from one revision, and the timeout applies to
     /// each.
     fn scan(&mut self, scan: &Scan) -> Result<u8, Failure> {
-        let range = Range::new(KeyRange::prefix(self.arguments.name(&scan.prefix)?))
+        let range = Range::new(KeyRange::prefix(self.settings.name(&scan.prefix)?))
             .with_revision(Revision(scan.revision.unwrap_or(0)))
             .with_limit(scan.limit.unwrap_or(0))
             .with_keys_only(scan.keys_only)
@@ -418,7 +421,7 @@ impl Runner<'_> {
     /// Returns a client that writes under `--client-id` and `--seq` if they were given, and
     /// otherwise in an ephemeral session.
     fn writer(&self) -> Result<Client, Error> {
-        Ok(match self.arguments.identity()? {
+        Ok(match self.settings.identity()? {
             Some(identity) => self.client.with_write_id(identity),
             None => self.client.clone(),
         })

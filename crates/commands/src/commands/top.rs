@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal};
 
-use kvstore::client::unstable::Admin;
+use kvstore_client::unstable::Admin;
 
 use super::coordination::is_closed;
 use super::{DONE, NO, Runner};
@@ -14,11 +14,10 @@ impl Runner<'_> {
     pub(super) fn top(&mut self, flags: &TopArguments) -> Result<u8, Failure> {
         let is_live = io::stdout().is_terminal() && flags.count.is_none();
         let count = flags.count.unwrap_or(if is_live { u64::MAX } else { 1 });
-        let options = self.arguments.options();
         let members = self.client.cluster_status()?;
         let ids = members.iter().filter_map(|member| member.id);
-        let names = names::fetch(&self.client, ids, options.timeout);
-        let sampler = Sampler::start(members, &options)?;
+        let names = names::fetch(&self.client, ids, self.options.timeout);
+        let sampler = Sampler::start(members, self.options)?;
         let mut status = DONE;
         for _ in 0..count {
             let sample = sampler.sample(flags.seconds);

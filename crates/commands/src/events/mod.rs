@@ -6,10 +6,9 @@ use std::io::{self, Write};
 use std::thread;
 
 use jiff::Timestamp;
-use kvstore::client::unstable::{Admin, NodeView};
-use kvstore::client::{Client, Error, Options};
-use kvstore::status_json;
-use kvstore_cli::write_table;
+use kvstore_cli::{status_json, write_table};
+use kvstore_client::unstable::{Admin, NodeView};
+use kvstore_client::{Client, Error, Options};
 use kvstore_core::types::NodeId;
 use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::client::journal::{Journal, Topic};

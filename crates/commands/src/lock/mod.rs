@@ -25,8 +25,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{env, io, thread};
 
-use kvstore::client::{Client, Deadline, Error, Lock};
 use kvstore_cli::{print_error, shell_word, with_hint};
+use kvstore_client::{Client, Deadline, Error, Lock};
 use kvstore_process::pid_one;
 use kvstore_process::resources::ignores_signal;
 use rustix::process::{Signal, getpid, kill_process};
@@ -71,9 +71,13 @@ enum Event {
     Failed(Error),
 }
 
-/// Runs the watchdog or the command's launcher if this process was started as one of them. They are
-/// selected by the program name, so that they are not part of the command-line interface.
-pub(crate) fn run_helper() -> Option<ExitCode> {
+/// Runs the watchdog or the command's launcher if this process was started as one of them, and
+/// returns its exit status. Returns `None` in any other process.
+///
+/// `lock` and `elect` start these helpers from the current executable, so `main` must call this
+/// first. They are selected by the program name, so that they are not part of the command-line
+/// interface.
+pub fn run_lock_helper() -> Option<ExitCode> {
     let mut arguments = env::args_os();
     match arguments.next()?.to_str()? {
         watchdog::NAME => Some(watchdog::main(arguments)),

@@ -13,7 +13,7 @@
 
 use std::time::{Duration, Instant};
 
-use kvstore::client::Lock;
+use kvstore_client::Lock;
 use rustix::time::{ClockId, clock_gettime};
 
 /// Returns the time on the system's monotonic clock. Unlike an `Instant`, it can be sent to another

@@ -5,7 +5,7 @@ use std::io;
 use std::sync::mpsc::Receiver;
 use std::time::{Duration, Instant};
 
-use kvstore::client::Lock;
+use kvstore_client::Lock;
 use rustix::process::Signal;
 
 use super::Event;

@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-use kvstore::client::Reply;
+use kvstore_client::Reply;
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{Event, EventKind, KeyValue, OpResult, TxnResult};
 use serde_json::{Value, json};

@@ -2,8 +2,8 @@
 
 use std::io::{self, Write};
 
-use kvstore::client::Reply;
 use kvstore_cli::write_table;
+use kvstore_client::Reply;
 use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::{HistoryInfo, LeaseOrigin, LeasedKey, QuotaStatus, SpaceUsage};
 use serde_json::{Value, json};

@@ -14,9 +14,8 @@ use std::borrow::Cow;
 use std::fmt::Display;
 use std::io::{self, BufWriter, Write};
 
-use kvstore::client::{Error, Rejection, Reply, WriteId};
-use kvstore::status_json;
-use kvstore_cli::{print_error, shell_word, write_table};
+use kvstore_cli::{print_error, shell_word, status_json, write_table};
+use kvstore_client::{Error, Rejection, Reply, WriteId};
 use kvstore_core::types::{ClientId, LeaseId};
 use kvstore_process::{stderr, stdout};
 use kvstore_protocol::client::{

@@ -2,8 +2,7 @@
 
 use std::io::{self, Write};
 
-use kvstore::status_json;
-use kvstore_cli::write_table;
+use kvstore_cli::{status_json, write_table};
 use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::client::load::{Dimension, Load};
 use serde_json::{Value, json};

@@ -8,9 +8,9 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
-use kvstore::client::unstable::{Admin, NodeView};
-use kvstore::client::{Client, Error, Options};
 use kvstore_cli::with_hint;
+use kvstore_client::unstable::{Admin, NodeView};
+use kvstore_client::{Client, Error, Options};
 use kvstore_protocol::client::load::{Load, LoadReports};
 pub(crate) use sample::{Line, Sample};
 

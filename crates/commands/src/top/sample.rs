@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use kvstore::client::unstable::NodeView;
+use kvstore_client::unstable::NodeView;
 use kvstore_core::wire::layout::take_whole;
 use kvstore_protocol::address::{from_octets, is_loopback};
 use kvstore_protocol::client::load::{Dimension, Load, LoadReport, LoadReports, Row, StoredReport};

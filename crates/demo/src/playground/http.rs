@@ -11,12 +11,12 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
 use std::sync::mpsc::{self, Sender};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use kvstore::server::http::view_html;
 use kvstore_cli::chain_with_hint;
 use kvstore_http::{Body, Head, Responder, Response};
 
@@ -48,26 +48,31 @@ const MAX_QUEUED_SNAPSHOTS: usize = 256;
 /// Another site could otherwise show the page in a frame, and trick the user into clicking on it.
 const HEADERS: [(&str, &str); 2] = [("X-Frame-Options", "DENY"), ("Cache-Control", "no-store")];
 
-/// Accepts connections until the process exits.
-pub(super) fn serve(listener: &TcpListener, commands: &Sender<Command>) {
+/// Returns the playground's page: the live view in `view_html`, followed by the controls.
+pub(super) fn page(view_html: &str) -> Arc<str> {
+    [view_html, CONTROLS].concat().into()
+}
+
+/// Accepts connections until the process exits. `page` is the response to `GET /`.
+pub(super) fn serve(listener: &TcpListener, page: &Arc<str>, commands: &Sender<Command>) {
     let mut threads: Vec<JoinHandle<_>> = Vec::new();
     for stream in listener.incoming().flatten() {
         threads.retain(|thread| !thread.is_finished());
         if threads.len() < MAX_CONNECTIONS {
-            let commands = commands.clone();
-            threads.push(thread::spawn(move || handle(&stream, &commands)));
+            let (page, commands) = (Arc::clone(page), commands.clone());
+            threads.push(thread::spawn(move || handle(&stream, &page, &commands)));
         }
     }
 }
 
-fn handle(mut stream: &TcpStream, commands: &Sender<Command>) -> io::Result<()> {
+fn handle(mut stream: &TcpStream, page: &str, commands: &Sender<Command>) -> io::Result<()> {
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(IO_TIMEOUT))?;
     stream.set_write_timeout(Some(IO_TIMEOUT))?;
     let response = match read_request(stream)? {
         Err(rejection) => rejection,
         Ok((head, body)) => match (head.method.as_str(), head.path.as_str()) {
-            ("GET", "/") => page(),
+            ("GET", "/") => html(page),
             ("GET", "/snapshots") => return stream_snapshots(stream, commands),
             ("POST", "/action") => act(&body, commands)?,
             _ => Response::plain(404),
@@ -132,8 +137,8 @@ fn body_length(head: &Head) -> Result<usize, Response> {
     }
 }
 
-fn page() -> Response {
-    let body = (view_html("") + CONTROLS).into();
+fn html(page: &str) -> Response {
+    let body = page.to_owned().into();
     Response { status: 200, content_type: "text/html; charset=utf-8", body }
 }
 

@@ -25,6 +25,7 @@ use kvstore_process::stdin;
 
 use self::action::Action;
 use self::stage::Stage;
+use crate::DefaultTiming;
 
 /// The values of `--slow`. With less, [`TICK`] would be a large part of a heartbeat interval. With
 /// more, the nodes would reject the timeouts.
@@ -51,8 +52,8 @@ struct Viewer {
 }
 
 /// Runs the playground until the user types `quit` or standard input is closed.
-pub(super) fn play(slow: u32) -> Result<()> {
-    let mut stage = Stage::start(1, 3, slow)?;
+pub(super) fn play(slow: u32, timing: DefaultTiming, view_html: &str) -> Result<()> {
+    let mut stage = Stage::start(1, 3, slow, timing)?;
     let ports = free_ports(1)?;
     let address = ports[0].address();
     let listener = TcpListener::bind(&address).context("cannot listen on a free port")?;
@@ -61,7 +62,8 @@ pub(super) fn play(slow: u32) -> Result<()> {
 
     let (sender, commands) = mpsc::channel();
     let quit = sender.clone();
-    thread::spawn(move || http::serve(&listener, &sender));
+    let page = http::page(view_html);
+    thread::spawn(move || http::serve(&listener, &page, &sender));
     thread::spawn(move || {
         BufReader::new(stdin()).lines().map_while(Result::ok).find(|line| line.trim() == "quit");
         quit.send(Command::Quit)

@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kvstore::server::config::Timing;
 use kvstore_local_cluster::cleanup::{Cleaner, prepare};
 use kvstore_local_cluster::proxy::Proxy;
 use kvstore_local_cluster::{Cluster, Port, free_ports};
@@ -15,7 +14,7 @@ use super::connection::Connection;
 use super::network::Network;
 use super::reports::{self, Reports};
 use super::writes::Writes;
-use crate::demo::current_program;
+use crate::{DefaultTiming, current_program};
 
 /// A node that has not been killed.
 struct Process {
@@ -43,6 +42,7 @@ pub(super) struct Stage {
     /// Counts the clusters, so that the page notices a new one.
     number: u64,
     slow: u32,
+    timing: DefaultTiming,
     processes: Vec<Option<Process>>,
     cluster: Cluster,
     /// Declared after `cluster`, so that the nodes are killed before their directory is removed.
@@ -56,19 +56,25 @@ pub(super) struct Stage {
 }
 
 impl Stage {
-    /// Starts a new cluster whose timeouts are `slow` times their defaults.
-    pub(super) fn start(number: u64, nodes: usize, slow: u32) -> Result<Self> {
+    /// Starts a new cluster whose timeouts are `slow` times those in `timing`.
+    pub(super) fn start(
+        number: u64,
+        nodes: usize,
+        slow: u32,
+        timing: DefaultTiming,
+    ) -> Result<Self> {
         let proxy_ports = free_ports(nodes)?;
         let (cluster, cleaner) =
-            prepare(&current_program()?, nodes, |node, _| flags(node, &proxy_ports, slow))?;
+            prepare(&current_program()?, nodes, |node, _| flags(node, &proxy_ports, slow, timing))?;
         let mut stage = Self {
             number,
             slow,
+            timing,
             processes: (0..nodes).map(|_| None).collect(),
             cluster,
             _cleaner: cleaner,
             proxy_ports,
-            network: Network::new(Timing::default().heartbeat * slow),
+            network: Network::new(timing.heartbeat * slow),
             writes: Writes::default(),
             reports: Reports::default(),
             playback: Playback::Running { may_pause_at: Instant::now() },
@@ -87,7 +93,8 @@ impl Stage {
     pub(super) fn act(&mut self, action: Action) -> Result<()> {
         match action {
             Action::Reset(nodes) => {
-                let old = std::mem::replace(self, Self::start(self.number + 1, nodes, self.slow)?);
+                let new = Self::start(self.number + 1, nodes, self.slow, self.timing)?;
+                let old = std::mem::replace(self, new);
                 self.network.travel_percent = old.network.travel_percent;
                 self.reports = old.reports;
                 self.reports.clear();
@@ -216,11 +223,11 @@ impl Stage {
 }
 
 /// Returns the flags that route a node's traffic through `proxies`, and set its heartbeat and
-/// election timeouts to `slow` times their defaults.
-fn flags(node: usize, proxies: &[Port], slow: u32) -> Vec<String> {
+/// election timeouts to `slow` times those in `timing`.
+fn flags(node: usize, proxies: &[Port], slow: u32, timing: DefaultTiming) -> Vec<String> {
     let mut peers: Vec<String> = proxies.iter().map(Port::address).collect();
     let address = peers.remove(node);
-    let Timing { heartbeat, election_min, election_max } = Timing::default();
+    let DefaultTiming { heartbeat, election_min, election_max } = timing;
     let millis = |default: Duration| (default * slow).as_millis();
     vec![
         format!("--peers={}", peers.join(",")),

@@ -3,8 +3,7 @@
 use std::collections::BTreeMap;
 use std::io::{self, Write};
 
-use kvstore::status_json;
-use kvstore_cli::write_table;
+use kvstore_cli::{status_json, write_table};
 use kvstore_core::types::{ClientId, ClusterId, Incarnation};
 use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload};
 use kvstore_protocol::client::Command;

@@ -326,7 +326,7 @@ fn orders(ids: &[u64]) -> Vec<Vec<u64>> {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn nodes_that_swap_addresses_find_each_other() {
     let ids = [1, 2, 3, 4];
     for order in orders(&ids) {

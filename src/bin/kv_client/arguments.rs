@@ -1,0 +1,368 @@
+//! Parses the command line of `kv_client`, and resolves its global options.
+//!
+//! The subcommands and their options are defined in [`kvstore_commands`].
+
+use std::env;
+use std::ffi::OsString;
+use std::fmt::Display;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use clap::error::ErrorKind;
+use clap::{Arg, CommandFactory, Parser};
+use kvstore_cli::{DialFlags, ENDPOINTS_VARIABLE, Nodes, find_nodes, print_error};
+use kvstore_client::Secret;
+use kvstore_commands::{ClientSettings, CommandArguments, parse_duration};
+use kvstore_tls::{Credential, unix_now};
+
+use crate::{etcdctl, user};
+
+/// The valid timeouts: 1 ms to 24 hours.
+const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 1..=86_400_000;
+
+const EXAMPLES: &str = "\
+Examples:
+  kv_client put app/colour blue
+  kv_client get --prefix app/
+  kv_client --port 9001,9002,9003 lock job -- ./nightly.sh
+  kv_client --endpoints https://10.0.0.1:2379 --cacert ca.crt status";
+
+/// The end of `--help`. Each paragraph is one line, which clap wraps.
+const DETAILS: &str = "\
+Exit status:
+  0  success
+  1  negative result: key or lease not found, mismatch, `txn` ran --else,
+     the lock is held (--no-wait), or `status` found no leader or no node
+  2  usage error
+  3  outcome unknown: the write may have been applied or may still be (or the
+     result could not be written to standard output)
+  4  failed, and certainly not applied by this command; an earlier command
+     with the same --client-id and --seq may have been applied (failed reads
+     also exit with 4)
+`lock` and `elect` exit with the status of their command, or with 3 if the lock was lost.
+
+If the outcome of a write is unknown, repeat the command with the --client-id and --seq from the \
+error message. The write is applied only once, and the retry prints the original result. An id of \
+the form library:<32 hex digits> belongs to an ephemeral session, which the cluster keeps for ten \
+minutes after its last write. Any other id names a session that is kept until `session close`.
+
+Arguments after `--` are taken literally: kv_client put -- -k - stores a dash.
+
+KVSTORE_ENDPOINTS, KVSTORE_CACERT, KVSTORE_CERT, KVSTORE_KEY and KVSTORE_USER replace the options \
+of those names. After them come ETCDCTL_ENDPOINTS, ETCDCTL_CACERT, ETCDCTL_CERT, ETCDCTL_KEY, \
+ETCDCTL_USER, ETCDCTL_PASSWORD and ETCDCTL_COMMAND_TIMEOUT. If an option or KVSTORE_ENDPOINTS \
+names the nodes, these apply only if ETCDCTL_ENDPOINTS lists one of them, or if it is unset and \
+the nodes have https://. If it is unset, ETCDCTL_CACERT makes https:// the default for \
+--endpoints.";
+
+const USAGE: &str = "kv_client [OPTIONS] COMMAND";
+/// The help heading that separates the global options from those of a subcommand.
+const COMMON: &str = "Global options";
+
+/// Makes an option available after the subcommand too.
+fn make_global(option: Arg) -> Arg {
+    option.global(true).help_heading(COMMON)
+}
+
+/// Sends one request to a kvstore cluster.
+#[derive(Debug, Parser)]
+#[command(name = "kv_client", version, override_usage = USAGE, max_term_width = 100)]
+#[command(after_help = EXAMPLES, after_long_help = format!("{EXAMPLES}\n\n{DETAILS}"))]
+#[command(arg_required_else_help = false)]
+#[command(mut_args = make_global)]
+pub(crate) struct Arguments {
+    /// Ports of nodes on --host
+    ///
+    /// One live node is enough; list more to tolerate failures. Reads go to the first reachable
+    /// node.
+    #[arg(long, value_name = "P[,P...]")]
+    port: Vec<String>,
+    /// The host that --port refers to [default: 127.0.0.1]
+    #[arg(long, hide_short_help = true)]
+    host: Option<String>,
+    /// Node addresses or URLs [default: $KVSTORE_ENDPOINTS, $ETCDCTL_ENDPOINTS, or 127.0.0.1:2379]
+    #[arg(long, value_name = "URL[,...]")]
+    pub(crate) endpoints: Vec<String>,
+    #[command(flatten)]
+    pub(crate) tls: DialFlags,
+    /// Your user, if authentication is on [default: $KVSTORE_USER]
+    ///
+    /// Without a password, asks for it.
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    pub(crate) user: Option<String>,
+    /// Time limit for the command, such as 2s [default: 20s]
+    ///
+    /// It includes retries and failover. It applies to each request of a command that sends
+    /// several, and does not limit a watch or the wait for a lock. The default for `snapshot` and
+    /// `backup` is 60s.
+    #[arg(long, value_name = "D", value_parser = parse_timeout)]
+    pub(crate) timeout: Option<Duration>,
+    /// The same as --timeout, in milliseconds
+    #[arg(long, value_name = "T", hide_short_help = true)]
+    #[arg(value_parser = clap::value_parser!(u64).range(TIMEOUT_RANGE_MS))]
+    timeout_ms: Option<u64>,
+    /// Client id for this write (1 to 64 bytes). Together with --seq, it makes the write safe to
+    /// repeat
+    #[arg(long, value_name = "C", hide_short_help = true)]
+    client_id: Option<OsString>,
+    /// Sequence number of this write under --client-id, 1 or more
+    #[arg(long, value_name = "S", hide_short_help = true)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    seq: Option<u64>,
+    /// Read KEY, PREFIX, NAME or a session ID as hexadecimal, which is how --json prints binary
+    /// data
+    #[arg(long, hide_short_help = true)]
+    hex: bool,
+    /// Print one JSON object per line instead of text
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    command: CommandArguments,
+    /// The node addresses from `--port`, `--endpoints` or the environment, as `HOST:PORT` and
+    /// without duplicates
+    #[arg(skip)]
+    pub(crate) nodes: Nodes,
+    /// Whether the last argument follows `--`
+    #[arg(skip)]
+    last_is_literal: bool,
+}
+
+/// Parses the command line and the environment, asks for a missing password, and reads the files
+/// for TLS. Returns an error for invalid usage, and also for `--help` and `--version`.
+pub(crate) fn from_command_line() -> Result<(ClientSettings, CommandArguments), clap::Error> {
+    let mut arguments = Arguments::read(env::args_os().collect(), env::var_os(ENDPOINTS_VARIABLE))?;
+    let login = user::read(arguments.user.take()).map_err(|error| {
+        invalid(format!("cannot ask for the password ({error}): pass --user NAME:PASSWORD"))
+    })?;
+    let credential = arguments.read_credential().map_err(invalid)?;
+    Ok((arguments.settings(credential, login), arguments.command))
+}
+
+impl Arguments {
+    fn read(words: Vec<OsString>, environment: Option<OsString>) -> Result<Self, clap::Error> {
+        let last_is_literal =
+            words.iter().position(|word| word == "--").is_some_and(|at| at + 1 < words.len());
+        let arguments = Self::try_parse_from(words)?;
+        if let Some(message) = arguments.conflict() {
+            return Err(invalid(message));
+        }
+        if !arguments.command.needs_nodes() {
+            return Ok(arguments);
+        }
+        let Self { port, host, endpoints, .. } = &arguments;
+        let names_no_node =
+            port.is_empty() && host.is_none() && endpoints.is_empty() && environment.is_none();
+        let (variable, list) = if names_no_node {
+            (etcdctl::ENDPOINTS_VARIABLE, Some(etcdctl::endpoints().map_err(invalid)?))
+        } else {
+            (ENDPOINTS_VARIABLE, environment)
+        };
+        let mut nodes =
+            find_nodes(port, host.as_deref(), endpoints, variable, list).map_err(invalid)?;
+        let follows_etcdctl = names_no_node || etcdctl::adopt(&mut nodes, &arguments);
+        let user = arguments.user.or_else(|| env::var(user::USER_VARIABLE).ok());
+        let mut arguments = Self { user, nodes, last_is_literal, ..arguments };
+        if follows_etcdctl {
+            etcdctl::complete(&mut arguments).map_err(invalid)?;
+        }
+        Ok(arguments)
+    }
+
+    /// Reads the files for TLS, if the nodes use it.
+    fn read_credential(&self) -> Result<Option<Credential>, String> {
+        let Some(files) = self.tls.files(self.nodes.scheme)? else { return Ok(None) };
+        let credential = Credential::read(&files).map_err(|error| error.to_string())?;
+        if let Some(warning) =
+            credential.first_to_expire().and_then(|first| first.expiry_warning(unix_now()))
+        {
+            print_error(format_args!("kv_client: note: {warning}"));
+        }
+        Ok(Some(credential))
+    }
+
+    /// Returns the settings that the command runs with.
+    fn settings(
+        &self,
+        credential: Option<Credential>,
+        login: Option<(String, Secret)>,
+    ) -> ClientSettings {
+        ClientSettings {
+            endpoints: self.nodes.addresses.clone(),
+            credential,
+            login,
+            timeout: self.limit(),
+            write_id: self.client_id.clone().zip(self.seq),
+            hex: self.hex,
+            json: self.json,
+            last_is_literal: self.last_is_literal,
+        }
+    }
+
+    /// Returns the timeout, or `None` if the user has not set one.
+    pub(crate) fn limit(&self) -> Option<Duration> {
+        self.timeout_ms.map(Duration::from_millis).or(self.timeout)
+    }
+
+    /// Returns an error message if the options conflict with each other or do not apply to the
+    /// subcommand.
+    fn conflict(&self) -> Option<&'static str> {
+        if self.hex && !self.command.has_name() {
+            return Some(
+                "--hex applies only to commands that take a key, a prefix, a name or a session id",
+            );
+        }
+        if self.timeout.is_some() && self.timeout_ms.is_some() {
+            return Some("--timeout and --timeout-ms set the same limit: give only one of them");
+        }
+        if self.client_id.is_some() != self.seq.is_some() {
+            return Some("--client-id and --seq must be given together");
+        }
+        if self.client_id.is_some() && !self.command.is_write() {
+            return Some(
+                "--client-id and --seq apply only to single writes, such as put, delete, cas and \
+                 txn",
+            );
+        }
+        self.command.conflict()
+    }
+}
+
+/// Parses a timeout such as `2s`, which must be in [`TIMEOUT_RANGE_MS`].
+pub(crate) fn parse_timeout(text: &str) -> Result<Duration, &'static str> {
+    let timeout = parse_duration(text)?;
+    let is_valid =
+        u64::try_from(timeout.as_millis()).is_ok_and(|ms| TIMEOUT_RANGE_MS.contains(&ms));
+    is_valid.then_some(timeout).ok_or("a timeout must be between 1ms and 24h")
+}
+
+fn invalid(message: impl Display) -> clap::Error {
+    Arguments::command().error(ErrorKind::InvalidValue, message)
+}
+
+/// Returns whether `--json` is on the command line, even if the rest of it cannot be parsed.
+pub(crate) fn asks_for_json() -> bool {
+    env::args_os()
+        .skip(1)
+        .take_while(|argument| argument != "--")
+        .any(|argument| argument == "--json")
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore_cli::one_line;
+
+    use super::*;
+
+    #[test]
+    fn command_line_is_consistent() {
+        Arguments::command().debug_assert();
+    }
+
+    fn read(line: &str, environment: Option<&str>) -> Result<ClientSettings, String> {
+        let words = line.split('|').map(OsString::from).collect();
+        let arguments = Arguments::read(words, environment.map(OsString::from));
+        Ok(arguments.map_err(|error| one_line(&error))?.settings(None, None))
+    }
+
+    #[test]
+    fn node_lists_accept_commas_spaces_and_repeats() {
+        for (options, expected) in [
+            (
+                "--port|9001,9002|--host|::1|--endpoints|h:1",
+                &["[::1]:9001", "[::1]:9002", "h:1"][..],
+            ),
+            ("--port|9001, 9002,|--host|[::1]", &["[::1]:9001", "[::1]:9002"]),
+            ("--port|9001|--port|9002 9001", &["127.0.0.1:9001", "127.0.0.1:9002"]),
+            ("--endpoints|h:1, [::1]:2, 3,h:1", &["h:1", "[::1]:2", "127.0.0.1:3"]),
+        ] {
+            let settings = read(&format!("kv_client|{options}|status"), Some("other:1")).unwrap();
+            assert_eq!(settings.endpoints, expected, "{options}");
+        }
+        let settings = read("kv_client|status", Some(" db1:1, 2 ")).unwrap();
+        assert_eq!(settings.endpoints, ["db1:1", "127.0.0.1:2"]);
+    }
+
+    #[test]
+    fn invalid_node_list_error_names_its_source() {
+        for (options, environment, expected) in [
+            ("--port|x", None, "--port: \"x\" is not PORT"),
+            ("--endpoints|h:1,h", None, "--endpoints: \"h\" is not PORT"),
+            ("--timeout-ms|1", Some("h:1,h"), "KVSTORE_ENDPOINTS: \"h\" is not PORT"),
+            ("--port|1|--host|h:1", None, "--host \"h:1\" is not a valid host"),
+            ("--host|h", Some("other:1, 2"), "--host h has no port"),
+            ("--host|h|--endpoints|other:1", None, "--host h has no port"),
+            ("--host|h|--port|other:1", Some("2"), "--host h has no port"),
+            ("--port|,", Some("h:1"), "no node given"),
+            ("--timeout-ms|1", Some(""), "no node given"),
+        ] {
+            let error = read(&format!("kv_client|{options}|status"), environment).unwrap_err();
+            assert!(error.starts_with(expected), "{options}: {error}");
+        }
+    }
+
+    #[test]
+    fn timeout_is_a_duration_or_milliseconds() {
+        for option in ["--timeout|2s", "--timeout-ms|2000"] {
+            let settings = read(&format!("kv_client|--port|1|status|{option}"), None).unwrap();
+            assert_eq!(settings.timeout, Some(Duration::from_secs(2)), "{option}");
+        }
+    }
+
+    #[test]
+    fn last_argument_is_literal_only_if_it_follows_double_dash() {
+        for (line, expected) in [
+            ("put|k|-", false),
+            ("put|k|-|--json", false),
+            ("put|k|-|--", false),
+            ("put|--|k|-", true),
+            ("put|k|--|-", true),
+        ] {
+            let settings = read(&format!("kv_client|--port|1|{line}"), None).unwrap();
+            assert_eq!(settings.last_is_literal, expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn global_options_work_before_or_after_the_subcommand() {
+        for line in [
+            "kv_client|--port|9001|--json|--hex|get|6b",
+            "kv_client|get|6b|--hex|--json|--port|9001",
+        ] {
+            let settings = read(line, None).unwrap();
+            assert!(
+                settings.json && settings.hex && settings.endpoints == ["127.0.0.1:9001"],
+                "{line}"
+            );
+        }
+    }
+
+    #[test]
+    fn conflicting_arguments_give_a_one_line_error() {
+        for line in [
+            "--seq|1|put|k|v",
+            "--client-id|c|--seq|1|get|k",
+            "cas|k|v",
+            "cas|--absent|k|old|new",
+            "bench|--reads|50",
+            "bench|--watchers|2",
+            "bench|--op|watch|--value-bytes|15",
+            "bench|--op|lock|--rate|10",
+            "--hex|status",
+            "get|k|--prefix|--raw",
+            "--timeout|2|status",
+            "--timeout|0s|status",
+            "--timeout|25h|status",
+            "--timeout|2s|status|--timeout-ms|2000",
+            "put|k|v|--ttl|1s|--lease|0000000000000001",
+            "get|k|--stale|--revision|2",
+            "--client-id|c|--seq|1|lock|job|--|true",
+            "lock|job",
+            "elect|primary|--|true",
+            "elect|primary|a",
+            "elect|primary|a|--observe",
+        ] {
+            let error = read(&format!("kv_client|--port|9001|{line}"), None).unwrap_err();
+            assert_eq!(error.lines().count(), 1, "{line}");
+        }
+    }
+}
