@@ -1,20 +1,17 @@
 //! Measures the time from a partition of the leader until a connected client's next write is
 //! acknowledged.
 //!
-//! `make partitions` runs it. A plain `cargo bench` measures the failovers after a signal, which
-//! need no proxies between the nodes.
+//! `make partitions` runs it, as `cargo bench --bench partitions`. A plain `cargo bench` measures
+//! the failovers after a signal, which need no proxies between the nodes.
 
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::Parser;
 use kvstore_local_cluster::Cluster;
+use testkit::bench_report::{machine, millis, print_columns, quantile};
 use testkit::mesh::{LinkConditions, Mesh, prepare_with_links};
 use testkit::setup::program;
-
-use crate::machine::machine;
-use crate::rounds::{millis, quantile};
-use crate::table::print_columns;
 
 const NODES: usize = 3;
 
@@ -36,14 +33,17 @@ struct Plan {
     /// Runs at most 3 trials.
     #[arg(long, alias = "test")]
     quick: bool,
+    /// Has no effect. `cargo bench` appends this flag.
+    #[arg(long, hide = true)]
+    bench: bool,
 }
 
 /// Runs the trials, and prints their distribution.
 ///
 /// # Errors
 /// Fails if any trial fails, because omitting that trial would distort the result.
-pub(crate) fn run(words: &[String]) -> Result<()> {
-    let plan = Plan::parse_from(["partitions".to_owned()].iter().chain(words));
+fn main() -> Result<()> {
+    let plan = Plan::parse();
     let trials = if plan.quick { plan.trials.min(3) } else { plan.trials };
     println!("{}. The nodes and the client share this machine.", machine());
     let mut lines = vec![["partition", "min", "p50", "p99", "max"].map(str::to_owned)];

@@ -12,16 +12,16 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use clap::{Parser, value_parser};
-use kv_gateway::api::{
+use etcd_testkit::grpc_client::GrpcClient;
+use kv_etcd_api::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, Status,
     WatchCancelRequest, WatchCreateRequest, WatchRequest,
 };
-use testkit::grpc_client::GrpcClient;
+use testkit::bench_report::machine;
 
 use crate::etcd::{Etcd, Program};
 use crate::gateway::servers::{NODES, memory_mib};
 use crate::hosts::Hosts;
-use crate::machine::machine;
 
 /// The most that a member's mean memory may grow from the third quarter of the run to the fourth,
 /// in MiB. That is one huge page, which is the step in which the allocator takes memory from the

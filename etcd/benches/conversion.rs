@@ -11,13 +11,12 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use clap::{Parser, value_parser};
-use kv_gateway::api::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use kv_etcd_api::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use testkit::bench_report::{machine, print_columns};
 
 use crate::etcd::{self, Etcd, Program};
 use crate::gateway::servers::NODES;
 use crate::hosts::Hosts;
-use crate::machine::machine;
-use crate::table::print_columns;
 
 const VALUE_BYTES: usize = 2 << 10;
 /// The number of puts in one transaction.

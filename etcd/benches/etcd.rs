@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use kv_gateway::api::{PutRequest, StatusRequest, StatusResponse};
+use etcd_testkit::grpc_client::GrpcClient;
+use kv_etcd_api::{PutRequest, StatusRequest, StatusResponse};
 use kvstore_local_cluster::{Port, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::grpc_client::GrpcClient;
 use testkit::mesh::Mesh;
 
 use crate::hosts::Hosts;
@@ -37,7 +37,7 @@ impl Program {
     fn path(self) -> PathBuf {
         match self {
             Program::Etcd => self.name().into(),
-            Program::KvEtcd => testkit::setup::program().with_file_name(self.name()),
+            Program::KvEtcd => testkit::binary(self.name()),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Long benchmarks of whole clusters, most of which compare kvstore with etcd.
 //!
 //! Each has a target in the Makefile, which builds and downloads the programs that it needs, and
-//! then runs `cargo bench --bench system -- NAME [OPTIONS]`. `--test` without a name runs a short
-//! version of each, to check that it still works.
+//! then runs `cargo bench -p etcd-benches --bench system -- NAME [OPTIONS]`. `--test` without a
+//! name runs a short version of each, to check that it still works.
 
 mod capacity;
 mod churn;
@@ -12,8 +12,6 @@ mod gateway;
 mod generator;
 mod hosts;
 mod loads;
-mod machine;
-mod partitions;
 mod rounds;
 mod slow;
 mod table;
@@ -23,8 +21,7 @@ use anyhow::{Result, bail};
 /// Runs one benchmark with the arguments that follow its name.
 type Bench = fn(&[String]) -> Result<()>;
 
-const BENCHES: [(&str, Bench); 7] = [
-    ("partitions", partitions::run),
+const BENCHES: [(&str, Bench); 6] = [
     ("gateway", gateway::run),
     ("capacity", capacity::run),
     ("conversion", conversion::run),
@@ -43,7 +40,7 @@ fn main() -> Result<()> {
         Some((_, run)) => run(&words[1..]),
         None => bail!(
             "name one of these benchmarks: {}\n\
-             Usage: cargo bench --bench system -- NAME [OPTIONS]\n\
+             Usage: cargo bench -p etcd-benches --bench system -- NAME [OPTIONS]\n\
              The targets in the Makefile also build the programs that each one needs.",
             BENCHES.map(|(name, _)| name).join(", ")
         ),

@@ -1,9 +1,6 @@
-//! Repeats a measurement on two sides, and summarises the results.
-
-use std::time::Duration;
+//! Repeats a measurement on two sides.
 
 use anyhow::Result;
-use testkit::percentile::percentile;
 
 /// Calls `measure` with side 0 and side 1 in each of `rounds` rounds, and returns the results of
 /// each side. The sides take turns at going first, so that a drift in the machine's speed affects
@@ -24,16 +21,4 @@ pub(crate) fn alternate(
         println!("  round {} of {rounds}: {first}, {second} {unit}", round + 1);
     }
     Ok(results)
-}
-
-/// Returns the nearest-rank percentile of `values`, which must not be empty. `share` is between 0
-/// and 1.
-pub(crate) fn quantile(values: &[f64], share: f64) -> f64 {
-    let mut ascending = values.to_vec();
-    ascending.sort_by(f64::total_cmp);
-    percentile(&ascending, share)
-}
-
-pub(crate) fn millis(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1e3
 }

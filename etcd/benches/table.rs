@@ -1,12 +1,10 @@
 //! The table of results that each part prints.
 
-use std::array;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
-
-use crate::machine::machine;
+use testkit::bench_report::{machine, print_columns};
 
 /// One line of the table.
 pub(crate) struct Row {
@@ -57,16 +55,4 @@ fn print(rows: &[Row]) {
     let lines: Vec<[&str; 2]> =
         rows.iter().map(|row| [row.what.as_str(), row.measured.as_str()]).collect();
     print_columns(&lines);
-}
-
-/// Prints an empty line, and then `lines` in aligned columns.
-pub(crate) fn print_columns<const N: usize>(lines: &[[impl AsRef<str>; N]]) {
-    let width =
-        |column: usize| lines.iter().map(|line| line[column].as_ref().len()).max().unwrap_or(0);
-    println!();
-    for line in lines {
-        let cells: [String; N] =
-            array::from_fn(|column| format!("{:1$}", line[column].as_ref(), width(column)));
-        println!("  {}", cells.join("   ").trim_end());
-    }
 }

@@ -12,21 +12,22 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LeaseId, Revision, account};
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
 
-use super::locks::Locker;
-use super::process::Output;
-use super::{CALLERS, Counter, Event, Run};
+use crate::counts::Counter;
+use crate::locks::Locker;
+use crate::process::Output;
+use crate::run::{CALLERS, Event, Run};
 
 /// The TTL of every lease, which is the default of `etcdctl lock`.
-pub(super) const TTL: Duration = Duration::from_secs(10);
+pub(crate) const TTL: Duration = Duration::from_secs(10);
 /// The prefix of all keys except the greedy caller's, and the end of that range.
-pub(super) const PREFIX: [&str; 2] = ["k/", "k0"];
+pub(crate) const PREFIX: [&str; 2] = ["k/", "k0"];
 const SMALL_KEYS: [&str; 4] = ["k/a", "k/b", "k/c", "k/d"];
 const LARGE_KEY: &str = "k/large";
 const GREEDY_KEY: &str = "greedy";
 
 /// The unary calls that the callers make. They keep their leases and watches in any case.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Activity {
+pub(crate) enum Activity {
     /// Each caller starts about five reads and writes per second.
     Busy,
     /// Each caller starts about one read in three seconds.
@@ -35,63 +36,63 @@ pub(super) enum Activity {
 }
 
 /// An open call.
-pub(super) struct Call {
+pub(crate) struct Call {
     /// The caller's number, which is [`CALLERS`] for the greedy one.
-    pub(super) caller: usize,
-    pub(super) gateway: usize,
-    pub(super) began: Instant,
+    pub(crate) caller: usize,
+    pub(crate) gateway: usize,
+    pub(crate) began: Instant,
     /// The newest revision that any caller had seen when the call began.
-    pub(super) known: Revision,
+    pub(crate) known: Revision,
     /// The first request, or `None` for a keep-alive stream.
-    pub(super) request: Option<Request>,
+    pub(crate) request: Option<Request>,
     /// Whether the call may fail at any time, because its caller is greedy or set a very short
     /// deadline.
-    pub(super) may_fail: bool,
+    pub(crate) may_fail: bool,
 }
 
 /// A lease that its caller keeps renewing.
-pub(super) struct Lease {
-    pub(super) id: LeaseId,
+pub(crate) struct Lease {
+    pub(crate) id: LeaseId,
     /// When the last successful renewal, or else the grant, was sent.
-    pub(super) renewed: Instant,
+    pub(crate) renewed: Instant,
     /// When the renewal that has no response yet was sent.
-    pub(super) renewing: Option<Instant>,
+    pub(crate) renewing: Option<Instant>,
 }
 
 /// A caller that does nothing unusual.
 ///
 /// The three `CallKey`s are those of its last call of each kind, which may have ended.
 #[derive(Default)]
-pub(super) struct Caller {
+pub(crate) struct Caller {
     has_lease: bool,
-    pub(super) lease: Option<Lease>,
+    pub(crate) lease: Option<Lease>,
     grant: Option<CallKey>,
     keep_alive: Option<CallKey>,
-    pub(super) locker: Locker,
-    pub(super) has_watch: bool,
+    pub(crate) locker: Locker,
+    pub(crate) has_watch: bool,
     watch: Option<CallKey>,
     /// The first revision that the watch has not covered, or `None` until the watch has been
     /// created.
-    pub(super) next_revision: Option<Revision>,
+    pub(crate) next_revision: Option<Revision>,
 }
 
 impl Caller {
-    pub(super) fn new(has_lease: bool, has_watch: bool) -> Self {
+    pub(crate) fn new(has_lease: bool, has_watch: bool) -> Self {
         Self { has_lease, has_watch, ..Self::default() }
     }
 }
 
 /// A caller that puts values of 1 MiB faster than its gateway's link can carry them.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Greedy {
-    pub(super) gateway: usize,
-    pub(super) interval: Duration,
+pub(crate) struct Greedy {
+    pub(crate) gateway: usize,
+    pub(crate) interval: Duration,
     /// The time after which it cancels a put.
-    pub(super) timeout: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl Run<'_> {
-    pub(super) fn on_tick(&mut self, caller: usize) {
+    pub(crate) fn on_tick(&mut self, caller: usize) {
         let pause = self.rng.around(Duration::from_millis(200));
         self.schedule(pause, Event::Tick(caller));
         let Some(gateway) = self.gateway_for(caller) else { return };
@@ -110,7 +111,7 @@ impl Run<'_> {
     }
 
     /// Starts `count` puts at the same instant.
-    pub(super) fn burst(&mut self, count: usize) {
+    pub(crate) fn burst(&mut self, count: usize) {
         self.count(Counter::Bursts);
         for caller in (0..CALLERS).cycle().take(count) {
             let Some(gateway) = self.gateway_for(caller) else { return };
@@ -119,7 +120,7 @@ impl Run<'_> {
         }
     }
 
-    pub(super) fn on_greedy_tick(&mut self) {
+    pub(crate) fn on_greedy_tick(&mut self) {
         static VALUE: [u8; USUAL_REQUEST_BYTES - GREEDY_KEY.len()] = [0; _];
         let Some(Greedy { gateway, interval, timeout }) = self.greedy else { return };
         let put = PutRequest {
@@ -132,7 +133,7 @@ impl Run<'_> {
         self.schedule(interval, Event::GreedyTick);
     }
 
-    pub(super) fn cancel(&mut self, key: CallKey) {
+    pub(crate) fn cancel(&mut self, key: CallKey) {
         if let Some(call) = self.calls.remove(&key) {
             self.trace(|| format!("call {} is cancelled", key.number));
             self.count(Counter::CancelledCalls);
@@ -140,7 +141,7 @@ impl Run<'_> {
         }
     }
 
-    pub(super) fn on_output(&mut self, key: CallKey, output: Output) {
+    pub(crate) fn on_output(&mut self, key: CallKey, output: Output) {
         let Some(call) = self.calls.remove(&key) else { return };
         self.world.trace.note(self.world.now, &[6, key.number]);
         match output {
@@ -183,7 +184,7 @@ impl Run<'_> {
     }
 
     /// Returns the caller's own gateway if it accepts connections, and otherwise any that does.
-    pub(super) fn gateway_for(&self, caller: usize) -> Option<usize> {
+    pub(crate) fn gateway_for(&self, caller: usize) -> Option<usize> {
         let all = (0..self.gateways.len()).map(|offset| (caller + offset) % self.gateways.len());
         all.into_iter()
             .find(|gateway| self.gateways[*gateway].as_ref().is_some_and(|it| !it.is_shutting_down))
@@ -218,7 +219,7 @@ impl Run<'_> {
     }
 
     /// Forgets a lease that has ended, and closes its stream.
-    pub(super) fn abandon_lease(&mut self, caller: usize) {
+    pub(crate) fn abandon_lease(&mut self, caller: usize) {
         self.callers[caller].lease = None;
         self.abandon_lock(caller);
         if let Some(key) = self.callers[caller].keep_alive {
@@ -290,7 +291,7 @@ impl Run<'_> {
     }
 
     /// Opens a call and sends its first request.
-    pub(super) fn call<R: Rpc>(
+    pub(crate) fn call<R: Rpc>(
         &mut self,
         caller: usize,
         gateway: usize,

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use kvstore_core::time::Duration;
 
-use super::episodes::Fault;
+use crate::episodes::Fault;
 
 /// Something that runs in gateway mode must exercise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Counter {
+pub(crate) enum Counter {
     SuccessfulCalls,
     CancelledCalls,
     /// Calls and streams that failed because of an outage.
@@ -32,13 +32,13 @@ pub(super) enum Counter {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct GatewayCounts {
     /// The simulated time in which the callers were reading and writing.
-    pub(super) busy: Duration,
-    pub(super) most_unsent_bytes: usize,
+    pub(crate) busy: Duration,
+    pub(crate) most_unsent_bytes: usize,
     counts: BTreeMap<Counter, u64>,
 }
 
 impl GatewayCounts {
-    pub(super) fn count(&mut self, counter: Counter) {
+    pub(crate) fn count(&mut self, counter: Counter) {
         *self.counts.entry(counter).or_default() += 1;
     }
 

@@ -6,12 +6,12 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
+use simulator::gateway::{Stalled, Stalls, draw_sync_delays};
 use testkit::sim_disk::End;
 
-use super::callers::{Activity, Greedy, TTL};
-use super::{CALLERS, Counter, Event, Run};
-use crate::slowness::draw_sync_delays;
-use crate::world::slow::{Stalled, Stalls};
+use crate::callers::{Activity, Greedy, TTL};
+use crate::counts::Counter;
+use crate::run::{CALLERS, Event, Run};
 
 const EPISODES: usize = 10;
 /// The time after a fault within which the nodes must have a leader again, and the gateways must
@@ -30,7 +30,7 @@ const SLOWEST_SYNC: Duration = Duration::from_millis(600);
 /// The fault of an episode. The *victims* are a minority of the nodes, which usually includes the
 /// leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fault {
+pub(crate) enum Fault {
     None,
     /// The victims do not run, but their machines still accept connections.
     Freeze,
@@ -65,7 +65,7 @@ pub(super) enum Fault {
 impl Fault {
     /// The faults after which a majority of the nodes still runs, is connected, and can be reached
     /// by every gateway.
-    pub(super) const TOLERATED: [Self; 10] = [
+    pub(crate) const TOLERATED: [Self; 10] = [
         Self::None,
         Self::Freeze,
         Self::Kill,
@@ -79,11 +79,11 @@ impl Fault {
     ];
     /// Further tolerated faults, for the seeds with slow machines.
     const SLOW: [Self; 3] = [Self::SlowDisks, Self::HungDisks, Self::HostPauses];
-    pub(super) const OUTAGES: [Self; 3] = [Self::FreezeAll, Self::KillAll, Self::CutAll];
+    pub(crate) const OUTAGES: [Self; 3] = [Self::FreezeAll, Self::KillAll, Self::CutAll];
 }
 
 impl Run<'_> {
-    pub(super) fn play_episodes(&mut self) {
+    pub(crate) fn play_episodes(&mut self) {
         self.run_for(RECOVERY);
         for gateway in 0..self.gateways.len() {
             self.start(gateway);
@@ -106,7 +106,7 @@ impl Run<'_> {
                 self.episode()
             }
             self.run_for(RECOVERY);
-            let revision = self.world.checker.reference.model().revision();
+            let revision = self.world.model().revision();
             self.run_for(Duration::from_secs(1));
             self.check_progress(revision);
         }

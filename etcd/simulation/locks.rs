@@ -11,16 +11,17 @@ use kv_gateway::call::CallKey;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{EventKind, KeyValue};
+use simulator::violated;
 
-use super::callers::Activity;
-use super::{CALLERS, Counter, Run};
-use crate::checker::violated;
+use crate::callers::Activity;
+use crate::counts::Counter;
+use crate::run::{CALLERS, Run};
 
 const NAME: &str = "lock";
 
 /// A caller's progress with the lock. The calls may have ended.
 #[derive(Clone, Default)]
-pub(super) enum Locker {
+pub(crate) enum Locker {
     #[default]
     Idle,
     Campaigning(CallKey),
@@ -31,7 +32,7 @@ pub(super) enum Locker {
 impl Run<'_> {
     /// Takes a caller's next step. It repeats a call that has failed, because its key would
     /// otherwise stay in the queue.
-    pub(super) fn use_lock(&mut self, caller: usize) {
+    pub(crate) fn use_lock(&mut self, caller: usize) {
         let Some(lease) = self.callers[caller].lease.as_ref().map(|lease| lease.id) else { return };
         let any = self.rng.index(CALLERS);
         let Some(gateway) = self.gateway_for(any) else { return };
@@ -64,7 +65,7 @@ impl Run<'_> {
     }
 
     /// Gives up the lock of a caller whose lease has ended.
-    pub(super) fn abandon_lock(&mut self, caller: usize) {
+    pub(crate) fn abandon_lock(&mut self, caller: usize) {
         if let Locker::Campaigning(call) | Locker::Resigning(_, call) =
             std::mem::take(&mut self.callers[caller].locker)
         {
@@ -86,7 +87,7 @@ impl Run<'_> {
         queue.min_by_key(|pair| pair.create_revision)
     }
 
-    pub(super) fn on_elected(&mut self, caller: usize, response: &CampaignResponse) {
+    pub(crate) fn on_elected(&mut self, caller: usize, response: &CampaignResponse) {
         let leader = response.leader.clone().expect("a campaign's response has a leader");
         let now = self.world.now;
         let lease = LeaseId(leader.lease);
@@ -99,7 +100,7 @@ impl Run<'_> {
 
     /// Checks that the key of a caller that leads is the oldest, so that no cancelled call has
     /// deleted it.
-    pub(super) fn check_leader(&self, caller: usize) {
+    pub(crate) fn check_leader(&self, caller: usize) {
         let Locker::Leading(leader) = &self.callers[caller].locker else { return };
         let holder = self
             .holder_at(self.model().revision())
@@ -114,7 +115,7 @@ impl Run<'_> {
 
     /// Checks that no call has been waiting for a second although its key was the oldest at
     /// `revision`, a second ago.
-    pub(super) fn check_waiters(&self, revision: Revision) {
+    pub(crate) fn check_waiters(&self, revision: Revision) {
         let holder = self.holder_at(revision).map(|pair| pair.lease);
         for (number, caller) in self.callers.iter().enumerate() {
             if let Locker::Campaigning(key) = caller.locker

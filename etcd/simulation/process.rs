@@ -10,15 +10,12 @@ use kv_gateway::api::{Response, Status};
 use kv_gateway::call::{self, CallKey, Input, Payload};
 use kv_gateway::service::{Service, ServiceConfig, Tuning};
 use kv_gateway::shares::Limits;
-use kvstore::client::nonblocking::{Network, Registration};
+use kvstore_client::nonblocking::{Network, Registration};
 use kvstore_core::time::Instant;
 use kvstore_net::{ConnectionId, Socket};
 use mio::Token;
 use mio::net::UnixStream;
-
-use crate::node::Connection;
-use crate::open_tls;
-use crate::pipes::Pipes;
+use simulator::gateway::{Connection, Pipes, operator_credential};
 
 thread_local! {
     /// The network of this thread's run. A driver's sockets must be `Send`, so they cannot hold it
@@ -27,7 +24,7 @@ thread_local! {
 }
 
 /// Makes `pipes` the network of all gateways on this thread.
-pub(super) fn attach(pipes: &Pipes) {
+pub(crate) fn attach(pipes: &Pipes) {
     PIPES.set(Some(pipes.clone()));
 }
 
@@ -79,7 +76,7 @@ impl Drop for GatewaySocket {
 }
 
 /// Something that the service sends to a caller.
-pub(super) enum Output {
+pub(crate) enum Output {
     Response(Response),
     Finished(Result<(), Status>),
 }
@@ -118,18 +115,18 @@ impl call::Output for Outputs {
 }
 
 /// A running gateway.
-pub(super) struct Gateway {
+pub(crate) struct Gateway {
     service: Service,
     site: usize,
     outputs: Outputs,
     /// The time of the next scheduled turn.
-    pub(super) turn_at: Instant,
+    pub(crate) turn_at: Instant,
     /// Whether the process has received SIGTERM, and so accepts no connections.
-    pub(super) is_shutting_down: bool,
+    pub(crate) is_shutting_down: bool,
 }
 
 impl Gateway {
-    pub(super) fn start(
+    pub(crate) fn start(
         now: Instant,
         site: usize,
         endpoints: Vec<String>,
@@ -137,7 +134,7 @@ impl Gateway {
         seed: u64,
     ) -> Self {
         pipes().set_polled(site);
-        let tls = is_secured.then(|| open_tls::of_operator().clone());
+        let tls = is_secured.then(|| operator_credential().clone());
         let config = ServiceConfig {
             endpoints,
             tls,
@@ -158,13 +155,13 @@ impl Gateway {
         }
     }
 
-    pub(super) fn on_input(&mut self, now: Instant, call: CallKey, input: Input) {
+    pub(crate) fn on_input(&mut self, now: Instant, call: CallKey, input: Input) {
         self.service.on_input(now, call, input, &mut self.outputs);
     }
 
     /// Polls the sockets and runs a turn. Returns when the next is due, and the output since the
     /// last.
-    pub(super) fn turn(&mut self, now: Instant) -> (Instant, Vec<(CallKey, Output)>) {
+    pub(crate) fn turn(&mut self, now: Instant) -> (Instant, Vec<(CallKey, Output)>) {
         self.turn_at = Instant::MAX;
         let (events, _) = pipes().take_events(self.site);
         for (id, readiness) in events {
@@ -173,17 +170,17 @@ impl Gateway {
         (self.service.turn(now, &mut self.outputs), std::mem::take(&mut self.outputs.0))
     }
 
-    pub(super) fn unsent_bytes(&self) -> usize {
+    pub(crate) fn unsent_bytes(&self) -> usize {
         self.service.unsent_bytes()
     }
 
-    pub(super) fn shut_down(&mut self, now: Instant) {
+    pub(crate) fn shut_down(&mut self, now: Instant) {
         self.is_shutting_down = true;
         self.service.shut_down(now, &mut self.outputs);
     }
 
     /// Finishes a graceful shutdown if no call is open. Returns whether the process has exited.
-    pub(super) fn try_exit(&mut self, now: Instant) -> bool {
+    pub(crate) fn try_exit(&mut self, now: Instant) -> bool {
         let is_drained = self.is_shutting_down && self.service.is_idle();
         if is_drained {
             self.service.close(now);

@@ -11,11 +11,12 @@ use kv_gateway::call::CallKey;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{Event, KeyValue};
+use simulator::gateway::Model;
+use simulator::violated;
 
-use super::callers::{Call, Lease, PREFIX, TTL};
-use super::{CALLERS, Counter, Run};
-use crate::checker::violated;
-use crate::coordination::Model;
+use crate::callers::{Call, Lease, PREFIX, TTL};
+use crate::counts::Counter;
+use crate::run::{CALLERS, Run};
 
 /// The most bytes that a gateway may hold for the nodes.
 const MAX_UNSENT_BYTES: usize = 32 << 20;
@@ -25,13 +26,13 @@ const LONGEST_CALL: Duration = Duration::from_millis(20_200);
 
 /// What the rules must remember.
 #[derive(Default)]
-pub(super) struct Rules {
+pub(crate) struct Rules {
     /// Calls that begin before this time may fail, because of an outage. It is `Instant::MAX`
     /// during one.
-    pub(super) calls_excused_until: Instant,
+    pub(crate) calls_excused_until: Instant,
     /// Leases that have not been renewed since this time may expire, because a gateway was cut off
     /// from all nodes. An outage of the cluster is no excuse, because it stops cluster time.
-    pub(super) leases_excused_until: Instant,
+    pub(crate) leases_excused_until: Instant,
     /// The newest revision in any response to a put or get.
     known: Revision,
     /// The last log index and revision whose changes have been checked.
@@ -42,30 +43,30 @@ pub(super) struct Rules {
 }
 
 impl Rules {
-    pub(super) fn known(&self) -> Revision {
+    pub(crate) fn known(&self) -> Revision {
         self.known
     }
 
     /// Returns a new number for a call or a value.
-    pub(super) fn take_number(&mut self) -> u64 {
+    pub(crate) fn take_number(&mut self) -> u64 {
         self.last_number += 1;
         self.last_number
     }
 }
 
 impl Run<'_> {
-    pub(super) fn model(&self) -> &Model {
-        self.world.checker.reference.model()
+    pub(crate) fn model(&self) -> &Model {
+        self.world.model()
     }
 
     /// Checks the entries that were committed since the last call.
-    pub(super) fn check_commits(&mut self) {
-        let (reference, (index, revision)) = (&self.world.checker.reference, self.rules.checked);
-        if reference.index() == index {
+    pub(crate) fn check_commits(&mut self) {
+        let (index, revision) = self.rules.checked;
+        if self.world.model_index() == index {
             return;
         }
-        self.rules.checked = (reference.index(), reference.model().revision());
-        for Event { pair, .. } in watched(reference.model(), revision.next()) {
+        self.rules.checked = (self.world.model_index(), self.world.model().revision());
+        for Event { pair, .. } in watched(self.world.model(), revision.next()) {
             if !self.rules.committed.insert(pair.value.slice(..8)) {
                 violated!(
                     "a write is applied once",
@@ -92,7 +93,7 @@ impl Run<'_> {
         }
     }
 
-    pub(super) fn check_renewal(&mut self, caller: usize, response: &LeaseResponse) {
+    pub(crate) fn check_renewal(&mut self, caller: usize, response: &LeaseResponse) {
         let lease = self.callers[caller].lease.as_mut().expect("a stream is closed with its lease");
         if (response.id, response.ttl) != (lease.id.0, TTL.as_secs() as i64) {
             violated!(
@@ -107,7 +108,7 @@ impl Run<'_> {
     }
 
     /// Checks that a call or stream has succeeded, unless there is a reason why it need not.
-    pub(super) fn check_end(&mut self, key: CallKey, call: &Call, result: Result<(), Status>) {
+    pub(crate) fn check_end(&mut self, key: CallKey, call: &Call, result: Result<(), Status>) {
         let is_stream = matches!(call.request, None | Some(Request::Watch(_)));
         let is_waiter = matches!(call.request, Some(Request::Campaign(_)));
         let began =
@@ -137,7 +138,7 @@ impl Run<'_> {
         }
     }
 
-    pub(super) fn check_put(&mut self, put: &PutRequest, response: &PutResponse) {
+    pub(crate) fn check_put(&mut self, put: &PutRequest, response: &PutResponse) {
         let revision = revision_of(&response.header);
         let is_this_put = |Event { pair, previous, .. }: &Event| {
             (pair.mod_revision, &pair.key, &pair.value) == (revision, &put.key, &put.value)
@@ -153,7 +154,7 @@ impl Run<'_> {
         self.rules.known = self.rules.known.max(revision);
     }
 
-    pub(super) fn check_get(&mut self, call: &Call, get: &RangeRequest, response: &RangeResponse) {
+    pub(crate) fn check_get(&mut self, call: &Call, get: &RangeRequest, response: &RangeResponse) {
         let revision = revision_of(&response.header);
         let mut events =
             self.model().events_from(Revision::FIRST).iter().rev().map(|event| &event.pair);
@@ -172,7 +173,7 @@ impl Run<'_> {
 
     /// Checks that a response continues its watch exactly where the last one ended, on whichever
     /// stream.
-    pub(super) fn check_watch(&mut self, caller: usize, response: &WatchResponse) {
+    pub(crate) fn check_watch(&mut self, caller: usize, response: &WatchResponse) {
         let revision = revision_of(&response.header);
         if response.canceled {
             violated!("a watch lasts", "caller {caller} is sent {response:?}");
@@ -199,7 +200,7 @@ impl Run<'_> {
 
     /// Checks that all watches have reached `revision`, and that no unary call has outlasted its
     /// deadline.
-    pub(super) fn check_progress(&self, revision: Revision) {
+    pub(crate) fn check_progress(&self, revision: Revision) {
         for (number, caller) in
             self.callers.iter().enumerate().filter(|(_, caller)| caller.has_watch)
         {
@@ -227,8 +228,8 @@ impl Run<'_> {
         }
     }
 
-    pub(super) fn check_buffers(&mut self, gateway: usize, unsent_bytes: usize) {
-        let most = &mut self.world.stats.gateway.most_unsent_bytes;
+    pub(crate) fn check_buffers(&mut self, gateway: usize, unsent_bytes: usize) {
+        let most = &mut self.counts.most_unsent_bytes;
         *most = unsent_bytes.max(*most);
         if unsent_bytes > MAX_UNSENT_BYTES {
             violated!("limits hold", "gateway {gateway} holds {unsent_bytes} bytes for the nodes");

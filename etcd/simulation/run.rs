@@ -2,37 +2,29 @@
 //! drivers.
 //!
 //! The other modes pile up faults, so they can require progress only at the end of a run. Here a
-//! run is a sequence of [episodes](episodes) with at most one fault of the cluster each, so it is
-//! always known whether the callers must be served.
-
-mod callers;
-mod counts;
-mod episodes;
-mod locks;
-mod process;
-mod rules;
+//! run is a sequence of [episodes](crate::episodes) with at most one fault of the cluster each, so
+//! it is always known whether the callers must be served.
 
 use std::collections::BTreeMap;
 
 use kv_gateway::call::{CallKey, Input};
 use kvstore_core::time::{Duration, Instant};
+use simulator::World;
+use simulator::gateway::{Rng, Step, Wakeup};
 
-use self::callers::{Activity, Call, Caller, Greedy};
-use self::counts::Counter;
-pub(crate) use self::counts::GatewayCounts;
-use self::process::Gateway;
-use self::rules::Rules;
-use super::{SimEvent, World};
-use crate::rng::Rng;
+use crate::callers::{Activity, Call, Caller, Greedy};
+use crate::counts::{Counter, GatewayCounts};
+use crate::process::{self, Gateway};
+use crate::rules::Rules;
 
 /// The number of callers, besides the greedy one.
-const CALLERS: usize = 3;
+pub(crate) const CALLERS: usize = 3;
 /// The time from the end of a gateway's turn to the earliest start of its next.
 const TURN_PAUSE: Duration = Duration::from_micros(20);
 
 /// A scheduled event of the gateways or their callers.
 #[derive(Debug)]
-pub(super) enum Event {
+pub(crate) enum Event {
     /// A socket of this gateway has an event.
     Ready(usize),
     /// This gateway runs a turn, unless the turn was rescheduled.
@@ -48,32 +40,32 @@ pub(super) enum Event {
 }
 
 /// The gateways and their callers, and the world that holds the cluster and the network.
-struct Run<'a> {
-    world: &'a mut World,
+pub(crate) struct Run<'a> {
+    pub(crate) world: &'a mut World,
     /// The process of each gateway, if one is running.
-    gateways: Vec<Option<Gateway>>,
-    callers: Vec<Caller>,
-    greedy: Option<Greedy>,
-    activity: Activity,
+    pub(crate) gateways: Vec<Option<Gateway>>,
+    pub(crate) callers: Vec<Caller>,
+    pub(crate) greedy: Option<Greedy>,
+    pub(crate) activity: Activity,
     /// The open calls, including streams.
-    calls: BTreeMap<CallKey, Call>,
-    rules: Rules,
+    pub(crate) calls: BTreeMap<CallKey, Call>,
+    /// The scheduled events, by the id of their timer in the world.
+    timers: BTreeMap<u64, Event>,
+    pub(crate) rules: Rules,
+    pub(crate) counts: GatewayCounts,
     /// The stream for the details of calls.
-    rng: Rng,
+    pub(crate) rng: Rng,
     /// The stream for the episodes alone, so that a seed keeps its episodes when the code under
     /// test changes.
-    draws: Rng,
+    pub(crate) draws: Rng,
 }
 
-/// Plays the run of `seed` in a new world, whose plan must be for gateway mode.
-pub(crate) fn play(world: &mut World, seed: u64) {
-    process::attach(&world.network.pipes);
+/// Plays the run of `seed` in a new world, whose plan must be for gateway mode. Returns what
+/// the run has exercised.
+pub(crate) fn play(world: &mut World, seed: u64) -> GatewayCounts {
+    process::attach(world.pipes());
     // The driver resolves names on a thread, which no seed controls.
-    for node in 0..world.plan.nodes {
-        let mut book = world.network.pipes.book();
-        let address = book.address(node);
-        book.rename(node, address.to_string(), address);
-    }
+    world.advertise_ip_addresses();
     let mut rng = Rng::new(seed, 14);
     // Leases keep the leader writing and watches keep the nodes asking, so some runs go without, to
     // be truly idle.
@@ -85,30 +77,34 @@ pub(crate) fn play(world: &mut World, seed: u64) {
         greedy: None,
         activity: Activity::Idle,
         calls: BTreeMap::new(),
+        timers: BTreeMap::new(),
         rules: Rules::default(),
+        counts: GatewayCounts::default(),
         rng,
         draws: Rng::new(seed, 15),
         world,
     };
     run.play_episodes();
+    run.counts
 }
 
 impl Run<'_> {
     /// Processes the events of the next `duration`.
-    fn run_for(&mut self, duration: Duration) {
+    pub(crate) fn run_for(&mut self, duration: Duration) {
         let until = self.world.now + duration;
-        while let Some((at, event)) = self.world.queue.next_until(until) {
-            self.world.now = at;
-            self.world.trace.events += 1;
-            match event {
-                SimEvent::Gateway(event) => self.on_event(event),
-                event => self.world.on_event(event),
+        while let Some(step) = self.world.step_until(until) {
+            match step {
+                Step::Handled => {}
+                Step::Wakeup(Wakeup::Ready(gateway)) => self.on_event(Event::Ready(gateway)),
+                Step::Wakeup(Wakeup::Timer(id)) => {
+                    let event = self.timers.remove(&id).expect("each timer fires once");
+                    self.on_event(event);
+                }
             }
             self.check_commits();
         }
-        self.world.now = until;
         if self.activity == Activity::Busy {
-            self.world.stats.gateway.busy += duration;
+            self.counts.busy += duration;
         }
     }
 
@@ -123,31 +119,35 @@ impl Run<'_> {
         }
     }
 
-    fn schedule(&mut self, after: Duration, event: Event) {
-        self.world.queue.add(self.world.now + after, SimEvent::Gateway(event));
+    pub(crate) fn schedule(&mut self, after: Duration, event: Event) {
+        self.schedule_at(self.world.now + after, event);
     }
 
-    fn count(&mut self, counter: Counter) {
-        self.world.stats.gateway.count(counter);
+    fn schedule_at(&mut self, at: Instant, event: Event) {
+        self.timers.insert(self.world.set_timer(at), event);
     }
 
-    fn trace(&self, text: impl FnOnce() -> String) {
+    pub(crate) fn count(&mut self, counter: Counter) {
+        self.counts.count(counter);
+    }
+
+    pub(crate) fn trace(&self, text: impl FnOnce() -> String) {
         self.world.trace.line(self.world.now, text);
     }
 
     /// Returns the network site of a gateway.
-    fn site(&self, gateway: usize) -> usize {
+    pub(crate) fn site(&self, gateway: usize) -> usize {
         self.world.plan.nodes + gateway
     }
 
-    fn start(&mut self, gateway: usize) {
+    pub(crate) fn start(&mut self, gateway: usize) {
         let endpoints: Vec<String> =
             (0..self.world.plan.nodes).map(|node| self.world.advertise(node)).collect();
         let endpoints = self.rng.shuffled(&endpoints);
         let seed = self.rng.u64();
         self.trace(|| format!("gateway {gateway} starts with {endpoints:?}"));
         let site = self.site(gateway);
-        let is_secured = self.world.plan.pipes.is_secured;
+        let is_secured = self.world.is_secured();
         self.gateways[gateway] =
             Some(Gateway::start(self.world.now, site, endpoints, is_secured, seed));
         self.schedule_turn(gateway, self.world.now);
@@ -155,7 +155,7 @@ impl Run<'_> {
 
     /// Ends a gateway's process, which closes its callers' connections, and starts another within a
     /// second.
-    fn end_process(&mut self, gateway: usize) {
+    pub(crate) fn end_process(&mut self, gateway: usize) {
         self.trace(|| format!("gateway {gateway} exits"));
         self.gateways[gateway] = None;
         self.world.launch(&[self.world.now]);
@@ -165,7 +165,7 @@ impl Run<'_> {
     }
 
     /// Passes an input of a call to its gateway.
-    fn input(&mut self, gateway: usize, key: CallKey, input: Input) {
+    pub(crate) fn input(&mut self, gateway: usize, key: CallKey, input: Input) {
         let process =
             self.gateways[gateway].as_mut().expect("a gateway with an open call is running");
         process.on_input(self.world.now, key, input);
@@ -178,7 +178,7 @@ impl Run<'_> {
             self.gateways[gateway].as_mut().filter(|process| at < process.turn_at)
         {
             process.turn_at = at;
-            self.world.queue.add(at, SimEvent::Gateway(Event::Turn(gateway)));
+            self.schedule_at(at, Event::Turn(gateway));
         }
     }
 

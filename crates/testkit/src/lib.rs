@@ -4,6 +4,7 @@
 
 #![expect(missing_docs, reason = "this crate is not published")]
 
+pub mod bench_report;
 pub mod bit_flips;
 pub mod certificates;
 pub mod cgroup;
@@ -13,7 +14,6 @@ pub mod exits;
 #[cfg(target_os = "linux")]
 pub mod footprint;
 pub mod golden;
-pub mod grpc_client;
 pub mod kubernetes;
 pub mod logged;
 pub mod memory_disk;
@@ -39,15 +39,15 @@ use anyhow::Result;
 /// Ends the calling test, because it cannot run on this machine.
 ///
 /// Rust's test harness cannot skip a test that has started, and a test that returned would count as
-/// passed. This function therefore panics, with a message that `make test-all` recognises and
+/// passed. This function therefore panics, with a message that `tests/run` recognises and
 /// reports as a skip.
 pub fn skip(reason: &str) -> ! {
     panic!("SKIPPED: {reason}");
 }
 
-/// Skips the calling test, because a program or library is missing. `.ci/run` must install it.
+/// Skips the calling test, because a program or library is missing. `.ci/install` must install it.
 pub fn skip_for_missing(name: &str) -> ! {
-    skip(&format!("{name} is not installed (see the `need` list in .ci/run)"));
+    skip(&format!("{name} is not installed (see the `need` list in .ci/install)"));
 }
 
 /// Returns the path of the program `name`, or `None` if it is not in `PATH`.
@@ -123,14 +123,24 @@ pub fn require_etcd() {
     check_etcd().unwrap_or_else(|reason| skip(&reason));
 }
 
-/// Returns the path of the `kvstore` or `kv_client` binary that cargo built for the running test or
+/// Returns the path of one of our programs, as cargo built it in the profile of the running test or
 /// bench.
+///
+/// # Panics
+/// Panics if the program has not been built.
 pub fn binary(name: &str) -> PathBuf {
     if let Some(path) = env::var_os(format!("CARGO_BIN_EXE_{name}")) {
         return path.into();
     }
-    // The test was started without cargo, for example in a debugger. It is in
+    // The program belongs to another package, or the test was started without cargo. The test is in
     // `target/PROFILE/deps`.
     let test = env::current_exe().expect("the path of the running test");
-    test.parent().expect("a file is in a directory").with_file_name(name)
+    let path = test.parent().expect("a file is in a directory").with_file_name(name);
+    assert!(
+        path.is_file(),
+        "{} is missing, because cargo builds only the programs of the selected packages. Run \
+         `cargo build --workspace` first, with the same profile.",
+        path.display()
+    );
+    path
 }

@@ -1,6 +1,7 @@
 //! A test CA that issues both valid and invalid certificates.
 //!
-//! The unit tests of `kvstore-tls` include this file, so it must use nothing else of the testkit.
+//! The unit tests of `kvstore-tls` and `kvstore-client` include this file, so it must use nothing
+//! else of the testkit.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

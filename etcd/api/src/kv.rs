@@ -277,7 +277,8 @@ messages! {
 
 impl RangeRequest {
     /// Returns whether the request selects keys by their create or mod revision.
-    pub(crate) fn has_filters(&self) -> bool {
+    #[must_use]
+    pub fn has_filters(&self) -> bool {
         [
             self.min_mod_revision,
             self.max_mod_revision,

@@ -8,6 +8,8 @@
 //! The structs are written by hand, because generated JSON code rejects input that etcd accepts,
 //! such as `null` fields. Tests with real clients and a real etcd check the field names and
 //! numbers.
+//!
+//! This library exists for the crate `kv_gateway` and its tests. It is not a stable API.
 
 #[macro_use]
 mod json;
@@ -17,6 +19,7 @@ mod cluster;
 mod health;
 mod kv;
 mod lease;
+mod limit;
 mod lock;
 mod method;
 mod status;
@@ -27,6 +30,7 @@ pub use cluster::*;
 pub use health::*;
 pub use kv::*;
 pub use lease::*;
+pub use limit::FixedLimit;
 pub use lock::*;
 pub use method::{Method, Request, Response, Rpc};
 pub use status::{Code, Status};

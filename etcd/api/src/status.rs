@@ -7,7 +7,7 @@ use std::borrow::Cow;
 
 use thiserror::Error;
 
-use crate::shares::FixedLimit;
+use crate::FixedLimit;
 
 /// A gRPC status code other than OK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -138,17 +138,20 @@ impl Status {
     }
 
     /// Like [`new`](Self::new), for a constant.
-    pub(crate) const fn fixed(code: Code, message: &'static str) -> Self {
+    #[must_use]
+    pub const fn fixed(code: Code, message: &'static str) -> Self {
         Self { code, message: Cow::Borrowed(message), limit: None }
     }
 
     /// Returns this error with the `limit` that has caused it.
-    pub(crate) fn at(self, limit: FixedLimit) -> Self {
+    #[must_use]
+    pub fn at(self, limit: FixedLimit) -> Self {
         Self { limit: Some(limit), ..self }
     }
 
     /// Returns whether the call was rejected because of who its caller is.
-    pub(crate) fn is_denial(&self) -> bool {
+    #[must_use]
+    pub fn is_denial(&self) -> bool {
         [Self::AUTH_FAILED, Self::INVALID_AUTH_TOKEN, Self::USER_EMPTY, Self::PERMISSION_DENIED]
             .contains(self)
     }

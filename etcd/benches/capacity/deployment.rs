@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
-use kv_gateway::api::{Code, PutRequest, Rpc, Status, StatusRequest};
-use kvstore::client::Client;
-use kvstore::client::unstable::Admin;
+use etcd_testkit::grpc_client::GrpcClient;
+use kv_etcd_api::{Code, PutRequest, Rpc, Status, StatusRequest};
+use kvstore_client::Client;
+use kvstore_client::unstable::Admin;
 use kvstore_local_cluster::TIMEOUT;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::exits::has_ended;
-use testkit::grpc_client::GrpcClient;
 
 use super::System;
 use crate::etcd::Etcd;

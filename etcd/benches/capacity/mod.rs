@@ -1,9 +1,8 @@
 //! Measures memory, pauses and recovery with gigabytes of data, on kvstore behind `kv_gateway` and
 //! then on etcd.
 //!
-//! Run `make capacity`, or `cargo build --release` and then
-//! `cargo bench --bench system -- capacity [STEP...]`. docs/performance.md has results. If a step
-//! fails on kvstore, the benchmark fails, but only after all other steps have run.
+//! Run `make capacity`. `OPTIONS="STEP..."` selects steps, and docs/performance.md has results. If
+//! a step fails on kvstore, the benchmark fails, but only after all other steps have run.
 //!
 //! Both systems get the same gRPC client, and the history is compacted before each step. The
 //! measurements use these terms:
@@ -32,13 +31,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum, value_parser};
+use testkit::bench_report::machine;
 
 use self::data::Data;
 use self::deployment::Deployment;
 use self::report::Report;
 use self::steps::{Run, Step};
 use crate::etcd;
-use crate::machine::machine;
 
 /// The systems, in the order of their runs and columns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use testkit::bench_report::print_columns;
+
 use super::System;
 use super::steps::Step;
-use crate::table::print_columns;
 
 /// One row of the table.
 pub(super) struct Metric {

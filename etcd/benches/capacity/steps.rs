@@ -5,18 +5,18 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use kv_gateway::api::{
+use etcd_testkit::grpc_client::{GrpcClient, Stream};
+use kv_etcd_api::{
     Code, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     RangeRequest, RangeStreamRequest, Status, WatchCreateRequest, WatchRequest,
 };
-use testkit::grpc_client::{GrpcClient, Stream};
+use testkit::bench_report::{millis, quantile};
 
 use super::data::{self, Data, EVENTS, LEASE, MAX_TXN_OPS, MIB, PODS, REGISTRY, SECRETS, SMALL};
 use super::deployment::{Deployment, ETCD_LOG_ENTRIES, loopback_bytes};
 use super::report::{self, Metric, Report};
 use super::{Options, System};
 use crate::gateway::servers::NODES;
-use crate::rounds::{millis, quantile};
 
 const PAGE_KEYS: i64 = 500;
 const WATCHERS: usize = 10;

@@ -16,13 +16,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
 use rustix::process::{Signal, kill_process};
+use testkit::bench_report::{millis, quantile};
 use testkit::stalls::StallWatch;
 
 use super::Plan;
 use super::go::{CALLERS, Call, DEADLINE, GoClient, PAUSE};
 use super::servers::{FIRST_GATEWAY, Kvstore, Servers};
 use crate::etcd::Program;
-use crate::rounds::{millis, quantile};
 use crate::table::Row;
 
 /// How long the load runs before a fault, and at least how long it runs afterwards.

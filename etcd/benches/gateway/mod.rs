@@ -1,9 +1,11 @@
 //! Runs etcd's Go client against three etcd members and against three nodes behind `kv_gateway`.
 //!
-//! Run `cargo build --release`, because cargo does not build another package's binary for a bench,
-//! and then `cargo bench --bench system -- gateway [PART...]`; `--help` lists the parts. Each part
-//! starts its own clusters and prints a table. A wrong result, such as a missing event, fails the
-//! benchmark. So does a failed call where the docs promise that none fails.
+//! Run `cargo build --release --workspace`, because cargo does not build another package's binary
+//! for a bench, and then `cargo bench -p etcd-benches --bench system -- gateway [PART...]`.
+//!
+//! `--help` lists the parts. Each part starts its own clusters and prints a table. A wrong result,
+//! such as a missing event, fails the benchmark. So does a failed call where the docs promise that
+//! none fails.
 //!
 //! The client is given all three members of etcd, or the one gateway. The exception is the
 //! throughput, for which each caller connects to etcd's leader, so that etcd forwards nothing. A

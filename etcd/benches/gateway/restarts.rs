@@ -5,13 +5,13 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Result;
 use rustix::process::{Signal, kill_process};
+use testkit::bench_report::{millis, quantile};
 
 use super::Plan;
 use super::faults::{Trial, ensure_no_call_failed, load_description, summarise};
 use super::servers::{NODES, Servers};
 use crate::etcd::{Etcd, Program};
 use crate::hosts::Hosts;
-use crate::rounds::{millis, quantile};
 use crate::table::Row;
 
 /// The time between the restarts of two members. The Go client waits up to 1.2 s before it

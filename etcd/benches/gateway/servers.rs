@@ -223,14 +223,8 @@ struct Gateway(Child);
 impl Gateway {
     /// Starts a gateway on `port` for the `nodes` at these ports, and waits until it listens.
     fn start(nodes: impl IntoIterator<Item = u16>, port: u16) -> Result<Self> {
-        let program = program().with_file_name("kv_gateway");
-        ensure!(
-            program.is_file(),
-            "{} is missing; run `cargo build --release` first",
-            program.display()
-        );
         let nodes: Vec<String> = nodes.into_iter().map(|node| node.to_string()).collect();
-        let mut command = Command::new(&program);
+        let mut command = Command::new(testkit::binary("kv_gateway"));
         command.args(["--port", &nodes.join(","), "--listen", &format!("127.0.0.1:{port}")]);
         let mut gateway = Self(command.env("RUST_LOG", "error").stdout(Stdio::piped()).spawn()?);
         let mut line = String::new();

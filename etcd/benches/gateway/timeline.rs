@@ -12,12 +12,11 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
 use serde_json::{Value, json};
+use testkit::bench_report::{machine, millis};
 
 use super::Plan;
 use super::faults::{Fault, Trial, load_description};
 use super::go::{Call, DEADLINE};
-use crate::machine::machine;
-use crate::rounds::millis;
 use crate::table::Row;
 
 /// The number of points per second in the plot.
@@ -59,8 +58,10 @@ pub(super) fn measure(plan: &Plan) -> Result<Vec<Row>> {
         rows.push(Row::new(format!("{name}: longest call"), trial.longest_ms(), 1, "ms"));
     }
     lines.push(json!({ "mark": "leader killed", "at": 0 }));
-    let directory =
-        plan.size(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/plots"), env!("CARGO_TARGET_TMPDIR"));
+    let directory = plan.size(
+        concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/plots"),
+        env!("CARGO_TARGET_TMPDIR"),
+    );
     let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
     fs::write(Path::new(directory).join("leader-kill.jsonl"), text)?;
     Ok(rows)

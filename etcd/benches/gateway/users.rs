@@ -4,16 +4,17 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use kv_gateway::api::{
+use etcd_testkit::grpc_client::GrpcClient;
+use kv_etcd_api::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest,
     AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, Permission, PermissionType,
     UserAddOptions,
 };
-use testkit::grpc_client::GrpcClient;
+use testkit::bench_report::quantile;
 
 use super::go::Operation;
 use super::{Plan, throughput};
-use crate::rounds::{alternate, quantile};
+use crate::rounds::alternate;
 use crate::table::Row;
 
 /// The password of all users. The Go client has the same one, and the same names.

@@ -16,7 +16,7 @@ pub(crate) fn build() -> Result<PathBuf> {
             && Command::new("go").arg("version").output().is_ok(),
         "etcd's Go client is missing; install golang-go and golang-etcd-server-dev"
     );
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("etcd/benches/generator");
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("generator");
     let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join("etcd-load");
     let mut command = Command::new("go");
     command.envs([("GO111MODULE", "off"), ("GOPATH", GOPATH)]).current_dir(&source);

@@ -19,6 +19,7 @@ use anyhow::{Context, Result, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Parser, ValueEnum, value_parser};
 use tempfile::TempDir;
+use testkit::bench_report::machine;
 use testkit::slow_disks::SlowDisks;
 
 use self::report::{Case, Cost, Outcome, Report};
@@ -26,7 +27,6 @@ use crate::etcd::{self, Etcd, Program};
 use crate::gateway::servers::{NODES, Servers, memory_mib};
 use crate::generator;
 use crate::hosts::Hosts;
-use crate::machine::machine;
 
 /// The ratio of the second size of a load to its first.
 const GROWTH: u64 = 4;

@@ -4,10 +4,10 @@ use std::fmt::{self, Display, Formatter};
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
+use testkit::bench_report::print_columns;
 
 use super::{GROWTH, Setting};
 use crate::etcd::Program;
-use crate::table::print_columns;
 
 /// A cost gets a warning if it grows this many times as fast as the size.
 const STEEP_FACTOR: f64 = 2.0;

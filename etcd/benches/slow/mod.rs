@@ -1,8 +1,7 @@
 //! Compares kvstore behind `kv_gateway` with etcd on slow disks, paused hosts and slow links.
 //!
-//! Run `make slow`, or `cargo build --release` and then
-//! `cargo bench --bench system -- slow [ROW...]`. docs/performance.md has results. If a row cannot
-//! be measured, the benchmark fails, but only after all other rows have run.
+//! Run `make slow`. `OPTIONS="ROW..."` selects rows, and docs/performance.md has results. If a row
+//! cannot be measured, the benchmark fails, but only after all other rows have run.
 //!
 //! Each row starts both systems with their default settings, and runs them at the same time. Three
 //! callers send puts and one sends linearizable gets, to the gateway or to the etcd member that was
@@ -22,13 +21,12 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, value_parser};
+use testkit::bench_report::{machine, quantile};
 
 use self::calls::CALL_TIMEOUT;
 use self::faults::{Fault, Measurement, ROWS, Row, Start};
 use crate::etcd::{self, Etcd};
 use crate::gateway::servers::Kvstore;
-use crate::machine::machine;
-use crate::rounds::quantile;
 
 /// The rows of a quick run. The others take several seconds however short the load is.
 const QUICK_ROWS: [&str; 2] = ["slow-leader", "sole-voter"];

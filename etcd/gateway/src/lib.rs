@@ -11,7 +11,8 @@
 // exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-pub mod api;
+pub use kv_etcd_api as api;
+
 pub mod call;
 pub mod config;
 mod pool;

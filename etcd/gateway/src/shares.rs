@@ -18,7 +18,7 @@ use kvstore_core::wire::{MAX_KEY_BYTES, MAX_MEMBERS};
 use kvstore_process::{Exposition, RateLimitedLog};
 use kvstore_protocol::client::{KEY_BYTES_PER_WATCH, MAX_TXN_DEPTH, MAX_TXN_ITEMS};
 
-use crate::api::{Code, Status};
+use crate::api::{Code, FixedLimit, Status};
 use crate::pool::{Pools, lock};
 
 /// A process with less memory gets the limits for this many bytes, because smaller ones would
@@ -99,50 +99,22 @@ impl fmt::Display for Limit {
     }
 }
 
-/// A limit that `--limit` does not set. Its name in the log and the metrics is that of the variant,
-/// in lower case with hyphens.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum FixedLimit {
-    /// The bytes of a key, of an end of a range, or of a name.
-    KeySize,
-    /// The bytes of one request.
-    RequestSize,
-    /// The bytes of one result, or of the events of one watch in one revision.
-    ResultSize,
-    /// The operations in one branch of a transaction.
-    TxnOps,
-    /// The compares and operations in a whole transaction, and its levels.
-    TxnItems,
-    /// The time for which a caller may stop sending a request or reading a result.
-    StalledCall,
-    /// The connections that the node in this process serves.
-    NativeConnections,
-    /// The connections to the listener for probes.
-    ProbeConnections,
-}
-
-impl FixedLimit {
-    /// Explains the limit to an operator.
-    fn explanation(self) -> String {
-        match self {
-            Self::KeySize => format!("a key may have {MAX_KEY_BYTES} bytes"),
-            Self::RequestSize => "--max-request-bytes sets it for unary calls".to_owned(),
-            Self::ResultSize => "it must read or watch fewer keys".to_owned(),
-            Self::TxnOps => "--max-txn-ops sets it".to_owned(),
-            Self::TxnItems => format!(
-                "a transaction may have {MAX_TXN_ITEMS} compares and operations, on \
-                 {MAX_TXN_DEPTH} levels"
-            ),
-            Self::StalledCall => "it has stopped sending a request or reading a result".to_owned(),
-            Self::NativeConnections => "give this process more memory or open files".to_owned(),
-            Self::ProbeConnections => "closing the oldest connection for probes".to_owned(),
+/// Explains `limit` to an operator.
+fn explanation(limit: FixedLimit) -> String {
+    match limit {
+        FixedLimit::KeySize => format!("a key may have {MAX_KEY_BYTES} bytes"),
+        FixedLimit::RequestSize => "--max-request-bytes sets it for unary calls".to_owned(),
+        FixedLimit::ResultSize => "it must read or watch fewer keys".to_owned(),
+        FixedLimit::TxnOps => "--max-txn-ops sets it".to_owned(),
+        FixedLimit::TxnItems => format!(
+            "a transaction may have {MAX_TXN_ITEMS} compares and operations, on \
+             {MAX_TXN_DEPTH} levels"
+        ),
+        FixedLimit::StalledCall => {
+            "it has stopped sending a request or reading a result".to_owned()
         }
-    }
-}
-
-impl fmt::Display for FixedLimit {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.to_possible_value().expect("no variant is skipped").get_name())
+        FixedLimit::NativeConnections => "give this process more memory or open files".to_owned(),
+        FixedLimit::ProbeConnections => "closing the oldest connection for probes".to_owned(),
     }
 }
 
@@ -314,7 +286,7 @@ impl LimitLog {
             self.log.warn(now, line);
         }
         for limit in newly_reached::<FixedLimit>(&limits.reached_fixed, &mut self.seen_fixed) {
-            let line = format!("a caller has reached the limit {limit}: {}", limit.explanation());
+            let line = format!("a caller has reached the limit {limit}: {}", explanation(limit));
             self.log.warn(now, line);
         }
     }

@@ -1,5 +1,5 @@
-//! The gateway's tests on real processes that `cargo test` runs: two etcd clients write and read
-//! through a failover, and `etcdctl` compares the members.
+//! The gateway's tests on real processes that `cargo test --workspace` runs: two etcd clients write
+//! and read through a failover, and `etcdctl` compares the members.
 //!
 //! `tests/gateway` has all the others.
 

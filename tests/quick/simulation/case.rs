@@ -11,17 +11,17 @@ use super::slowness::Slowness;
 
 /// Everything needed to reproduce a run.
 #[derive(Clone, Debug)]
-pub(crate) struct Case {
-    pub(crate) mode: Mode,
-    pub(crate) seed: u64,
-    pub(crate) reduction: Reduction,
+pub struct Case {
+    pub mode: Mode,
+    pub seed: u64,
+    pub reduction: Reduction,
 }
 
 /// The parts of a run that are left out when it is shrunk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Reduction {
+pub struct Reduction {
     /// The numbers of the faults to skip.
-    pub(crate) skipped: Numbers,
+    pub skipped: Numbers,
     /// If set, only this number of clients send requests.
     pub(crate) clients: Option<usize>,
     /// If set, faults are injected only for this duration.
@@ -31,11 +31,11 @@ pub(crate) struct Reduction {
 /// A set of numbers, stored as ascending, disjoint, inclusive ranges. A final range up to
 /// `u64::MAX` is printed without its end.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Numbers(Vec<(u64, u64)>);
+pub struct Numbers(Vec<(u64, u64)>);
 
 impl Case {
     /// Returns the complete run of a seed.
-    pub(crate) fn whole(mode: Mode, seed: u64) -> Self {
+    pub fn whole(mode: Mode, seed: u64) -> Self {
         Self { mode, seed, reduction: Reduction::default() }
     }
 
@@ -46,7 +46,7 @@ impl Case {
 
     /// Returns the seed's plan with the reduction applied. `faults` are the faults of the complete
     /// run, and are unused if nothing is left out.
-    pub(crate) fn plan(&self, faults: &[DueFault]) -> Plan {
+    pub fn plan(&self, faults: &[DueFault]) -> Plan {
         let mut plan = Plan::draw(self.seed, self.mode);
         // Leases keep a leader writing, so some seeds go without, to let the cluster be idle.
         plan.clients.coordinates = !self.seed.is_multiple_of(3);
@@ -96,12 +96,15 @@ impl Case {
     }
 
     /// Returns the shell command that reproduces this run, with `setting` as an extra variable.
-    pub(crate) fn command(&self, setting: &str) -> String {
+    pub fn command(&self, setting: &str) -> String {
         let Self { mode, seed, reduction } = self;
+        let tests = mode.test_command();
+        // The suite of gateway mode has no ignored tests.
+        let ignored = if *mode == Mode::Gateway { "" } else { "--ignored " };
         let mode = mode.name();
         format!(
             "SIM_MODE={mode} SIM_SEED={seed} {reduction}{setting} \
-             cargo test --test simulation -- --ignored --nocapture one_seed"
+             {tests} -- {ignored}--nocapture one_seed"
         )
     }
 }
@@ -124,19 +127,19 @@ impl fmt::Display for Reduction {
 
 impl Numbers {
     /// Returns all numbers from 1 upwards except `kept`, which must be sorted.
-    pub(crate) fn all_but(kept: &[u64]) -> Self {
+    pub fn all_but(kept: &[u64]) -> Self {
         let before =
             kept.iter().scan(1, |from, kept| Some((std::mem::replace(from, kept + 1), kept - 1)));
         let after = (kept.last().map_or(1, |last| last + 1), u64::MAX);
         Self(before.filter(|(from, to)| from <= to).chain([after]).collect())
     }
 
-    pub(crate) fn contains(&self, number: u64) -> bool {
+    pub fn contains(&self, number: u64) -> bool {
         self.0.iter().any(|(from, to)| (*from..=*to).contains(&number))
     }
 
     /// Parses a list of ranges such as "1-14,16,20-".
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         let ranges: Result<Vec<(u64, u64)>, String> = text.split(',').map(parse_range).collect();
         let ranges = ranges?;
         match ranges.windows(2).find(|pair| pair[1].0 <= pair[0].1) {
@@ -175,31 +178,4 @@ impl fmt::Display for Numbers {
         }
         Ok(())
     }
-}
-
-#[test]
-fn skipped_numbers_are_read_as_they_are_written() {
-    for text in ["3", "1-14,16,20-", "1-", "2-3,5-6"] {
-        assert_eq!(Numbers::parse(text).unwrap().to_string(), text);
-    }
-    let kept = [2, 3, 17];
-    let skipped = Numbers::all_but(&kept);
-    assert_eq!(skipped.to_string(), "1,4-16,18-");
-    assert_eq!((1..30).filter(|number| !skipped.contains(*number)).collect::<Vec<_>>(), kept);
-    assert_eq!(Numbers::all_but(&[]).to_string(), "1-");
-}
-
-#[test]
-fn invalid_skipped_numbers_are_named_in_the_error() {
-    for (text, culprit) in [
-        ("", "\"\""),
-        ("x", "\"x\""),
-        ("0-3", "\"0-3\""),
-        ("1,7-5", "\"7-5\""),
-        ("1-2-3", "\"1-2-3\""),
-    ] {
-        let error = Numbers::parse(text).unwrap_err();
-        assert!(error.starts_with(culprit), "{text}: {error}");
-    }
-    assert_eq!(Numbers::parse("4-9,6").unwrap_err(), "6 is not greater than the preceding range");
 }

@@ -28,6 +28,7 @@ use super::transfers::Transfers;
 
 /// Aborts the run because a rule was violated. The panic message starts with the rule's name in
 /// brackets.
+#[macro_export]
 macro_rules! violated {
     ($rule:literal, $($explanation:tt)+) => {
         panic!("[{}] {}", $rule, format_args!($($explanation)+))

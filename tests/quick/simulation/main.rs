@@ -1,169 +1,38 @@
-//! Deterministic simulation of whole clusters with injected faults. See
-//! `docs/internals/simulation.md`.
+//! The simulator's tests in message mode and byte mode. `lib.rs` is the simulator itself, and
+//! `suite.rs` describes the environment variables that select seeds.
 
-mod addresses;
-mod byte_node;
-mod case;
-mod checker;
-mod clients;
-mod clock;
-mod coordination;
-mod handshake;
-mod linear_order;
-mod membership;
-mod message_node;
-mod message_summary;
-mod mirror;
-mod network;
-mod node;
-mod open_tls;
-mod operations;
-mod pipe_plan;
-mod pipes;
-mod plan;
-mod reference;
-mod rng;
-mod runner;
-mod settings;
-mod shrinking;
-mod slowness;
-mod sockets;
-mod stats;
-mod trace;
-mod transfers;
-mod trimmed;
-mod users;
-mod world;
+mod shrinking_tests;
+mod slow_machine_tests;
 
 use std::time::Duration;
 
-use case::Case;
-use coordination::Counter;
-use kvstore_process::allocator::Allocator;
-use pipe_plan::Mode;
-use plan::{Fault, Plan};
-use settings::{modes, number};
-use world::narrow::{self, Outcome};
-use world::wide::{Measurements, Wide};
-use world::{behind, missed_move};
+use simulator::narrow::{self, Outcome};
+use simulator::settings::{modes, number};
+use simulator::suite::{self, NativeClients};
+use simulator::wide::{Measurements, Wide};
+use simulator::{Case, Counter, Mode, Plan, behind, missed_move, runner};
 
-/// The simulator makes many small allocations, for which the node's allocator is faster than the
-/// system's.
-#[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
-
-/// The maximum number of runs spent on shrinking one failure.
-const SHRINKING_RUNS: u32 = 1_000;
-
-/// `SIM_SEED=n` runs one seed, and `SIM_TRACE=1` prints its log. `SIM_SKIP`, `SIM_CLIENTS` and
-/// `SIM_TURMOIL_MS` leave out parts of the run. `SIM_SHRINK=1` searches for the smallest run that
-/// still fails.
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn one_seed_twice_is_the_same_run() {
-    // In byte mode the default seed uses TLS, whose random numbers must not affect the run.
-    let seed = number("SIM_SEED").unwrap_or(4);
-    let is_printed = number("SIM_TRACE").is_some();
-    if number("SIM_SHRINK").is_some() {
-        return shrink_one_seed(seed);
-    }
-    for mode in modes() {
-        let case = Case { reduction: settings::reduction(), ..Case::whole(mode, seed) };
-        let faults = if case.is_whole() { Vec::new() } else { runner::faults_of(mode, seed) };
-        let run = |is_printed| {
-            runner::run_case(&case, &faults, is_printed)
-                .unwrap_or_else(|failure| panic!("{failure}"))
-        };
-        let first = run(is_printed);
-        let second = run(false);
-        assert_eq!(
-            first.trace_hash, second.trace_hash,
-            "seed {seed} in {mode:?} is not reproducible"
-        );
-    }
-}
-
-/// Shrinks a failing seed and then panics, so that the test still fails.
-fn shrink_one_seed(seed: u64) {
-    for mode in modes() {
-        let case = Case { reduction: settings::reduction(), ..Case::whole(mode, seed) };
-        match shrinking::shrink(&case, SHRINKING_RUNS) {
-            Some(smallest) => panic!("the smallest run found with the same failure:\n{smallest}"),
-            None => {
-                println!("seed {seed} in mode {} violates no rule: nothing to shrink", mode.name())
-            }
-        }
-    }
-}
-
-/// Runs `seeds`, and fails if any of them violates a rule.
-fn assert_seeds_pass(mode: Mode, seeds: impl IntoIterator<Item = u64>) {
-    for seed in seeds {
-        runner::run(mode, seed, false).unwrap_or_else(|failure| panic!("{failure}"));
-    }
+    suite::assert_one_seed_is_reproducible(&NativeClients);
 }
 
 #[test]
 fn a_few_seeds_with_whole_messages_violate_no_rule() {
-    assert_seeds_pass(Mode::Messages, 1..=5);
+    suite::assert_seeds_pass(&NativeClients, Mode::Messages, 1..=5);
 }
 
-/// Each of these seeds catches one of the bugs in `tests/tools/planted`.
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
-fn a_few_seeds_with_a_gateway_violate_no_rule() {
-    assert_seeds_pass(Mode::Gateway, [204, 1024, 6094]);
-}
-
-/// `SIM_SEEDS=n` runs n seeds and `SIM_SECONDS=n` runs for n seconds, starting at seed `SIM_FROM`.
-/// With `SIM_JUDGE_SPEED=1`, the test also fails if it is slower than expected of a release build.
-/// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories, and
-/// `SIM_SLOW=1` all seeds without slow machines.
-#[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn many_seeds_violate_no_rule() {
-    let from = number("SIM_FROM").unwrap_or(1);
-    let count = number("SIM_SEEDS");
-    let seconds = number("SIM_SECONDS").unwrap_or(if count.is_some() { 1 << 20 } else { 15 });
-    let only_impostors = number("SIM_IMPOSTORS") == Some(1);
-    let only_slow = number("SIM_SLOW") == Some(1);
-    for mode in modes().into_iter().filter(|mode| !only_impostors || *mode == Mode::Bytes) {
-        let seeds = (0..count.unwrap_or(u64::MAX)).map(|offset| from.wrapping_add(offset));
-        let seeds =
-            seeds.filter(|seed| !only_impostors || Plan::draw(*seed, mode).has(Fault::Clone));
-        let seeds = seeds
-            .filter(|seed| !only_slow || Case::whole(mode, *seed).plan(&[]).slowness.is_some());
-        let began = std::time::Instant::now();
-        let (stats, failures) = runner::run_many(mode, seeds, Duration::from_secs(seconds));
-        let took = began.elapsed();
-        assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
-        if count.is_none() {
-            let shortcomings = stats.shortcomings(mode);
-            assert!(shortcomings.is_empty(), "the runs exercised too little: {shortcomings:?}");
-        }
-        if number("SIM_JUDGE_SPEED") == Some(1) {
-            let speed = stats.speed(took);
-            let least = mode.least_speed();
-            assert!(
-                speed >= least,
-                "{speed:.0} simulated seconds per second, expected at least {least:.0}"
-            );
-        }
-    }
+    suite::assert_many_seeds_pass(&NativeClients);
 }
 
-/// `SIM_KEPT_THIRD=n` runs only every third seed, beginning with the one at position `n % 3`.
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn seeds_that_failed_once_pass() {
-    let lines = include_str!("kept_seeds.txt").lines().filter(|line| !line.starts_with('#'));
-    let (first, step) = number("SIM_KEPT_THIRD").map_or((0, 1), |third| (third % 3, 3));
-    let kept: Vec<(Mode, u64)> = lines.skip(first as usize).step_by(step).map(kept_seed).collect();
-    for mode in modes() {
-        let seeds = kept.iter().filter(|(of, _)| *of == mode).map(|(_, seed)| *seed);
-        let (_, failures) = runner::run_many(mode, seeds, Duration::MAX);
-        assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
-    }
+    suite::assert_kept_seeds_pass(&NativeClients, include_str!("kept_seeds.txt"));
 }
 
 /// Runs seeds in which each client can reach only one node. `SIM_EMBEDDED=n` runs n of them in each
@@ -172,9 +41,10 @@ fn seeds_that_failed_once_pass() {
 fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
     let from = number("SIM_FROM").unwrap_or(1);
     let count = number("SIM_EMBEDDED").unwrap_or(1);
-    for mode in modes().into_iter().filter(|mode| *mode != Mode::Gateway) {
+    for mode in modes(&NativeClients) {
         let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.embeds_node);
-        let (_, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
+        let (_, failures) =
+            runner::run_many(&NativeClients, mode, seeds.take(count as usize), Duration::MAX);
         assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
     }
 }
@@ -185,9 +55,10 @@ fn a_few_seeds_with_embedded_nodes_violate_no_rule() {
 fn a_few_seeds_with_priorities_violate_no_rule() {
     let from = number("SIM_FROM").unwrap_or(1);
     let count = number("SIM_PRIORITIES").unwrap_or(1);
-    for mode in modes().into_iter().filter(|mode| *mode != Mode::Gateway) {
+    for mode in modes(&NativeClients) {
         let seeds = (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).changes_priorities);
-        let (_, failures) = runner::run_many(mode, seeds.take(count as usize), Duration::MAX);
+        let (_, failures) =
+            runner::run_many(&NativeClients, mode, seeds.take(count as usize), Duration::MAX);
         assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
     }
 }
@@ -217,7 +88,7 @@ fn majority_serves_although_one_of_it_has_never_met_the_other() {
 fn a_few_seeds_with_users_violate_no_rule() {
     let from = number("SIM_FROM").unwrap_or(1);
     let count = number("SIM_USERS").unwrap_or(1);
-    for mode in modes().into_iter().filter(|mode| *mode != Mode::Gateway) {
+    for mode in modes(&NativeClients) {
         let mut seeds =
             (from..).filter(|seed| Case::whole(mode, *seed).plan(&[]).clients.has_users);
         let mut missing = vec![
@@ -230,7 +101,8 @@ fn a_few_seeds_with_users_violate_no_rule() {
         // occurred. Every seed must pass.
         for _ in 0..10 {
             let batch: Vec<u64> = seeds.by_ref().take(count as usize).collect();
-            let (stats, failures) = runner::run_many(mode, batch.into_iter(), Duration::MAX);
+            let (stats, failures) =
+                runner::run_many(&NativeClients, mode, batch.into_iter(), Duration::MAX);
             assert!(failures.is_empty(), "{} runs failed; see the output above", failures.len());
             missing.retain(|counter| stats.coordination.get(*counter) == 0);
             if missing.is_empty() {
@@ -246,30 +118,22 @@ fn a_few_seeds_with_users_violate_no_rule() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "flips bits through /proc")]
 fn flipped_bits_are_noticed_and_repaired() {
-    let mode = if modes() == [Mode::Bytes] { Mode::Bytes } else { Mode::Messages };
+    let mode = if modes(&NativeClients) == [Mode::Bytes] { Mode::Bytes } else { Mode::Messages };
     let wanted = number("SIM_FLIPS").unwrap_or(1) as usize;
     let only_slow = number("SIM_SLOW") == Some(1);
     let is_wanted = |plan: Plan| plan.flips_bits && (!only_slow || plan.slowness.is_some());
     let seeds = (number("SIM_FROM").unwrap_or(1)..)
         .filter(|seed| is_wanted(Case::whole(mode, *seed).plan(&[])));
-    let runs = seeds
-        .take(5 * wanted)
-        .map(|seed| runner::run(mode, seed, false).unwrap_or_else(|failure| panic!("{failure}")));
+    let runs = seeds.take(5 * wanted).map(|seed| {
+        runner::run(&NativeClients, mode, seed, false).unwrap_or_else(|failure| panic!("{failure}"))
+    });
     assert_eq!(runs.filter(|outcome| outcome.stats.repairs > 0).take(wanted).count(), wanted);
-}
-
-/// Parses a line of `kept_seeds.txt`: "SEED reason" for message mode, or "MODE SEED reason".
-fn kept_seed(line: &str) -> (Mode, u64) {
-    let named = line.split_once(' ').and_then(|(name, rest)| Some((Mode::named(name)?, rest)));
-    let (mode, line) = named.unwrap_or((Mode::Messages, line));
-    let seed = line.split(' ').next().and_then(|seed| seed.parse().ok());
-    (mode, seed.expect("a line names its seed"))
 }
 
 /// Prints the times from which `docs/performance.md` has its table of wide links. `WIDE_SEEDS=n`
 /// takes medians over n failovers, and that table used 3.
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn wide_links_cost_little_more_than_their_round_trips() {
     let seeds = number("WIDE_SEEDS").unwrap_or(1);
     println!(
@@ -316,7 +180,7 @@ fn wide_links_cost_little_more_than_their_round_trips() {
 /// A follower keeps waiting while a large entry arrives over a slow link, even beyond the shortest
 /// election timeout. With TLS, a record cannot be read until it is complete.
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn entries_that_take_longer_to_arrive_than_a_timeout_cause_no_election() {
     for (seed, is_secured) in [(1, false), (1, true), (2, false), (2, true)] {
         let Outcome { terms: [before, after], puts } = narrow::run(seed, is_secured);
@@ -328,7 +192,7 @@ fn entries_that_take_longer_to_arrive_than_a_timeout_cause_no_election() {
 /// With one chunk per 30 ms round trip, clients would write more during the transfer than the log
 /// retains, and the follower would need one snapshot after another.
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn follower_that_is_sent_a_snapshot_under_load_catches_up_soon() {
     for mode in [Mode::Messages, Mode::Bytes] {
         for slow_disk in [Duration::ZERO, Duration::from_millis(5)] {

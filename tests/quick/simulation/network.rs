@@ -15,7 +15,7 @@ use super::rng::Rng;
 use super::trimmed::trimmed;
 
 /// The one-way routes between all pairs of sites.
-pub(crate) struct Network {
+pub struct Network {
     pub(crate) conditions: NetworkConditions,
     /// The simulated sockets, used in byte mode.
     pub(crate) pipes: Pipes,
@@ -66,7 +66,7 @@ impl Network {
     }
 
     /// Blocks a route. Blocks are counted, because partitions can overlap.
-    pub(crate) fn block(&mut self, from: usize, to: usize) {
+    pub fn block(&mut self, from: usize, to: usize) {
         let way = self.way(from, to);
         self.blocked[way] += 1;
     }
@@ -84,7 +84,7 @@ impl Network {
     }
 
     /// Limits each direction of a site's link to `bytes_per_second`, or removes the limit.
-    pub(crate) fn throttle(&mut self, site: usize, bytes_per_second: Option<u64>) {
+    pub fn throttle(&mut self, site: usize, bytes_per_second: Option<u64>) {
         self.throttles.remove(&site);
         let throttle =
             |bytes_per_second| (site, Throttle { bytes_per_second, free_at: [Instant::ZERO; 2] });

@@ -40,7 +40,7 @@ pub(crate) const LOG_WAIT: Duration = Duration::from_millis(5);
 
 /// The id of a connection, unique within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Connection(pub(crate) u64);
+pub struct Connection(pub(crate) u64);
 
 /// The times at which a process can run turns.
 #[derive(Clone, Copy, Debug)]

@@ -53,7 +53,7 @@ fn host_of(address: &str) -> &str {
 }
 
 /// Returns the credential that all clients and operators use.
-pub(crate) fn of_operator() -> &'static Credential {
+pub fn of_operator() -> &'static Credential {
     static OPERATOR: LazyLock<Credential> = LazyLock::new(|| CA.client("operator"));
     &OPERATOR
 }

@@ -9,17 +9,17 @@ use super::rng::Rng;
 
 /// How processes are connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mode {
+pub enum Mode {
     /// Replicas exchange whole messages.
     Messages,
     /// Whole servers exchange bytes over sockets.
     Bytes,
-    /// As in byte mode, but the clients are gateways.
+    /// As in byte mode, but the clients are gateways. `etcd/simulation` plays this mode.
     Gateway,
 }
 
 impl Mode {
-    pub(crate) const ALL: [Self; 3] = [Mode::Messages, Mode::Bytes, Mode::Gateway];
+    const ALL: [Self; 3] = [Mode::Messages, Mode::Bytes, Mode::Gateway];
 
     /// Parses the value of `SIM_MODE`.
     pub(crate) fn named(name: &str) -> Option<Self> {
@@ -31,6 +31,14 @@ impl Mode {
             Mode::Messages => "messages",
             Mode::Bytes => "bytes",
             Mode::Gateway => "gateway",
+        }
+    }
+
+    /// Returns the command that runs the test suite of this mode.
+    pub(crate) fn test_command(self) -> &'static str {
+        match self {
+            Mode::Messages | Mode::Bytes => "cargo test --test simulation",
+            Mode::Gateway => "cargo test -p gateway-simulation --test gateway_simulation",
         }
     }
 

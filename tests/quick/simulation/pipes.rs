@@ -30,9 +30,9 @@ use super::rng::Rng;
 
 /// A shared handle to all simulated connections and listeners.
 #[derive(Clone)]
-pub(crate) struct Pipes(pub(super) Rc<RefCell<State>>);
+pub struct Pipes(pub(super) Rc<RefCell<State>>);
 
-pub(crate) struct State {
+pub struct State {
     pub(super) plan: PipePlan,
     pub(super) rng: Rng,
     pub(super) sites: Vec<Site>,
@@ -195,7 +195,7 @@ impl Pipes {
         })))
     }
 
-    pub(super) fn state(&self) -> RefMut<'_, State> {
+    pub fn state(&self) -> RefMut<'_, State> {
         self.0.borrow_mut()
     }
 
@@ -241,7 +241,7 @@ impl Pipes {
     }
 
     /// Polls `site`. Returns the events of its connections, and whether its listener is ready.
-    pub(crate) fn take_events(&self, site: usize) -> (Vec<(ConnectionId, Readiness)>, bool) {
+    pub fn take_events(&self, site: usize) -> (Vec<(ConnectionId, Readiness)>, bool) {
         let state = &mut *self.state();
         let mut edges = std::mem::take(&mut state.sites[site].edges);
         if state.rng.chance(state.plan.oddity_per_million) {
@@ -262,7 +262,7 @@ impl Pipes {
     }
 
     /// Makes the events of a site that is not a node wait for [`Pipes::take_events`].
-    pub(crate) fn set_polled(&self, site: usize) {
+    pub fn set_polled(&self, site: usize) {
         self.state().sites[site].is_polled = true;
     }
 

@@ -189,7 +189,7 @@ pub(crate) struct DiskPlan {
 
 /// The client workload.
 #[derive(Clone, Debug)]
-pub(crate) struct ClientPlan {
+pub struct ClientPlan {
     pub(crate) count: usize,
     /// The number of clients that send requests. It is less than `count` in a shrunk run.
     pub(crate) asking: usize,
@@ -208,9 +208,9 @@ pub(crate) struct ClientPlan {
     /// Whether the clients also use transactions, leases, locks and watches.
     pub(crate) coordinates: bool,
     /// Whether each client uses only one node, which relays its requests without being asked.
-    pub(crate) embeds_node: bool,
+    pub embeds_node: bool,
     /// Whether the clients log in, and change each other's [permissions](super::users).
-    pub(crate) has_users: bool,
+    pub has_users: bool,
 }
 
 /// The schedule of faults.
@@ -225,9 +225,9 @@ pub(crate) struct FaultPlan {
 
 /// A fault that occurred in a run, with everything needed to replay it.
 #[derive(Clone, Debug)]
-pub(crate) struct DueFault {
+pub struct DueFault {
     /// The position of the fault in its run, starting at 1.
-    pub(crate) number: u64,
+    pub number: u64,
     pub(crate) at: Instant,
     pub(crate) fault: Fault,
     /// The state of the random stream from which the fault's details are drawn.
@@ -236,16 +236,16 @@ pub(crate) struct DueFault {
 
 /// A node's heartbeat interval and election timeouts.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Timing {
-    pub(crate) heartbeat: Duration,
-    pub(crate) election_min: Duration,
-    pub(crate) election_max: Duration,
+pub struct Timing {
+    pub heartbeat: Duration,
+    pub election_min: Duration,
+    pub election_max: Duration,
 }
 
 /// A node's limits: either the production values, or small ones that a run can reach.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct NodeLimits {
-    pub(crate) sessions: SessionLimits,
+pub struct NodeLimits {
+    pub sessions: SessionLimits,
     pub(crate) raft: Config,
 }
 
@@ -257,35 +257,35 @@ impl Default for NodeLimits {
 
 /// All parameters that a seed determines at the start of a run.
 #[derive(Clone, Debug)]
-pub(crate) struct Plan {
+pub struct Plan {
     /// The number of machines: the initial members first, then the spares.
-    pub(crate) nodes: usize,
+    pub nodes: usize,
     /// The number of machines that wait to be added. If it is 0, the membership never changes.
     pub(crate) spares: usize,
     /// The number of gateways, which is 0 except in gateway mode.
-    pub(crate) gateways: usize,
+    pub gateways: usize,
     /// The duration of the fault phase.
     pub(crate) turmoil: Duration,
     pub(crate) timing: Timing,
     pub(crate) conditions: NetworkConditions,
     pub(crate) disk: DiskPlan,
-    pub(crate) clients: ClientPlan,
-    pub(crate) limits: NodeLimits,
+    pub clients: ClientPlan,
+    pub limits: NodeLimits,
     /// The smallest `--max-data-bytes` with which a process starts, or `None` if the run has no
     /// quota.
     pub(crate) quota_bytes: Option<u64>,
     /// How long a token stays valid without being used.
     pub(crate) token_ttl: Duration,
     /// Whether bits flip in the memory of one node.
-    pub(crate) flips_bits: bool,
+    pub flips_bits: bool,
     /// Whether an operator changes the members' priorities during the faults.
-    pub(crate) changes_priorities: bool,
+    pub changes_priorities: bool,
     /// How the run uses slow machines, if it does.
-    pub(crate) slowness: Option<Slowness>,
+    pub slowness: Option<Slowness>,
     pub(crate) snapshots: SnapshotOptions,
     pub(crate) faults: FaultPlan,
     /// The longest downtime, pause and partition.
-    pub(crate) longest_fault: Duration,
+    pub longest_fault: Duration,
     /// The largest clock drift, in parts per million.
     pub(crate) clock_error_ppm: u64,
     pub(crate) pipes: PipePlan,

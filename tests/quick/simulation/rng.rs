@@ -8,7 +8,7 @@ use kvstore_core::time::Duration;
 
 /// One stream of random numbers.
 #[derive(Clone, Debug)]
-pub(crate) struct Rng {
+pub struct Rng {
     state: [u64; 4],
 }
 
@@ -22,13 +22,13 @@ fn split_mix(state: &mut u64) -> u64 {
 
 impl Rng {
     /// Creates stream number `stream` of the run with this seed.
-    pub(crate) fn new(seed: u64, stream: u64) -> Self {
+    pub fn new(seed: u64, stream: u64) -> Self {
         let mut state = seed ^ stream.wrapping_mul(0xD134_2543_DE82_EF95);
         Self { state: std::array::from_fn(|_| split_mix(&mut state)) }
     }
 
     /// Returns the next 64 random bits.
-    pub(crate) fn u64(&mut self) -> u64 {
+    pub fn u64(&mut self) -> u64 {
         let [a, b, c, d] = self.state;
         let result = b.wrapping_mul(5).rotate_left(7).wrapping_mul(9);
         let c = c ^ a;
@@ -44,32 +44,32 @@ impl Rng {
     }
 
     /// Returns a random index into a non-empty list of this length.
-    pub(crate) fn index(&mut self, length: usize) -> usize {
+    pub fn index(&mut self, length: usize) -> usize {
         self.below(length as u64) as usize
     }
 
     /// Returns a number in `low..=high`.
-    pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
+    pub fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
     /// Returns true with a probability of `per_million` in a million.
-    pub(crate) fn chance(&mut self, per_million: u64) -> bool {
+    pub fn chance(&mut self, per_million: u64) -> bool {
         self.below(1_000_000) < per_million
     }
 
     /// Returns a duration in `low..=high`, with nanosecond resolution.
-    pub(crate) fn duration(&mut self, low: Duration, high: Duration) -> Duration {
+    pub fn duration(&mut self, low: Duration, high: Duration) -> Duration {
         Duration::from_nanos(self.between(low.as_nanos() as u64, high.as_nanos() as u64))
     }
 
     /// Returns a uniformly random duration between 1 ns and twice `mean`.
-    pub(crate) fn around(&mut self, mean: Duration) -> Duration {
+    pub fn around(&mut self, mean: Duration) -> Duration {
         self.duration(Duration::from_nanos(1), mean * 2)
     }
 
     /// Returns a random element of `choices`.
-    pub(crate) fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+    pub fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
         choices[self.index(choices.len())].clone()
     }
 
@@ -87,7 +87,7 @@ impl Rng {
     }
 
     /// Returns all elements in a random order.
-    pub(crate) fn shuffled<T: Clone>(&mut self, all: &[T]) -> Vec<T> {
+    pub fn shuffled<T: Clone>(&mut self, all: &[T]) -> Vec<T> {
         let mut rest = all.to_vec();
         let mut shuffled = Vec::with_capacity(rest.len());
         while !rest.is_empty() {

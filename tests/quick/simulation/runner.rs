@@ -9,30 +9,30 @@ use kvstore_core::time::{Duration, Instant};
 use super::case::Case;
 use super::pipe_plan::Mode;
 use super::plan::DueFault;
-use super::slowness::Slowness;
 use super::stats::Stats;
-use super::world::{World, gateway};
+use super::suite::Suite;
+use super::world::World;
 
 /// The result of a successful run.
-pub(crate) struct Outcome {
-    pub(crate) stats: Stats,
-    pub(crate) trace_hash: u64,
+pub struct Outcome {
+    pub stats: Stats,
+    pub trace_hash: u64,
     /// The faults that occurred.
-    pub(crate) faults: Vec<DueFault>,
+    pub faults: Vec<DueFault>,
 }
 
 /// A run that violated a rule.
 #[derive(Clone, Debug)]
-pub(crate) struct Failure {
-    pub(crate) case: Case,
-    pub(crate) event: u64,
-    pub(crate) at: Instant,
+pub struct Failure {
+    pub case: Case,
+    pub event: u64,
+    pub at: Instant,
     /// The name of the rule, or the location of the assertion that failed.
-    pub(crate) rule: String,
-    pub(crate) message: String,
-    pub(crate) trace_hash: u64,
+    pub rule: String,
+    pub message: String,
+    pub trace_hash: u64,
     /// The faults that occurred before the failure.
-    pub(crate) faults: Vec<DueFault>,
+    pub faults: Vec<DueFault>,
 }
 
 thread_local! {
@@ -42,17 +42,23 @@ thread_local! {
 }
 
 /// Runs one seed to its end.
-pub(crate) fn run(mode: Mode, seed: u64, is_printed: bool) -> Result<Outcome, Box<Failure>> {
-    run_case(&Case::whole(mode, seed), &[], is_printed)
+pub fn run(
+    suite: &dyn Suite,
+    mode: Mode,
+    seed: u64,
+    is_printed: bool,
+) -> Result<Outcome, Box<Failure>> {
+    run_case(suite, &Case::whole(mode, seed), &[], is_printed)
 }
 
 /// Runs a seed and returns its faults, whether it passes or fails.
-pub(crate) fn faults_of(mode: Mode, seed: u64) -> Vec<DueFault> {
-    run(mode, seed, false).map_or_else(|failure| failure.faults, |outcome| outcome.faults)
+pub fn faults_of(suite: &dyn Suite, mode: Mode, seed: u64) -> Vec<DueFault> {
+    run(suite, mode, seed, false).map_or_else(|failure| failure.faults, |outcome| outcome.faults)
 }
 
 /// Runs `case`. `faults` are the faults of the seed's complete run.
-pub(crate) fn run_case(
+pub fn run_case(
+    suite: &dyn Suite,
     case: &Case,
     faults: &[DueFault],
     is_printed: bool,
@@ -60,7 +66,7 @@ pub(crate) fn run_case(
     catch_panics_quietly();
     let mut world = World::new(case.seed, case.plan(faults), is_printed);
     IS_RUNNING.set(true);
-    let result = panic::catch_unwind(AssertUnwindSafe(|| play(&mut world, case)));
+    let result = panic::catch_unwind(AssertUnwindSafe(|| play(suite, &mut world, case)));
     IS_RUNNING.set(false);
     match result {
         Ok(()) => {
@@ -73,22 +79,8 @@ pub(crate) fn run_case(
     }
 }
 
-fn play(world: &mut World, case: &Case) {
-    if case.mode == Mode::Gateway {
-        gateway::play(world, case.seed);
-    } else if world.plan.slowness == Some(Slowness::Episodes) {
-        world.play_slow_episodes(case.seed);
-    } else {
-        match world.plan.flips_bits {
-            true => world.play_corruption(case.seed),
-            false => world.run_until(Instant::ZERO + world.plan.turmoil),
-        }
-        world.reach_goals();
-        world.check_no_second_bootstrap();
-        world.check_priorities();
-        world.check_liveness();
-        world.check_rest();
-    }
+fn play(suite: &dyn Suite, world: &mut World, case: &Case) {
+    suite.play(world, case.seed);
     let simulated = world.now.since(Instant::ZERO);
     let sockets = world.socket_faults();
     let stats = &mut world.stats;
@@ -161,7 +153,8 @@ impl std::fmt::Display for Failure {
 }
 
 /// Runs `seeds` until they are exhausted or `at_most` has elapsed, and prints every failure.
-pub(crate) fn run_many(
+pub fn run_many(
+    suite: &dyn Suite,
     mode: Mode,
     seeds: impl Iterator<Item = u64>,
     at_most: Duration,
@@ -170,7 +163,7 @@ pub(crate) fn run_many(
     let mut stats = Stats::default();
     let mut failures = Vec::new();
     for seed in seeds {
-        match run(mode, seed, false) {
+        match run(suite, mode, seed, false) {
             Ok(outcome) => stats.add(&outcome.stats),
             Err(failure) => {
                 eprintln!("{failure}\n");
@@ -182,6 +175,6 @@ pub(crate) fn run_many(
             break;
         }
     }
-    println!("{}", stats.report(mode, began.elapsed()));
+    println!("{}", suite.report(&stats, began.elapsed()));
     (stats, failures)
 }

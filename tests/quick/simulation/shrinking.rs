@@ -11,6 +11,7 @@ use kvstore_core::time::{Duration, Instant};
 use super::case::{Case, Numbers};
 use super::plan::{DueFault, Plan};
 use super::runner::{Failure, faults_of, run_case};
+use super::suite::Suite;
 
 /// The interval between progress reports.
 const TELLING: RealDuration = RealDuration::from_secs(2);
@@ -34,12 +35,23 @@ struct Shrinking<'a> {
 
 /// Returns the smallest run found within `most_runs` attempts that violates the same rule as
 /// `case`, or `None` if `case` passes.
-pub(crate) fn shrink(case: &Case, most_runs: u32) -> Option<Failure> {
-    shrink_what_fails(&|case, faults| run_case(case, faults, false).map(drop), case, most_runs)
+pub(crate) fn shrink(suite: &dyn Suite, case: &Case, most_runs: u32) -> Option<Failure> {
+    shrink_what_fails(
+        suite,
+        &|case, faults| run_case(suite, case, faults, false).map(drop),
+        case,
+        most_runs,
+    )
 }
 
-fn shrink_what_fails(run: Run, case: &Case, most_runs: u32) -> Option<Failure> {
-    let faults = faults_of(case.mode, case.seed);
+/// Like `shrink`, but `run` decides whether a case fails.
+pub fn shrink_what_fails(
+    suite: &dyn Suite,
+    run: Run,
+    case: &Case,
+    most_runs: u32,
+) -> Option<Failure> {
+    let faults = faults_of(suite, case.mode, case.seed);
     let failure = *run(case, &faults).err()?;
     println!("{failure}\n");
     let kept = failure.faults.iter().map(|due| due.number).collect();
@@ -165,62 +177,4 @@ impl Shrinking<'_> {
         case.reduction.turmoil = Some(Duration::from_millis(millis));
         self.is_taken(&case)
     }
-}
-
-/// Shrinking replays recorded faults, so replaying all of them must reproduce the original run.
-#[test]
-#[ignore = "slow: `make test-all` runs it"]
-fn replaying_all_faults_reproduces_the_original_run() {
-    use super::pipe_plan::Mode;
-    use super::runner::run;
-    for (mode, seed) in [(Mode::Messages, 3), (Mode::Bytes, 2)] {
-        let plain = run(mode, seed, false).unwrap_or_else(|failure| panic!("{failure}"));
-        let last = plain.faults.last().expect("a run with faults").number;
-        let mut case = Case::whole(mode, seed);
-        case.reduction.skipped = Numbers::parse(&format!("{}-", last + 1)).unwrap();
-        let fixed =
-            run_case(&case, &plain.faults, false).unwrap_or_else(|failure| panic!("{failure}"));
-        assert_eq!(fixed.trace_hash, plain.trace_hash, "seed {seed} in {mode:?}");
-        case.reduction.skipped = Numbers::parse("1").unwrap();
-        let fewer =
-            run_case(&case, &plain.faults, false).unwrap_or_else(|failure| panic!("{failure}"));
-        assert_ne!(fewer.trace_hash, plain.trace_hash, "seed {seed} in {mode:?}");
-        assert_eq!(fewer.faults.len() as u64, last - 1);
-    }
-}
-
-/// The test's fake rule fails any run that contains the second and the fourth fault.
-#[test]
-#[ignore = "slow: `make test-all` runs it"]
-fn shrinking_leaves_the_faults_that_a_failure_needs_and_no_other() {
-    use super::pipe_plan::Mode;
-    let run = |case: &Case, faults: &[DueFault]| {
-        let outcome = run_case(case, faults, false)?;
-        let happened = |number: u64| outcome.faults.iter().any(|due| due.number == number);
-        if !happened(2) || !happened(4) {
-            return Ok(());
-        }
-        Err(Box::new(Failure {
-            case: case.clone(),
-            event: outcome.stats.events,
-            at: Instant::ZERO + outcome.stats.simulated,
-            rule: "not the second and the fourth".to_owned(),
-            message: String::new(),
-            trace_hash: outcome.trace_hash,
-            faults: outcome.faults,
-        }))
-    };
-    let whole = Case::whole(Mode::Messages, 3);
-    let smallest = shrink_what_fails(&run, &whole, 60).expect("a run with four faults");
-    let command = smallest.case.command("");
-    assert!(
-        command.starts_with("SIM_MODE=messages SIM_SEED=3 SIM_SKIP=1,3,5- SIM_CLIENTS=1 "),
-        "{command}"
-    );
-    // The printed settings must reproduce the same run.
-    let skipped = Numbers::parse(&smallest.case.reduction.skipped.to_string()).unwrap();
-    assert_eq!(skipped, smallest.case.reduction.skipped);
-    let again =
-        run(&smallest.case, &faults_of(whole.mode, whole.seed)).expect_err("it fails again");
-    assert_eq!(again.trace_hash, smallest.trace_hash);
 }

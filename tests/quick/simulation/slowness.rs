@@ -9,7 +9,7 @@ pub(crate) const SLOWEST_SYNC: Duration = Duration::from_secs(5);
 
 /// How a run uses slow disks, host pauses and network delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Slowness {
+pub enum Slowness {
     /// They occur among the other faults of the mode.
     AmongFaults,
     /// They occur one after another in a healthy cluster, so that it is known how fast the cluster
@@ -39,7 +39,7 @@ impl SyncDelay {
 
 /// Draws a delay of at most `longest` for each of `count` disks. Some are healthy, and some are
 /// equally slow.
-pub(crate) fn draw_sync_delays(rng: &mut Rng, count: usize, longest: Duration) -> Vec<Duration> {
+pub fn draw_sync_delays(rng: &mut Rng, count: usize, longest: Duration) -> Vec<Duration> {
     let slowest = longest / rng.pick(&[1, 3, 8, 12, 25, 50]);
     let draw = |_| {
         let between = rng.duration(Duration::ZERO, slowest);

@@ -9,7 +9,6 @@ use super::membership::MemberCounts;
 use super::pipe_plan::{Mode, SOCKET_FAULTS, SocketFault};
 use super::plan::Fault;
 use super::transfers::SnapshotCounts;
-use super::world::gateway::GatewayCounts;
 
 /// The number of peer message types that runs must exercise. The later types need byte mode or
 /// users.
@@ -41,15 +40,15 @@ pub(crate) struct DiskCounts {
 
 /// Counts over one run or many.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Stats {
-    pub(crate) runs: u64,
+pub struct Stats {
+    pub runs: u64,
     /// The number of runs that used TLS.
-    pub(crate) secured: u64,
+    pub secured: u64,
     /// The number of writes that the quota rejected.
     pub(crate) quota_rejections: u64,
     /// Damaged nodes whose detection and repair were timed.
-    pub(crate) repairs: u64,
-    pub(crate) simulated: Duration,
+    pub repairs: u64,
+    pub simulated: Duration,
     /// The simulated time of the runs that consist of slow episodes. They have few faults and
     /// leaders by design.
     pub(crate) in_slow_episodes: Duration,
@@ -58,15 +57,14 @@ pub(crate) struct Stats {
     pub(crate) members: MemberCounts,
     pub(crate) responses: u64,
     pub(crate) unknown: u64,
-    pub(crate) leaders: u64,
-    pub(crate) events: u64,
+    pub leaders: u64,
+    pub events: u64,
     pub(crate) disks: DiskCounts,
     /// Runs in which the linearizability search reached its step limit.
     pub(crate) undecided: u64,
     pub(crate) snapshots: SnapshotCounts,
     pub(crate) faults: FaultCounts,
-    pub(crate) coordination: Counts,
-    pub(crate) gateway: GatewayCounts,
+    pub coordination: Counts,
     messages: [u64; MESSAGE_TYPES + 1],
 }
 
@@ -123,7 +121,6 @@ impl Stats {
         self.repairs += run.repairs;
         self.faults.add(&run.faults);
         self.coordination.add(&run.coordination);
-        self.gateway.add(&run.gateway);
         for (sum, count) in self.messages.iter_mut().zip(run.messages) {
             *sum += count;
         }
@@ -135,9 +132,6 @@ impl Stats {
 
     /// Returns the coverage gaps: what runs of this length should have exercised but did not.
     pub(crate) fn shortcomings(&self, mode: Mode) -> Vec<String> {
-        if mode == Mode::Gateway {
-            return self.gateway.shortcomings(self.runs);
-        }
         let mut found = Vec::new();
         let with_faults = self.simulated - self.in_slow_episodes;
         let seconds = with_faults.as_secs();
@@ -198,24 +192,12 @@ impl Stats {
     }
 
     /// Returns the simulated seconds per real second.
-    pub(crate) fn speed(&self, real: Duration) -> f64 {
+    pub fn speed(&self, real: Duration) -> f64 {
         self.simulated.as_secs_f64() / real.as_secs_f64().max(1e-9)
     }
 
     /// Formats the statistics as a readable report.
-    pub(crate) fn report(&self, mode: Mode, real: Duration) -> String {
-        if mode == Mode::Gateway {
-            let Self { runs, secured, simulated, events, leaders, .. } = self;
-            return format!(
-                "{runs} runs ({secured} with TLS), {} simulated cluster-seconds in {:.1} s: {:.0} \
-                 a second\n\
-                 {events} events, {leaders} leaders, {}",
-                simulated.as_secs(),
-                real.as_secs_f64(),
-                self.speed(real),
-                self.gateway.report(),
-            );
-        }
+    pub(crate) fn report(&self, real: Duration) -> String {
         format!(
             "{} runs ({} with TLS), {} simulated cluster-seconds ({} counted, {} in slow episodes) \
              in {:.1} s: {:.0} a second\n\

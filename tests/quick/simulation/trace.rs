@@ -8,7 +8,7 @@ use super::mirror::hash_on;
 use super::plan::DueFault;
 
 /// The record of a run.
-pub(crate) struct Trace {
+pub struct Trace {
     hash: u64,
     is_printed: bool,
     pub(crate) events: u64,
@@ -47,7 +47,7 @@ impl Trace {
     }
 
     /// Adds an event, identified by its time and `words`, to the hash.
-    pub(crate) fn note(&mut self, now: Instant, words: &[u64]) {
+    pub fn note(&mut self, now: Instant, words: &[u64]) {
         self.hash =
             words.iter().fold(mix(self.hash, now.as_nanos()), |hash, word| mix(hash, *word));
     }
@@ -58,14 +58,14 @@ impl Trace {
     }
 
     /// Prints a line of the readable log, if that is enabled.
-    pub(crate) fn line(&self, now: Instant, text: impl FnOnce() -> String) {
+    pub fn line(&self, now: Instant, text: impl FnOnce() -> String) {
         if self.is_printed {
             println!("{now:>18}  {}", text());
         }
     }
 
     /// Sets the time and node to which subsequent log lines are attributed.
-    pub(crate) fn speaker(&self, speaker: Option<(Instant, usize)>) {
+    pub fn speaker(&self, speaker: Option<(Instant, usize)>) {
         if self.is_printed {
             SPEAKER.set(speaker);
         }

@@ -5,28 +5,28 @@
 //! turn of a node, the [`Checker`] checks the whole cluster.
 
 mod backups;
-pub(crate) mod behind;
+pub mod behind;
 mod client_connections;
 mod client_driver;
 mod coordination;
 pub(crate) mod corruption;
 mod faults;
-pub(crate) mod gateway;
+pub mod gateway;
 mod images;
 mod impostors;
 mod leaders;
 mod links;
 mod liveness;
 mod members;
-pub(crate) mod missed_move;
+pub mod missed_move;
 mod moves;
-pub(crate) mod narrow;
+pub mod narrow;
 mod pipes;
 mod priorities;
 mod releases;
-mod slow;
+pub(crate) mod slow;
 mod turns;
-pub(crate) mod wide;
+pub mod wide;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -56,20 +56,20 @@ use super::stats::Stats;
 use super::trace::Trace;
 
 /// The complete state of one simulation run.
-pub(crate) struct World {
-    pub(crate) plan: Plan,
-    pub(crate) now: Instant,
+pub struct World {
+    pub plan: Plan,
+    pub now: Instant,
     queue: Queue,
     streams: Streams,
     pub(crate) nodes: Vec<SimNode>,
     impostors: impostors::Impostors,
-    network: Network,
+    pub network: Network,
     clients: Clients,
     pub(crate) checker: Checker,
     pub(crate) operations: Operations,
-    guarantees: Guarantees,
+    pub guarantees: Guarantees,
     pub(crate) stats: Stats,
-    pub(crate) trace: Trace,
+    pub trace: Trace,
     phase: Phase,
     /// Requests that begin after this time must be served.
     settled_at: Instant,
@@ -182,7 +182,7 @@ enum SimEvent {
     /// A permanently faulty node shows its defect again.
     Limp { node: usize, how: liveness::Defect },
     /// Something happens to a gateway or its callers.
-    Gateway(gateway::Event),
+    Gateway(gateway::Wakeup),
 }
 
 #[derive(Debug)]
@@ -361,7 +361,7 @@ impl World {
             SimEvent::JobDone { node, process, kind } => self.on_job_done(node, process, kind),
             SimEvent::Limp { node, how } => self.limp(node, how),
             SimEvent::Gateway(_) => {
-                unreachable!("gateway mode takes its own events from the queue")
+                unreachable!("`step_until` returns the events of gateways to its caller")
             }
         }
     }

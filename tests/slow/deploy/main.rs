@@ -1,7 +1,7 @@
 //! Tests of the files in `deploy/`, and of the features of the programs that those files rely on.
 //!
-//! These tests also run `kv_etcd` and `kv_gateway`, which are in other packages. `make test-all`
-//! builds them. To run only this suite, use `cargo build && cargo test --test deploy`.
+//! These tests also run `kv_etcd` and `kv_gateway`, which are in other packages.
+//! `tests/run -E 'binary(deploy)'` builds them, and runs only this suite.
 
 mod compose;
 mod debian;

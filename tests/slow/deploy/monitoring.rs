@@ -171,7 +171,7 @@ impl Site {
             .stderr(Stdio::null())
             .spawn()
             .map(ChildGuard)
-            .context("cannot start kv_gateway: run `cargo build` first")?;
+            .context("cannot start kv_gateway: run `cargo build --workspace` first")?;
 
         let mut config =
             CONFIG.replace("15s", "1s").replace("10.0.0.5:2381", &address(&gateway_http));

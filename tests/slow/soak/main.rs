@@ -1,7 +1,7 @@
 //! A soak test: full load for a long time, combined with disturbances that the cluster must
 //! tolerate. Any election is a failure unless the machine itself stalled.
 //!
-//! `make soak` runs it in a release build. `make test-all` runs only the unit tests in `verdict`.
+//! `make soak` runs it in a release build. `make check-all` runs only the unit tests in `verdict`.
 
 mod hostile_clients;
 mod load;

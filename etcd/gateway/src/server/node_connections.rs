@@ -10,8 +10,9 @@ use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::frame::{self, FrameError};
 use kvstore_protocol::hello::{Reject, RejectReason};
 
+use crate::api::FixedLimit;
 use crate::pool::lock;
-use crate::shares::{FixedLimit, Limit, Limits};
+use crate::shares::{Limit, Limits};
 
 /// The longest first frame, in bytes. A client's hello is empty so far.
 const MAX_HELLO_BYTES: u32 = 1 << 10;

@@ -14,7 +14,7 @@ use super::limits::{MAX_PROBE_CONNECTIONS, PROBE_TIMEOUT};
 use super::listener::NewConnection;
 use super::pages::Page;
 use super::protocol::Shared;
-use crate::shares::FixedLimit;
+use crate::api::FixedLimit;
 
 struct Probe {
     stream: Stream<TcpSocket>,

@@ -3,8 +3,7 @@
 use kvstore_protocol::client::users::Secret;
 
 use super::limits::{PROGRESS_BYTES, STALL_TIMEOUT};
-use crate::api::{Code, Method, Status};
-use crate::shares::FixedLimit;
+use crate::api::{Code, FixedLimit, Method, Status};
 
 const JSON_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 

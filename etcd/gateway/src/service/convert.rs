@@ -5,8 +5,7 @@ use std::fmt::Display;
 use bytes::Bytes;
 use kvstore_client::{self as client, AuthError, Error, Rejection, StoreError, UnknownReason};
 
-use crate::api::{Code, KeyValue, Status};
-use crate::shares::FixedLimit;
+use crate::api::{Code, FixedLimit, KeyValue, Status};
 
 /// Copies a field out of its request. A slice would keep the whole message in memory, including
 /// unknown fields that no limit counts.

@@ -14,11 +14,10 @@ use super::cluster::{Cluster, NodeRequest};
 use super::local_member::Change;
 use super::{convert, kv, lease, members};
 use crate::api::{
-    AlarmAction, AlarmResponse, Code, Confirmation, EmptyResponse, LeaseLeasesResponse,
+    AlarmAction, AlarmResponse, Code, Confirmation, EmptyResponse, FixedLimit, LeaseLeasesResponse,
     LeaseResponse, LeaseStatus, MemberListResponse, Method, RangeResponse, RangeStreamRequest,
     RangeStreamResponse, Request, Response, ResponseHeader, Status,
 };
-use crate::shares::FixedLimit;
 
 /// The maximum size of the pairs in one response, in bytes. gRPC's libraries keep the length of a
 /// message in a signed integer of 32 bits.

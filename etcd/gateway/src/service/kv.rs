@@ -11,11 +11,10 @@ use kvstore_client::{
 
 use super::convert::{detached, key_value, signed, unsigned};
 use crate::api::{
-    self, Code, CompareResult, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, SortOrder, Status,
-    TxnRequest, TxnResponse,
+    self, Code, CompareResult, DeleteRangeRequest, DeleteRangeResponse, FixedLimit, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, ResponseOp, SortOrder,
+    Status, TxnRequest, TxnResponse,
 };
-use crate::shares::FixedLimit;
 
 /// Checks and translates a range.
 pub(super) fn range(request: RangeRequest) -> Result<Range, Status> {

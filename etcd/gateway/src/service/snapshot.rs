@@ -20,9 +20,9 @@ use kvstore_protocol::client::journal::Action;
 
 use super::cluster::{NodeRequest, RequestId};
 use super::{DEFAULT_TIMEOUT, Turn, convert, timeout_status};
-use crate::api::{Code, SnapshotResponse, Status};
+use crate::api::{Code, FixedLimit, SnapshotResponse, Status};
 use crate::call::{CallHead, CallKey, Input};
-use crate::shares::{FixedLimit, Limit, Limits, Permit, Quota};
+use crate::shares::{Limit, Limits, Permit, Quota};
 
 /// How long a node may take for one chunk. Before the first, it reads all pairs.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);

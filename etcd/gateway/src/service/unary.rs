@@ -53,11 +53,11 @@ use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::handler::Handler;
 use super::lane::{Claim, Lane};
 use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout_status};
-use crate::api::{Request, Status};
+use crate::api::{FixedLimit, Request, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::pool::Places;
 use crate::server::limits::STALL_TIMEOUT;
-use crate::shares::{FixedLimit, Limit, Limits, MAX_STARTED, Permit, Quota};
+use crate::shares::{Limit, Limits, MAX_STARTED, Permit, Quota};
 
 /// The most logins at the nodes. Wrong ones can wait there for long, so they must leave most of the
 /// places for writes free.

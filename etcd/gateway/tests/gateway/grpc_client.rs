@@ -3,9 +3,9 @@
 use std::fs;
 
 use anyhow::{Context, Result};
+use etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kv_gateway::api::{Code, PutRequest, RangeRequest, Status, WatchCreateRequest, WatchRequest};
 use tempfile::TempDir;
-use testkit::grpc_client::{GrpcClient, TlsFiles};
 use testkit::test_ca::TestCa;
 
 use crate::harness::Etcd;

@@ -8,12 +8,12 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kv_gateway::api::{RangeRequest, Status};
 use kvstore_local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use kvstore_protocol::client::RoleName;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::grpc_client::{GrpcClient, TlsFiles};
 use testkit::setup::{self, ChildGuard, eventually};
 
 /// The path of the `kv_gateway` binary.
@@ -335,11 +335,6 @@ fn wait_until_caught_up(cluster: &Cluster, node: usize) -> Result<()> {
 
 #[test]
 fn the_node_binary_has_been_built() {
-    let path = setup::program();
-    assert!(
-        path.is_file(),
-        "{} is missing, because cargo builds it only for the root package's tests. Run `cargo \
-         build` first, or run `make test-all`.",
-        path.display()
-    );
+    // This panics, with a hint, if the binary is missing.
+    setup::program();
 }

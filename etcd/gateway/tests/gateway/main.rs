@@ -1,4 +1,7 @@
 //! Tests the `kv_gateway` binary in front of real nodes, with etcd's own clients as the judges.
+//!
+//! Run `cargo build --workspace` for the other programs, and then
+//! `cargo test --workspace --test gateway`.
 
 mod arbiter;
 mod certificates;

@@ -8,6 +8,7 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use etcd_testkit::grpc_client::{GrpcClient, Stream, TlsFiles};
 use kv_gateway::api::{
     LockRequest, ObserveRequest, PutRequest, RangeRequest, Status, UnlockRequest,
     WatchCreateRequest, WatchRequest,
@@ -18,7 +19,6 @@ use tempfile::TempDir;
 use testkit::certificates::{
     certify, credential, dial_options, files, issue, listen_options, revoke,
 };
-use testkit::grpc_client::{GrpcClient, Stream, TlsFiles};
 use testkit::require_program;
 use testkit::setup::{self, eventually, run};
 

@@ -8,13 +8,13 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::*;
 use kvstore_client::unstable::Admin;
 use kvstore_core::wire::{MAX_KEY_BYTES, USUAL_REQUEST_BYTES};
 use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
 use tempfile::TempDir;
-use testkit::grpc_client::GrpcClient;
 use testkit::require_etcd;
 use testkit::setup::{self, ProcessOutput, bootstrapped};
 

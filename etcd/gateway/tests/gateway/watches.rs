@@ -12,6 +12,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::{
     Event, EventType, FilterType, KeyValue, RangeRequest, Status, WatchCancelRequest,
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
@@ -19,7 +20,6 @@ use kv_gateway::api::{
 use kvstore_client::{Client, DeleteRange, KeyRange, Put, Revision, Txn};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
-use testkit::grpc_client::{GrpcClient, Stream};
 use testkit::setup::{self, eventually};
 
 use crate::harness::Gateway;

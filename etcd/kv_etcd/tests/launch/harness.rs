@@ -9,13 +9,13 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, ensure};
+use etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kv_gateway::api::{PutRequest, RangeRequest, StatusRequest};
 use kvstore_local_cluster::{Port, TIMEOUT, free_ports};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::exits::has_ended;
-use testkit::grpc_client::{GrpcClient, TlsFiles};
 use testkit::setup::{ChildGuard, eventually};
 
 /// The path of the `kv_etcd` binary.

@@ -6,9 +6,9 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use anyhow::{Context, Result};
+use etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kv_gateway::api::StatusRequest;
 use kvstore_local_cluster::{TIMEOUT, free_ports};
-use testkit::grpc_client::{GrpcClient, TlsFiles};
 
 use crate::harness::{Ca, KV_ETCD, Member, http_get, output_of};
 

@@ -1,4 +1,7 @@
 //! Tests `kv_etcd` as real processes, which are started the way that launchers start etcd.
+//!
+//! Run `cargo build --workspace` for the other programs, and then
+//! `cargo test --workspace --test launch`.
 
 mod alerts;
 mod careless;

@@ -4,6 +4,7 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
+use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{
     AuthenticateRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest, PutRequest,
     RangeRequest, StatusRequest,
@@ -17,7 +18,6 @@ use kvstore_protocol::client::users::{Proof, ROOT, Requester};
 use kvstore_protocol::client::{Request, RequestBody, RequestError, Response, ResponseBody};
 use kvstore_protocol::hello::{Reject, RejectReason};
 use rustix::process::Signal;
-use testkit::grpc_client::GrpcClient;
 use testkit::setup::{ChildGuard, eventually};
 
 use crate::harness::{

@@ -6,6 +6,7 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest,
     WatchRequest,
@@ -19,7 +20,6 @@ use kvstore_protocol::client::load::{Dimension, GatewayMessage, Load, LoadReport
 use kvstore_protocol::client::{Request, RequestBody, RoleName};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::grpc_client::{GrpcClient, Stream};
 use testkit::setup::{self, ChildGuard};
 
 use crate::harness::{new_cluster, output_of, start_all};

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 /// Something that the workload must exercise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Counter {
+pub enum Counter {
     ConcurrentCalls,
     ThenBranches,
     ElseBranches,
@@ -51,7 +51,7 @@ const COUNTERS: [Counter; 16] = [
 
 /// Counts over one run or many.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Counts(BTreeMap<Counter, u64>);
+pub struct Counts(BTreeMap<Counter, u64>);
 
 impl Counts {
     pub(crate) fn count(&mut self, counter: Counter) {
@@ -64,7 +64,7 @@ impl Counts {
         }
     }
 
-    pub(crate) fn get(&self, counter: Counter) -> u64 {
+    pub fn get(&self, counter: Counter) -> u64 {
         self.0.get(&counter).copied().unwrap_or(0)
     }
 

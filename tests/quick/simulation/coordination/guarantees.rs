@@ -14,7 +14,7 @@ use crate::checker::violated;
 
 /// What the cluster has promised to the clients, and when leases really expired.
 #[derive(Default)]
-pub(crate) struct Guarantees {
+pub struct Guarantees {
     clock_error_ppm: u64,
     /// The world time and the size of each jump.
     jumps: Vec<(Instant, Duration)>,
@@ -45,7 +45,7 @@ impl Guarantees {
 
     /// Records a successful grant or renewal that was first sent at world time `sent`. Its response
     /// may arrive after the lease has expired.
-    pub(crate) fn on_promise(&mut self, lease: LeaseId, sent: Instant, ttl: Duration) {
+    pub fn on_promise(&mut self, lease: LeaseId, sent: Instant, ttl: Duration) {
         let until = self.clock(sent) + ttl;
         let promised = self.promised.entry(lease).or_insert(until);
         *promised = until.max(*promised);
@@ -76,12 +76,12 @@ impl Guarantees {
     }
 
     /// Returns whether the owner of `lease` may still rely on it.
-    pub(crate) fn is_valid(&self, now: Instant, lease: LeaseId) -> bool {
+    pub fn is_valid(&self, now: Instant, lease: LeaseId) -> bool {
         self.promised.get(&lease).is_some_and(|until| self.clock(now) < *until)
     }
 
     /// Checks that the owner of `lease`, which is valid, may start to use the lock.
-    pub(crate) fn on_acquired(&mut self, now: Instant, lease: LeaseId, token: Revision) {
+    pub fn on_acquired(&mut self, now: Instant, lease: LeaseId, token: Revision) {
         if let Some(holder) = self.holder.filter(|holder| self.is_valid(now, *holder)) {
             violated!(
                 "lock holders never overlap",
@@ -99,7 +99,7 @@ impl Guarantees {
     }
 
     /// Records that the owner of `lease` no longer uses the lock, if it did.
-    pub(crate) fn on_released(&mut self, lease: LeaseId) {
+    pub fn on_released(&mut self, lease: LeaseId) {
         self.holder.take_if(|holder| *holder == lease);
     }
 }

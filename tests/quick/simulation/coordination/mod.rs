@@ -12,9 +12,10 @@ mod requests;
 mod watcher;
 
 pub(crate) use coordinator::Coordinator;
-pub(crate) use counts::{Counter, Counts};
-pub(crate) use guarantees::Guarantees;
+pub use counts::Counter;
+pub(crate) use counts::Counts;
+pub use guarantees::Guarantees;
 pub(crate) use locker::Locker;
-pub(crate) use model::Model;
+pub use model::Model;
 pub(crate) use requests::Requests;
 pub(crate) use watcher::Watcher;

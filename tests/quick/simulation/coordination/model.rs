@@ -23,7 +23,7 @@ type Pairs = BTreeMap<Bytes, KeyValue>;
 ///
 /// Invariant: `events` is ordered by revision, and is never compacted.
 #[derive(Default)]
-pub(crate) struct Model {
+pub struct Model {
     pairs: Pairs,
     leases: BTreeSet<LeaseId>,
     events: Vec<Event>,
@@ -37,7 +37,7 @@ pub(crate) struct Model {
 }
 
 impl Model {
-    pub(crate) fn revision(&self) -> Revision {
+    pub fn revision(&self) -> Revision {
         self.events.last().map_or(Revision::FIRST, |event| event.pair.mod_revision)
     }
 
@@ -46,7 +46,7 @@ impl Model {
         self.oldest
     }
 
-    pub(crate) fn leases(&self) -> &BTreeSet<LeaseId> {
+    pub fn leases(&self) -> &BTreeSet<LeaseId> {
         &self.leases
     }
 
@@ -71,7 +71,7 @@ impl Model {
     }
 
     /// Returns all changes from `revision` on.
-    pub(crate) fn events_from(&self, revision: Revision) -> &[Event] {
+    pub fn events_from(&self, revision: Revision) -> &[Event] {
         &self.events[self.events.partition_point(|event| event.pair.mod_revision < revision)..]
     }
 

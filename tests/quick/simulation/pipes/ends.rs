@@ -16,7 +16,7 @@ impl State {
     }
 
     /// Creates a connection and queues its SYN.
-    pub(crate) fn dial(
+    pub fn dial(
         &mut self,
         from: usize,
         address: SocketAddr,
@@ -95,7 +95,7 @@ impl State {
     }
 
     /// Closes an end. This sends a FIN, or a reset if input was left unread.
-    pub(crate) fn leave(&mut self, name: Connection, side: usize) {
+    pub fn leave(&mut self, name: Connection, side: usize) {
         let Some(pipe) = self.pipes.get_mut(&name) else { return };
         let end = &mut pipe.ends[side];
         if std::mem::replace(&mut end.is_gone, true) {
@@ -115,7 +115,7 @@ impl State {
     }
 
     /// Returns whether a dial has succeeded, or why it has failed.
-    pub(crate) fn finish_connect(&self, name: Connection) -> Result<bool, ErrorKind> {
+    pub fn finish_connect(&self, name: Connection) -> Result<bool, ErrorKind> {
         let pipe = &self.pipes[&name];
         match pipe.dial {
             Dial::InProgress if pipe.ends[0].is_reset => Err(ErrorKind::ConnectionReset),
@@ -126,7 +126,7 @@ impl State {
     }
 
     /// Reads the bytes that have arrived at an end.
-    pub(crate) fn read(
+    pub fn read(
         &mut self,
         name: Connection,
         side: usize,
@@ -158,7 +158,7 @@ impl State {
     }
 
     /// Writes as many bytes as fit into the end's buffer.
-    pub(crate) fn write(
+    pub fn write(
         &mut self,
         name: Connection,
         side: usize,

@@ -24,18 +24,18 @@ const CHUNK_BYTES: usize = 1 << 10;
 
 /// The measurements of one run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Outcome {
+pub struct Outcome {
     /// The time from the follower's restart until it has caught up.
-    pub(crate) took: Duration,
+    pub took: Duration,
     /// The number of chunks in a snapshot of the leader's final state.
-    pub(crate) chunks: u64,
+    pub chunks: u64,
     /// Snapshots that the follower installed.
-    pub(crate) installed: u64,
+    pub installed: u64,
 }
 
 /// Kills a follower, restarts it, and measures how it catches up. After the restart, each of its
 /// syncs takes up to `slow_disk` longer.
-pub(crate) fn run(seed: u64, mode: Mode, slow_disk: Duration) -> Outcome {
+pub fn run(seed: u64, mode: Mode, slow_disk: Duration) -> Outcome {
     let mut world = World::new(seed, plan(seed, mode), false);
     world.run_until(Instant::ZERO + SETTLING);
     let leader = world.leader_now().expect("a calm cluster has a leader");

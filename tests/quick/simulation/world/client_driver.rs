@@ -377,7 +377,7 @@ impl World {
     }
 
     /// Resets all client connections to a node.
-    pub(super) fn reset_clients_of(&mut self, node: usize) {
+    pub fn reset_clients_of(&mut self, node: usize) {
         if self.is_bytes() {
             let nodes = self.plan.nodes;
             return self.cut_pipes(node, |site| site >= nodes);

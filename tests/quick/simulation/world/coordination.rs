@@ -293,7 +293,7 @@ impl World {
         }
     }
 
-    pub(super) fn check_expiries(&mut self) {
+    pub fn check_expiries(&mut self) {
         for _ in 0..self.guarantees.on_commits(self.now, self.checker.reference.model()) {
             self.stats.coordination.count(Counter::ExpiredLeases);
             // A working leader logs a timestamp every second, except during a leadership transfer.

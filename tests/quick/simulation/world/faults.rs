@@ -186,7 +186,7 @@ impl World {
         self.streams.faults.duration(Duration::from_millis(1), longest)
     }
 
-    pub(super) fn pause(&mut self, node: usize, until: Instant) {
+    pub fn pause(&mut self, node: usize, until: Instant) {
         if let Some(process) = &mut self.nodes[node].process {
             process.schedule.paused_until = process.schedule.paused_until.max(until);
         }
@@ -200,7 +200,7 @@ impl World {
         }
     }
 
-    pub(super) fn request_shutdown(&mut self, node: usize) {
+    pub fn request_shutdown(&mut self, node: usize) {
         if let Some(process) = self.process_number(node) {
             self.queue.add(self.now, SimEvent::Leave { node, process });
         }
@@ -282,7 +282,7 @@ impl World {
     }
 
     /// Returns the leader with the highest term.
-    pub(super) fn leader(&self) -> Option<usize> {
+    pub fn leader(&self) -> Option<usize> {
         let raft = |node: &usize| Some(self.nodes[*node].process.as_ref()?.replica().raft());
         let leads =
             |node: &usize| raft(node).is_some_and(|raft| raft.status().role() == RoleName::Leader);

@@ -175,7 +175,7 @@ impl World {
     }
 
     /// Unblocks routes.
-    pub(super) fn unblock(&mut self, ways: &[(usize, usize)]) {
+    pub fn unblock(&mut self, ways: &[(usize, usize)]) {
         self.trace.line(self.now, || format!("open: {}", shown(ways)));
         for (from, to) in ways.iter().copied() {
             self.network.unblock(from, to);

@@ -15,7 +15,7 @@ const STEP: Duration = Duration::from_secs(3);
 
 /// Moves the node with the index `moved`, and panics unless the last majority commits an entry.
 /// Returns whether the old address refuses connections. Otherwise it is silent.
-pub(crate) fn run(seed: u64, moved: usize) -> bool {
+pub fn run(seed: u64, moved: usize) -> bool {
     let mut plan = behind::plan(seed, Mode::Bytes);
     plan.clients.asking = 0;
     let mut world = World::new(seed, plan, false);
@@ -50,7 +50,7 @@ pub(crate) fn run(seed: u64, moved: usize) -> bool {
 
 /// Replaces node 2 by node 4 while node 3 is down, and kills node 1. Panics unless nodes 3 and 4
 /// then commit an entry.
-pub(crate) fn run_replacement(seed: u64) {
+pub fn run_replacement(seed: u64) {
     let mut plan = behind::plan(seed, Mode::Bytes);
     plan.clients.asking = 0;
     plan.nodes = 4;

@@ -22,7 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 
 impl World {
     /// Returns the `--advertise` value of a node.
-    pub(super) fn advertise(&self, node: usize) -> String {
+    pub fn advertise(&self, node: usize) -> String {
         self.network.pipes.book().advertise(node)
     }
 

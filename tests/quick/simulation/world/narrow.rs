@@ -22,15 +22,15 @@ const BYTES_PER_SECOND: u64 = 4_000;
 
 /// The measurements of one run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Outcome {
+pub struct Outcome {
     /// The term at the beginning and at the end.
-    pub(crate) terms: [Term; 2],
+    pub terms: [Term; 2],
     /// The number of puts that succeeded during the measurement.
-    pub(crate) puts: usize,
+    pub puts: usize,
 }
 
 /// Runs one writing client for two simulated minutes, with or without TLS.
-pub(crate) fn run(seed: u64, is_secured: bool) -> Outcome {
+pub fn run(seed: u64, is_secured: bool) -> Outcome {
     let mut plan = plan(seed);
     plan.pipes.is_secured = is_secured;
     let mut world = World::new(seed, plan, false);

@@ -34,7 +34,7 @@ impl World {
 
     /// Schedules the packets for all pending socket actions. `departures[n]` is the departure time
     /// of an action that followed n syncs of the turn.
-    pub(super) fn launch(&mut self, departures: &[Instant]) {
+    pub fn launch(&mut self, departures: &[Instant]) {
         for action in self.network.pipes.take_actions() {
             self.launch_one(action, departures[action.syncs as usize]);
         }
@@ -156,7 +156,7 @@ impl World {
                 node if node < self.plan.nodes => self.schedule_turn_when_free(node),
                 site if self.plan.gateways > 0 => self.queue.add(
                     self.now,
-                    SimEvent::Gateway(gateway::Event::Ready(site - self.plan.nodes)),
+                    SimEvent::Gateway(gateway::Wakeup::Ready(site - self.plan.nodes)),
                 ),
                 _ => self.on_line_ready(pipe),
             }

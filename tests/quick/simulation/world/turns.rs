@@ -403,7 +403,7 @@ impl World {
     }
 
     /// Stops a process by a kill or a power cut, and schedules its restart.
-    pub(super) fn end_process(&mut self, node: usize, how: End) {
+    pub fn end_process(&mut self, node: usize, how: End) {
         let Some(process) = self.nodes[node].process.take() else { return };
         self.end_clone_of(node);
         let has_power = how == End::Kill;

@@ -24,26 +24,26 @@ const LONGEST: Duration = Duration::from_secs(60);
 
 /// A cluster with wide-area links.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Wide {
-    pub(crate) nodes: usize,
-    pub(crate) round_trip: Duration,
+pub struct Wide {
+    pub nodes: usize,
+    pub round_trip: Duration,
 }
 
 /// Measured latencies, or their theoretical minimums.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Measurements {
+pub struct Measurements {
     /// The median latency of a put.
-    pub(crate) put: Duration,
+    pub put: Duration,
     /// The time from killing the leader until its successor commits an entry.
-    pub(crate) killed: Duration,
+    pub killed: Duration,
     /// The time from a power cut of the leader until its successor commits an entry.
-    pub(crate) unresponsive: Duration,
+    pub unresponsive: Duration,
 }
 
 impl Wide {
     /// Returns suitable timeouts: the defaults if three round trips fit into a heartbeat interval,
     /// and otherwise a heartbeat per round trip and an election timeout of 6 to 12 round trips.
-    pub(crate) fn timing(&self) -> Timing {
+    pub fn timing(&self) -> Timing {
         let usual = Duration::from_millis(30);
         if self.round_trip * 3 <= usual {
             return Timing {
@@ -62,7 +62,7 @@ impl Wide {
     /// kill, the reset takes half a round trip, followed by a redial, a pre-vote, a vote and the
     /// first entry. After a power cut, followers instead wait the shortest election timeout from
     /// the last heartbeat, sent up to one interval earlier.
-    pub(crate) fn least(&self) -> Measurements {
+    pub fn least(&self) -> Measurements {
         let Timing { heartbeat, election_min, .. } = self.timing();
         Measurements {
             put: self.round_trip * 2,
@@ -72,7 +72,7 @@ impl Wide {
     }
 
     /// Returns the median latencies over `seeds` runs.
-    pub(crate) fn measure(&self, seeds: u64) -> Measurements {
+    pub fn measure(&self, seeds: u64) -> Measurements {
         let mut puts = Vec::new();
         let mut killed = Vec::new();
         let mut unresponsive = Vec::new();

@@ -1,8 +1,8 @@
-//! Runs the fuzz targets of `fuzz/` on a stable toolchain, with the checked-in corpora and
-//! mutations of them. Save a failing input from `cargo fuzz` in its corpus as `regression-...` to
-//! keep testing it.
+//! Runs the fuzz targets of `tests/tools/fuzz` on a stable toolchain, with the checked-in corpora
+//! and mutations of them. Save a failing input from `cargo fuzz` in its corpus as `regression-...`
+//! to keep testing it.
 
-#[expect(unreachable_pub, reason = "this module is also the library of the crate in `fuzz/`")]
+#[expect(unreachable_pub, reason = "this module is also the library of `tests/tools/fuzz`")]
 mod targets;
 
 use std::fs;
@@ -13,6 +13,8 @@ use kvstore_protocol::client::RoleName;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+/// The directory with one corpus for each target, relative to the root of the repository.
+const CORPORA: &str = "tests/tools/fuzz/corpus";
 /// The number of generated inputs per target.
 const MADE_INPUTS: usize = 40_000;
 /// The number of generated inputs for a slow target that opens a directory or a database, or
@@ -35,7 +37,7 @@ fn try_target(name: &str, target: fn(&[u8]), made: usize) {
 
 /// Returns a target's checked-in inputs, sorted by file name.
 fn corpus(name: &str) -> Vec<Vec<u8>> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus").join(name);
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(CORPORA).join(name);
     let files =
         fs::read_dir(&folder).unwrap_or_else(|error| panic!("{}: {error}", folder.display()));
     let mut paths: Vec<_> = files.map(|file| file.expect("a readable folder").path()).collect();
@@ -75,7 +77,7 @@ fn try_input(name: &str, target: fn(&[u8]), input: &[u8]) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| target(input))) {
         let kept = Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("{name}-input"));
         fs::write(&kept, input).expect("the target directory can be written to");
-        eprintln!("{name} fails on {}: copy it to fuzz/corpus/{name}/regression-N", kept.display());
+        eprintln!("{name} fails on {}: copy it to {CORPORA}/{name}/regression-N", kept.display());
         resume_unwind(panic);
     }
 }

@@ -48,8 +48,8 @@ fn by_revision(history: &History) -> String {
 
 /// Reads the history file `name`.
 fn read(name: &str) -> String {
-    let folder =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/slow/exhaustive/linearizability/histories");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/slow/exhaustive/linearizability/histories");
     fs::read_to_string(folder.join(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
@@ -60,8 +60,8 @@ fn history(name: &str) -> History {
 
 #[test]
 fn handwritten_histories_get_their_expected_verdicts() {
-    let folder =
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/slow/exhaustive/linearizability/histories");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("tests/slow/exhaustive/linearizability/histories");
     let files =
         fs::read_dir(folder).expect("a readable folder").map(|entry| entry.unwrap().file_name());
     let mut names: Vec<String> =

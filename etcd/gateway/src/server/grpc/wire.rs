@@ -16,13 +16,13 @@ use prost::Message;
 use prost::encoding::bytes as bytes_field;
 
 use super::pipe::Outgoing;
-use crate::api::{Code, Method, Request, Response, Status};
+use crate::api::{Code, FixedLimit, Method, Request, Response, Status};
 use crate::call::{CallHead, EncodedEvent, Encoding, Payload, SharedResponse};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::pieces::Pieces;
 use crate::server::protocol::CallSource;
 use crate::server::routes;
-use crate::shares::{FixedLimit, Permit};
+use crate::shares::Permit;
 
 pub(super) const GRPC_CONTENT_TYPE: &str = "application/grpc";
 /// The length of a message's prefix: one byte that says whether it is compressed, and four for its

@@ -2,10 +2,9 @@
 
 use bytes::{Buf, BytesMut};
 
-use crate::api::{Code, Method, Request, Status};
+use crate::api::{Code, FixedLimit, Method, Request, Status};
 use crate::server::limits::{MAX_JSON_ELEMENTS, MAX_STREAM_MESSAGE_BYTES};
 use crate::server::routes;
-use crate::shares::FixedLimit;
 
 /// Finds the end of each object in a body that arrives in pieces. It looks at each byte once, and
 /// checks an object's size before anything is allocated for its contents.

@@ -5,9 +5,8 @@ use kvstore_client::{KeyRange, Revision};
 use kvstore_core::wire::MAX_KEY_BYTES;
 use kvstore_protocol::client::MAX_BOUND_BYTES;
 
-use crate::api::{Code, FilterType, Status, WatchCreateRequest, WatchRequest};
+use crate::api::{Code, FilterType, FixedLimit, Status, WatchCreateRequest, WatchRequest};
 use crate::call::EventFilter;
-use crate::shares::FixedLimit;
 
 /// A valid request, or the reason why a create request is not.
 pub(super) enum Command {

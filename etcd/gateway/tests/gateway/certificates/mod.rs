@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kv_gateway::api::{RangeRequest, Status};
 use tempfile::TempDir;
-use testkit::grpc_client::{GrpcClient, TlsFiles};
 use testkit::setup::{self, run};
 use testkit::{require_etcd, require_program};
 

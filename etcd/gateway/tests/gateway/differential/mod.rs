@@ -52,7 +52,8 @@ fn random_requests_get_the_same_responses_as_from_etcd() -> Result<()> {
         run.round().with_context(|| {
             format!(
                 "request {} failed. Replay it with:\nDIFFERENTIAL_SEED={seed} \
-                 DIFFERENTIAL_REQUESTS={requests} cargo test --test gateway differential",
+                 DIFFERENTIAL_REQUESTS={requests} cargo test --workspace --test gateway \
+                 differential",
                 run.requests
             )
         })?;

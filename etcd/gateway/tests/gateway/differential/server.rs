@@ -4,11 +4,11 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use anyhow::{Context, Result, ensure};
+use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::Rpc;
 use kvstore_local_cluster::TIMEOUT;
 use serde::Serialize;
 use serde_json::{Value, json};
-use testkit::grpc_client::GrpcClient;
 
 use super::to_json;
 

@@ -135,8 +135,8 @@ fn random_calls_of_random_users_get_the_same_verdicts_as_from_etcd() -> Result<(
     ensure!(
         run.differences.is_empty(),
         "{}\nThe first difference may have caused the others. Replay them \
-         with:\nDIFFERENTIAL_SEED={seed} DIFFERENTIAL_REQUESTS={requests} cargo test --test \
-         gateway differential::users",
+         with:\nDIFFERENTIAL_SEED={seed} DIFFERENTIAL_REQUESTS={requests} cargo test --workspace \
+         --test gateway differential::users",
         run.differences.join("\n")
     );
     for verdict in ["allowed", "denied"] {

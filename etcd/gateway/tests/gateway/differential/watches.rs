@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
+use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::*;
 use serde_json::Value;
-use testkit::grpc_client::{GrpcClient, Stream};
 
 use super::{Run, rules, to_json};
 

@@ -15,9 +15,9 @@ const MUTATIONS_PER_INPUT: usize = 500;
 #[test]
 fn any_bytes_reach_the_service_in_order_or_not_at_all() -> Result<()> {
     let mut inputs = 0;
-    for file in fs::read_dir(
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus/gateway_protocols"),
-    )? {
+    for file in
+        fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/gateway_protocols"))?
+    {
         let file = file?;
         let name = file.file_name().to_string_lossy().into_owned();
         // Skip the files that `cargo fuzz` generated. Their names have no dash.

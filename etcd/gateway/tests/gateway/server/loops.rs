@@ -5,10 +5,10 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use anyhow::Result;
+use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::{PutRequest, Status, WatchRequest};
 use rustix::process::{Signal, kill_process};
 use socket2::{Domain, Socket, Type};
-use testkit::grpc_client::{GrpcClient, Stream};
 use testkit::setup;
 
 use super::json::Http;

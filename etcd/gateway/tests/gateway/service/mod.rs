@@ -9,12 +9,12 @@ mod scheduling;
 
 use anyhow::Result;
 use bytes::Bytes;
+use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{
     KeyValue, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
 use kvstore_local_cluster::Cluster;
 use rustix::process::Signal;
-use testkit::grpc_client::GrpcClient;
 use testkit::setup::bootstrapped;
 
 use crate::harness::Gateway;

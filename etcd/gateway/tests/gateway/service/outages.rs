@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
+use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{
     Code, HashRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LockRequest,
     MemberListRequest, PutRequest, RangeRequest, Status, StatusRequest,
 };
 use kvstore_local_cluster::Cluster;
-use testkit::grpc_client::GrpcClient;
 use testkit::mesh::{LinkConditions, Mesh};
 use testkit::setup::{bootstrapped, eventually, kv, program, run, running, stop};
 

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::Result;
+use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{Method, Status};
 use kvstore_local_cluster::{Cluster, free_ports};
 use rustix::process::Signal;
 use serde_json::json;
-use testkit::grpc_client::GrpcClient;
 use testkit::setup::{eventually, prepared_with};
 
 use super::{ALLOWED, DENIED, INVALID_TOKEN, NO_USER, Protected, http, start_nodes};

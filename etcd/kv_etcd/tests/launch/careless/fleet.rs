@@ -7,11 +7,11 @@ use std::time::Duration;
 use std::{mem, thread};
 
 use anyhow::{Context, Result};
+use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{
     MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest, PutRequest,
 };
 use kvstore_local_cluster::TIMEOUT;
-use testkit::grpc_client::GrpcClient;
 
 use super::machine::{self, GRACE, Machine, POLL};
 use super::oracle::{Machines, View};

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use std::{fs, mem, thread};
 
 use anyhow::{Context, Result, ensure};
+use etcd_testkit::grpc_client::{ClientLimits, GrpcClient};
 use kv_gateway::api::{PutRequest, RangeRequest};
 use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use serde_json::Value;
-use testkit::grpc_client::{ClientLimits, GrpcClient};
 
 use super::advice::Advice;
 use super::oracle::{Data, Header, Machines, Writes};

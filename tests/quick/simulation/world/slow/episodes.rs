@@ -25,7 +25,7 @@ const ADAPTING_ELECTIONS: usize = 2;
 
 /// One way in which a cluster is slow. Nodes are counted from the leader.
 #[derive(Clone, Debug)]
-pub(super) enum Episode {
+pub enum Episode {
     /// Each node's syncs take this much longer, and each packet takes `latency` longer.
     Slow { syncs: Vec<Duration>, latency: Duration, crash: Crash },
     /// The disks of this minority complete no sync.
@@ -36,7 +36,7 @@ pub(super) enum Episode {
 
 /// The processes that are stopped while the cluster is slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Crash {
+pub enum Crash {
     None,
     /// The leader stops before any node has seen a slow sync.
     LeaderFirst(End),
@@ -96,7 +96,7 @@ impl World {
         self.serve(Duration::from_secs(1), STARTUP);
     }
 
-    pub(super) fn play_episode(&mut self, episode: &Episode) {
+    pub fn play_episode(&mut self, episode: &Episode) {
         let leader = self.await_leader(SLACK);
         let count = self.plan.nodes;
         self.trace

@@ -3,7 +3,7 @@
 
 mod episodes;
 mod rules;
-mod scenarios;
+pub mod scenarios;
 
 use kvstore_core::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ use crate::slowness::{SLOWEST_SYNC, SyncDelay, draw_sync_delays};
 
 /// The part of a machine that stalls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stalled {
+pub enum Stalled {
     /// The process runs, but its sync does not complete.
     Disk,
     /// The process does not run, but its clock does.
@@ -22,13 +22,13 @@ pub(super) enum Stalled {
 
 /// Stalls that recur at a fixed interval.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Stalls {
-    pub(super) part: Stalled,
-    pub(super) length: Duration,
+pub struct Stalls {
+    pub part: Stalled,
+    pub length: Duration,
     /// The time from the start of one stall to the start of the next.
-    pub(super) period: Duration,
+    pub period: Duration,
     /// Whether the nodes stall one after another, instead of all at the same time.
-    pub(super) is_staggered: bool,
+    pub is_staggered: bool,
 }
 
 impl World {
@@ -59,7 +59,7 @@ impl World {
     }
 
     /// Delays each sync of `nodes[n]` by `delays[n]`.
-    pub(super) fn slow_down_disks(&mut self, nodes: &[usize], delays: &[Duration], until: Instant) {
+    pub fn slow_down_disks(&mut self, nodes: &[usize], delays: &[Duration], until: Instant) {
         for (&node, &each) in nodes.iter().zip(delays) {
             self.trace
                 .line(self.now, || format!("the syncs of node {} take {each:?} longer", node + 1));
@@ -68,7 +68,7 @@ impl World {
     }
 
     /// Stalls `nodes` repeatedly, from now until `end`.
-    pub(super) fn schedule_stalls(&mut self, nodes: &[usize], stalls: Stalls, end: Instant) {
+    pub fn schedule_stalls(&mut self, nodes: &[usize], stalls: Stalls, end: Instant) {
         let Stalls { part, length, period, is_staggered } = stalls;
         let offset = if is_staggered { period / nodes.len() as u32 } else { Duration::ZERO };
         for (place, &node) in (0..).zip(nodes) {
@@ -80,7 +80,7 @@ impl World {
         }
     }
 
-    pub(super) fn stall(&mut self, node: usize, part: Stalled, until: Instant) {
+    pub fn stall(&mut self, node: usize, part: Stalled, until: Instant) {
         self.trace.line(self.now, || format!("node {} stalls until {until} ({part:?})", node + 1));
         match part {
             Stalled::Disk => self.nodes[node].sync_delay = SyncDelay::hung(until),

@@ -180,7 +180,7 @@ impl World {
 
     /// Lets a healthy cluster recover, and checks that it replaces its leader as fast as a new
     /// cluster would.
-    pub(super) fn check_failover_is_fast_again(&mut self, how: End) {
+    pub fn check_failover_is_fast_again(&mut self, how: End) {
         self.serve(RECOVERY, SLACK);
         let timing = self.plan.timing;
         // The followers of a killed leader wait for no timeout. Otherwise they wait for one, and

@@ -1,11 +1,11 @@
-//! Single episodes that replay reports from etcd's users. `SIM_TRACE=1` prints their logs.
+//! Clusters and scenarios for `slow_machine_tests.rs`.
 
 use kvstore_core::time::{Duration, Instant};
 use testkit::sim_disk::End;
 
-use super::episodes::{Crash, Episode};
+pub use super::episodes::{Crash, Episode};
 use super::rules::{ELECTION_STEPS, SLACK};
-use super::{Stalled, Stalls};
+pub use super::{Stalled, Stalls};
 use crate::operations::Asked;
 use crate::pipe_plan::Mode;
 use crate::plan::Plan;
@@ -13,45 +13,19 @@ use crate::settings::number;
 use crate::world::World;
 
 /// Returns a healthy cluster in byte mode that serves its clients.
-fn cluster(nodes: usize) -> World {
-    let plan = Plan { nodes, ..Plan::draw(1, Mode::Bytes).healthy() };
+pub fn cluster(nodes: usize) -> World {
+    cluster_in(Mode::Bytes, nodes)
+}
+
+fn cluster_in(mode: Mode, nodes: usize) -> World {
+    let plan = Plan { nodes, ..Plan::draw(1, mode).healthy() };
     let mut world = World::new(1, plan, number("SIM_TRACE").is_some());
     world.start_serving();
     world
 }
 
-/// Returns an episode with these sync delays. The first is the leader's.
-fn slow_disks(millis: [u64; 3], crash: Crash) -> Episode {
-    Episode::Slow {
-        syncs: millis.map(Duration::from_millis).to_vec(),
-        latency: Duration::ZERO,
-        crash,
-    }
-}
-
-/// Returns an episode in which all three nodes stall for 400 ms of every 2 s.
-fn stalling(part: Stalled, is_staggered: bool) -> Episode {
-    let stalls = Stalls {
-        part,
-        length: Duration::from_millis(400),
-        period: Duration::from_millis(2_000),
-        is_staggered,
-    };
-    Episode::Stalling { nodes: vec![0, 1, 2], stalls }
-}
-
-#[test]
-fn fast_leader_with_slow_followers_serves() {
-    cluster(3).play_episode(&slow_disks([0, 400, 400], Crash::None));
-}
-
-#[test]
-fn slowest_disks_elect_a_leader_and_serve() {
-    cluster(3).play_episode(&slow_disks([5_000; 3], Crash::LeaderFirst(End::Kill)));
-}
-
-#[test]
-fn restarted_nodes_with_slow_disks_do_not_split_the_vote_forever() {
+/// Restarts five nodes whose syncs take 2 s. Panics unless they soon serve again.
+pub fn restart_all_nodes_on_slow_disks() {
     let mut world = cluster(5);
     let sync = Duration::from_secs(2);
     world.slow_down_disks(&[0, 1, 2, 3, 4], &[sync; 5], Instant::MAX);
@@ -64,36 +38,8 @@ fn restarted_nodes_with_slow_disks_do_not_split_the_vote_forever() {
     world.serve(Duration::ZERO, sync * ELECTION_STEPS);
 }
 
-#[test]
-fn abandoned_lease_ends_in_time_on_slow_disks() {
-    cluster(3).play_episode(&slow_disks([600; 3], Crash::None));
-}
-
-#[test]
-fn rare_slow_syncs_cause_few_elections() {
-    cluster(3).play_episode(&stalling(Stalled::Disk, true));
-}
-
-#[test]
-#[ignore = "slow: `make test-all` runs it"]
-fn host_pauses_cause_few_elections_and_failover_is_fast_afterwards() {
-    let mut world = cluster(3);
-    world.play_episode(&stalling(Stalled::Host, false));
-    world.check_failover_is_fast_again(End::PowerCut);
-}
-
-#[test]
-fn much_slower_leader_steps_aside() {
-    cluster(3).play_episode(&slow_disks([100, 0, 0], Crash::None));
-}
-
-#[test]
-fn leader_with_a_hung_disk_is_replaced() {
-    cluster(3).play_episode(&Episode::Hung { nodes: vec![0] });
-}
-
-#[test]
-fn only_voter_leads_without_waiting_for_a_timeout() {
+/// Restarts a cluster of one node. Panics unless it leads within half an election timeout.
+pub fn restart_the_only_voter() {
     let mut world = cluster(1);
     world.end_process(0, End::Kill);
     world.start(0);
@@ -112,15 +58,11 @@ fn write_time(world: &mut World) -> Duration {
     times[times.len() * 9 / 10]
 }
 
-#[test]
-fn puts_are_as_fast_with_a_slow_and_distant_arbiter_as_without_it() {
+/// Compares two nodes with two nodes and a slow, distant arbiter. Panics if the arbiter slows down
+/// writes, or leads after a failover.
+pub fn add_a_slow_and_distant_arbiter() {
     // Only message mode can delay single routes.
-    let cluster = |nodes| {
-        let plan = Plan { nodes, ..Plan::draw(1, Mode::Messages).healthy() };
-        let mut world = World::new(1, plan, number("SIM_TRACE").is_some());
-        world.start_serving();
-        world
-    };
+    let cluster = |nodes| cluster_in(Mode::Messages, nodes);
     let without = write_time(&mut cluster(2));
 
     let mut world = cluster(3);

@@ -1,6 +1,6 @@
 //! The fuzz targets: functions that accept arbitrary bytes and panic if an invariant is violated.
 //!
-//! `cargo fuzz` runs each as a separate target. On a stable toolchain, `tests/slow/exhaustive/fuzz` runs
+//! `cargo fuzz` runs each as a separate target. On a stable toolchain, the parent module runs
 //! them all on the checked-in corpora and on mutations of those.
 
 mod certificates;
