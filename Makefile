@@ -1,6 +1,8 @@
-# Shortcuts for cargo commands. `make` builds kvstore, kv_client, kv_gateway and kv_etcd in build/.
+# Shortcuts for cargo commands. `make` builds kvstore and kv_client in build/, and `make all` adds
+# kv_gateway and kv_etcd.
 
-.PHONY: all book animation deb dist test test-all test-loops planted mutants demo soak careless fuzz partitions compare capacity conversion slow churn loads conformance machines ci clean
+.PHONY: programs all shipped book animation deb dist test ci check-all planted mutants demo soak careless fuzz
+.PHONY: partitions compare capacity conversion slow churn loads conformance machines clean
 
 # The duration of each part of `make soak`: the three simulator modes, then real processes (see
 # docs/internals/testing.md).
@@ -10,10 +12,27 @@ FUZZ_SECONDS ?= 60
 # How many plans `make careless` runs.
 SEEDS ?= 300
 
-all:
-	cargo build --release
+TARGET := $(or $(CARGO_TARGET_DIR),target)
+ALL_PROGRAMS := kvstore kv_client kv_gateway kv_etcd
+# Runs one of the benchmarks in etcd/benches, on the programs that `make shipped` has built.
+SYSTEM_BENCH := cargo bench --profile dist --workspace --bench system --
+# Downloads etcd, and puts it on the PATH of the command that follows.
+WITH_ETCD := etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH
+
+programs:
+	cargo build --release --bin kvstore --bin kv_client
 	mkdir -p build
-	install target/release/kvstore target/release/kv_client target/release/kv_gateway target/release/kv_etcd build/
+	install $(TARGET)/release/kvstore $(TARGET)/release/kv_client build/
+
+all:
+	cargo build --release --workspace $(ALL_PROGRAMS:%=--bin %)
+	mkdir -p build
+	install $(ALL_PROGRAMS:%=$(TARGET)/release/%) build/
+
+# Builds all four programs with link-time optimisation in target/dist, for the package and the
+# comparisons with etcd.
+shipped:
+	cargo build --profile dist --workspace $(ALL_PROGRAMS:%=--bin %)
 
 # Builds the documentation in build/book. Needs Python, and downloads mdBook unless it is on PATH.
 book:
@@ -23,27 +42,29 @@ book:
 # chromium-driver and python3-pil.
 animation:
 	cargo build --bin kvstore
-	docs/pictures/record $${CARGO_TARGET_DIR:-target}/debug/kvstore
+	docs/pictures/record $(TARGET)/debug/kvstore
 
 # Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/operating/deploy/debian.md.
-deb: all
-	deploy/debian/build build build
+deb: shipped
+	deploy/debian/build $(TARGET)/dist build
 
 # Builds the files of a release in build/dist. See "Make a release" in CONTRIBUTING.md.
 dist: deb
 	deploy/dist
 
+# Runs the quick tests. `make test NAME=lease` instead runs every test with that in its name, even a
+# slow one, and needs cargo-nextest.
 test:
-	cargo test
+	$(if $(NAME),tests/run $(NAME),cargo test)
 
-# Also runs the slow tests, in parallel. Needs cargo-nextest. `make test-all NAME=moving` runs the
-# tests with that in their name.
-test-all:
-	tests/run $(NAME)
+# Runs the gate, which every change must pass.
+ci:
+	.ci/run
 
-# Runs the tests of both gateways with three event loops. `kv_etcd` would choose one on two cores.
-test-loops:
-	KVSTORE_GATEWAY_LOOPS=3 ETCD_GATEWAY_LOOPS=3 tests/run -E 'binary(/^(gateway|etcdctl|launch)$$/)' $(NAME)
+# Runs the long suite, which has everything that the gate leaves out. `make check-all PART=etcd`
+# runs one part, and `make check-all PART=--help` lists them.
+check-all:
+	.ci/check-all $(PART)
 
 # Applies each patch in tests/tools/planted to a temporary tree, and checks that its test fails.
 # `make planted NAME=figure_8` runs only one.
@@ -53,76 +74,73 @@ planted:
 # Runs the tests against the mutants of the files in tests/tools/mutants/scope.toml. See
 # docs/internals/testing.md.
 mutants:
-	rm -f $${CARGO_TARGET_DIR:-target}/mutants/state.json
+	rm -f $(TARGET)/mutants/state.json
 	tests/tools/mutants/run
 
-demo: all
+demo: programs
 	./build/kvstore demo
 
 soak:
 	SIM_JUDGE_SPEED=1 SIM_FROM=$$(date +%s) SIM_SECONDS=$(SOAK_SECONDS) cargo test --release --test simulation many -- --ignored --nocapture
+	SIM_JUDGE_SPEED=1 SIM_FROM=$$(date +%s) SIM_SECONDS=$(SOAK_SECONDS) cargo test --release --workspace --test gateway_simulation many -- --nocapture
 	SOAK_SECONDS=$(SOAK_SECONDS) cargo test --release --test soak under_long_load -- --nocapture
 
 # Plays a careless operator on kv_etcd, with fresh seeds, and downloads etcd for it. SIM_FROM
 # selects the first seed, STEPS replaces the generated steps, and PROGRAM tests another binary. See
 # docs/internals/testing.md.
 careless:
-	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH SIM_FROM=$${SIM_FROM:-$$(date +%s)000} CARELESS_SEEDS=$(SEEDS) \
+	cargo build --profile test --bin kvstore --bin kv_client
+	$(WITH_ETCD) SIM_FROM=$${SIM_FROM:-$$(date +%s)000} CARELESS_SEEDS=$(SEEDS) \
 		$(if $(STEPS),CARELESS_STEPS='$(STEPS)') $(if $(PROGRAM),CARELESS_PROGRAM='$(abspath $(PROGRAM))') \
-		cargo test --test launch careless::fresh_seeds -- --nocapture
+		cargo test --workspace --test launch careless::fresh_seeds -- --nocapture
 
 # Needs cargo-fuzz. The sanitizer is off because the crate has no unsafe code. RUSTC_BOOTSTRAP
 # allows the unstable compiler flags that cargo-fuzz passes.
 fuzz:
-	for target in $$(cargo fuzz list); do \
-		RUSTC_BOOTSTRAP=1 cargo fuzz run -s none $$target -- -max_total_time=$(FUZZ_SECONDS) || exit 1; \
+	for folder in tests/tools/fuzz etcd/gateway/fuzz; do \
+		for target in $$(cargo fuzz list --fuzz-dir $$folder); do \
+			RUSTC_BOOTSTRAP=1 cargo fuzz run --fuzz-dir $$folder -s none $$target -- -max_total_time=$(FUZZ_SECONDS) || exit 1; \
+		done; \
 	done
 
 # Measures the failover after the leader's links are cut. `cargo bench` measures the other
 # failovers. See docs/internals/failover.md.
 partitions:
-	cargo bench --bench system -- partitions $(OPTIONS)
+	cargo bench --bench partitions -- $(OPTIONS)
 
 # Runs etcd's Go client against etcd, kvstore behind kv_gateway, and kv_etcd, and plots a leader
 # kill. Needs the Debian packages golang-go, golang-etcd-server-dev, nghttp2-client,
-# nghttp2-server and python3-matplotlib, and downloads etcd. Naming the bench in the first command
-# gives both commands the same features, so that nothing is compiled twice.
-compare:
-	cargo build --release --bin kv_client --bin kv_gateway --bin kv_etcd --bench system
-	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --etcd-kills 10 --rounds 8
-	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- gateway --kv-etcd --etcd-kills 10 --rounds 8
+# nghttp2-server and python3-matplotlib, and downloads etcd.
+compare: shipped
+	$(WITH_ETCD) $(SYSTEM_BENCH) gateway --etcd-kills 10 --rounds 8
+	$(WITH_ETCD) $(SYSTEM_BENCH) gateway --kv-etcd --etcd-kills 10 --rounds 8
 	python3 etcd/benches/plot.py docs/plots/leader-kill.jsonl
 
 # Measures memory, pauses and recovery with 1 GiB of data, on kvstore and then on etcd, which it
 # downloads. `make capacity OPTIONS=--help` lists the steps and sizes. See docs/performance.md.
-capacity:
-	cargo build --release --bin kv_gateway --bench system
-	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- capacity $(OPTIONS)
+capacity: shipped
+	$(WITH_ETCD) $(SYSTEM_BENCH) capacity $(OPTIONS)
 
 # Compares the pause of a conversion with that of a restart of etcd, which it downloads, at 10 MiB,
 # 100 MiB and 1 GiB. `make conversion OPTIONS=--help` lists the options. See docs/performance.md.
-conversion:
-	cargo build --release --bin kv_etcd --bench system
-	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- conversion $(OPTIONS)
+conversion: shipped
+	$(WITH_ETCD) $(SYSTEM_BENCH) conversion $(OPTIONS)
 
 # Compares kvstore with etcd, which it downloads, on slow disks, paused hosts and slow links.
 # `make slow OPTIONS=--help` lists the rows. See docs/performance.md.
-slow:
-	cargo build --release --bin kv_gateway --bench system
-	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- slow $(OPTIONS)
+slow: shipped
+	$(WITH_ETCD) $(SYSTEM_BENCH) slow $(OPTIONS)
 
 # Checks for two hours that the memory of kv_etcd stops growing under a churn of connections,
 # watches and leases. `make churn OPTIONS=--help` lists the options. See docs/performance.md.
-churn:
-	cargo build --release --bin kv_etcd --bench system
-	cargo bench --bench system -- churn $(OPTIONS)
+churn: shipped
+	$(SYSTEM_BENCH) churn $(OPTIONS)
 
 # Runs the loads of large users on kv_etcd and on etcd, which it downloads. Needs the Debian packages
 # golang-go and golang-etcd-server-dev. `make loads OPTIONS=--help` lists the loads and the options.
 # See docs/performance.md.
-loads:
-	cargo build --release --bin kv_etcd --bench system
-	etcd=$$(.ci/fetch etcd) && PATH=$$etcd/bin:$$PATH cargo bench --bench system -- loads $(OPTIONS)
+loads: shipped
+	$(WITH_ETCD) $(SYSTEM_BENCH) loads $(OPTIONS)
 
 # Runs the test suites of Kubernetes' storage layer, etcd's Go client and the crate etcd-client
 # against kv_gateway. Runs that of the Go client and etcd's end-to-end tests against kv_etcd. Without
@@ -139,9 +157,6 @@ conformance: $(if $(BINARIES),,all)
 # `make machines OPTIONS=--help` lists the others.
 machines: $(if $(BINARIES),,all)
 	tests/tools/machines/run $(if $(BINARIES),--binaries $(BINARIES)) $(OPTIONS) $(NAME)
-
-ci:
-	.ci/run
 
 clean:
 	rm -rf build

@@ -10,11 +10,11 @@ RUN apt-get update && apt-get download etcd-client etcd-server \
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --locked --release --bins
+RUN cargo build --locked --profile dist --workspace --bin kvstore --bin kv_client --bin kv_gateway --bin kv_etcd
 COPY --from=etcd-tools /etcd /etcd
 # The tools run with this stage's libc, which is older than their own. ldd succeeds even if it is too old.
 RUN /etcd/usr/bin/etcdctl version && /etcd/usr/bin/etcdutl version
-RUN deploy/container/assemble-root target/release /etcd/usr/bin /image \
+RUN deploy/container/assemble-root target/dist /etcd/usr/bin /image \
     && install -D -m 644 -t /image/usr/share/doc/etcd-client /etcd/usr/share/doc/etcd-client/copyright \
     && install -D -m 644 -t /image/usr/share/doc/kvstore LICENSE-APACHE LICENSE-MIT \
     && deploy/licences >/image/usr/share/doc/kvstore/third-party-licences

@@ -15,7 +15,7 @@ BUILD_TIMEOUT_SECONDS = 3600
 COPYING_CARGO = """\
 #!/bin/sh
 [ "$1" = build ] || exec /opt/rust/bin/cargo "$@"
-install -D -t target/release /opt/binaries/*
+install -D -t target/dist /opt/binaries/*
 """
 SERVERS = "m1 m2 m3 gateway"
 

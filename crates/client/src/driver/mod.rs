@@ -276,14 +276,20 @@ fn user_of(credential: &Credential) -> Option<String> {
     Some(credential.certificate()?.common_name?.to_string())
 }
 
+// The testkit depends on this crate, so using it would compile this crate twice for its tests.
+#[cfg(test)]
+#[path = "../../../testkit/src/test_ca.rs"]
+#[expect(dead_code, unreachable_pub, reason = "the testkit exports these items")]
+mod test_ca;
+
 #[cfg(test)]
 mod tests {
     use std::net::TcpListener;
 
     use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, NodeId, Revision, Term};
     use kvstore_protocol::hello::ServerHello;
-    use testkit::test_ca::TestCa;
 
+    use super::test_ca::TestCa;
     use super::*;
 
     #[test]

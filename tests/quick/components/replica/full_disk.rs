@@ -202,7 +202,7 @@ fn local_snapshot_continues_if_the_leaders_does_not_fit() {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn follower_abandons_a_snapshot_on_a_full_disk_and_receives_it_later() {
     for moment in [1, 2, 5, 10] {
         let mut world = World::bootstrapped_with(3, IMPATIENT);

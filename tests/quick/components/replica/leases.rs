@@ -176,7 +176,7 @@ fn renewal_that_waited_for_an_election_gets_the_full_ttl() {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn abandoned_lease_expires_although_the_leader_is_killed_every_second() {
     for ttl_ms in [5_000, 60_000] {
         let mut world = World::leased(3, ttl_ms);

@@ -205,7 +205,7 @@ fn export_gets_no_checksum_if_a_bit_flips_after_it_began() {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn wrong_snapshot_is_replaced_despite_a_crash_at_any_step_of_the_repair() {
     for steps in 0.. {
         let mut world = World::with_value(cluster_of(3));

@@ -402,7 +402,7 @@ fn deletes_and_compaction_lower_the_reserve_immediately() {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn full_disk_gets_no_spare_segment() {
     let mut world = World::bootstrapped(1);
     world.set_free(&[(0, NONE)]);

@@ -74,7 +74,7 @@ fn value(number: u64) -> String {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn log_under_load_stays_limited_on_disk_and_in_memory() {
     let mut world = World::bootstrapped_with(3, TINY);
     world.turn_off_history();
@@ -191,7 +191,7 @@ fn idle_cluster_compacted_to_its_tip_brings_a_follower_back_without_a_write() {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn follower_killed_at_any_moment_of_a_transfer_comes_back_and_catches_up() {
     for moment in MOMENTS {
         let mut world = World::bootstrapped_with(3, IMPATIENT);
@@ -207,7 +207,7 @@ fn follower_killed_at_any_moment_of_a_transfer_comes_back_and_catches_up() {
 }
 
 #[test]
-#[ignore = "slow: `make test-all` runs it"]
+#[ignore = "slow: `make check-all` runs it"]
 fn leader_changed_at_any_moment_of_a_transfer_does_not_confuse_it() {
     for moment in MOMENTS {
         let mut world = World::bootstrapped_with(5, IMPATIENT);
