@@ -1,12 +1,13 @@
 //! Metrics about this node's elections, operations, commits and disk syncs.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use kvstore_core::raft::Cause;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_process::histogram::{Histogram, doubling_bounds};
 use kvstore_store::OperationCounts;
+use litemap::LiteMap;
 
 /// The buckets for syncs, from 0.25 ms to 8.192 s.
 const SYNC_BOUNDS: &[u64] = &doubling_bounds(250_000);
@@ -14,7 +15,7 @@ const SYNC_BOUNDS: &[u64] = &doubling_bounds(250_000);
 /// The replica's metrics, accumulated since the process started.
 pub struct Counters {
     /// The number of elections that this node started, by cause.
-    pub elections: BTreeMap<&'static str, u64>,
+    pub elections: LiteMap<&'static str, u64>,
     /// How often this node learned of a new leader, including the same leader in a later term.
     pub leader_changes: u64,
     /// The number of successful lease renewals that this node has applied.
@@ -57,8 +58,12 @@ impl Default for Counters {
             Cause::Bootstrap,
             Cause::OnlyVoter,
         ];
+        let mut elections = LiteMap::new();
+        for cause in causes {
+            elections.insert(cause.as_str(), 0);
+        }
         Self {
-            elections: causes.map(|cause| (cause.as_str(), 0)).into(),
+            elections,
             leader_changes: 0,
             lease_renewals: 0,
             leases_expired: 0,

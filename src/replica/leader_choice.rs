@@ -34,14 +34,13 @@
 //! target. The new leader then ignores rows 2 to 4 until its term ends or a priority changes. Row 3
 //! applies again once its disk has been fast, because the operator did not choose a later defect.
 
-use std::collections::BTreeMap;
-
 use kvstore_core::raft::{MemberProgress, Raft, WriteLatency};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Term};
 use kvstore_core::wire::cluster_version::MEMBER_PRIORITIES;
 use kvstore_core::wire::entry::{Configuration, LeaderPriority, Member};
 use kvstore_protocol::peer::PeerMessage;
+use litemap::LiteMap;
 
 use super::membership::Membership;
 use super::slowness::{SLOW_SYNC, Slowness};
@@ -97,7 +96,7 @@ struct Tenure {
     /// it has not. A brief delay on a follower therefore does not restart the wait.
     slower_for: Duration,
     /// The voters that are better by their priority, and since when each has been healthy.
-    healthy_since: BTreeMap<Member, Instant>,
+    healthy_since: LiteMap<Member, Instant>,
 }
 
 /// Applies the [rule](self) on this node.
@@ -106,8 +105,8 @@ pub(super) struct LeaderChoice {
     checked_at: Instant,
     tenure: Tenure,
     /// The priorities of all members, as of the last check as the leader.
-    priorities: BTreeMap<NodeId, LeaderPriority>,
-    attempts: BTreeMap<(Reason, Member), Attempts>,
+    priorities: LiteMap<NodeId, LeaderPriority>,
+    attempts: LiteMap<(Reason, Member), Attempts>,
     /// The target of a manual transfer that has not been notified yet.
     to_notify: Option<Member>,
     /// The term in which an operator chose this node, and until when that counts if the node is
@@ -210,7 +209,10 @@ impl LeaderChoice {
                 self.tenure.is_manual = false;
                 self.attempts.clear();
             }
-            self.priorities = current().collect();
+            self.priorities.clear();
+            for (id, priority) in current() {
+                self.priorities.insert(id, priority);
+            }
         }
         if self.chosen.take().is_some_and(|(_, until)| now < until) {
             if priorities(raft).next().is_some() {
@@ -253,8 +255,10 @@ impl LeaderChoice {
                 && is_healthy(now, raft, membership, *voter)
                 && (local.is_arbiter() || !would_be_slow(now, raft, *voter))
         };
-        let since = |voter| (voter, tenure.healthy_since.get(&voter).copied().unwrap_or(now));
-        tenure.healthy_since = voters.iter().filter(is_better).map(since).collect();
+        let before = std::mem::take(&mut tenure.healthy_since);
+        for voter in voters.iter().filter(is_better) {
+            tenure.healthy_since.insert(voter, before.get(&voter).copied().unwrap_or(now));
+        }
     }
 
     /// Returns the voter to which this leader should transfer leadership now, if there is one.

@@ -1,12 +1,11 @@
 //! Finds out which members are slow, and says so.
 
-use std::collections::BTreeMap;
-
 use kvstore_core::raft::{Cause, MemberProgress, Raft, RaftEvent, Stall, StepDown};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{Warning, WarningKind};
+use litemap::LiteMap;
 
 use super::event_log::describe_contact;
 
@@ -45,9 +44,9 @@ struct Observation {
 /// What this node has recently observed about slow members.
 #[derive(Default)]
 pub(super) struct Slowness {
-    observations: BTreeMap<(NodeId, Topic), Observation>,
+    observations: LiteMap<(NodeId, Topic), Observation>,
     /// When this leader last found that a follower had sent nothing for an election timeout.
-    unresponsive_at: BTreeMap<NodeId, Instant>,
+    unresponsive_at: LiteMap<NodeId, Instant>,
     checked_at: Instant,
     /// The leader that this node followed last, unless it has been elected since.
     followed: Option<Member>,

@@ -19,6 +19,7 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Entry, Member};
 use kvstore_protocol::peer::DigestReport;
 use kvstore_store::StateMachine;
+use litemap::LiteMap;
 
 /// The cluster time between checkpoints, in milliseconds. It must be equal on all members.
 const CHECKPOINT_MS: u64 = 100;
@@ -48,7 +49,7 @@ pub(crate) struct Comparison {
     samples: BTreeMap<LogIndex, Sample>,
     /// The latest checkpoint's index, and its timestamp divided by [`CHECKPOINT_MS`].
     checkpoint: (LogIndex, u64),
-    peers: BTreeMap<Member, Peer>,
+    peers: LiteMap<Member, Peer>,
     /// The highest index at which a majority of the voters has this node's digest.
     pub(super) confirmed: LogIndex,
     /// Why the local state is wrong, once that is proven.
@@ -83,8 +84,10 @@ impl Comparison {
     pub(super) fn on_report(&mut self, from: Member, report: &DigestReport, raft: &Raft) {
         let before = self.peers.remove(&from).unwrap_or_default().differs_at;
         let mut differs_at = if report.quarantined_at.is_none() { before } else { None };
-        let ascending: BTreeMap<_, _> =
-            report.echoed.iter().chain(&report.latest).copied().collect();
+        let mut ascending = LiteMap::new_vec();
+        for &(index, digest) in report.echoed.iter().chain(&report.latest) {
+            ascending.insert(index, digest);
+        }
         for (index, digest) in ascending {
             let Some(sample) = self.samples.get_mut(&index) else { continue };
             // An agreement from before a known difference says nothing about that difference.
@@ -130,11 +133,14 @@ impl Comparison {
     /// Returns the digests to send to the other members.
     pub(super) fn report(&self, applied: LogIndex) -> DigestReport {
         let with_digest = |index: &LogIndex| Some((*index, self.samples.get(index)?.local));
-        let echoed: BTreeMap<_, _> =
-            self.peers.values().flat_map(|peer| &peer.latest).filter_map(with_digest).collect();
+        let mut echoed = LiteMap::new_vec();
+        let reported = self.peers.values().flat_map(|peer| &peer.latest);
+        for (index, digest) in reported.filter_map(with_digest) {
+            echoed.insert(index, digest);
+        }
         DigestReport {
             latest: [self.checkpoint.0, applied].iter().filter_map(with_digest).collect(),
-            echoed: echoed.into_iter().collect(),
+            echoed: echoed.into_tuple_vec(),
             ..DigestReport::default()
         }
     }

@@ -1,8 +1,6 @@
 //! Translates an operator's `member` command into a goal, or into an error that says what to do
 //! instead. A goal is a note in the configuration that a node should join, leave or be replaced.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use kvstore_core::raft::Log;
 use kvstore_core::types::{LogIndex, NodeId, in_words, nodes_in_words};
@@ -199,7 +197,7 @@ fn move_to(
                      address would lock it out"
         ));
     }
-    change_to(with_addresses(now, &BTreeMap::from([(id, address.to_owned())])))
+    change_to(with_addresses(now, &[(id, address.to_owned())]))
 }
 
 /// Returns whether `change` repeats a `member replace` command that has already completed.

@@ -1,7 +1,7 @@
 //! Tracks each member's address, its links (connections to other members), and its high-water mark:
 //! the highest boot number and log index that it is known to have reached.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::vec::Drain;
 
 use kvstore_core::raft::Raft;
@@ -11,6 +11,7 @@ use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, MemberRecord};
 use kvstore_protocol::hello::MemberAddress;
 use kvstore_protocol::peer::PeerStatus;
+use litemap::LiteMap;
 
 use super::contact::{Contact, ContactOf};
 
@@ -20,11 +21,11 @@ use super::contact::{Contact, ContactOf};
 pub(crate) struct Members {
     /// The addresses of this node and of connected members. A member's address is empty unless this
     /// node has reached the member at the address that it advertises.
-    addresses: BTreeMap<Member, String>,
+    addresses: LiteMap<Member, String>,
     /// `None` if clients use the same addresses as the members.
     pub(super) contact_of: Option<ContactOf>,
     /// The high-water mark (furthest known progress) of each other member.
-    seen: BTreeMap<Member, HighWaterMark>,
+    seen: LiteMap<Member, HighWaterMark>,
     /// The marks that have risen since they were last passed to storage, ordered by member. Marks
     /// rise in most turns, so this list and the next keep their allocations.
     unstored: Vec<(Member, HighWaterMark)>,
@@ -32,9 +33,9 @@ pub(crate) struct Members {
     unpublished: Vec<(Member, HighWaterMark)>,
     /// For each member, the peers that it is connected to and its program version, from its last
     /// status message.
-    notices: BTreeMap<Member, (Vec<Member>, String)>,
+    notices: LiteMap<Member, (Vec<Member>, String)>,
     /// For each connected member, when it connected and which cluster versions it supports.
-    linked: BTreeMap<Member, (Instant, VersionRange)>,
+    linked: LiteMap<Member, (Instant, VersionRange)>,
     /// A counter that is incremented whenever a member reports a different set of peer connections.
     pub(super) links_version: u64,
     /// A counter that is incremented whenever a member's high-water mark (its known progress)
@@ -51,8 +52,12 @@ impl Members {
         contact_of: Option<ContactOf>,
         marks: &[(Member, HighWaterMark)],
     ) -> Self {
-        let addresses = BTreeMap::from([(local, local_address)]);
-        Self { addresses, contact_of, seen: marks.iter().copied().collect(), ..Self::default() }
+        let mut members = Self { contact_of, ..Self::default() };
+        members.addresses.insert(local, local_address);
+        for &(member, mark) in marks {
+            members.seen.insert(member, mark);
+        }
+        members
     }
 
     /// Records a new link to `peer`, and notes in the peer's high-water mark that it has reached

@@ -8,14 +8,13 @@
 //! A step adds or removes at most one voter, and only if a majority of the resulting voters is
 //! responsive and up to date. A change that cannot commit would stop the cluster.
 
-use std::collections::BTreeMap;
-
 use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, Goal, Member, MemberRecord, MemberRole, PublicKey,
 };
 use kvstore_protocol::peer::JoinRequest;
+use litemap::LiteMap;
 
 use super::upgrade::{Program, Upgrade, note_versions, raise_cluster_version};
 
@@ -26,9 +25,9 @@ pub(crate) struct ClusterFacts {
     /// This node's advertised address. It is `None` if there are responsive peers, but none of them
     /// has confirmed that the address reaches this node.
     pub(super) local_address: Option<String>,
-    pub(super) members: BTreeMap<Member, MemberFacts>,
+    pub(super) members: LiteMap<Member, MemberFacts>,
     /// The pending join requests.
-    pub(super) join_requests: BTreeMap<NodeId, JoinRequest>,
+    pub(super) join_requests: LiteMap<NodeId, JoinRequest>,
     /// The inputs for deciding whether to raise the cluster version.
     pub(super) upgrade: Upgrade,
 }
@@ -347,7 +346,7 @@ fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<Conf
         other if !record.metadata.is_empty() && !facts.is_in_sync(other) => None,
         other => facts.members.get(&other)?.address.clone(),
     };
-    let found =
+    let found: Vec<_> =
         now.records().iter().filter_map(|record| Some((record.id, found(record)?))).collect();
     with_addresses(now, &found).filter(|next| next != now)
 }
@@ -357,14 +356,14 @@ fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<Conf
 /// would admit any process.
 pub(super) fn with_addresses(
     now: &Configuration,
-    found: &BTreeMap<NodeId, String>,
+    found: &[(NodeId, String)],
 ) -> Option<Configuration> {
     with_records(now, |records| {
         for record in records {
-            match found.get(&record.id) {
-                Some(address) => record.address.clone_from(address),
+            match found.iter().find(|(id, _)| *id == record.id) {
+                Some((_, address)) => record.address.clone_from(address),
                 None if record.invited_at().is_some() => {}
-                None if found.values().any(|address| *address == record.address) => {
+                None if found.iter().any(|(_, address)| *address == record.address) => {
                     record.address.clear()
                 }
                 None => {}

@@ -113,8 +113,9 @@ impl Membership {
         let local = (raft.member(), self.announcements.high_water_mark(raft));
         let is_member = |member: &Member| configuration.member(member.id) == Some(*member);
         let others = self.members.high_water_mark().filter(|(member, _)| is_member(member));
-        let mut high_water_mark: Vec<(Member, HighWaterMark)> = others.chain([local]).collect();
-        high_water_mark.sort_unstable_by_key(|(member, _)| *member);
+        let mut high_water_mark: Vec<(Member, HighWaterMark)> = others.collect();
+        let at = high_water_mark.partition_point(|(member, _)| *member <= raft.member());
+        high_water_mark.insert(at, local);
         // Report only connections to members of this node's configuration, because the receiver
         // trusts the nodes in this list.
         let links = self.members.linked().into_iter().filter(is_member).collect();

@@ -4,8 +4,6 @@
 //! The decisions are pure functions in [`goals`](super::goals) and [`next_step`](super::next_step).
 //! This file collects their inputs and carries out their results.
 
-use std::collections::BTreeMap;
-
 use kvstore_core::raft::{ChangeError, Raft, longest_lap};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId};
@@ -13,6 +11,7 @@ use kvstore_core::wire::cluster_version::{Release, VersionRange, after};
 use kvstore_core::wire::entry::{ClusterSecret, Goal, Member, PublicKey};
 use kvstore_protocol::client::{MemberChange, RequestError, RequestResult};
 use kvstore_protocol::peer::{JoinRequest, PeerMessage, SpaceLevel};
+use litemap::LiteMap;
 
 use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};
@@ -45,7 +44,7 @@ pub(crate) struct Reconfiguration {
     /// How long all members must have run a new release before the cluster version is raised.
     upgrade_after: Duration,
     /// The pending join requests, with the time at which each was last received.
-    join_requests: BTreeMap<NodeId, (JoinRequest, Instant)>,
+    join_requests: LiteMap<NodeId, (JoinRequest, Instant)>,
     /// The keys that members have proven, and that the configuration lacked when they were
     /// reported. The secret is for a configuration that has none.
     unrecorded_keys: Option<(Vec<(Member, PublicKey)>, ClusterSecret)>,
@@ -69,7 +68,7 @@ impl Reconfiguration {
             started,
             versions,
             upgrade_after,
-            join_requests: BTreeMap::new(),
+            join_requests: LiteMap::new(),
             unrecorded_keys: None,
             renewal: None,
             leads_since: None,
@@ -155,7 +154,7 @@ impl Reconfiguration {
     /// leader.
     pub(crate) fn forward_join_requests(&mut self, raft: &Raft, transport: &mut dyn Transport) {
         if let Some(leader) = raft.leader().filter(|leader| *leader != raft.member()) {
-            for (join_request, _) in std::mem::take(&mut self.join_requests).into_values() {
+            for (_, (join_request, _)) in std::mem::take(&mut self.join_requests) {
                 transport.send(leader, &PeerMessage::JoinRequest(join_request));
             }
         }
@@ -291,10 +290,14 @@ impl Reconfiguration {
             };
             Some((member, fact))
         };
-        let others: BTreeMap<Member, MemberFacts> =
-            log.members().into_iter().filter_map(fact).collect();
-        let join_requests: BTreeMap<NodeId, JoinRequest> =
-            self.join_requests.iter().map(|(id, (request, _))| (*id, request.clone())).collect();
+        let mut others = LiteMap::new_vec();
+        for (member, fact) in log.members().into_iter().filter_map(fact) {
+            others.insert(member, fact);
+        }
+        let mut join_requests = LiteMap::new_vec();
+        for (id, (request, _)) in &self.join_requests {
+            join_requests.insert(*id, request.clone());
+        }
         // Trust this node's advertised address if a peer has reached this node there. Also trust it
         // if no peer is responsive, because a wrong address then misleads no running peer. Metadata
         // can name the recorded address, so a member that has any does not replace that address on

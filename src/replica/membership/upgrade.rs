@@ -112,7 +112,7 @@ pub(super) fn describe_cluster_version(now: &Configuration, facts: &ClusterFacts
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use litemap::LiteMap;
 
     use kvstore_core::types::{ClusterId, Incarnation, NodeId};
     use kvstore_core::wire::entry::MemberRole;
@@ -152,7 +152,7 @@ mod tests {
         };
         let members = (2..).zip(&programs[1..]).map(fact).collect();
         let local_address = None;
-        let join_requests = BTreeMap::new();
+        let join_requests = LiteMap::new();
         let upgrade = Upgrade { local, next, after: AFTER };
         ClusterFacts { local: member(1), local_address, members, join_requests, upgrade }
     }

@@ -9,8 +9,6 @@
 //! The file stays open until the transfer completes, so taking a newer snapshot does not interrupt
 //! it.
 
-use std::collections::btree_map::{BTreeMap, Entry};
-
 use kvstore_core::raft::{
     InstallResult, InstallSnapshot, InstallSnapshotResponse, Message, Raft, SnapshotReceiver,
 };
@@ -18,6 +16,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{OpenSnapshot, Storage, WriteResult};
+use litemap::{Entry, LiteMap};
 
 use crate::replica::transport::Transport;
 
@@ -71,12 +70,12 @@ impl OutgoingSnapshot {
 /// The snapshots that this leader is sending, at most one per follower.
 pub(crate) struct Sender {
     chunk_bytes: usize,
-    transfers: BTreeMap<Member, OutgoingSnapshot>,
+    transfers: LiteMap<Member, OutgoingSnapshot>,
 }
 
 impl Sender {
     pub(super) fn new(chunk_bytes: usize) -> Self {
-        Self { chunk_bytes, transfers: BTreeMap::new() }
+        Self { chunk_bytes, transfers: LiteMap::new() }
     }
 
     /// Schedules an empty chunk that asks `peer` for its snapshot progress after it reconnects,

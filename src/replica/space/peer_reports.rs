@@ -1,10 +1,9 @@
 //! The free disk space and the capacity that other members have reported.
 
-use std::collections::BTreeMap;
-
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::peer::{Capacity, DiskSpace};
+use litemap::LiteMap;
 
 /// The last report of each peer that is connected, or was connected recently.
 #[derive(Default)]
@@ -12,11 +11,11 @@ pub(crate) struct PeerReports {
     /// The disk space of each peer, assumed sufficient until the peer reports. A report is kept
     /// briefly after a disconnect, because the disk is unlikely to have changed if the peer
     /// reconnects soon.
-    disks: BTreeMap<Member, DiskSpace>,
+    disks: LiteMap<Member, DiskSpace>,
     /// The capacity of each of those peers that has reported.
-    capacities: BTreeMap<Member, Capacity>,
+    capacities: LiteMap<Member, Capacity>,
     /// The peers that are currently disconnected, and since when.
-    unlinked: BTreeMap<Member, Instant>,
+    unlinked: LiteMap<Member, Instant>,
 }
 
 impl PeerReports {
@@ -36,11 +35,14 @@ impl PeerReports {
 
     /// Forgets the reports of peers that have been disconnected for at least `unlinked_for`.
     pub(super) fn forget_disconnected(&mut self, now: Instant, unlinked_for: Duration) {
-        for (peer, _) in self.unlinked.extract_if(.., |_, since| now.since(*since) >= unlinked_for)
-        {
-            self.disks.remove(&peer);
-            self.capacities.remove(&peer);
-        }
+        self.unlinked.retain(|peer, since| {
+            let is_expired = now.since(*since) >= unlinked_for;
+            if is_expired {
+                self.disks.remove(peer);
+                self.capacities.remove(peer);
+            }
+            !is_expired
+        });
     }
 
     /// Returns the disk space that `member` last reported. A member that has not reported counts as

@@ -1,9 +1,8 @@
 //! The timers that wake a replica.
 
-use std::collections::BTreeMap;
-
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
+use litemap::LiteMap;
 
 /// The purpose of a timer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,12 +58,12 @@ impl ReplicaTimer {
 pub(crate) struct Timers {
     wheel: TimerWheel<ReplicaTimer>,
     /// The key and deadline of each timer in the wheel, except those of parked requests.
-    armed: BTreeMap<ReplicaTimer, (TimerKey, Instant)>,
+    armed: LiteMap<ReplicaTimer, (TimerKey, Instant)>,
 }
 
 impl Timers {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { wheel: TimerWheel::new(now), armed: BTreeMap::new() }
+        Self { wheel: TimerWheel::new(now), armed: LiteMap::new() }
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {

@@ -342,7 +342,7 @@ fn link_is_closed_when_its_output_exceeds_the_limit() {
     world.node(1).bus.flush();
     let inbound: Vec<Inbound> = std::iter::from_fn(|| world.node(1).bus.next_inbound()).collect();
     assert_eq!(inbound[0], Inbound::LinkDown(member(2)));
-    assert_eq!(world.node(1).bus.connections.reached_limits["peer_output_bytes"], 1);
+    assert_eq!(world.node(1).bus.connections.reached_limits.get("peer_output_bytes"), Some(&1));
 }
 
 #[test]

@@ -94,9 +94,10 @@ fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     let help = "Times each limit in docs/reference/bounds.md was reached.";
     out.family("counter", "bound_reached_total", help);
     // A counter that starts at 0 shows its first increase.
-    let mut reached: BTreeMap<&String, u64> =
-        status.resources.iter().map(|resource| (&resource.name, 0)).collect();
-    reached.extend(node.reached_limits.iter().map(|(name, count)| (name, *count)));
+    let mut reached = node.reached_limits.clone();
+    for resource in &status.resources {
+        reached.entry(resource.name.clone()).or_insert(0);
+    }
     for (name, count) in reached {
         out.sample_of("bound", name, count);
     }
@@ -193,8 +194,8 @@ fn members(out: &mut Exposition, node: &NodeRef<'_>) -> BTreeMap<NodeId, PeerMet
         out.sample_of("member", member.id, u8::from(node.network.hears(*member)));
     }
 
-    let peers: BTreeMap<_, _> =
-        others.iter().map(|member| (member.id, node.traffic.get(member.id))).collect();
+    let mut peers = BTreeMap::new();
+    peers.extend(others.iter().map(|member| (member.id, node.traffic.get(member.id))));
     let help = "Size of the messages to the other member.";
     out.counters("peer_sent_bytes_total", help, "member", &peers, |peer| peer.sent_bytes);
     let help = "Size of the messages from the other member.";

@@ -1,8 +1,6 @@
 //! Metrics about network traffic: client requests, TLS handshakes, and the bytes and round trips
 //! between nodes.
 
-use std::collections::BTreeMap;
-
 use kvstore_core::raft::{Heartbeat, HeartbeatResponse};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
@@ -12,6 +10,7 @@ use kvstore_protocol::client::{
     Operation, Outcome, RangeEnd, RangeResult, RequestBody, RequestError, ResponseBody, StoreError,
     Write,
 };
+use litemap::LiteMap;
 
 /// The values of the `kind` label on requests.
 const KINDS: [&str; 7] = ["write", "get", "scan", "txn", "lease", "watch", "other"];
@@ -138,7 +137,7 @@ pub(crate) struct HandshakeCounts {
 /// The traffic with each other node.
 #[derive(Debug, Default)]
 pub(crate) struct PeerTraffic {
-    by_member: BTreeMap<NodeId, PeerMetrics>,
+    by_member: LiteMap<NodeId, PeerMetrics>,
 }
 
 /// The traffic with one other node since the process started.

@@ -1,10 +1,9 @@
 //! Read-only access to a node, for the metrics and the HTTP pages.
 
-use std::collections::BTreeMap;
-
 use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
 use kvstore_protocol::client::NodeStatus;
+use litemap::LiteMap;
 
 use super::{ElectionSteps, HandshakeCounts, PeerTraffic, RequestCounts, TurnTrace};
 use crate::replica::{Replica, Transport};
@@ -26,7 +25,7 @@ pub(crate) struct NodeRef<'a> {
     pub(crate) now: Instant,
     pub(crate) requests: &'a RequestCounts,
     pub(crate) handshakes: &'a HandshakeCounts,
-    pub(crate) reached_limits: &'a BTreeMap<String, u64>,
+    pub(crate) reached_limits: &'a LiteMap<String, u64>,
     pub(crate) traffic: &'a PeerTraffic,
     pub(crate) steps: &'a ElectionSteps,
     pub(crate) trace: &'a TurnTrace,

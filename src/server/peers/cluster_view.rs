@@ -1,6 +1,6 @@
 //! This node's identity and its knowledge of the cluster.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::MAX_MEMBERS;
@@ -9,6 +9,7 @@ use kvstore_core::wire::entry::{
     Configuration, HighWaterMark, Member, MemberRecord, MemberRole, PublicKey, RollbackEvidence,
 };
 use kvstore_protocol::hello::{ConnectionResult, DialNumber, PeerHello, Reject, RejectReason};
+use litemap::LiteMap;
 
 use super::membership::MembershipView;
 use super::proof::NodeKey;
@@ -53,7 +54,7 @@ pub(super) struct ClusterView {
     /// node last had a leader.
     self_introduced: Vec<MemberRecord>,
     /// The highest boot number and log index observed for each member.
-    pub(super) high_water_mark: BTreeMap<Member, HighWaterMark>,
+    pub(super) high_water_mark: LiteMap<Member, HighWaterMark>,
 }
 
 impl ClusterView {
@@ -62,13 +63,17 @@ impl ClusterView {
         membership: MembershipView,
         high_water_mark: &[(Member, HighWaterMark)],
     ) -> Self {
+        let mut marks = LiteMap::new();
+        for &(member, mark) in high_water_mark {
+            marks.insert(member, mark);
+        }
         Self {
             identity,
             membership,
             has_leader: false,
             introduced: Vec::new(),
             self_introduced: Vec::new(),
-            high_water_mark: high_water_mark.iter().copied().collect(),
+            high_water_mark: marks,
         }
     }
 

@@ -1,7 +1,6 @@
 //! How [`Peers`] handles the hellos on a connection to another node, and the rejection or closing
 //! of that connection.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use kvstore_core::time::Instant;
@@ -319,7 +318,9 @@ impl Peers {
         }
         // A joining node also has connections that are not links yet, but could become links.
         let nodes = self.links.hellos().map(PeerHello::member);
-        for (node, connection) in BTreeSet::from_iter(nodes.zip(self.connections())) {
+        let mut connections: Vec<_> = nodes.zip(self.connections()).collect();
+        connections.sort_unstable();
+        for (node, connection) in connections {
             self.drop_link(connection, node, link_rules::rejection_as_stale(&self.view));
         }
     }

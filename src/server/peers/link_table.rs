@@ -2,7 +2,6 @@
 //! connection that carries its messages.
 
 use std::cmp::Ordering;
-use std::collections::BTreeMap;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, LogIndex, NodeId};
@@ -10,6 +9,7 @@ use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member};
 use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::{ConnectionResult, PeerHello, Reject, RejectReason};
 use kvstore_protocol::peer::JoinAccept;
+use litemap::LiteMap;
 
 use super::address_book::AddressBook;
 use super::cluster_view::ClusterView;
@@ -68,11 +68,11 @@ impl EstablishedConnection {
 /// * No member in `suspects` has a link, so a refused dial never reports a linked member as dead.
 #[derive(Debug, Default)]
 pub(super) struct LinkTable {
-    handshaken: BTreeMap<ConnectionId, EstablishedConnection>,
-    links: BTreeMap<Member, ConnectionId>,
+    handshaken: LiteMap<ConnectionId, EstablishedConnection>,
+    links: LiteMap<Member, ConnectionId>,
     /// Members whose link was lost, each with its last boot number. A member stays in this map
     /// until it reconnects or is known to have exited.
-    suspects: BTreeMap<Member, BootNumber>,
+    suspects: LiteMap<Member, BootNumber>,
 }
 
 // Read-only queries.
@@ -101,7 +101,7 @@ impl LinkTable {
         self.links.values().map(|link| &self.handshaken[link])
     }
 
-    pub(super) fn by_member(&self) -> &BTreeMap<Member, ConnectionId> {
+    pub(super) fn by_member(&self) -> &LiteMap<Member, ConnectionId> {
         &self.links
     }
 
@@ -241,12 +241,14 @@ impl LinkTable {
             self.on_new_link(node, previous, best, effects);
             view.raise_high_water_mark(node, HighWaterMark { boot, ..HighWaterMark::default() });
         }
-        let duplicates =
-            self.handshaken.extract_if(.., |id, other| *id != best && other.member() == node);
-        for (duplicate, _) in duplicates {
-            book.end_dial(duplicate);
-            effects.push(Effect::Close(duplicate));
-        }
+        self.handshaken.retain(|&id, other| {
+            let is_duplicate = id != best && other.member() == node;
+            if is_duplicate {
+                book.end_dial(id);
+                effects.push(Effect::Close(id));
+            }
+            !is_duplicate
+        });
     }
 
     /// Returns whether a connection may become a link. If this node is in a cluster, the remote
@@ -398,7 +400,7 @@ impl LinkTable {
     /// Makes the next [`Self::send_join_accepts`] resend the configuration to each node whose hello
     /// matches `filter`.
     pub(super) fn resend_configuration(&mut self, filter: impl Fn(&PeerHello) -> bool) {
-        for handshaken in self.handshaken.values_mut() {
+        for (_, handshaken) in &mut self.handshaken {
             if filter(&handshaken.hello) {
                 handshaken.is_notified = false;
             }

@@ -50,7 +50,7 @@ mod proof;
 mod rejections;
 mod timeouts;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{BootNumber, ClusterId, LogIndex, NodeId};
@@ -59,6 +59,7 @@ use kvstore_core::wire::entry::{ClusterSecret, Configuration, HighWaterMark, Mem
 use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::{DialNumber, PeerHello, Reject};
 use kvstore_protocol::peer::{JoinAccept, JoinRequest};
+use litemap::LiteMap;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -160,7 +161,7 @@ pub struct Peers {
     links: LinkTable,
     /// The unverified incoming connections. Each waits for a dial-back: this node connects to the
     /// claimed sender and asks whether that sender opened the connection.
-    claims: BTreeMap<ConnectionId, Claim>,
+    claims: LiteMap<ConnectionId, Claim>,
     /// The keys in the last [`Effect::UnrecordedKeys`].
     unrecorded_keys: Vec<(Member, PublicKey)>,
     random: StdRng,
@@ -186,7 +187,7 @@ impl Peers {
             follows_despite_rollback: false,
             discovery: Discovery::new(),
             links: LinkTable::default(),
-            claims: BTreeMap::new(),
+            claims: LiteMap::new(),
             unrecorded_keys: Vec::new(),
             random: StdRng::from_seed(seed),
             effects: Vec::new(),
@@ -233,7 +234,7 @@ impl Peers {
 
     /// Returns the furthest progress that is known of each member.
     pub fn high_water_marks(&self) -> Vec<(Member, HighWaterMark)> {
-        self.view.high_water_mark.clone().into_iter().collect()
+        self.view.high_water_mark.clone().into_tuple_vec()
     }
 
     /// Returns the connection that is the link to `node`, if there is one.
@@ -346,7 +347,7 @@ impl Peers {
             self.links.resend_configuration(|_| true);
         }
         if previous.configurations.last() != self.view.membership.configurations.last() {
-            for node in self.links.by_member().clone().into_keys() {
+            for (node, _) in self.links.by_member().clone() {
                 self.introduce(node);
             }
         }
@@ -554,10 +555,11 @@ impl Peers {
         for hello in self.links.hellos().chain(self.claimants()) {
             assert_ne!(hello.node, self.view.local_id(), "a peer has this node's id");
         }
-        let mut dials = BTreeSet::from([DialNumber::NONE.0]);
+        let mut dials = vec![DialNumber::NONE];
         for (connection, Claim { hello, .. }) in &self.claims {
             assert!(!self.is_handshaken(*connection), "a claim counts as verified");
-            assert!(dials.insert(hello.dial.0), "a claim's dial number is missing or reused");
+            assert!(!dials.contains(&hello.dial), "a claim's dial number is missing or reused");
+            dials.push(hello.dial);
         }
     }
 }

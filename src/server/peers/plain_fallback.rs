@@ -1,6 +1,6 @@
 //! Dials in plain text while a running cluster migrates to TLS.
 
-use std::collections::BTreeMap;
+use litemap::LiteMap;
 
 use super::dialler::DialFailure;
 
@@ -11,12 +11,12 @@ pub(super) struct PlainFallback {
     takes_plain: bool,
     /// The address book entries whose next dial uses plain text, because a node without TLS closed
     /// the previous one. The value is whether the plain-text dial has connected.
-    plain_next: BTreeMap<usize, bool>,
+    plain_next: LiteMap<usize, bool>,
 }
 
 impl PlainFallback {
     pub(super) fn new(takes_plain: bool) -> Self {
-        Self { takes_plain, plain_next: BTreeMap::new() }
+        Self { takes_plain, plain_next: LiteMap::new() }
     }
 
     /// Records that a dial to `entry` has connected. Returns whether it must use plain text.

@@ -11,6 +11,7 @@ use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{
     LeaseBatch, LeaseGroup, RenewalResult, RequestBody, ResponseBody, StoreError,
 };
+use litemap::LiteMap;
 
 use super::dispatcher::CallId;
 use super::error::{Error, Rejection, Result};
@@ -60,7 +61,7 @@ pub struct Leases {
     all: BTreeMap<CallId, KeptLease>,
     due: BTreeSet<(Instant, CallId)>,
     /// The calls in progress, each with its leases.
-    renewing: BTreeMap<CallId, Vec<CallId>>,
+    renewing: LiteMap<CallId, Vec<CallId>>,
     /// The leases whose status has changed.
     updated: BTreeSet<CallId>,
 }

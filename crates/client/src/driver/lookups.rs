@@ -3,18 +3,18 @@
 //! A lookup cannot be cancelled, and an unresponsive name server blocks it for far longer than the
 //! dial timeout. If every redial started a separate lookup, the blocked threads would pile up.
 
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
 use kvstore_core::time::Duration;
+use litemap::LiteMap;
 
 /// The lookups in flight, by `HOST:PORT`.
 ///
 /// Invariant: at most one thread per name is blocked in the resolver. Results are not cached.
 #[derive(Debug)]
-pub(super) struct Lookups(Mutex<BTreeMap<String, Arc<Lookup>>>);
+pub(super) struct Lookups(Mutex<LiteMap<String, Arc<Lookup>>>);
 
 /// The result of a lookup, in a form that every waiting thread can clone. The error is kept as its
 /// kind and text, because `io::Error` cannot be cloned.
@@ -28,7 +28,7 @@ struct Lookup {
 
 impl Lookups {
     pub(super) const fn new() -> Self {
-        Self(Mutex::new(BTreeMap::new()))
+        Self(Mutex::new(LiteMap::new()))
     }
 
     /// Resolves `name` with `resolver`. If another thread is already resolving it, waits up to
@@ -96,7 +96,7 @@ mod tests {
             assert_eq!(resolve("db1:1", 2).unwrap_err().kind(), ErrorKind::TimedOut);
             assert_eq!(resolve("db2:1", 3).unwrap(), at(3));
 
-            let shared = Arc::clone(&lookups.0.lock().unwrap()["db1:1"]);
+            let shared = Arc::clone(lookups.0.lock().unwrap().get("db1:1").unwrap());
             respond.send(at(1)).unwrap();
             assert_eq!(shared.wait(Duration::from_secs(60)).unwrap(), at(1));
         });

@@ -1,11 +1,12 @@
 //! Calls that query the status of one node, or of all nodes in parallel.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_protocol::client::{NodeStatus, RequestBody, ResponseBody, Warning};
+use litemap::LiteMap;
 
 use super::{AsyncClient, Options, RunningCall};
 use crate::core::dispatcher::{CallResult, GIVE_UP};
@@ -36,17 +37,17 @@ impl NodeView {
 }
 
 /// The status or the error from each address that was queried.
-type StatusResults = BTreeMap<String, Result<NodeStatus, LastError>>;
+type StatusResults = LiteMap<String, Result<NodeStatus, LastError>>;
 
 impl AsyncClient {
     /// Queries the endpoints, and then the members that their responses list.
     pub(crate) async fn cluster_status(&self) -> Result<Vec<NodeView>> {
         let deadline = self.now() + self.timeout;
         let mut responses = StatusResults::new();
-        let mut warnings = BTreeMap::new();
+        let mut warnings = LiteMap::new();
         let mut unasked = self.shared().lock().driver.dispatcher.endpoints();
         while !unasked.is_empty() && self.now() < deadline {
-            responses.extend(self.ask_for_statuses(unasked, deadline, &mut warnings).await);
+            self.ask_for_statuses(unasked, deadline, &mut responses, &mut warnings).await;
             // Next, query the members that the responses list and that have not been queried yet.
             let members = responses.values().flatten().flat_map(|status| &status.members);
             let addresses = members.map(|member| &member.address);
@@ -67,13 +68,14 @@ impl AsyncClient {
         Ok(views)
     }
 
-    /// Returns the status of the node at each address, and adds its warnings to `warnings`.
+    /// Adds the status of the node at each address to `responses`, and its warnings to `warnings`.
     async fn ask_for_statuses(
         &self,
         addresses: BTreeSet<String>,
         deadline: Instant,
-        warnings: &mut BTreeMap<String, Vec<Warning>>,
-    ) -> StatusResults {
+        responses: &mut StatusResults,
+        warnings: &mut LiteMap<String, Vec<Warning>>,
+    ) {
         let timeout = (self.timeout / 2).min(deadline.since(self.now()));
         let tls = self.shared().lock().driver.tls().cloned();
         let connect = |address| {
@@ -82,7 +84,6 @@ impl AsyncClient {
         let clients: Vec<_> = addresses.iter().map(connect).collect();
         // All calls start before the first wait, so they run in parallel.
         let calls: Vec<_> = clients.iter().map(begin_status_calls).collect();
-        let mut responses = StatusResults::new();
         for (address, call) in addresses.into_iter().zip(calls) {
             let response = match call {
                 Ok((call, warnings_call)) => {
@@ -104,7 +105,6 @@ impl AsyncClient {
             };
             responses.insert(address, response.map(|reply| reply.value));
         }
-        responses
     }
 }
 
@@ -137,7 +137,7 @@ impl RunningCall<'_> {
 fn views(responses: &StatusResults) -> Vec<NodeView> {
     // Collect the advertised addresses of each member. The map key includes the cluster id, because
     // the endpoints may belong to several clusters.
-    let mut reported: BTreeMap<(ClusterId, NodeId), BTreeSet<&str>> = BTreeMap::new();
+    let mut reported: LiteMap<(ClusterId, NodeId), BTreeSet<&str>> = LiteMap::new();
     for status in responses.values().flatten() {
         let Ok(cluster) = status.cluster else { continue };
         reported.entry((cluster, status.id)).or_default();

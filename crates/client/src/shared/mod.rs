@@ -10,7 +10,6 @@
 mod polling;
 mod waiter;
 
-use std::collections::BTreeMap;
 use std::ops::{Deref, DerefMut};
 use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -20,6 +19,7 @@ use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{Operation, Outcome, ResponseBody};
 use kvstore_tls::Credential;
+use rustc_hash::FxHashMap;
 
 pub(super) use self::polling::Mode;
 use self::polling::Poller;
@@ -54,10 +54,10 @@ pub(super) struct State {
     next_turn: Instant,
     /// The number of turns so far.
     turns: u64,
-    results: BTreeMap<CallId, CallResult>,
+    results: FxHashMap<CallId, CallResult>,
     /// The grants and revocations of leases that continue without a future, each with its client's
     /// timeout.
-    detached: BTreeMap<CallId, Duration>,
+    detached: FxHashMap<CallId, Duration>,
     waiters: Waiters,
     poller: Poller,
     /// Whether the last client has been dropped.
@@ -90,8 +90,8 @@ impl Handle {
             clock: Clock::start(),
             next_turn: Instant::MAX,
             turns: 0,
-            results: BTreeMap::new(),
-            detached: BTreeMap::new(),
+            results: FxHashMap::default(),
+            detached: FxHashMap::default(),
             waiters: Waiters::default(),
             poller,
             is_closed: false,

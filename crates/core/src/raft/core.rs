@@ -1,7 +1,6 @@
 //! The state shared by all roles, and the errors of proposals and leadership transfers.
 
-use std::collections::BTreeMap;
-
+use litemap::LiteMap;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use thiserror::Error;
@@ -32,9 +31,9 @@ pub(super) struct Core {
     pub(super) outbox: Outbox,
     /// The peers that this node is currently connected to, and when each link was last reported to
     /// be up.
-    pub(super) links: BTreeMap<Member, Instant>,
+    pub(super) links: LiteMap<Member, Instant>,
     /// The [quarantined](super::quarantine) members, each with its applied index.
-    pub(super) quarantined: BTreeMap<Member, LogIndex>,
+    pub(super) quarantined: LiteMap<Member, LogIndex>,
     pub(super) reads: Vec<ReadState>,
     pub(super) events: Vec<RaftEvent>,
     /// Received snapshot messages for the caller, which handles the snapshot data.
@@ -128,8 +127,8 @@ impl Core {
             durable: Durable { hard_state, in_flight: None, batches: 0, led_before },
             log,
             outbox: Outbox::default(),
-            links: BTreeMap::new(),
-            quarantined: BTreeMap::new(),
+            links: LiteMap::new(),
+            quarantined: LiteMap::new(),
             reads: Vec::new(),
             events: Vec::new(),
             snapshot_inputs: Vec::new(),

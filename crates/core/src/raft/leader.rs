@@ -1,6 +1,6 @@
 //! The leader role: log replication, commitment and heartbeats.
 
-use std::collections::BTreeMap;
+use litemap::LiteMap;
 
 use super::core::Core;
 use super::log::Position;
@@ -26,7 +26,7 @@ use crate::wire::raft::{
 /// term; earlier entries are never committed by counting replicas (section 5.4.2).
 #[derive(Debug)]
 pub(super) struct Leader {
-    pub(super) progress: BTreeMap<Member, Progress>,
+    pub(super) progress: LiteMap<Member, Progress>,
     rounds: Rounds,
     heartbeat_deadline: Instant,
     /// When to send the latest commit index in a separate message, to followers that have no
@@ -51,7 +51,7 @@ impl Leader {
     /// also commits all earlier entries.
     pub(super) fn new(core: &mut Core, now: Instant, timeline: Timeline) -> Self {
         let mut leader = Self {
-            progress: BTreeMap::new(),
+            progress: LiteMap::new(),
             rounds: Rounds::new(now),
             heartbeat_deadline: now,
             commit_deadline: now,
@@ -189,7 +189,7 @@ impl Leader {
         let round = self.rounds.begin(now, read_index);
         if now >= self.readiness_deadline {
             self.readiness_deadline = now + core.config.heartbeat;
-            for progress in self.progress.values_mut() {
+            for (_, progress) in &mut self.progress {
                 let matched = progress.match_index();
                 let write = progress.latency.typical();
                 progress.lag.on_interval(&core.config, matched, committed, write);
@@ -259,7 +259,7 @@ impl Leader {
     /// leader need not keep older snapshots for them.
     fn renew_snapshots(&mut self, core: &Core, now: Instant) {
         let Some(last) = core.log.snapshot() else { return };
-        for progress in self.progress.values_mut() {
+        for (_, progress) in &mut self.progress {
             let is_older =
                 matches!(progress.state(), ProgressState::Snapshot { index } if index < last.index);
             if is_older && !progress.is_responsive(&core.config, now) {

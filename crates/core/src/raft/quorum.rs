@@ -1,7 +1,6 @@
 //! Majority calculations and vote counting.
 
-use std::collections::BTreeMap;
-
+use litemap::LiteMap;
 use smallvec::SmallVec;
 
 use super::membership::Voters;
@@ -28,7 +27,7 @@ pub(super) fn reached<T: Ord + Copy>(values: impl Iterator<Item = T>) -> T {
 /// The responses in one election or pre-vote. Only the first response from each voter counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Tally {
-    votes: BTreeMap<Member, bool>,
+    votes: LiteMap<Member, bool>,
 }
 
 /// The result of an election or pre-vote so far.

@@ -87,7 +87,7 @@ impl Raft {
             log.to_apply.extend(entries);
         }
         let Role::Leader(leader) = &mut self.role else { return };
-        for progress in leader.progress.values_mut() {
+        for (_, progress) in &mut leader.progress {
             if progress.wanted_entries(log, enough_bytes) == Some(first.index) {
                 progress.to_send.extend(entries);
             }

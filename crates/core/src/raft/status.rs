@@ -1,6 +1,6 @@
 //! A read-only view of a node, for the caller's decisions and reports.
 
-use std::collections::BTreeMap;
+use litemap::LiteMap;
 
 use super::candidate::Phase;
 use super::core::Core;
@@ -89,7 +89,7 @@ impl<'a> Status<'a> {
     }
 
     /// Returns the [quarantined](Raft::set_quarantined) members, each with its applied index.
-    pub fn quarantined(self) -> &'a BTreeMap<Member, LogIndex> {
+    pub fn quarantined(self) -> &'a LiteMap<Member, LogIndex> {
         &self.core.quarantined
     }
 

@@ -2,6 +2,7 @@ use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterId, Incarnation};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_protocol::client::MemberChange;
+use litemap::LiteMap;
 
 use super::*;
 use crate::replica::membership::goals::{ChangePlan, plan};
@@ -40,7 +41,7 @@ fn facts(now: &Configuration, answering: &[u64]) -> ClusterFacts {
         local: member(1),
         local_address: None,
         members,
-        join_requests: BTreeMap::new(),
+        join_requests: LiteMap::new(),
         upgrade,
     }
 }

@@ -7,7 +7,7 @@
 mod certificates;
 mod lifecycle;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 
 use kvstore_core::time::Instant;
@@ -17,6 +17,7 @@ use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver, Stream};
 use kvstore_process::RateLimitedLog;
 use kvstore_tls::Tls;
+use litemap::LiteMap;
 use slab::Slab;
 
 #[cfg(test)]
@@ -110,7 +111,7 @@ pub(crate) struct Connections {
     tls_generation: u64,
     pub(crate) handshake_counts: HandshakeCounts,
     /// How often each limit of the node has been reached, by name.
-    pub(crate) reached_limits: BTreeMap<String, u64>,
+    pub(crate) reached_limits: LiteMap<String, u64>,
     log: RateLimitedLog,
 }
 
@@ -143,7 +144,7 @@ impl Connections {
             unwanted: Vec::new(),
             tls_generation: 0,
             handshake_counts: HandshakeCounts::default(),
-            reached_limits: BTreeMap::new(),
+            reached_limits: LiteMap::new(),
             log: RateLimitedLog::default(),
         }
     }

@@ -116,6 +116,7 @@ use kvstore_protocol::client::{
     Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
 };
 use kvstore_protocol::hello::{MemberAddress, ServerHello};
+use litemap::LiteMap;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
@@ -268,7 +269,7 @@ pub struct Dispatcher {
     leader_probe: Option<CallId>,
     /// The attempts without a response, by connection and request id.
     in_flight: BTreeMap<(LinkId, u64), InFlight>,
-    queues: BTreeMap<LinkId, SendQueue>,
+    queues: LiteMap<LinkId, SendQueue>,
     /// Whether attempts are written immediately, without an estimate of the bandwidth. Set it only
     /// while the connection stays within this process, and limit the bytes of the calls instead.
     pub skips_windows: bool,
@@ -316,7 +317,7 @@ impl Dispatcher {
             member_refresh: MemberRefresh::NEVER,
             leader_probe: None,
             in_flight: BTreeMap::new(),
-            queues: BTreeMap::new(),
+            queues: LiteMap::new(),
             skips_windows: false,
             keeps_unknown_writes: true,
             gateway_hello: None,

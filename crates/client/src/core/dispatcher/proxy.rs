@@ -92,8 +92,12 @@ impl Dispatcher {
     #[must_use]
     pub fn absences(&self, since: Instant) -> BTreeMap<&str, Absence> {
         let nodes = self.known.nodes.iter().filter(|node| node.has_failed_dial_since(since));
-        nodes
-            .filter_map(|node| Some((node.address.as_str(), node.last_error.as_ref()?.absence?)))
-            .collect()
+        let mut absences = BTreeMap::new();
+        absences.extend(
+            nodes.filter_map(|node| {
+                Some((node.address.as_str(), node.last_error.as_ref()?.absence?))
+            }),
+        );
+        absences
     }
 }

@@ -1,9 +1,8 @@
 //! Decides when another cluster has replaced the client's cluster.
 
-use std::collections::BTreeSet;
-
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterId;
+use litemap::LiteMap;
 
 use super::{KnownNode, KnownNodes};
 use crate::core::error::Error;
@@ -42,10 +41,14 @@ impl KnownNodes {
         let is_taken = |node: &KnownNode| node.other_cluster().is_some();
         let has_all_endpoints = self.nodes.iter().filter(|node| node.given).all(is_taken);
         // Count ids, because one member may have several addresses.
-        let members: BTreeSet<_> = self.nodes.iter().filter_map(|node| node.id).collect();
-        let taken: BTreeSet<_> =
-            self.nodes.iter().filter(|node| is_taken(node)).filter_map(|node| node.id).collect();
-        (!is_connected && (has_all_endpoints || members.len() < 2 * taken.len()))
+        let mut members = LiteMap::new_vec();
+        for node in &self.nodes {
+            if let Some(id) = node.id {
+                *members.entry(id).or_insert(false) |= is_taken(node);
+            }
+        }
+        let taken = members.values().filter(|is_taken| **is_taken).count();
+        (!is_connected && (has_all_endpoints || members.len() < 2 * taken))
             .then(|| Error::ClusterReplaced { old: *ours, new: theirs, address: address.clone() })
     }
 }

@@ -23,6 +23,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{KeyRange, RequestBody, RequestError, ResponseBody, StoreError};
+use litemap::LiteMap;
 use rustc_hash::FxHashMap;
 
 pub use self::cursor::{Changes, WatchOptions};
@@ -97,7 +98,7 @@ struct LinkStreams {
 #[derive(Debug, Default)]
 pub struct Watches {
     all: FxHashMap<WatchId, Box<Watch>>,
-    links: BTreeMap<LinkId, LinkStreams>,
+    links: LiteMap<LinkId, LinkStreams>,
     /// The new watches that must be created by a deadline. Their calls start immediately.
     urgent: BTreeSet<WatchId>,
     /// The other watches that need a call, with the time at which it may start.

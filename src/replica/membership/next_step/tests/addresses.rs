@@ -98,7 +98,7 @@ fn invitation_to_a_full_cluster_names_the_limit() {
 #[test]
 fn invitation_keeps_its_address_when_a_member_is_found_there() {
     let now = wish(&three(), &[2, 3], &invite(4, "new:1")).unwrap();
-    let next = with_addresses(&now, &[(NodeId(2), "new:1".to_owned())].into()).unwrap();
+    let next = with_addresses(&now, &[(NodeId(2), "new:1".to_owned())]).unwrap();
     assert_eq!(addresses(&next, 4), ["new:1"]);
 }
 

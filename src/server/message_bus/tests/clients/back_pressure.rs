@@ -50,7 +50,10 @@ fn large_responses_over_the_output_limit_become_busy_errors_and_close_no_connect
     let is_busy: Vec<bool> =
         bodies.map(|body| matches!(body, ResponseBody::Error(RequestError::Busy(_)))).collect();
     assert_eq!(is_busy, [false, false, false, false, true, true, true, true]);
-    assert_eq!(world.node(1).bus.connections.reached_limits["all_clients_output_bytes"], 4);
+    assert_eq!(
+        world.node(1).bus.connections.reached_limits.get("all_clients_output_bytes"),
+        Some(&4)
+    );
     assert_eq!(world.inbound(1), []);
 }
 
