@@ -46,7 +46,9 @@ animation:
 
 # Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/operating/deploy/debian.md.
 deb: shipped
-	deploy/debian/build $(TARGET)/dist build
+	mkdir -p build
+	install $(ALL_PROGRAMS:%=$(TARGET)/dist/%) build/
+	deploy/debian/build build build
 
 # Builds the files of a release in build/dist. See "Make a release" in CONTRIBUTING.md.
 dist: deb
@@ -61,7 +63,7 @@ test:
 ci:
 	.ci/run
 
-# Runs the long suite, which has everything that the gate leaves out. `make check-all PART=etcd`
+# Runs the long suite, which has everything that the gate leaves out. `make check-all PART=store`
 # runs one part, and `make check-all PART=--help` lists them.
 check-all:
 	.ci/check-all $(PART)

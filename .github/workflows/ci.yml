@@ -69,4 +69,4 @@ jobs:
           rustup default "$version"
 
       - run: cargo install --locked cargo-deny
-      - run: cargo deny --locked --workspace check --config .config/deny.toml advisories
+      - run: cargo deny --locked --workspace check advisories

@@ -61,7 +61,7 @@ fn program() -> Result<&'static Path> {
     Ok(PROGRAM.get_or_init(|| path))
 }
 
-/// Builds `kvstore` as it is shipped, and returns its path. Cargo builds a program for a benchmark
+/// Builds `kvstore` as `make` does, and returns its path. Cargo builds a program for a benchmark
 /// only if both are in one package, and `cargo test` would then compile criterion.
 fn build() -> Result<PathBuf> {
     // The first newline ends criterion's status line.
