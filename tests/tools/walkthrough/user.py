@@ -43,6 +43,8 @@ class User:
         if is_used:
             # Git rejects a repository that belongs to another user.
             output_of("chown", "-R", "root", self.clone)
+            # Git would otherwise rewrite each file whose owner has changed, and Cargo would rebuild it.
+            output_of("git", "update-index", "-q", "--refresh", cwd=self.clone)
             output_of("git", "fetch", "--quiet", repository, cwd=self.clone)
             output_of("git", "reset", "--hard", "FETCH_HEAD", cwd=self.clone)
         else:
