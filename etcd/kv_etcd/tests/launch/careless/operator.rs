@@ -147,6 +147,11 @@ impl Operator {
     }
 
     fn bootstrap(&mut self, machines: &Machines) -> Result<()> {
+        // The oracle requires the second deployment to serve, so it must start on empty machines.
+        // An earlier `force-elsewhere` leaves a clone there, even if the flag was rejected.
+        if machines.iter().copied().any(is_second) {
+            self.wipe_second()?;
+        }
         for &machine in machines {
             if is_second(machine) {
                 self.oracle.on_add(machine);
@@ -337,6 +342,16 @@ impl Operator {
         self.perform(move |fleet| fleet[machine].wipe())
     }
 
+    /// Kills and wipes all machines of the second deployment, and releases any reused address.
+    fn wipe_second(&mut self) -> Result<()> {
+        for machine in CLONE..MACHINES {
+            self.end(machine, Signal::KILL)?;
+            self.perform(move |fleet| fleet[machine].wipe())?;
+        }
+        self.oracle.on_second_wiped();
+        self.displace(None)
+    }
+
     fn lag(&mut self, machine: usize) -> Result<()> {
         self.stop(machine)?;
         let Some(view) = self.healthy_view(false)? else { return Ok(()) };
@@ -398,12 +413,7 @@ impl Operator {
     }
 
     fn force_elsewhere(&mut self, source: usize) -> Result<()> {
-        for machine in CLONE..MACHINES {
-            self.end(machine, Signal::KILL)?;
-            self.perform(move |fleet| fleet[machine].wipe())?;
-        }
-        self.oracle.on_second_wiped();
-        self.displace(None)?;
+        self.wipe_second()?;
         self.perform(move |fleet| fleet[source].copy_to(&fleet[CLONE].member.data_dir()))?;
         let exception = Exception::of_clone(source, &self.running_in_first()?, &self.oracle);
         if self.start_forced(CLONE, self.oracle.is_intact(source) && exception.is_none())? {

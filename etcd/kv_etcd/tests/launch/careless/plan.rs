@@ -36,7 +36,8 @@ pub(super) enum Action {
     UseEtcd,
     /// Selects `kv_etcd` for all later starts.
     Convert,
-    /// Starts the machines with an `--initial-cluster` that lists them.
+    /// Starts the machines with an `--initial-cluster` that lists them. If they belong to the
+    /// second deployment, it wipes that deployment first.
     Bootstrap,
     /// Adds the member and starts it, with whatever its directory holds. The other members keep
     /// their flags.
