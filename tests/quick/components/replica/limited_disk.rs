@@ -1,4 +1,7 @@
 //! A real directory whose free space the test controls.
+//!
+//! Its syncs do nothing. These tests cut no power, so a restarted replica reads the same bytes with
+//! or without them. `tests/slow/exhaustive` and the simulator check what survives a power cut.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -188,7 +191,7 @@ impl Disk for LimitedDisk {
     }
 
     fn sync_dir(&mut self) -> io::Result<()> {
-        self.disk.sync_dir()
+        Ok(())
     }
 
     fn free_space(&mut self) -> io::Result<u64> {
@@ -265,6 +268,6 @@ impl DiskFile for LimitedFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.file.sync()
+        Ok(())
     }
 }

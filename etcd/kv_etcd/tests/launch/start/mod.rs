@@ -219,7 +219,11 @@ fn spawn_with_fault(member: &mut Member, fault: &str) -> Result<()> {
     if output_of(Command::new("strace").arg("true")).is_err() {
         testkit::skip("strace is missing, or is not permitted to trace processes");
     }
+    let (calls, _) = fault.split_once(':').context("the fault names no system call")?;
     let mut strace = Command::new("strace");
+    // Otherwise strace decodes every call. `--seccomp-bpf` would be faster still, but with it
+    // strace 6.1 injects no signals.
+    strace.arg(format!("--trace={calls}"));
     // With `-D`, the member is the child process.
     strace.args(["-D", "-f", "-o/dev/null", &format!("--inject={fault}"), KV_ETCD]);
     member.spawn_command(strace.args(member.command().get_args()))
