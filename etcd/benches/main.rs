@@ -1,8 +1,8 @@
 //! Long benchmarks of whole clusters, most of which compare kvstore with etcd.
 //!
 //! Each has a target in the Makefile, which builds and downloads the programs that it needs, and
-//! then runs `cargo bench -p etcd-benches --bench system -- NAME [OPTIONS]`. `--test` without a
-//! name runs a short version of each, to check that it still works.
+//! then runs `cargo bench --profile dist --workspace --bench system -- NAME [OPTIONS]`. `--test`
+//! without a name runs a short version of each, to check that it still works.
 
 mod capacity;
 mod churn;
@@ -40,7 +40,7 @@ fn main() -> Result<()> {
         Some((_, run)) => run(&words[1..]),
         None => bail!(
             "name one of these benchmarks: {}\n\
-             Usage: cargo bench -p etcd-benches --bench system -- NAME [OPTIONS]\n\
+             Usage: cargo bench --profile dist --workspace --bench system -- NAME [OPTIONS]\n\
              The targets in the Makefile also build the programs that each one needs.",
             BENCHES.map(|(name, _)| name).join(", ")
         ),

@@ -1,7 +1,7 @@
 //! Runs etcd's Go client against three etcd members and against three nodes behind `kv_gateway`.
 //!
-//! Run `cargo build --release --workspace`, because cargo does not build another package's binary
-//! for a bench, and then `cargo bench -p etcd-benches --bench system -- gateway [PART...]`.
+//! Run `make shipped`, because cargo does not build another package's binary for a bench, and then
+//! `cargo bench --profile dist --workspace --bench system -- gateway [PART...]`.
 //!
 //! `--help` lists the parts. Each part starts its own clusters and prints a table. A wrong result,
 //! such as a missing event, fails the benchmark. So does a failed call where the docs promise that

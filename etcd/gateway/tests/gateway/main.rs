@@ -1,6 +1,6 @@
 //! Tests the `kv_gateway` binary in front of real nodes, with etcd's own clients as the judges.
 //!
-//! Run `cargo build --workspace` for the other programs, and then
+//! Run `cargo build --profile test --workspace` for the other programs, and then
 //! `cargo test --workspace --test gateway`.
 
 mod arbiter;

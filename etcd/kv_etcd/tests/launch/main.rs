@@ -1,6 +1,6 @@
 //! Tests `kv_etcd` as real processes, which are started the way that launchers start etcd.
 //!
-//! Run `cargo build --workspace` for the other programs, and then
+//! Run `cargo build --profile test --workspace` for the other programs, and then
 //! `cargo test --workspace --test launch`.
 
 mod alerts;
