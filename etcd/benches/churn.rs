@@ -44,7 +44,7 @@ struct Options {
     #[arg(long, value_name = "N", default_value_t = 120)]
     #[arg(value_parser = value_parser!(u32).range(4..=10_000))]
     minutes: u32,
-    /// The number of clients per second
+    /// How many short-lived clients connect each second
     #[arg(long, value_name = "N", default_value_t = 10)]
     #[arg(value_parser = value_parser!(u32).range(1..=1_000))]
     rate: u32,

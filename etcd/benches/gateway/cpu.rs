@@ -80,7 +80,7 @@ impl Load {
     }
 }
 
-/// The resources that some units of a load have taken. All times are in seconds.
+/// The elapsed time and the CPU time that `units` calls or events have taken, in seconds.
 #[derive(Default)]
 struct Cost {
     units: usize,
