@@ -6,16 +6,15 @@
 //! runs these commands, so none may need a quorum that is missing.
 
 use std::cmp::max_by_key;
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use kv_gateway::url::Url;
-use kvstore_cli::shell_word;
 use kvstore_core::wire::entry::MemberRecord;
 
 use super::directory::{Marker, move_aside};
 use super::report::{Cluster, Report};
 use super::rules::Local;
+use super::shell::quoted;
 use super::survey::Survey;
 use crate::settings::Settings;
 
@@ -246,9 +245,4 @@ fn force_advice(newest: &Report) -> String {
 fn missing(survey: &Survey) -> String {
     let failures = survey.failures.iter();
     failures.map(|(address, error)| format!("; no response from {address} ({error})")).collect()
-}
-
-/// Returns `word` in a form that a shell passes on unchanged.
-pub(super) fn quoted(word: impl AsRef<Path>) -> String {
-    shell_word(word.as_ref().as_os_str().as_bytes())
 }

@@ -31,9 +31,9 @@ use kvstore_storage::{
 };
 use kvstore_store::StateMachine;
 
-use super::advice::quoted;
 use super::etcd_files;
 use super::report::{History, Note, Report};
+use super::shell::quoted;
 
 const SNAP: &str = "snap";
 const WAL: &str = "wal";

@@ -4,10 +4,10 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `rules` | the decision, as a pure function of the local state and a survey |
-//! | `advice` | the messages with the commands that repair a member |
+//! | `advice`, `shell` | the messages with the commands that repair a member, and their quoting |
 //! | `report`, `survey` | what the members report about themselves, and how to ask them |
 //! | `directory`, `etcd_files` | our files and etcd's in the data directory |
-//! | `plan` | a new cluster that is empty or has etcd's data |
+//! | `plan`, `proposal` | a new cluster that is empty or has etcd's data, and its summary |
 //! | `comparison`, `progress` | whose copy of etcd's data is imported, and the import's log lines |
 //! | `check` | the checks of an import, without a start |
 //! | `successor` | a new cluster that has the data of a local log |
@@ -22,8 +22,10 @@ mod directory;
 mod etcd_files;
 mod plan;
 mod progress;
+mod proposal;
 mod report;
 mod rules;
+mod shell;
 mod successor;
 mod survey;
 mod watchdog;

@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::url::Url;
-use kvstore_core::layout;
 use kvstore_core::types::{NodeId, Revision, Term, mebibytes};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord, MemberRole};
@@ -19,10 +18,11 @@ use kvstore_storage::Batch;
 use kvstore_store::StateMachine;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
-use super::comparison::{self, Summary, Verdict};
+use super::comparison::{Summary, Verdict};
 use super::directory::Marker;
 use super::etcd_files::{self, EtcdFiles, EtcdLog};
 use super::progress::with_progress;
+use super::proposal::{Proposal, compare_data};
 use super::report::{History, Report};
 use super::rules::{Decision, Local};
 use super::successor::skip_ahead;
@@ -56,30 +56,6 @@ struct Import {
     /// The digest of the pairs after each recent change.
     key_digests: BTreeMap<Revision, u64>,
     summary: Summary,
-}
-
-/// The summary of a [`Plan`] that a member sends in its survey responses.
-#[derive(Clone)]
-pub(super) struct Proposal {
-    sender: Member,
-    /// The cluster id in response headers.
-    pub(super) cluster: u64,
-    ids: Vec<NodeId>,
-    addresses: Vec<String>,
-    source: String,
-    term: Term,
-    summary: Option<Summary>,
-}
-
-layout! { struct Proposal { sender, cluster, ids, addresses, source, term, summary } }
-
-impl Proposal {
-    /// Returns whether the sender has the data of an etcd cluster that has run with a member at
-    /// `address`.
-    pub(super) fn converts(&self, address: &String) -> bool {
-        // A restore writes term 1, and etcd's first election raises it.
-        self.term > Term(1) && self.addresses.contains(address)
-    }
 }
 
 impl Start<'_> {
@@ -402,12 +378,6 @@ fn advice_for_lost_member(ours: &Proposal, proposals: &[Proposal]) -> String {
         ),
         Some(_) => "restore the snapshot without it".to_owned(),
     }
-}
-
-fn compare_data(proposals: &[Proposal]) -> Result<Option<Verdict>> {
-    let summaries: Option<Vec<_>> =
-        proposals.iter().map(|proposal| proposal.summary.as_ref()).collect();
-    comparison::compare(&summaries.context("a member has no data to import")?)
 }
 
 /// Returns the hash from which etcd takes its ids.

@@ -8,7 +8,7 @@ use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, MemberReco
 use kvstore_core::wire::layout::{take_whole, to_bytes};
 use kvstore_protocol::survey::SurveyResponse;
 
-use super::plan::Proposal;
+use super::proposal::Proposal;
 
 /// The facts about a member's past that its log does not show.
 #[derive(Clone, Default)]

@@ -15,30 +15,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore_core::layout;
 use kvstore_core::types::{NodeId, Revision};
 
-use super::etcd_files::{RERUN_ETCD, check_quota};
-
-/// Indexes in one member's etcd log. A *change* is an entry that may affect the keys, the leases,
-/// the users or the members.
-#[derive(Clone, Copy, Default)]
-pub(super) struct LogPositions {
-    /// The database includes all entries up to this one.
-    pub(super) applied: u64,
-    /// The term and the index of the last entry.
-    pub(super) last_entry: (u64, u64),
-    pub(super) last_change: u64,
-    /// The last change that this member knows to be committed.
-    pub(super) last_committed_change: u64,
-    /// The last committed change of the leases or the users.
-    pub(super) last_table_change: u64,
-    /// Whether etcd may have committed entries without recording that.
-    pub(super) was_killed: bool,
-}
-
-layout! {
-    struct LogPositions {
-        applied, last_entry, last_change, last_committed_change, last_table_change, was_killed
-    }
-}
+use super::etcd_files::{LogPositions, RERUN_ETCD, check_quota};
 
 /// Describes one member's copy of etcd's data.
 #[derive(Clone, Default)]

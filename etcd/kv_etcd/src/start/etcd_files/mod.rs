@@ -21,7 +21,7 @@ use kvstore_storage::StorageOptions;
 use kvstore_store::{EtcdSnapshot, EtcdSnapshotError};
 use ring::digest::{SHA256, digest};
 
-pub(super) use self::replay::EtcdLog;
+pub(super) use self::replay::{EtcdLog, LogPositions};
 pub(super) use self::wal::Ending;
 use super::progress::with_progress;
 use crate::settings::Settings;

@@ -7,6 +7,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kv_gateway::api::{AlarmAction, AlarmRequest, LeaseRevokeRequest};
 use kv_gateway::service::{kv, lease};
+use kvstore_core::layout;
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{LeaseId, NodeId, Term};
 use kvstore_core::wire::entry::MemberRecord;
@@ -19,7 +20,6 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use super::members::{self, MemberChange};
 use super::wal::{Ending, Entry, Wal};
 use super::{cannot_read, numbered_files};
-use crate::start::comparison::LogPositions;
 
 /// The highest term that can be imported. A member that starts empty rejects terms above 2^32 as
 /// implausible.
@@ -43,6 +43,29 @@ pub(in crate::start) struct EtcdLog {
     /// The data after all entries, committed or not. It is `None` if the effect of some entry is
     /// uncertain.
     pub(super) replayed: Option<StateMachine>,
+}
+
+/// Indexes in one member's etcd log. A *change* is an entry that may affect the keys, the leases,
+/// the users or the members.
+#[derive(Clone, Copy, Default)]
+pub(in crate::start) struct LogPositions {
+    /// The database includes all entries up to this one.
+    pub(crate) applied: u64,
+    /// The term and the index of the last entry.
+    pub(crate) last_entry: (u64, u64),
+    pub(crate) last_change: u64,
+    /// The last change that this member knows to be committed.
+    pub(crate) last_committed_change: u64,
+    /// The last committed change of the leases or the users.
+    pub(crate) last_table_change: u64,
+    /// Whether etcd may have committed entries without recording that.
+    pub(crate) was_killed: bool,
+}
+
+layout! {
+    struct LogPositions {
+        applied, last_entry, last_change, last_committed_change, last_table_change, was_killed
+    }
 }
 
 /// What an entry may change. The operation is missing if it is not needed, or has no equivalent in

@@ -17,7 +17,8 @@ use kvstore_core::wire::entry::{Member, MemberRecord};
 
 use self::first_start::find_cluster;
 use super::advice::Advice;
-use super::plan::{Plan, Proposal};
+use super::plan::Plan;
+use super::proposal::Proposal;
 use super::report::{Cluster, Report};
 use super::survey::Survey;
 use crate::peer_port::{is_inconclusive, is_loading};
