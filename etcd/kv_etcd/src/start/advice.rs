@@ -8,14 +8,13 @@
 use std::cmp::max_by_key;
 use std::path::{Path, PathBuf};
 
+use anyhow::Error;
 use kv_gateway::url::Url;
 use kvstore_core::wire::entry::MemberRecord;
 
 use super::directory::{Marker, move_aside};
 use super::report::{Cluster, Report};
-use super::rules::Local;
 use super::shell::quoted;
-use super::survey::Survey;
 use crate::settings::Settings;
 
 /// The values that the commands in a message need.
@@ -40,11 +39,16 @@ impl Advice {
     }
 
     /// Explains a stop in favour of the member at `address`, whose cluster is `None` if it no
-    /// longer responds.
-    pub(super) fn yielded(&self, local: &Local, address: &str, cluster: Option<Cluster>) -> String {
+    /// longer responds. `is_empty` says whether this member has no data.
+    pub(super) fn yielded(
+        &self,
+        is_empty: bool,
+        address: &str,
+        cluster: Option<Cluster>,
+    ) -> String {
         let unreachable = "That cluster is not running now: start it, and then this member, to get \
              the commands for joining it";
-        let condition = if local.is_empty() {
+        let condition = if is_empty {
             "only if that cluster is lost and this member should start without any data,"
         } else {
             "to keep this member's data, stop that cluster permanently and"
@@ -84,13 +88,21 @@ impl Advice {
         )
     }
 
-    pub(super) fn unusable(&self, defect: &str, local: &Local, cluster: Option<Cluster>) -> String {
-        let consent = if local.has_flag {
+    /// Explains how to repair a store that has `defect`. `has_flag` says whether this start has
+    /// `--force-new-cluster`.
+    pub(super) fn unusable(
+        &self,
+        defect: &str,
+        ours: &Report,
+        has_flag: bool,
+        cluster: Option<Cluster>,
+    ) -> String {
+        let consent = if has_flag {
             format!("run {}, and ", self.delete(Marker::Forced))
         } else {
             String::new()
         };
-        let hint = match (cluster, &local.report.configuration) {
+        let hint = match (cluster, &ours.configuration) {
             (Some(cluster), _) => return format!("{defect}. {}", self.rejoin(&cluster)),
             (None, Some(_)) => {
                 format!(
@@ -136,13 +148,20 @@ impl Advice {
         )
     }
 
-    pub(super) fn copy(&self, cluster: &Cluster, survey: &Survey, is_outdated: bool) -> String {
+    /// Explains why a copy waits. `cluster` has the reports of the proven members, and `responding`
+    /// has all reports that claim to be from that cluster.
+    pub(super) fn copy(
+        &self,
+        cluster: &Cluster,
+        responding: &Cluster,
+        failures: &[(String, Error)],
+        is_outdated: bool,
+    ) -> String {
         let mut message = format!(
             "the data directory is a copy; waiting until a leader takes this member in again, or \
              until all voters respond{}",
-            missing(survey)
+            missing(failures)
         );
-        let responding = survey.cluster_of(cluster.newest);
         // The flag is rejected for any newer log, even one at an address that no member records.
         let newest = max_by_key(responding.newest, cluster.newest, |report| report.last_entry);
         // A voter that was rolled back does not know that if its log lacks the newest member.
@@ -163,12 +182,12 @@ impl Advice {
         message
     }
 
-    pub(super) fn no_cluster_found(&self, survey: &Survey) -> String {
+    pub(super) fn no_cluster_found(&self, failures: &[(String, Error)]) -> String {
         format!(
             "waiting for a member of the existing cluster that has its data{}. If that cluster is \
              gone, start again with a restored or empty data directory and \
              --initial-cluster-state=new",
-            missing(survey)
+            missing(failures)
         )
     }
 
@@ -242,7 +261,7 @@ fn force_advice(newest: &Report) -> String {
 }
 
 /// Returns a clause that lists the members that have not responded, or an empty text if all have.
-fn missing(survey: &Survey) -> String {
-    let failures = survey.failures.iter();
+fn missing(failures: &[(String, Error)]) -> String {
+    let failures = failures.iter();
     failures.map(|(address, error)| format!("; no response from {address} ({error})")).collect()
 }

@@ -4,6 +4,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `rules` | the decision, as a pure function of the local state and a survey |
+//! | `local` | what the rules know about the local member |
 //! | `advice`, `shell` | the messages with the commands that repair a member, and their quoting |
 //! | `report`, `survey` | what the members report about themselves, and how to ask them |
 //! | `directory`, `etcd_files` | our files and etcd's in the data directory |
@@ -20,6 +21,7 @@ mod check;
 mod comparison;
 mod directory;
 mod etcd_files;
+mod local;
 mod plan;
 mod progress;
 mod proposal;
@@ -43,8 +45,9 @@ use kvstore_core::wire::entry::MemberRecord;
 use self::advice::Advice;
 pub use self::check::check_conversion;
 use self::directory::{Contents, Directory, Marker, Store};
+use self::local::Local;
 use self::report::Report;
-use self::rules::{Decision, Local};
+use self::rules::Decision;
 use self::survey::Surveyor;
 pub(super) use self::watchdog::{Restart, Watchdog};
 use super::peer_address;

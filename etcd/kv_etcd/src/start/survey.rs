@@ -20,8 +20,8 @@ use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 use kvstore_tls::Credential;
 
+use super::local::Local;
 use super::report::{Cluster, Report, newest_of};
-use super::rules::Local;
 use crate::peer_port::{self, is_inconclusive, is_loading, receive};
 
 /// The time without a response after which a member counts as dead.

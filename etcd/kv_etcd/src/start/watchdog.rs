@@ -11,8 +11,9 @@ use anyhow::{Error, anyhow};
 
 use super::LOG_PERIOD;
 use super::directory::{Directory, Marker};
+use super::local::Local;
 use super::report::Report;
-use super::rules::{self, Decision, Local};
+use super::rules::{self, Decision};
 use super::survey::Surveyor;
 use crate::metrics::HAS_CONFLICT;
 

@@ -9,7 +9,8 @@
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 
-use super::{Decision, Local, after_dials, wait_for_loading};
+use super::{Decision, after_dials, wait_for_loading};
+use crate::start::local::Local;
 use crate::start::report::{Cluster, Report, newest_of};
 use crate::start::survey::Survey;
 
@@ -145,7 +146,10 @@ fn decide_for_copy(local: &Local, cluster: &Cluster, survey: &Survey) -> Decisio
         Some(record) if !cluster.newest.has_member(ours) && cluster.leader().is_some() => {
             Decision::Wait(advice.moved_copy(record))
         }
-        _ => Decision::Wait(advice.copy(cluster, survey, is_outdated)),
+        _ => {
+            let responding = survey.cluster_of(cluster.newest);
+            Decision::Wait(advice.copy(cluster, &responding, &survey.failures, is_outdated))
+        }
     }
 }
 

@@ -4,8 +4,9 @@
 
 use kvstore_core::wire::entry::MemberRecord;
 
-use super::{Decision, Local, after_dials, if_conclusive};
+use super::{Decision, after_dials, agreement, if_conclusive};
 use crate::peer_port::is_http;
+use crate::start::local::Local;
 use crate::start::report::Report;
 use crate::start::survey::Survey;
 
@@ -21,7 +22,8 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     if let Some(other) = find_cluster(local, survey) {
         let cluster = survey.cluster_of(other);
         if let Some(record) = find_place(local, cluster.newest) {
-            let import = plan.as_ref().and_then(|plan| plan.import_like(other, local, survey));
+            let import =
+                plan.as_ref().and_then(|plan| agreement::import_like(plan, other, local, survey));
             return import.unwrap_or_else(|| {
                 Decision::Join(record.clone(), Box::new(cluster.newest.clone()))
             });
@@ -32,12 +34,13 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
             None if cluster.leader().is_none() => Decision::Wait(advice.not_added(&cluster)),
             // Without that cluster, the next start would succeed.
             Some(_) if !local.peers.contains(&address) => {
-                Decision::Yield { message: advice.yielded(local, &address, Some(cluster)), address }
+                let message = advice.yielded(local.is_empty(), &address, Some(cluster));
+                Decision::Yield { address, message }
             }
             _ => Decision::Fail(advice.not_added(&cluster)),
         };
     }
-    let Some(plan) = plan else { return Decision::Wait(advice.no_cluster_found(survey)) };
+    let Some(plan) = plan else { return Decision::Wait(advice.no_cluster_found(&survey.failures)) };
     if plan.is_empty()
         && let Some(Report { address, .. }) = survey.reports.iter().find(|it| converts(it, report))
     {
@@ -48,7 +51,7 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
         ));
     }
     // The flags may be those of a cluster that has grown since.
-    match plan.compare(local, survey) {
+    match agreement::compare(plan, local, survey) {
         form @ Decision::Form(_) => if_conclusive(local, survey, form, |reason| {
             Decision::Fail(format!(
                 "cannot form a new cluster, because {reason}. Correct that error, or stop that \

@@ -3,21 +3,20 @@
 //!
 //! `docs/reference/starting.md` has the same rules, with the numbers that the comments here use.
 
+mod agreement;
 mod conflicts;
 mod copies;
 mod first_start;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use kvstore_core::types::Incarnation;
 use kvstore_core::wire::entry::{Member, MemberRecord};
 
 use self::first_start::find_cluster;
-use super::advice::Advice;
-use super::plan::Plan;
+use super::local::Local;
 use super::proposal::Proposal;
 use super::report::{Cluster, Report};
 use super::survey::Survey;
@@ -27,51 +26,6 @@ use crate::peer_port::{is_inconclusive, is_loading};
 const DIAL_WAIT: Duration = Duration::from_millis(240);
 /// The time in which a cluster surveys a member that it has left out at least once.
 const SURVEY_WAIT: Duration = Duration::from_millis(750);
-
-/// Everything that the rules know about the local member.
-#[derive(Default)]
-pub(super) struct Local {
-    /// The member's report about itself.
-    pub(super) report: Report,
-    /// The `HOST:PORT` of each advertised peer URL.
-    pub(super) addresses: Vec<String>,
-    /// The addresses at which a member without a log looks for its cluster.
-    pub(super) peers: Vec<String>,
-    /// The addresses of the members to which the node has links.
-    pub(super) linked: Vec<String>,
-    /// Further addresses to ask, with the time at which this member has last heard from each.
-    pub(super) earlier: BTreeMap<String, Instant>,
-    /// The cluster that a member without a log forms if it finds none. With `None`, it only joins.
-    pub(super) plan: Option<Plan>,
-    /// Why the node cannot run on the store, if that is damaged or missing, or if the member was
-    /// removed.
-    pub(super) defect: Option<String>,
-    /// The address in the [`Decision::Yield`] of an earlier run.
-    pub(super) yielded_to: Option<String>,
-    /// Whether the member is starting with `--force-new-cluster`, even if that has no effect.
-    pub(super) has_flag: bool,
-    /// How long the member had been responding to surveys when the current survey began.
-    pub(super) waited: Duration,
-    pub(super) advice: Advice,
-}
-
-impl Local {
-    /// Returns whether the member has neither a store nor data to import.
-    pub(super) fn is_empty(&self) -> bool {
-        self.report.configuration.is_none()
-            && self.defect.is_none()
-            && self.plan.as_ref().is_none_or(Plan::is_empty)
-    }
-
-    /// Returns whether this member and those to which it has links are a majority of the voters.
-    pub(super) fn is_linked_to_majority(&self) -> bool {
-        let Self { report, linked, .. } = self;
-        let voters = report.voters();
-        let records = voters.iter().filter_map(|id| report.record(*id));
-        let reached = records.filter(|it| it.id == report.id() || linked.contains(&it.address));
-        2 * reached.count() > voters.len()
-    }
-}
 
 /// What a member does next.
 pub(super) enum Decision {
@@ -115,14 +69,15 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
         let found = other.into_iter().chain(find_cluster(local, survey));
         let cluster = found.map(|other| survey.cluster_of(other)).max_by_key(Cluster::may_serve);
         return if cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT {
-            Decision::Fail(advice.yielded(local, address, cluster))
+            Decision::Fail(advice.yielded(local.is_empty(), address, cluster))
         } else {
             Decision::Wait("looking for the cluster to which this member has yielded".to_owned())
         };
     }
     if let Some(defect) = local.defect.as_ref().filter(|_| !report.note.is_forcing) {
         let cluster = find_cluster(local, survey).map(|other| survey.cluster_of(other));
-        return after_dials(local, Decision::Fail(advice.unusable(defect, local, cluster)));
+        let message = advice.unusable(defect, report, local.has_flag, cluster);
+        return after_dials(local, Decision::Fail(message));
     }
     // Rule 2
     if report.configuration.is_none() {
@@ -133,7 +88,7 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     let winner = survey.reports.iter().find(|other| conflicts::must_yield(report, other, survey));
     if let Some(other) = winner.or_else(|| copies::find_diverged_leader(local, &cluster)) {
         let cluster = other.configuration.is_some().then(|| survey.cluster_of(other));
-        let message = advice.yielded(local, &other.address, cluster);
+        let message = advice.yielded(local.is_empty(), &other.address, cluster);
         // A copy cannot start without the others, and the operator may be about to restore them
         // too.
         return if report.is_copy() && !report.is_only_voter() {

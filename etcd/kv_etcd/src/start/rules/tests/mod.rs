@@ -2,6 +2,8 @@
 
 mod model;
 
+use std::time::Instant;
+
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, Term};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, MemberRole, PublicKey};
@@ -9,6 +11,7 @@ use kvstore_protocol::hello::{Reject, RejectReason};
 
 use super::*;
 use crate::start::cluster_id;
+use crate::start::plan::Plan;
 use crate::start::report::Note;
 
 const VISIBLE_ID: u64 = 7;

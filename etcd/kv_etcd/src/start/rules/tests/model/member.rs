@@ -7,10 +7,11 @@ use kvstore_core::types::{Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 
 use super::world::{End, Log, MAX_SIZE, Machine, Process, Random, Record, Store, World};
+use crate::start::local::Local;
 use crate::start::plan::Plan;
 use crate::start::report::{History, Note, Report};
 use crate::start::rules::tests::{VISIBLE_ID, address, configuration, full_id, key, mark, voter};
-use crate::start::rules::{Decision, Local, SURVEY_WAIT, decide};
+use crate::start::rules::{Decision, SURVEY_WAIT, decide};
 use crate::start::survey::Survey;
 
 /// Returns the id of the member at the position `at`.
