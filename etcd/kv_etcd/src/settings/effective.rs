@@ -1,7 +1,7 @@
 //! The flags that have an effect, with their defaults and meanings. The parser, `--help` and
 //! `docs/reference/kv-etcd-flags.md` all use this table.
 
-use super::flags::Treatment::{self, Security, Used};
+use super::treatment::Treatment::{self, Security, Used};
 
 /// A flag that has an effect.
 pub(super) struct Description {

@@ -5,22 +5,9 @@
 //! an entry without `=` is a boolean. A leading `?` means that the flag is also accepted with the
 //! prefix `experimental-`, which etcd 3.6 has dropped.
 
-use self::Treatment::{Ignored, Rejected};
 use super::effective::{self, Description};
+use super::treatment::Treatment::{self, Ignored, Rejected};
 use kv_gateway::api::API_VERSION;
-
-/// What `kv_etcd` does with a flag.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Treatment {
-    /// The flag takes effect.
-    Used,
-    /// The flag restricts access, so it either takes effect or stops the start.
-    Security,
-    /// The flag is only named in the log. Ignoring it grants no access that etcd would deny.
-    Ignored,
-    /// Any value but `off` stops the start, with this advice.
-    Rejected(&'static str),
-}
 
 /// One flag of the table.
 #[derive(Clone, Copy)]

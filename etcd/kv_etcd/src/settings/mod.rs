@@ -9,6 +9,7 @@ mod flags;
 mod security;
 #[cfg(test)]
 mod tests;
+mod treatment;
 mod tuning;
 mod values;
 mod yaml;

@@ -10,7 +10,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use jiff::SignedDuration;
 
-use super::flags::{self, Flag, Treatment};
+use super::flags::{self, Flag};
+use super::treatment::Treatment;
 use super::yaml;
 use kv_gateway::url::Url;
 
