@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use kvstore_client::KeyRange;
@@ -18,6 +19,12 @@ use prost::encoding::{encoded_len_varint, message};
 
 use crate::api::{Event, EventType, Method, Request, Response, Status, WatchResponse};
 use crate::shares::Permit;
+
+/// The time without [progress](crate::server::limits::PROGRESS_BYTES) after which an incomplete
+/// request fails. So does a large response, or a call that waits for its caller to read. The memory
+/// budget cannot end such responses and calls, because they count against other limits, whose
+/// shares they hold until they end.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Identifies a call. A key is never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,8 +1,7 @@
-//! The gateway's command-line options, and the configuration that they describe.
+//! The gateway's command-line options, and their conversion to a [`Config`].
 
 use std::env;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -17,7 +16,7 @@ use kvstore_protocol::address;
 use kvstore_tls::{Credential, CredentialError, Role};
 use thiserror::Error;
 
-use crate::server::{Endpoint, ListenAddress, LocalNode, MAX_LOOPS, Security};
+use crate::server::{Config, Endpoint, ListenAddress, MAX_LOOPS, Security};
 use crate::service::{ServiceConfig, Tuning};
 use crate::shares::Limits;
 use crate::url::Url;
@@ -85,52 +84,6 @@ pub struct Flags {
     /// buffer-bytes
     #[arg(long, value_name = "NAME=N[,...]")]
     limit: Vec<String>,
-}
-
-/// Everything that a gateway needs to start.
-pub struct Config {
-    /// Where to listen. The first endpoint serves callers. An endpoint with TLS requires
-    /// `listen_tls`.
-    pub listen: Vec<Endpoint>,
-    /// The listener's certificate, or `None` to serve plain text.
-    pub listen_tls: Option<Credential>,
-    /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any
-    /// name.
-    pub hosts: Option<Vec<String>>,
-    /// The most concurrent calls on one HTTP/2 connection. Clients make further ones wait. As in
-    /// etcd, all JSON calls together count as one such connection. With `None`, only
-    /// [memory](crate::server::limits::max_streams) limits their number.
-    pub max_streams: Option<u32>,
-    /// How to reach the cluster.
-    pub service: ServiceConfig,
-    /// The node in this process, which is then the only one that the gateway uses.
-    pub node: Option<Arc<dyn LocalNode>>,
-}
-
-impl Config {
-    /// Logs which callers are accepted, and warns of each way to get in without authentication.
-    pub(crate) fn log_exposure(&self) {
-        if let Some(tls) = &self.listen_tls {
-            tls.log_cas();
-        }
-        for &Endpoint { ref address, kind, security, option } in &self.listen {
-            let exposure = match (kind, &self.listen_tls) {
-                (ListenerKind::Http, _) if security == Security::Tls || address.is_local() => {
-                    continue;
-                }
-                (ListenerKind::Http, _) => "may read this gateway's /metrics, in plain text",
-                (_, Some(tls)) if tls.cas().is_empty() => {
-                    "may read and write everything unless authentication is on: run `etcdctl auth \
-                     enable`, or add --trusted-ca-file"
-                }
-                (_, Some(_)) if security != Security::Tls => {
-                    "needs no certificate: remove its http:// URL"
-                }
-                _ => continue,
-            };
-            log::warn!("{option}: any client that can reach {address} {exposure}");
-        }
-    }
 }
 
 /// A file or host name in the options cannot be used. Unlike a usage error, this can end without a

@@ -10,8 +10,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use kv_gateway::config::{Config, Flags, Unavailable};
-use kv_gateway::server::Server;
+use kv_gateway::config::{Flags, Unavailable};
+use kv_gateway::server::{Config, Server};
 use kvstore_cli::{GenerateFlags, Variables, chain_with_hint, one_line, print_error, print_help};
 use kvstore_process::allocator::{self, Allocator};
 use kvstore_process::log_writer::{self, write_with_timeout};

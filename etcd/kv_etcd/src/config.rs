@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use kv_gateway::config::{Config, resolve};
-use kv_gateway::server::{Endpoint, ListenAddress, Security};
+use kv_gateway::config::resolve;
+use kv_gateway::server::{Config, Endpoint, ListenAddress, Security};
 use kv_gateway::service::{Attributes, LocalMember, ServiceConfig};
 use kv_gateway::shares::Limits;
 use kv_gateway::url::Url;

@@ -11,10 +11,11 @@ use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_net::{Socket, Stream, TcpSocket};
 use kvstore_tls::{FIRST_BYTE, Tls};
 
-use super::limits::{PROGRESS_BYTES, READING_TIME, STALL_TIMEOUT};
+use super::limits::{PROGRESS_BYTES, READING_TIME};
 use super::node_connections::{self, NodeConnections};
 use super::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
 use super::tls::PROTOCOLS;
+use crate::call::STALL_TIMEOUT;
 
 /// The bytes after which a connection stops writing until the next turn.
 const WRITE_BYTES_PER_TURN: usize = 512 << 10;

@@ -14,8 +14,7 @@ use rustc_hash::FxHashMap;
 
 use super::connection::Connection;
 use super::limits::{
-    HANDSHAKE_STEPS_PER_TURN, OVER_BUDGET_GRACE, PROGRESS_BYTES, READING_TIME, STALL_TIMEOUT,
-    max_unauthenticated,
+    HANDSHAKE_STEPS_PER_TURN, OVER_BUDGET_GRACE, PROGRESS_BYTES, READING_TIME, max_unauthenticated,
 };
 use super::listener::{NewConnection, Security};
 use super::loops::Occupancy;
@@ -23,7 +22,7 @@ use super::meter::Meter;
 use super::protocol::{Protocol, Shared, Survey, Victims};
 use super::{routes, tls};
 use crate::api::{Method, Response, Status};
-use crate::call::{CallKey, Input, Output, Payload};
+use crate::call::{CallKey, Input, Output, Payload, STALL_TIMEOUT};
 use crate::pool::{Pool, Sums, lock};
 use crate::shares::{Limit, Permit, Quota};
 

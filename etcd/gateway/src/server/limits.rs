@@ -92,10 +92,6 @@ pub const PROGRESS_BYTES: usize = 64 << 10;
 /// The time after its last progress for which a call or a connection counts as *reading*, and for
 /// which a large request keeps its turn to arrive.
 pub const READING_TIME: Duration = Duration::from_secs(5);
-/// The time without progress after which an incomplete request fails. So does a large response, or
-/// a call that waits for its caller to read. The memory budget cannot end such responses and calls,
-/// because they count against other limits, whose shares they hold until they end.
-pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The bytes that an open call counts against the budget, which also limits the total number of
 /// calls.
 pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;

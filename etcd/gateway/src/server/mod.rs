@@ -13,6 +13,7 @@
 //! | copies of large revisions | `service::watch` | each is read and held once |
 //! | locks that are being abandoned | `service::locks` | a retry on another loop waits for the earlier call |
 
+mod config;
 mod connection;
 mod connections;
 mod event_loop;
@@ -47,6 +48,7 @@ use mio::{Interest, Poll, Registry, Token, Waker};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook_mio::v1_0::Signals;
 
+pub use self::config::Config;
 use self::event_loop::{EventLoop, Setup, WAKER};
 use self::limits::{REMOVAL_TIMEOUT, RequestLimit, SHUTDOWN_TIMEOUT};
 use self::listener::Listener;
@@ -57,7 +59,6 @@ use self::node_connections::NodeConnections;
 pub use self::pages::Page;
 use self::probes::Probes;
 use self::protocol::Shared;
-use crate::config::Config;
 use crate::service::{Service, Sibling};
 use crate::shares::Limit;
 

@@ -38,7 +38,7 @@ pub struct Shared {
     /// The names that the `Host` header may hold besides loopback names, or `None` to accept any
     /// name.
     pub hosts: Option<Vec<String>>,
-    /// See [`Config::max_streams`](crate::config::Config::max_streams).
+    /// See [`Config::max_streams`](super::Config::max_streams).
     pub max_streams: Option<u32>,
     /// The limit on the request of a unary call.
     pub request_limit: RequestLimit,

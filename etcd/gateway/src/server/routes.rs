@@ -2,8 +2,9 @@
 
 use kvstore_protocol::client::users::Secret;
 
-use super::limits::{PROGRESS_BYTES, STALL_TIMEOUT};
+use super::limits::PROGRESS_BYTES;
 use crate::api::{Code, FixedLimit, Method, Status};
+use crate::call::STALL_TIMEOUT;
 
 const JSON_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 

@@ -54,9 +54,8 @@ use super::handler::Handler;
 use super::lane::{Claim, Lane};
 use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout_status};
 use crate::api::{FixedLimit, Request, Status};
-use crate::call::{CallHead, CallKey, Input};
+use crate::call::{CallHead, CallKey, Input, STALL_TIMEOUT};
 use crate::pool::Places;
-use crate::server::limits::STALL_TIMEOUT;
 use crate::shares::{Limit, Limits, MAX_STARTED, Permit, Quota};
 
 /// The most logins at the nodes. Wrong ones can wait there for long, so they must leave most of the

@@ -19,11 +19,11 @@ use super::call::Call;
 use super::pipe::{CallSignal, ConnectionSignal, CountedBuffer};
 use super::reply::Reply;
 use crate::api::{Code, Method, Request, Status};
-use crate::call::{CallHead, Input};
+use crate::call::{CallHead, Input, STALL_TIMEOUT};
 use crate::queue::Queue;
 use crate::server::json::SLOT_RETRY_INTERVAL;
 use crate::server::limits::{
-    self, CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, PROGRESS_BYTES, READING_TIME, STALL_TIMEOUT,
+    self, CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, PROGRESS_BYTES, READING_TIME,
 };
 use crate::server::metrics::CANCELLED;
 use crate::server::pages::Page;

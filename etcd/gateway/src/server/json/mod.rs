@@ -15,7 +15,6 @@ use self::response::to_json;
 pub(super) use self::splitter::{Splitter, only_request};
 use super::limits::{
     CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, PROGRESS_BYTES, RequestLimit,
-    STALL_TIMEOUT,
 };
 use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
@@ -23,7 +22,7 @@ use super::pieces::Pieces;
 use super::protocol::{CallSource, CallState, Event, JsonSlot, Protocol, Shared};
 use super::routes;
 use crate::api::{Code, Method, Status};
-use crate::call::{CallHead, Encoding, Input, Payload};
+use crate::call::{CallHead, Encoding, Input, Payload, STALL_TIMEOUT};
 
 /// How often a call that waits because of [`Shared::max_streams`] looks for a free slot.
 pub(super) const SLOT_RETRY_INTERVAL: Duration = Duration::from_millis(20);

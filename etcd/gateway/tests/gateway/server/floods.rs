@@ -7,7 +7,7 @@ use kv_gateway::api::{
     KeyValue, LeaseResponse, Method, PutResponse, RangeRequest, RangeResponse, RangeStreamRequest,
     Response,
 };
-use kv_gateway::call::{Input, Payload};
+use kv_gateway::call::{Input, Payload, STALL_TIMEOUT};
 use kv_gateway::server::limits::*;
 use kv_gateway::server::protocol::{Shared, Victims};
 use kv_gateway::shares::{Limit, Limits};

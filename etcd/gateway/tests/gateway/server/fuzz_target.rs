@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use kv_gateway::api::{Method, PutResponse, Request};
-use kv_gateway::call::{Input, Payload};
-use kv_gateway::server::limits::STALL_TIMEOUT;
+use kv_gateway::call::{Input, Payload, STALL_TIMEOUT};
 use kv_gateway::server::protocol::{self, Event, HTTP2_PREFACE, Protocol};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;

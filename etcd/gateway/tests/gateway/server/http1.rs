@@ -6,8 +6,8 @@ use std::time::Duration;
 use kv_gateway::api::{
     KeyValue, PutResponse, RangeResponse, Request, ResponseHeader, Status, WatchResponse,
 };
-use kv_gateway::call::{Input, Payload};
-use kv_gateway::server::limits::{CALL_UNSENT_BYTES, PROGRESS_BYTES, STALL_TIMEOUT};
+use kv_gateway::call::{Input, Payload, STALL_TIMEOUT};
+use kv_gateway::server::limits::{CALL_UNSENT_BYTES, PROGRESS_BYTES};
 use kv_gateway::server::protocol::Shared;
 
 use super::frames::{DATA, END_STREAM, frame, open_json, preface};
