@@ -11,9 +11,10 @@ use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_net::{Socket, Stream, TcpSocket};
 use kvstore_tls::{FIRST_BYTE, Tls};
 
+use super::detection::detect_protocol;
 use super::limits::{PROGRESS_BYTES, READING_TIME};
 use super::node_connections::{self, NodeConnections};
-use super::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
+use super::protocol::{HTTP2_PREFACE, Protocol, Shared};
 use super::tls::PROTOCOLS;
 use crate::call::STALL_TIMEOUT;
 
@@ -172,7 +173,7 @@ impl Connection {
                 return self.on_native_input(now, node_connections);
             }
             let Some(protocol) =
-                protocol::detect(&self.stream.input, shared, self.caller, certified)
+                detect_protocol(&self.stream.input, shared, self.caller, certified)
             else {
                 return Ok(());
             };

@@ -16,6 +16,7 @@
 mod config;
 mod connection;
 mod connections;
+mod detection;
 mod event_loop;
 mod grpc;
 mod json;
@@ -49,6 +50,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook_mio::v1_0::Signals;
 
 pub use self::config::Config;
+pub use self::detection::detect_protocol;
 use self::event_loop::{EventLoop, Setup, WAKER};
 use self::limits::{REMOVAL_TIMEOUT, RequestLimit, SHUTDOWN_TIMEOUT};
 use self::listener::Listener;

@@ -9,7 +9,6 @@ use prost::Message;
 use prost::encoding::{WireType, bytes, encode_key, encode_varint, message};
 use serde::Serialize;
 
-use super::json::response::to_json;
 use super::limits::{CALL_UNSENT_BYTES, CONNECTION_UNSENT_BYTES};
 use crate::api::{
     DeleteRangeResponse, KeyValue, PutResponse, RangeResponse, Response, TxnResponse,
@@ -283,4 +282,9 @@ fn shorten_value(pair: &mut KeyValue) -> usize {
     let omitted = 4 * pair.value.len().div_ceil(3).saturating_sub(1);
     pair.value.truncate(3);
     omitted
+}
+
+/// Encodes `message` as JSON in one step.
+pub(super) fn to_json(message: &impl Serialize) -> Vec<u8> {
+    serde_json::to_vec(message).expect("messages have no maps, so they always serialize")
 }

@@ -3,19 +3,16 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
-use kvstore_core::types::account::{Account, Caller, Certified};
+use kvstore_core::types::account::{Account, Caller};
 use kvstore_http::Head;
 use kvstore_tls::Credential;
 
-use super::grpc::GrpcProtocol;
-use super::json::JsonProtocol;
 use super::limits::RequestLimit;
 use super::metrics::CallMetrics;
 use super::node_connections::NodeConnections;
@@ -244,22 +241,4 @@ pub trait Protocol {
 
     /// Ends the protocol, and returns the calls that the service still regards as open.
     fn abort(self: Box<Self>) -> Vec<u64>;
-}
-
-/// Returns the protocol of a connection that begins with `first_bytes`, or `None` if they are too
-/// few to tell. The bytes must still be passed to [`Protocol::receive`].
-pub fn detect(
-    first_bytes: &[u8],
-    shared: &Rc<Shared>,
-    caller: Caller,
-    certified: Certified,
-) -> Option<Box<dyn Protocol>> {
-    let source = CallSource { caller, common_name: certified.user };
-    if first_bytes.starts_with(HTTP2_PREFACE) {
-        Some(Box::new(GrpcProtocol::new(Rc::clone(shared), source)))
-    } else if HTTP2_PREFACE.starts_with(first_bytes) {
-        None
-    } else {
-        Some(Box::new(JsonProtocol::new(Rc::clone(shared), source)))
-    }
 }

@@ -2,13 +2,14 @@
 
 use std::rc::Rc;
 
-use kv_gateway::server::protocol::{self, HTTP2_PREFACE, Protocol, Shared};
+use kv_gateway::server::detect_protocol;
+use kv_gateway::server::protocol::{HTTP2_PREFACE, Protocol, Shared};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
 
 fn open(first_bytes: &[u8], shared: Shared) -> Box<dyn Protocol> {
     let mut protocol =
-        protocol::detect(first_bytes, &Rc::new(shared), Caller::NONE, Default::default())
+        detect_protocol(first_bytes, &Rc::new(shared), Caller::NONE, Default::default())
             .expect("enough bytes");
     protocol.receive(Instant::ZERO, first_bytes.into());
     assert!(protocol.next_event(Instant::ZERO).is_none());

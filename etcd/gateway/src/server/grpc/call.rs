@@ -16,7 +16,7 @@ use crate::call::{CallHead, Encoding, Payload};
 use crate::server::json::{self, Splitter, response};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::metrics::CallTimer;
-use crate::server::pieces::Pieces;
+use crate::server::pieces::{Pieces, to_json};
 use crate::server::protocol::CallState;
 use crate::server::routes;
 
@@ -208,7 +208,7 @@ fn encode_json(method: Method, payload: Payload) -> Outgoing {
     match payload {
         Payload::Response(mut response, permit) if !method.is_streaming() => {
             let pieces = Pieces::take(&mut response, Encoding::Json, permit);
-            pieces.map_or_else(|| response::to_json(&response).into(), in_pieces)
+            pieces.map_or_else(|| to_json(&response).into(), in_pieces)
         }
         Payload::Revision(responses) => {
             let mut pieces = Pieces::default();

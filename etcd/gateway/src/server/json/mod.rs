@@ -11,14 +11,13 @@ use bytes::BytesMut;
 use kvstore_core::time::Instant;
 use kvstore_http::{Body, Head, Responder, Response as HttpResponse};
 
-use self::response::to_json;
 pub(super) use self::splitter::{Splitter, only_request};
 use super::limits::{
     CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, PROGRESS_BYTES, RequestLimit,
 };
 use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
-use super::pieces::Pieces;
+use super::pieces::{Pieces, to_json};
 use super::protocol::{CallSource, CallState, Event, JsonSlot, Protocol, Shared};
 use super::routes;
 use crate::api::{Code, Method, Status};

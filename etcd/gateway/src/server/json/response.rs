@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::api::{Code, Event, Method, Response, Status, WatchResponse};
 use crate::call::{Payload, SharedResponse};
-use crate::server::pieces::{Pieces, event_len};
+use crate::server::pieces::{Pieces, event_len, to_json};
 
 pub(in crate::server) const CONTENT_TYPE: &str = "application/json";
 
@@ -90,10 +90,6 @@ pub(in crate::server) fn failure(Status { code, message, .. }: &Status) -> HttpR
     let message = quote(message);
     let body = format!(r#"{{"error":{message},"code":{},"message":{message}}}"#, code.0);
     HttpResponse::json(code.http_status(), body)
-}
-
-pub(in crate::server) fn to_json(message: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(message).expect("messages have no maps, so they always serialize")
 }
 
 fn quote(text: &str) -> serde_json::Value {

@@ -7,7 +7,8 @@ use std::rc::Rc;
 
 use kv_gateway::api::Method;
 use kv_gateway::call::Input;
-use kv_gateway::server::protocol::{Event, HTTP2_PREFACE, detect};
+use kv_gateway::server::detect_protocol;
+use kv_gateway::server::protocol::{Event, HTTP2_PREFACE};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
 use rand::rngs::StdRng;
@@ -147,8 +148,9 @@ fn any_authority_is_accepted_in_any_request_and_the_other_headers_are_unchanged(
             expected.push((method, Some(Instant::ZERO + Duration::from_millis(millis))));
         }
 
-        let mut protocol = detect(HTTP2_PREFACE, &Rc::default(), Caller::NONE, Default::default())
-            .expect("HTTP/2");
+        let mut protocol =
+            detect_protocol(HTTP2_PREFACE, &Rc::default(), Caller::NONE, Default::default())
+                .expect("HTTP/2");
         bytes.chunks(chunk_bytes).for_each(|chunk| protocol.receive(Instant::ZERO, chunk.into()));
         let opened =
             iter::from_fn(|| protocol.next_event(Instant::ZERO)).map(|event| match event {

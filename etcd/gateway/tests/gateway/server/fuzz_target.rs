@@ -6,7 +6,8 @@ use std::rc::Rc;
 
 use kv_gateway::api::{Method, PutResponse, Request};
 use kv_gateway::call::{Input, Payload, STALL_TIMEOUT};
-use kv_gateway::server::protocol::{self, Event, HTTP2_PREFACE, Protocol};
+use kv_gateway::server::detect_protocol;
+use kv_gateway::server::protocol::{Event, HTTP2_PREFACE, Protocol};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
 
@@ -34,7 +35,7 @@ pub(crate) fn gateway_protocols(data: &[u8]) -> usize {
 }
 
 fn run(bytes: &[u8], piece_bytes: usize) -> Vec<Request> {
-    let Some(protocol) = protocol::detect(bytes, &Rc::default(), Caller::NONE, Default::default())
+    let Some(protocol) = detect_protocol(bytes, &Rc::default(), Caller::NONE, Default::default())
     else {
         return Vec::new();
     };

@@ -4,7 +4,8 @@ use std::rc::Rc;
 
 use kv_gateway::api::Request;
 use kv_gateway::call::Input;
-use kv_gateway::server::protocol::{self, Event, Protocol};
+use kv_gateway::server::detect_protocol;
+use kv_gateway::server::protocol::{Event, Protocol, Shared};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Caller;
 
@@ -24,8 +25,8 @@ impl Wire {
     }
 
     /// Like [`new`](Self::new), for one of several connections to the same server.
-    pub(super) fn with_shared(first_bytes: &[u8], shared: &Rc<protocol::Shared>) -> Self {
-        let protocol = protocol::detect(first_bytes, shared, Caller::NONE, Default::default())
+    pub(super) fn with_shared(first_bytes: &[u8], shared: &Rc<Shared>) -> Self {
+        let protocol = detect_protocol(first_bytes, shared, Caller::NONE, Default::default())
             .expect("enough bytes");
         let mut wire = Self { protocol, now: Instant::ZERO, inputs: Vec::new() };
         wire.write(first_bytes);
