@@ -10,7 +10,7 @@
 //! | each caller's use of each limit | [`shares`](crate::shares) | a caller gains nothing from reaching several loops |
 //! | totals of buffers and of requests at the nodes | `pool` | one loop can use what the others leave |
 //! | what responses and probes have shown | `service::knowledge` | a caller sees its writes on every connection |
-//! | copies of large revisions | `service::watch` | each is read and held once |
+//! | copies of large revisions | `service::copies` | each is read and held once |
 //! | locks that are being abandoned | `service::locks` | a retry on another loop waits for the earlier call |
 
 mod config;

@@ -5,7 +5,6 @@
 //! uses the share of its host or certificate.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{
@@ -17,6 +16,7 @@ use kvstore_protocol::client::users::{Secret, UserQuery, UserReport};
 
 use super::DEFAULT_TIMEOUT;
 use super::cluster::{Cluster, NodeRequest, RequestId};
+use super::verdicts::{User, Verdicts};
 use crate::call::CallHead;
 use crate::shares::{Limit, Limits};
 
@@ -24,36 +24,6 @@ use crate::shares::{Limit, Limits};
 const MAX_QUESTIONS: usize = 64;
 /// The age from which the next use of a proof asks the nodes again.
 const REFRESH_AFTER: Duration = Duration::from_secs(10);
-
-/// What the nodes have said about the callers' tokens and certificates. All loops share it.
-#[derive(Default)]
-pub(super) struct Verdicts {
-    /// Whether authentication was on at the last response.
-    is_enabled: bool,
-    /// For each accepted proof, the time of that verdict and the user. There is no user if
-    /// authentication was off.
-    known: BTreeMap<Proof, (Instant, Option<User>)>,
-}
-
-/// A user that the nodes have named.
-struct User {
-    name: Arc<str>,
-    account: Account,
-}
-
-impl Verdicts {
-    /// Returns the name of the user of `token`, if the nodes have accepted it.
-    pub(super) fn user_of(&self, token: &Secret) -> Option<Arc<str>> {
-        let (_, user) = self.known.get(&Proof::Token(token.clone()))?;
-        user.as_ref().map(|user| Arc::clone(&user.name))
-    }
-
-    fn set_enabled(&mut self, is_enabled: bool) {
-        if std::mem::replace(&mut self.is_enabled, is_enabled) != is_enabled {
-            self.known.clear();
-        }
-    }
-}
 
 /// The questions of one loop about its callers.
 #[derive(Default)]

@@ -9,7 +9,6 @@ use kvstore_client::nonblocking::{
 };
 use kvstore_client::unstable::dispatcher::Dispatcher;
 use kvstore_client::{Error, NodeId, Rejection, Revision};
-use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_net::Readiness;
 use kvstore_protocol::client::journal::{Action, JournalRequest};
@@ -464,10 +463,4 @@ impl Cluster {
             log::warn!("the cluster is unavailable: {error}{}", self.diagnosis());
         }
     }
-}
-
-/// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that
-/// there is none.
-pub fn short_id(id: ClusterId) -> u64 {
-    ((id.0 >> 64) as u64 ^ id.0 as u64).max(1)
 }

@@ -1,11 +1,18 @@
-//! Conversions of keys, pairs and errors between etcd's API and the client's.
+//! Conversions of ids, keys, pairs and errors between etcd's API and the client's.
 
 use std::fmt::Display;
 
 use bytes::Bytes;
 use kvstore_client::{self as client, AuthError, Error, Rejection, StoreError, UnknownReason};
+use kvstore_core::types::ClusterId;
 
 use crate::api::{Code, FixedLimit, KeyValue, Status};
+
+/// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that
+/// there is none.
+pub fn short_id(id: ClusterId) -> u64 {
+    ((id.0 >> 64) as u64 ^ id.0 as u64).max(1)
+}
 
 /// Copies a field out of its request. A slice would keep the whole message in memory, including
 /// unknown fields that no limit counts.

@@ -12,11 +12,10 @@ use kvstore_process::Exposition;
 use kvstore_protocol::client::{QuotaStatus, Warning, WarningKind};
 use kvstore_protocol::hello::MemberAddress;
 
-use super::callers::Verdicts;
-use super::cluster::short_id;
-use super::convert::signed;
+use super::convert::{short_id, signed};
+use super::copies::Copies;
 use super::succession::Successor;
-use super::watch::Copies;
+use super::verdicts::Verdicts;
 use crate::api::ResponseHeader;
 
 /// How long a probe waits for its response.

@@ -5,9 +5,10 @@
 //! | `handler`, `auth`, `kv`, `lease`, `members`, `convert` | translate unary calls, without I/O |
 //! | `unary`, with `lane` | decides when a unary call runs, and limits what the calls hold |
 //! | `keep_alive`, `watch` | the two kinds of stream |
+//! | `copies` | holds each large revision once for the watches of all loops |
 //! | `locks` | the Lock and Election services, which are built on unary calls and watch streams |
 //! | `snapshot` | relays a snapshot in etcd's format from a node |
-//! | `callers` | finds out which user a caller is, for the shares of the limits |
+//! | `callers`, with `verdicts` | finds out which user a caller is, for the shares of the limits |
 //! | `load` | what the server needs to report the load for `kv_client top` |
 //! | `health` | gRPC's standard health checks |
 //! | `cluster` | the client of the cluster, and the probes |
@@ -20,8 +21,9 @@
 
 mod auth;
 mod callers;
-pub mod cluster;
+mod cluster;
 mod convert;
+mod copies;
 mod cost;
 mod handler;
 mod health;
@@ -37,6 +39,7 @@ mod members;
 mod snapshot;
 mod succession;
 mod unary;
+mod verdicts;
 mod watch;
 
 use std::sync::Arc;
@@ -58,6 +61,7 @@ use rand::{Rng, SeedableRng};
 
 use self::callers::Callers;
 use self::cluster::Cluster;
+pub use self::convert::short_id;
 use self::health::Health;
 use self::keep_alive::KeepAlives;
 use self::knowledge::{Knowledge, SharedKnowledge};

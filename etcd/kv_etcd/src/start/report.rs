@@ -1,7 +1,7 @@
 //! What members report about themselves in a survey, and what follows from the reports of one
 //! cluster.
 
-use kv_gateway::service::cluster::short_id;
+use kv_gateway::service::short_id;
 use kvstore_core::layout;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, MemberRecord, PublicKey};

@@ -8,7 +8,7 @@
 use std::time::SystemTime;
 
 use anyhow::{Context, Result};
-use kv_gateway::service::cluster::short_id;
+use kv_gateway::service::short_id;
 use kvstore::replica::whole_state;
 use kvstore::server::revision_at;
 use kvstore_core::types::{Incarnation, Revision, Term};

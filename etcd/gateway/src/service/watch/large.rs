@@ -10,18 +10,16 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
-use bytes::Bytes;
-use kvstore_client::nonblocking::{Driver, Instant, Proof, WatchId};
-use kvstore_client::{Error, KeyRange, RangeEnd, Revision, WatchOptions};
-use kvstore_core::types::account::Caller;
+use kvstore_client::nonblocking::{Driver, Instant, WatchId};
+use kvstore_client::{Error, Revision, WatchOptions};
 
 use super::events::encode;
 use crate::call::{CallHead, CallKey, EncodedEvent, EventFilter, SharedEvents};
 use crate::pool::{Line, Pool, Pools, lock};
 use crate::queue::Queue;
-use crate::shares::{Holdings, Limit, Limits};
+use crate::service::copies::{Copies, Fetch, Fetched, Scope};
+use crate::shares::{Limit, Limits};
 
 /// A revision is large once one watch has received this many bytes of it.
 const LARGE_BYTES: u64 = 4 << 20;
@@ -32,49 +30,6 @@ const SEARCH_BYTES: u64 = 32 << 20;
 /// The memory that an event of a copy takes besides its encoding, in bytes: its entries in two
 /// lists, and its reference count.
 const EVENT_OVERHEAD_BYTES: usize = size_of::<(EncodedEvent, usize)>() + 32;
-/// How long a copy is kept after its last response has been sent, for watches that are slightly
-/// behind.
-const LINGER: Duration = Duration::from_secs(1);
-
-/// The events that a fetch asks for.
-#[derive(PartialEq)]
-struct Scope {
-    revision: Revision,
-    keys: KeyRange,
-    with_previous: bool,
-}
-
-/// What a fetch asks for, and for which caller.
-struct Fetch {
-    scope: Scope,
-    /// The caller that caused the fetch.
-    caller: Caller,
-    /// That caller's user.
-    proof: Proof,
-}
-
-/// The result of a fetch.
-struct Fetched {
-    fetch: Fetch,
-    events: Result<Arc<Vec<EncodedEvent>>, Error>,
-    /// The indexes of the events, sorted by key.
-    by_key: Vec<usize>,
-    bytes: usize,
-    /// Since when no response has referred to `events`.
-    unused_since: Option<Instant>,
-}
-
-/// The copies of large revisions, which the watches in all loops share.
-///
-/// Invariant: `holdings` has the bytes of `fetched`, by caller.
-#[derive(Default)]
-pub(in crate::service) struct Copies {
-    /// The copies, by their revision and the start of their range. No list is empty.
-    fetched: BTreeMap<(Revision, Bytes), Vec<Fetched>>,
-    holdings: Holdings,
-    /// How often a copy has been added or dropped.
-    changes: u64,
-}
 
 /// The streams of one loop that wait for a large revision.
 ///
@@ -183,21 +138,7 @@ impl LargeRevisions {
         filter: &EventFilter,
         head: &CallHead,
     ) -> Option<Result<SharedEvents, Error>> {
-        let scope = Scope::new(revision, filter);
-        // There can be a copy for each of a million ranges, so only those that start closest to the
-        // watch's range are examined. Missing a wider copy only costs another fetch.
-        let mut copies = lock(&self.copies);
-        let (_, closest) = copies.fetched.range_mut(..=scope.start()).next_back()?;
-        // A wider fetch may have failed only because it was too large, and another user's only
-        // because it was denied.
-        let fetched = closest.iter_mut().find(|Fetched { fetch, events, .. }| {
-            fetch.scope == scope && fetch.proof == head.proof()
-                || events.is_ok() && fetch.scope.covers(&scope)
-        })?;
-        if fetched.events.is_ok() {
-            fetched.unused_since = None;
-        }
-        Some(fetched.select(filter))
+        lock(&self.copies).get(revision, filter, head)
     }
 
     /// Queues the stream `call`, which has `head`, for the events of `revision` that `filter`
@@ -212,7 +153,7 @@ impl LargeRevisions {
     ) -> bool {
         // A loop that leaves the line has counted its copy by then.
         let may_fetch = self.fetch.is_none() && self.line.join();
-        if lock(&self.copies).holdings.allowance(head.caller, self.max_bytes) == 0 {
+        if lock(&self.copies).allowance(head.caller, self.max_bytes) == 0 {
             self.remove(call);
             self.blocked.push_back(call);
             return false;
@@ -250,7 +191,8 @@ impl LargeRevisions {
         let (_, fetch) = self.fetch.take().expect("there is a fetch");
         driver.dispatcher.cancel_watch(source);
         let bytes = bytes + size_of::<Fetched>() + fetch.scope.keys.payload_bytes();
-        self.insert(Fetched::new(fetch, events, bytes));
+        let fetched = Fetched::new(fetch, events, bytes);
+        lock(&self.copies).insert(fetched);
         self.line.leave();
         // The stream that has caused the fetch must not wait for the next loop's fetch, during
         // which its copy could be dropped.
@@ -271,45 +213,24 @@ impl LargeRevisions {
         self.fetch.is_none()
     }
 
-    fn insert(&mut self, fetched: Fetched) {
-        let copies = &mut *lock(&self.copies);
-        copies.holdings.add(fetched.fetch.caller, fetched.bytes);
-        let list = copies.fetched.entry(fetched.fetch.scope.start());
-        list.or_insert_with(|| Vec::with_capacity(1)).push(fetched);
-        copies.changes += 1;
-    }
-
     pub(super) fn cancel_fetch(&mut self, driver: &mut Driver) {
         if let Some((source, _)) = self.fetch.take() {
             driver.dispatcher.cancel_watch(source);
         }
     }
 
-    /// Drops the copies that have been unused for [`LINGER`], unless a stream is about to look for
-    /// one and none needs their memory. Then gives the blocked streams another turn, if that may
-    /// help them.
+    /// Drops the copies that have been unused for a while, unless a stream is about to look for one
+    /// and none needs their memory. Then gives the blocked streams another turn, if that may help
+    /// them.
     pub(super) fn drop_unused(&mut self, now: Instant) {
         let is_searching = !self.ready.is_empty() || !self.fetching.is_empty();
         let keeps_all = self.blocked.is_empty() && (is_searching || self.line.is_behind());
-        let is_needed = |fetched: &mut Fetched| {
-            fetched.events.as_ref().is_ok_and(|events| Arc::strong_count(events) > 1)
-                || now.since(*fetched.unused_since.get_or_insert(now)) < LINGER
-                || keeps_all
-        };
         // Freeing a large revision takes long, so it follows the release of the lock.
-        let mut dropped = Vec::new();
-        let mut shared = lock(&self.copies);
-        let Copies { fetched, holdings, changes } = &mut *shared;
-        fetched.retain(|_, copies| {
-            for copy in copies.extract_if(.., |copy| !is_needed(copy)) {
-                holdings.remove(copy.fetch.caller, copy.bytes);
-                dropped.push(copy);
-                *changes += 1;
-            }
-            !copies.is_empty()
-        });
-        let has_changed = std::mem::replace(&mut self.seen_changes, *changes) != *changes;
-        drop(shared);
+        let mut copies = lock(&self.copies);
+        let _unused = copies.take_unused(now, keeps_all);
+        let changes = copies.changes();
+        drop(copies);
+        let has_changed = std::mem::replace(&mut self.seen_changes, changes) != changes;
         while has_changed && let Some(call) = self.blocked.front() {
             self.blocked.remove(call);
             self.ready.push_back(call);
@@ -318,7 +239,7 @@ impl LargeRevisions {
 
     /// Returns whether [`drop_unused`](Self::drop_unused) has nothing to check.
     pub(super) fn is_empty(&self) -> bool {
-        self.blocked.is_empty() && lock(&self.copies).fetched.is_empty()
+        self.blocked.is_empty() && lock(&self.copies).is_empty()
     }
 
     /// Removes a stream from whichever of the three queues it is in.
@@ -329,54 +250,11 @@ impl LargeRevisions {
     }
 }
 
-impl Fetched {
-    fn new(fetch: Fetch, events: Result<Vec<EncodedEvent>, Error>, bytes: usize) -> Self {
-        let all = events.as_deref().unwrap_or_default();
-        let mut by_key = Vec::from_iter(0..all.len());
-        by_key.sort_by_key(|index| all[*index].key());
-        Self { fetch, events: events.map(Arc::new), by_key, bytes, unused_since: None }
-    }
-
-    /// Returns the events that `filter` selects. Their indexes reach only from the first to the
-    /// last of its keys, so that a narrow watch does not examine a whole wide copy.
-    fn select(&self, filter: &EventFilter) -> Result<SharedEvents, Error> {
-        let all = self.events.clone()?;
-        let key = |index: &usize| all[*index].key();
-        let rest = &self.by_key[self.by_key.partition_point(|it| *key(it) < *filter.keys.start)..];
-        let watched = &rest[..rest.partition_point(|it| filter.keys.contains(key(it)))];
-        let bounds = watched.iter().min().zip(watched.iter().max());
-        let indexes = bounds.map_or(0..0, |(first, last)| *first..last + 1);
-        Ok(SharedEvents { all, indexes, filter: filter.clone() })
-    }
-}
-
-impl Scope {
-    fn new(revision: Revision, filter: &EventFilter) -> Self {
-        Self { revision, keys: filter.keys.clone(), with_previous: filter.with_previous }
-    }
-
-    /// Returns the revision and the first key.
-    fn start(&self) -> (Revision, Bytes) {
-        (self.revision, self.keys.start.clone())
-    }
-
-    /// Returns whether the events of this scope include those of `inner`.
-    fn covers(&self, inner: &Self) -> bool {
-        let covers_end = match (&self.keys.end, &inner.keys.end) {
-            (_, RangeEnd::Single) | (RangeEnd::Unbounded, _) => true,
-            (RangeEnd::Before(end), RangeEnd::Before(inner_end)) => inner_end <= end,
-            (RangeEnd::Single, _) | (_, RangeEnd::Unbounded) => false,
-        };
-        self.revision == inner.revision
-            && (self.with_previous || !inner.with_previous)
-            && self.keys.contains(&inner.keys.start)
-            && covers_end
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use kvstore_client::nonblocking::Registration;
+    use kvstore_client::KeyRange;
+    use kvstore_client::nonblocking::{Proof, Registration};
+    use kvstore_core::types::account::Caller;
     use mio::{Poll, Token};
 
     use super::*;
@@ -385,10 +263,6 @@ mod tests {
 
     const CALLS: [CallKey; 2] =
         [CallKey { connection: 0, number: 1 }, CallKey { connection: 0, number: 2 }];
-
-    fn scope(keys: KeyRange, with_previous: bool) -> Scope {
-        Scope { revision: Revision(9), keys, with_previous }
-    }
 
     fn filter(start: &'static str, end: &'static str) -> EventFilter {
         let keys = KeyRange::between(start, end);
@@ -410,25 +284,11 @@ mod tests {
 
     /// Returns large revisions whose limit one fetch of the keys from `b` to `d` has used up.
     fn fetched(events: Result<Vec<EncodedEvent>, Error>) -> LargeRevisions {
-        let mut large = LargeRevisions::new(100, &Pools::new(1), Arc::default());
-        let scope = scope(KeyRange::between("b", "d"), false);
+        let large = LargeRevisions::new(100, &Pools::new(1), Arc::default());
+        let scope = Scope::new(Revision(9), &filter("b", "d"));
         let fetch = Fetch { scope, caller: Caller::NONE, proof: Proof::Missing };
-        large.insert(Fetched::new(fetch, events, 100));
+        lock(&large.copies).insert(Fetched::new(fetch, events, 100));
         large
-    }
-
-    #[test]
-    fn scope_covers_only_its_revision_its_keys_and_previous_pairs_if_it_has_them() {
-        let outer = scope(KeyRange::between("b", "d"), false);
-        for (inner, expected) in [
-            (scope(KeyRange::between("b", "c"), false), true),
-            (scope(KeyRange::between("b", "e"), false), false),
-            (scope(KeyRange::between("a", "c"), false), false),
-            (scope(KeyRange::key("c"), true), false),
-            (Scope { revision: Revision(8), ..scope(KeyRange::key("c"), false) }, false),
-        ] {
-            assert_eq!(outer.covers(&inner), expected, "{:?}", inner.keys);
-        }
     }
 
     #[test]

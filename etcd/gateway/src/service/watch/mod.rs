@@ -46,7 +46,6 @@ use kvstore_client::nonblocking::{Instant, WatchStatus};
 use kvstore_client::unstable::dispatcher::Dispatcher;
 
 use self::feeds::{Feeds, ReaderId};
-pub(super) use self::large::Copies;
 use self::large::LargeRevisions;
 use self::stream::Stream;
 use super::cluster::Cluster;
