@@ -14,6 +14,7 @@
 //! | `cluster` | the client of the cluster, and the probes |
 //! | `knowledge` | the response header and whether there is a leader, for all loops |
 //! | `local_member` | names and changes the members, if a node runs in this process |
+//! | `publication` | stores the local member's name and client URLs after each start |
 //! | `succession` | decides whether to serve a restored cluster |
 //!
 //! Nothing here deals with a failover. The driver retries every request until its deadline, and
@@ -36,6 +37,7 @@ mod load;
 mod local_member;
 mod locks;
 mod members;
+mod publication;
 mod snapshot;
 mod succession;
 mod unary;
@@ -65,9 +67,9 @@ pub use self::convert::short_id;
 use self::health::Health;
 use self::keep_alive::KeepAlives;
 use self::knowledge::{Knowledge, SharedKnowledge};
-use self::local_member::Publication;
 pub use self::local_member::{Attributes, LocalMember};
 use self::locks::{Leaving, Locks};
+use self::publication::Publication;
 use self::snapshot::Snapshots;
 use self::succession::Successor;
 use self::unary::UnaryCalls;

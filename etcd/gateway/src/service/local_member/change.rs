@@ -158,7 +158,7 @@ impl Change {
         Self::new(id, Action::Remove)
     }
 
-    pub(super) fn publish(id: NodeId) -> Self {
+    pub(crate) fn publish(id: NodeId) -> Self {
         Self::new(id, Action::Publish)
     }
 

@@ -4,10 +4,8 @@
 //! |---|---|
 //! | this one | the members' names and URLs |
 //! | `change` | adds, promotes, updates and removes members, without I/O |
-//! | `publication` | stores the local member's name and client URLs after each start |
 
 mod change;
-mod publication;
 #[cfg(test)]
 mod tests;
 
@@ -17,13 +15,12 @@ use kvstore_protocol::client::Roster;
 use prost::Message;
 
 pub(super) use self::change::Change;
-pub(super) use self::publication::Publication;
 use crate::api::Member;
 use crate::url::Url;
 
 /// The limit on the encoded peer URLs of one member, in bytes. The rest of the metadata is for its
 /// name and client URLs.
-const MAX_PEER_URL_BYTES: usize = 512;
+pub(super) const MAX_PEER_URL_BYTES: usize = 512;
 
 /// A member's name and URLs. Their protobuf form is the member's
 /// [metadata](MemberRecord::metadata), so the field numbers must not change.

@@ -10,6 +10,7 @@ use kvstore_protocol::client::{MemberChange, SeenMembers};
 use super::change::CATCH_UP_TIMEOUT;
 use super::*;
 use crate::api::Status;
+use crate::service::publication::Publication;
 
 fn urls(id: u64) -> Vec<String> {
     vec![format!("http://db{id}:2380")]

@@ -12,9 +12,9 @@ use kvstore_protocol::client::Operation;
 use kvstore_protocol::client::users::ROOT;
 use prost::Message;
 
-use super::{Change, LocalMember, MAX_PEER_URL_BYTES};
+use super::cluster::{Cluster, NodeRequest, RequestId};
+use super::local_member::{Change, LocalMember, MAX_PEER_URL_BYTES};
 use crate::api::Status;
-use crate::service::cluster::{Cluster, NodeRequest, RequestId};
 
 /// The pause after a conflict. It is short because the members of a new cluster all publish at the
 /// same time.
@@ -23,7 +23,7 @@ const CONFLICT_PAUSE: Duration = Duration::from_millis(5);
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
 /// A publication that is not complete yet. It retries the attributes indefinitely.
-pub(crate) struct Publication {
+pub(super) struct Publication {
     local: LocalMember,
     /// The current attempt. It is created once the member's id is known.
     change: Option<Change>,
@@ -38,7 +38,7 @@ pub(crate) struct Publication {
 impl Publication {
     /// Creates the publication of `local`. Fails if its attributes would leave no space for other
     /// peer URLs.
-    pub(crate) fn new(local: LocalMember) -> Result<Self, Error> {
+    pub(super) fn new(local: LocalMember) -> Result<Self, Error> {
         let bytes = local.attributes.encoded_len();
         let limit = MAX_METADATA_BYTES - MAX_PEER_URL_BYTES;
         if bytes > limit {
@@ -51,11 +51,11 @@ impl Publication {
     }
 
     /// Returns when [`start_if_due`](Self::start_if_due) has something to do.
-    pub(in crate::service) fn due(&self, cluster: &Cluster) -> Instant {
+    pub(super) fn due(&self, cluster: &Cluster) -> Instant {
         if cluster.is_identified() { self.due } else { Instant::MAX }
     }
 
-    pub(in crate::service) fn start_if_due(&mut self, now: Instant, cluster: &mut Cluster) {
+    pub(super) fn start_if_due(&mut self, now: Instant, cluster: &mut Cluster) {
         if self.due(cluster) <= now {
             let change = self.change.get_or_insert_with(|| Change::publish(cluster.member()));
             let for_attributes = || NodeRequest::Other(change.request());
@@ -71,7 +71,7 @@ impl Publication {
 
     /// Cancels the request in flight, and forgets what earlier requests have found. The
     /// publication starts again at `due`.
-    pub(in crate::service) fn reset(&mut self, due: Instant, cluster: &mut Cluster) {
+    pub(super) fn reset(&mut self, due: Instant, cluster: &mut Cluster) {
         if let Some(id) = self.started.take() {
             cluster.cancel(id);
         }
@@ -79,13 +79,13 @@ impl Publication {
     }
 
     /// Returns whether the request `id` belongs to this publication.
-    pub(in crate::service) fn has_started(&self, id: RequestId) -> bool {
+    pub(super) fn has_started(&self, id: RequestId) -> bool {
         self.started == Some(id)
     }
 
     /// Handles the result of the started request. Returns the publication again unless it is
     /// complete.
-    pub(crate) fn on_finished(mut self, now: Instant, result: CallResult) -> Option<Self> {
+    pub(super) fn on_finished(mut self, now: Instant, result: CallResult) -> Option<Self> {
         self.started = None;
         if self.history_request.is_some() {
             return self.on_history_result(now, result);
