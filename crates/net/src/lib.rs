@@ -32,7 +32,8 @@ mod in_process;
 mod names;
 mod stream;
 mod tcp;
-pub mod test_util;
+#[cfg(test)]
+mod test_util;
 
 use std::fmt::Debug;
 use std::io;

@@ -14,6 +14,7 @@ pub mod exits;
 #[cfg(target_os = "linux")]
 pub mod footprint;
 pub mod golden;
+pub mod idle_driver;
 pub mod kubernetes;
 pub mod logged;
 pub mod memory_disk;

@@ -129,22 +129,42 @@ mod tests {
 
     use kvstore_core::types::{LogIndex, Revision, Term};
     use kvstore_core::wire::codec::Writer;
-    use kvstore_net::test_util::ScriptedSocket;
     use kvstore_protocol::client::{RequestBody, ResponseBody};
 
     use super::*;
 
-    fn connection(
-        reads: impl IntoIterator<Item = io::Result<Vec<u8>>>,
-        writes: impl IntoIterator<Item = io::Result<usize>>,
-    ) -> NodeConnection<ScriptedSocket> {
-        let reads = reads.into_iter().collect();
-        let writes = writes.into_iter().collect();
-        NodeConnection::new(Stream::connected(ScriptedSocket {
-            reads,
-            writes,
-            ..ScriptedSocket::default()
-        }))
+    /// A socket whose writes fail once it has accepted `writable_bytes`. It is not in `testkit`,
+    /// because that depends on this crate.
+    #[derive(Debug)]
+    struct BreakingSocket {
+        unread: &'static [u8],
+        writable_bytes: usize,
+    }
+
+    impl Socket for BreakingSocket {
+        fn finish_connect(&mut self) -> io::Result<bool> {
+            Ok(true)
+        }
+
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            if self.unread.is_empty() {
+                return Err(ErrorKind::WouldBlock.into());
+            }
+            io::Read::read(&mut self.unread, buffer)
+        }
+
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            if self.writable_bytes == 0 {
+                return Err(ErrorKind::BrokenPipe.into());
+            }
+            let count = bytes.len().min(self.writable_bytes);
+            self.writable_bytes -= count;
+            Ok(count)
+        }
+    }
+
+    fn connection(unread: &'static [u8], writable_bytes: usize) -> NodeConnection<BreakingSocket> {
+        NodeConnection::new(Stream::connected(BreakingSocket { unread, writable_bytes }))
     }
 
     #[test]
@@ -156,7 +176,7 @@ mod tests {
             body: RequestBody::Status,
         };
         let hello = hello().len();
-        let mut alone = connection([], []);
+        let mut alone = connection(b"", 0);
         alone.queue(&request(1));
         let one = alone.stream.unsent() - hello;
         for (taken, unsent) in [
@@ -166,8 +186,7 @@ mod tests {
             (one, &[2, 3]),
             (2 * one, &[3]),
         ] {
-            let mut connection =
-                connection([], [Ok(hello + taken), Err(ErrorKind::BrokenPipe.into())]);
+            let mut connection = connection(b"", hello + taken);
             (1..=3).for_each(|id| connection.queue(&request(id)));
             assert_eq!(connection.flush(), Err(unsent.to_vec()), "{taken} bytes");
             assert_eq!(connection.stream.unsent(), 0);
@@ -176,7 +195,7 @@ mod tests {
 
     #[test]
     fn alert_in_response_to_plain_text_is_explained() {
-        let mut connection = connection([], []);
+        let mut connection = connection(b"", 0);
         connection.stream.input.extend_from_slice(&[0x15, 3, 3, 0, 2, 2, 50]);
         assert!(
             connection.next_said().is_err_and(|error| error.to_string().contains("requires TLS"))
@@ -190,7 +209,7 @@ mod tests {
         let response =
             Response { id: 300, revision: Revision(1), index: LogIndex(2), term: Term(3), body };
         frame::encode(FrameKind::Response, &mut out, |out| response.encode(out));
-        let mut connection = connection([], []);
+        let mut connection = connection(b"", 0);
         for (arrived, byte) in out.into_bytes().into_iter().enumerate() {
             assert_eq!(
                 connection.arriving_id(),
@@ -202,7 +221,7 @@ mod tests {
 
     #[test]
     fn connection_can_still_be_read_after_a_write_error() {
-        let mut connection = connection([Ok(b"KV".to_vec())], [Err(ErrorKind::BrokenPipe.into())]);
+        let mut connection = connection(b"KV", 0);
         assert_eq!(connection.flush(), Err(Vec::new()), "the hello is not a request");
         let mut buffer = [0; 64];
         assert_eq!(connection.stream.read(&mut buffer).unwrap(), 2);

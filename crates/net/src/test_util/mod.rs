@@ -2,41 +2,26 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
 
-use crate::{ConnectionId, ListenerKind, Socket, SocketDriver};
+use crate::Socket;
 
 /// A socket that returns the queued results in order. When a queue is empty, the operation would
 /// block.
 #[derive(Debug, Default)]
-pub struct ScriptedSocket {
+pub(crate) struct ScriptedSocket {
     /// The result of each check whether the connection is established.
-    pub connects: VecDeque<io::Result<bool>>,
+    pub(crate) connects: VecDeque<io::Result<bool>>,
     /// The bytes that each read returns.
-    pub reads: VecDeque<io::Result<Vec<u8>>>,
+    pub(crate) reads: VecDeque<io::Result<Vec<u8>>>,
     /// The number of bytes that each write accepts.
-    pub writes: VecDeque<io::Result<usize>>,
+    pub(crate) writes: VecDeque<io::Result<usize>>,
     /// All bytes that the writes have accepted.
-    pub written: Vec<u8>,
+    pub(crate) written: Vec<u8>,
 }
 
 /// Returns the error of an operation that would block.
-pub fn would_block() -> io::Error {
+pub(crate) fn would_block() -> io::Error {
     ErrorKind::WouldBlock.into()
-}
-
-/// A driver whose dials never finish, and which has no connection to accept.
-#[derive(Debug)]
-pub struct IdleDriver;
-
-impl SocketDriver for IdleDriver {
-    fn dial(&mut self, _: ConnectionId, _: SocketAddr) -> io::Result<Box<dyn Socket>> {
-        Ok(Box::new(ScriptedSocket::default()))
-    }
-
-    fn accept(&mut self, _: ListenerKind, _: ConnectionId) -> io::Result<Box<dyn Socket>> {
-        Err(would_block())
-    }
 }
 
 impl Socket for ScriptedSocket {

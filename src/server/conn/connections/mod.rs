@@ -346,7 +346,7 @@ impl Connections {
 mod tests {
     use std::net::SocketAddr;
 
-    use kvstore_net::test_util::IdleDriver;
+    use testkit::idle_driver::IdleDriver;
 
     use super::*;
 

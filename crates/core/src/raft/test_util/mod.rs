@@ -2,6 +2,9 @@
 //!
 //! [`check_step`] compares two [`InvariantState`]s of the same node; the tests and the simulator
 //! run it around every step.
+//!
+//! This module cannot move to `testkit`. It reads private fields, and this crate's unit tests use
+//! it, so they would compile the crate twice.
 
 use super::node::{Raft, Role};
 use super::ready::Cause;
