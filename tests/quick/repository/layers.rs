@@ -1,6 +1,6 @@
 //! Checks what the compiler does not: the dependencies between crates, the layers inside a crate,
-//! that sibling folders do not import each other in a cycle, and that I/O stays in a few modules so
-//! that the simulator can replace it.
+//! that sibling folders (in some crates, also sibling files) do not import each other in a cycle,
+//! and that I/O stays in a few modules so that the simulator can replace it.
 //!
 //! The check reads paths from the text of each file, in `use` declarations and elsewhere. It skips
 //! unit tests, and it does not follow glob imports or `as` renames. `.clippy.toml` has the other
@@ -96,6 +96,17 @@ const WITHOUT_RAFT: &[&str] = &[
     "kvstore::bin::kv_client",
 ];
 
+/// The folder of each crate in `etcd/` that is shipped, and the name of its library.
+const ETCD_CRATES: &[(&str, &str)] = &[
+    ("etcd/api/src", "kv_etcd_api"),
+    ("etcd/gateway/src", "kv_gateway"),
+    ("etcd/kv_etcd/src", "kv_etcd"),
+];
+
+/// The modules in which no siblings may form an import cycle at any depth, whether they are files
+/// or folders. Elsewhere, only cycles between folders are forbidden.
+const WITHOUT_FILE_CYCLES: &[&str] = &["kv_etcd_api", "kv_gateway", "kv_etcd"];
+
 /// The folders of the programs, which the simulator never runs.
 const PROGRAMS: [&str; 3] = ["src/bin/", "crates/commands/", "crates/demo/"];
 
@@ -144,11 +155,20 @@ fn is_within(path: &str, prefix: &str) -> bool {
     path.strip_prefix(prefix).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))
 }
 
+/// Returns each path that `path` lies within, from its crate to `path` itself.
+fn prefixes(path: &str) -> impl Iterator<Item = &str> {
+    path.match_indices("::").map(|(end, _)| &path[..end]).chain([path])
+}
+
 /// Returns the module that `file` defines. Each binary counts as a module below `kvstore::bin`.
 fn module_of(file: &str) -> String {
-    let path = match file.strip_prefix("crates/") {
-        Some(path) => format!("kvstore_{}", path.replacen("/src", "", 1).replace('-', "_")),
-        None => file.replacen("src", "kvstore", 1),
+    let etcd_crate = ETCD_CRATES.iter().find(|(folder, _)| file.starts_with(folder));
+    let path = if let Some((folder, name)) = etcd_crate {
+        file.replacen(folder, name, 1)
+    } else if let Some(path) = file.strip_prefix("crates/") {
+        format!("kvstore_{}", path.replacen("/src", "", 1).replace('-', "_"))
+    } else {
+        file.replacen("src", "kvstore", 1)
     };
     let path = path.trim_end_matches(".rs").replace('/', "::");
     path.trim_end_matches("::mod").trim_end_matches("::main").trim_end_matches("::lib").to_owned()
@@ -243,31 +263,35 @@ fn forbidden(imports: &[Import]) -> BTreeSet<String> {
         .collect()
 }
 
-/// Returns the imports that are part of a cycle between sibling folders.
+/// Returns the imports that are part of a cycle between sibling modules. Folders count everywhere,
+/// and single files count inside [`WITHOUT_FILE_CYCLES`].
 ///
-/// A folder may use what its parent's `mod.rs` defines. If the parent only re-exports the name, the
-/// import counts as one from the folder that the name comes from.
+/// A module may use what its parent's `mod.rs` defines. If the parent only re-exports the name, the
+/// import counts as one from the module that the name comes from.
 fn cycles(imports: &[Import]) -> BTreeSet<String> {
-    let folders: BTreeSet<String> = imports
-        .iter()
-        .filter_map(|import| Some(module_of(import.file.rsplit_once('/')?.0)))
-        .collect();
+    let folders =
+        imports.iter().filter_map(|import| Some(module_of(import.file.rsplit_once('/')?.0)));
+    let files: BTreeSet<String> = imports.iter().map(|import| module_of(&import.file)).collect();
+    let is_strict = |file: &&String| WITHOUT_FILE_CYCLES.iter().any(|it| is_within(file, it));
+    let modules: BTreeSet<String> =
+        folders.chain(files.iter().filter(is_strict).cloned()).collect();
     let mut reexports = BTreeMap::new();
     for Import { file, target } in imports {
         let module = module_of(file);
         let name = target.rsplit("::").next().unwrap_or_default();
-        if is_within(target, &module) {
-            reexports.entry(format!("{module}::{name}")).or_insert(target);
+        let alias = format!("{module}::{name}");
+        // A module is not a re-export. Treating it as one would hide the cycles inside it.
+        if is_within(target, &module) && !files.contains(&alias) {
+            reexports.entry(alias).or_insert(target);
         }
     }
     let mut edges = BTreeMap::new();
     for Import { file, target } in imports {
-        let reexported = reexports.iter().find(|(name, _)| is_within(target, name));
         let from = module_of(file);
-        let to = reexported.map_or(target, |(_, origin)| origin);
-        // The outermost folder that contains one end of the import but not the other.
+        let to = prefixes(target).find_map(|name| reexports.get(name).copied()).unwrap_or(target);
+        // The outermost module that contains one end of the import but not the other.
         let side = |this: &str, other: &str| {
-            folders.iter().find(|folder| is_within(this, folder) && !is_within(other, folder))
+            prefixes(this).filter(|it| !is_within(other, it)).find_map(|it| modules.get(it))
         };
         if let (Some(from), Some(to)) = (side(&from, to), side(to, &from)) {
             edges.entry((from, to)).or_insert_with(|| format!("{file} uses {target}"));
@@ -276,11 +300,11 @@ fn cycles(imports: &[Import]) -> BTreeSet<String> {
     let reaches = |start, goal| {
         let mut seen = BTreeSet::new();
         let mut stack = vec![start];
-        while let Some(folder) = stack.pop() {
+        while let Some(module) = stack.pop() {
             stack.extend(
                 edges
                     .keys()
-                    .filter(|(from, to)| *from == folder && seen.insert(*to))
+                    .filter(|(from, to)| *from == module && seen.insert(*to))
                     .map(|edge| edge.1),
             );
         }
@@ -396,9 +420,14 @@ fn imports_respect_the_layers() {
 }
 
 #[test]
-fn sibling_folders_have_no_import_cycles() {
-    let found = cycles(&imports(&node_and_libraries()));
-    assert!(found.is_empty(), "these imports form a cycle between folders: {found:#?}");
+fn sibling_modules_have_no_import_cycles() {
+    let mut files = node_and_libraries();
+    files.extend(ETCD_CRATES.iter().flat_map(|(folder, _)| sources(Path::new(folder))));
+    for module in WITHOUT_FILE_CYCLES {
+        assert!(files.iter().any(|(file, _)| module_of(file) == *module), "{module} was not found");
+    }
+    let found = cycles(&imports(&files));
+    assert!(found.is_empty(), "these imports form a cycle between modules: {found:#?}");
 }
 
 #[test]
@@ -414,6 +443,15 @@ fn checks_report_violations() {
         ("src/server/b/mod.rs", "use crate::server::c::{self, C};"),
         ("src/server/c/inner.rs", "use super::super::A;"),
         ("src/server/d/mod.rs", "use super::{A, Shared};"),
+        // These two files may import each other, because they are outside `WITHOUT_FILE_CYCLES`.
+        ("src/server/e.rs", "use super::f::F;"),
+        ("src/server/f.rs", "use super::e::E;"),
+        ("etcd/kv_etcd/src/main.rs", "use kv_etcd::start;"),
+        ("etcd/kv_etcd/src/start/mod.rs", "use self::{a::A, d::D}; struct Shared;"),
+        ("etcd/kv_etcd/src/start/a.rs", "use super::b::B;"),
+        ("etcd/kv_etcd/src/start/b/mod.rs", "use crate::start::c::C;"),
+        ("etcd/kv_etcd/src/start/c.rs", "use super::A;"),
+        ("etcd/kv_etcd/src/start/d.rs", "use super::{A, Shared};"),
     ];
     let imports = imports(&files.map(|(file, text)| (file.to_owned(), text.to_owned())));
     assert_eq!(
@@ -423,10 +461,13 @@ fn checks_report_violations() {
             "crates/core/src/raft/mod.rs uses std::fs"
         ]
     );
-    let cycle = [
+    let in_cycles = [
+        "etcd/kv_etcd/src/start/a.rs uses kv_etcd::start::b::B",
+        "etcd/kv_etcd/src/start/b/mod.rs uses kv_etcd::start::c::C",
+        "etcd/kv_etcd/src/start/c.rs uses kv_etcd::start::A",
         "src/server/a/mod.rs uses kvstore::server::b::run",
         "src/server/b/mod.rs uses kvstore::server::c",
         "src/server/c/inner.rs uses kvstore::server::A",
     ];
-    assert_eq!(Vec::from_iter(cycles(&imports)), cycle);
+    assert_eq!(Vec::from_iter(cycles(&imports)), in_cycles);
 }
