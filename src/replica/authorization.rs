@@ -227,7 +227,7 @@ impl Replica {
     /// Proposes a command that no client waits for. If that fails, its sender repeats it for as
     /// long as it matters.
     pub(super) fn propose_user_command(&mut self, now: Instant, command: UserCommand) {
-        if self.space.check_renewal(&self.raft, &self.state).is_ok() {
+        if self.space.check_renewal(&self.raft, &self.state, self.member_names()).is_ok() {
             let timestamp = self.cluster_time(now);
             let command = Command::Users(command).to_bytes();
             self.space.on_lease_entries(command.len());
@@ -248,7 +248,7 @@ impl Replica {
             return Ok(());
         };
         // A login may use the disk's reserve, because the operator needs one to delete keys.
-        self.space.check_renewal(&self.raft, &self.state)?;
+        self.space.check_renewal(&self.raft, &self.state, self.member_names())?;
         self.requests.writes.check_limit(waiter.account)?;
         let login = UserCommand::LogIn {
             name,

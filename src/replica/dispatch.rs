@@ -428,7 +428,13 @@ impl Replica {
             self.requests.writes.wait_for_entry(waiter, index, self.raft.log());
             return Ok(());
         }
-        self.space.check_write(&write.operation, waiter.bytes, &self.raft, &self.state)?;
+        self.space.check_write(
+            &write.operation,
+            waiter.bytes,
+            &self.raft,
+            &self.state,
+            self.member_names(),
+        )?;
         self.requests.check_log_share(waiter, &self.raft)?;
         let work_bytes =
             self.state.estimate_write(&write.operation, self.pacer.new_keys(self.raft.log()));
@@ -501,7 +507,7 @@ impl Replica {
         if self.raft.status().is_transferring() {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
-        self.space.check_renewal(&self.raft, &self.state)?;
+        self.space.check_renewal(&self.raft, &self.state, self.member_names())?;
         let mut waiter = pending.waiter();
         // The leases of a batch may have different users, so `authorize_renewals` records those.
         if let Renewal::Single(id) = renewal {

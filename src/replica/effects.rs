@@ -203,7 +203,7 @@ impl Replica {
         transport.begin_step("do_background_work", clock);
         self.membership.step(now, &mut self.raft, &self.space);
         self.manage_space(now);
-        self.slowness.check(now, &self.raft);
+        self.slowness.check(now, &self.raft, self.event_log.recorder.names());
         self.choose_leader(now, transport);
         self.report_to_peers(now, transport);
         self.check_integrity(now, transport);
@@ -269,7 +269,7 @@ impl Replica {
         self.event_log.record(
             now,
             &mut self.raft,
-            &self.membership,
+            &mut self.membership,
             &mut self.counters,
             timely_after,
         );
@@ -278,7 +278,7 @@ impl Replica {
         }
         self.event_log.recorder.end_turn(now, transport);
         for event in &self.event_log.events {
-            self.slowness.on_event(now, &self.raft, *event);
+            self.slowness.on_event(now, &self.raft, *event, self.event_log.recorder.names());
         }
         self.extend_clock(now);
         self.arm_timers(now);

@@ -93,18 +93,21 @@ impl EventLog {
         &mut self,
         now: Instant,
         raft: &mut Raft,
-        membership: &Membership,
+        membership: &mut Membership,
         counters: &mut Counters,
         timely_after: Option<LogIndex>,
     ) {
         let version = Some(raft.log().configuration_version());
         if std::mem::replace(&mut self.named_version, version) != version {
             self.recorder.set_names(membership.names(raft));
+            membership.members.set_names(self.recorder.names());
         }
-        self.members.record(raft.log(), |index, message| {
+        let names = &membership.members.names;
+        self.members.record(raft.log(), names, |index, member, message| {
             if let Some(term) = timely_term(index, timely_after, raft.log()) {
                 let action = Action::ChangeMembers(index);
-                self.recorder.add(now, term, Fact::Done { action, message, user: None });
+                let fact = Fact::Done { action, message, user: None };
+                self.recorder.add_member_change(now, term, member, fact);
             }
         });
         let id = raft.member();
@@ -112,12 +115,13 @@ impl EventLog {
         for &event in &self.events {
             self.recorder.on_raft_event(now, event, raft);
             let port = membership.members.port(id, raft);
+            let name = names.log_field(id.id);
             match event {
                 RaftEvent::ElectionStarted { term, cause } => {
                     let cause = cause.as_str();
                     *counters.elections.entry(cause).or_default() += 1;
                     log::info!(
-                        "election started id={id} port={port} term={term} cause=\"{cause}\""
+                        "election started id={id} port={port} term={term} cause=\"{cause}\"{name}"
                     );
                 }
                 RaftEvent::Won { .. } => {}
@@ -136,20 +140,21 @@ impl EventLog {
                     log::info!(
                         "elected leader id={id} port={port} term={term} cause=\"{}\" \
                          since=\"{since}\" noticed_ms={noticed:.1} won_ms={won:.1} \
-                         first_commit_ms={committed:.1}",
+                         first_commit_ms={committed:.1}{name}",
                         timeline.cause.as_str()
                     );
                 }
                 RaftEvent::NewLeader { leader, term } => {
                     counters.leader_changes += 1;
                     let port = membership.members.port(leader, raft);
-                    log::info!("new leader id={leader} port={port} term={term}");
+                    let name = names.log_field(leader.id);
+                    log::info!("new leader id={leader} port={port} term={term}{name}");
                 }
                 RaftEvent::SteppingDown { from, to, cause } => {
                     let cause = match cause {
                         StepDown::HigherTerm => "higher term".to_owned(),
                         StepDown::Transfer(to) => {
-                            format!("transfer to node {}", self.recorder.names().label(to.id))
+                            format!("transfer to node {}", names.label(to.id))
                         }
                         StepDown::NoQuorum { responding, others } => {
                             format!("no quorum: {}", describe_contact(responding, others))
@@ -158,7 +163,7 @@ impl EventLog {
                     };
                     log::info!(
                         "stepping down id={id} port={port} term={from} new_term={to} \
-                         cause=\"{cause}\""
+                         cause=\"{cause}\"{name}"
                     );
                 }
                 // Rate-limit the log line, because a faulty peer may violate the protocol in every
@@ -166,7 +171,8 @@ impl EventLog {
                 RaftEvent::ProtocolViolation { .. } if !self.violation_lines.take(now) => {}
                 RaftEvent::ProtocolViolation { from, what } => {
                     log::error!(
-                        "dropped a message from node {from} that violates the protocol: {what}"
+                        "dropped a message from node {} that violates the protocol: {what}",
+                        names.label(from.id)
                     );
                 }
             }

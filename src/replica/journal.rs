@@ -60,6 +60,9 @@ pub(super) struct Recorder {
     reads: usize,
     /// The requests of this turn with their users. Only the transport knows their addresses.
     requests: Vec<(Action, Term, ClientConnection, Option<String>)>,
+    /// Copies of the records about members that have no name yet. A new member publishes its name
+    /// only after it has joined.
+    unnamed: Vec<(NodeId, Record)>,
 }
 
 impl Recorder {
@@ -80,6 +83,34 @@ impl Recorder {
         if names != self.journal.names {
             self.journal.names = if names.len() > MAX_NAMES { current } else { names };
             self.version += 1;
+            self.append_names();
+        }
+    }
+
+    /// Adds a record about a change of `member`. Its message ends with the member's name, as soon
+    /// as that is known.
+    pub(super) fn add_member_change(
+        &mut self,
+        now: Instant,
+        term: Term,
+        member: NodeId,
+        fact: Fact,
+    ) {
+        self.add(now, term, fact);
+        self.unnamed.retain(|(_, record)| self.journal.records.contains(record));
+        self.unnamed.extend(self.journal.records.last().map(|record| (member, record.clone())));
+        self.append_names();
+    }
+
+    /// Completes the records in `unnamed` whose member has a name by now.
+    fn append_names(&mut self) {
+        let Journal { names, records, .. } = &mut self.journal;
+        for (id, copy) in self.unnamed.extract_if(.., |(id, _)| names.get(*id).is_some()) {
+            if let Some(Record { fact: Fact::Done { message, .. }, .. }) =
+                records.iter_mut().find(|record| **record == copy)
+            {
+                message.push_str(&names.log_field(id));
+            }
         }
     }
 
@@ -255,6 +286,7 @@ impl Replica {
         recorder.journal =
             self.storage.read_journal(self.raft.member().incarnation).unwrap_or_default();
         recorder.set_names(self.membership.names(&self.raft));
+        self.membership.members.set_names(recorder.names());
         let version = env!("CARGO_PKG_VERSION").to_owned();
         recorder.add(now, self.raft.term(), Fact::Started { version });
     }
@@ -264,7 +296,7 @@ impl Replica {
         self.event_log.recorder.unix_origin = unix_time.saturating_sub(now.since(Instant::ZERO));
     }
 
-    /// Returns a number that increases whenever the journal or [`Replica::member_names`] changes.
+    /// Returns a number that increases whenever the journal changes.
     pub(crate) fn journal_version(&self) -> u64 {
         self.event_log.recorder.version
     }
@@ -327,6 +359,22 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn change_of_a_new_member_gets_the_name_that_it_publishes_later() {
+        let added = |message: &str| {
+            let action = Action::ChangeMembers(LogIndex(4));
+            Fact::Done { action, message: message.to_owned(), user: None }
+        };
+        let mut recorder = Recorder::default();
+        recorder.add_member_change(Instant::ZERO, Term(1), NodeId(2), added("member added id=2"));
+        let mut names = MemberNames::default();
+        for (id, name) in [(1, "m1"), (2, "m2"), (3, "m3")] {
+            names.insert(NodeId(id), name);
+            recorder.set_names(names.clone());
+        }
+        assert_eq!(recorder.journal.records[0].fact, added("member added id=2 name=\"m2\""));
+    }
 
     #[test]
     fn flood_of_user_changes_displaces_only_older_user_changes() {

@@ -169,14 +169,18 @@ impl LeaderChoice {
         raft.transfer_leadership(now, to).ok()?;
         let attempts = self.attempts.entry((reason, to)).or_default();
         *attempts = Attempts { count: attempts.count.saturating_add(1), last_at: now };
+        let names = &membership.members.names;
+        let name = names.log_field(to.id);
         Some(match reason {
             Reason::LowSpace => {
-                log::warn!("transferring leadership to id={to}, which has more free disk space");
+                log::warn!(
+                    "transferring leadership to id={to}, which has more free disk space{name}"
+                );
                 "it was low on disk space".to_owned()
             }
             Reason::Slow => {
                 self.tenure.slower_for = Duration::ZERO;
-                slowness.on_slow_leader(now, raft, to);
+                slowness.on_slow_leader(now, raft, to, names);
                 let sync_ms = raft.status().write_latency().current(now).as_millis();
                 format!("syncing its log took {sync_ms} ms")
             }
@@ -184,7 +188,7 @@ impl LeaderChoice {
                 let [local, higher] = [raft.member(), to].map(|it| raft.status().priority_of(it));
                 log::info!(
                     "transferring leadership to id={to} port={}: its priority is {higher}, and \
-                     this node's is {local}",
+                     this node's is {local}{name}",
                     membership.members.port(to, raft),
                 );
                 format!("its priority was {local}, and its successor's was {higher}")

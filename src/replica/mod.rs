@@ -337,7 +337,13 @@ impl Replica {
             }
             PeerMessage::DigestReport(report) => {
                 let state = self.has_state().then_some(&self.state);
-                self.integrity.on_report(from, &report, state, &mut self.raft)
+                self.integrity.on_report(
+                    from,
+                    &report,
+                    state,
+                    &mut self.raft,
+                    self.event_log.recorder.names(),
+                )
             }
             // The log must not overtake the snapshot that is being loaded. The leader sends the
             // entries again.
@@ -371,7 +377,8 @@ impl Replica {
     pub fn on_stalled(&mut self, began: Instant, now: Instant) {
         self.raft.on_stalled(began, now);
         self.event_log.recorder.on_stalled(now, now.since(began), &self.raft);
-        self.slowness.on_stalled(now, self.raft.member(), now.since(began));
+        let names = self.event_log.recorder.names();
+        self.slowness.on_stalled(now, self.raft.member(), now.since(began), names);
     }
 
     /// Records the account of a new connection's certificate, which is anonymous if it has none.
@@ -519,7 +526,10 @@ impl Replica {
                 // login.
                 ReplicaTimer::Expiry
                     if self.state.users().is_enabled()
-                        && self.space.check_renewal(&self.raft, &self.state).is_err() =>
+                        && self
+                            .space
+                            .check_renewal(&self.raft, &self.state, self.member_names())
+                            .is_err() =>
                 {
                     self.session_expiry.postpone(now + self.user_upkeep.max_report_delay())
                 }

@@ -76,7 +76,7 @@ impl Replica {
     }
 
     fn history_response(&self) -> ResponseBody {
-        let quota = self.space.quota_status(&self.raft, &self.state);
+        let quota = self.space.quota_status(&self.raft, &self.state, self.member_names());
         ResponseBody::History(
             self.state.history(),
             quota,
@@ -190,7 +190,7 @@ impl Replica {
     fn can_export_log(&self) -> bool {
         let is_disputed = self
             .integrity
-            .warnings(&self.raft)
+            .warnings(&self.raft, self.member_names())
             .any(|warning| warning.member == self.raft.member().id);
         self.has_state()
             && !(self.state.is_busy()

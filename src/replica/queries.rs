@@ -130,7 +130,7 @@ impl Replica {
     }
 
     /// Returns a number that increases whenever the result of [`Replica::configurations`] or
-    /// [`Replica::vouched`] changes.
+    /// [`Replica::vouched`], or a member's name, changes.
     pub fn configuration_version(&self) -> u64 {
         self.membership.version(&self.raft)
     }
@@ -194,7 +194,7 @@ impl Replica {
             last_index: log.last_index(),
             cluster_time: self.state.cluster_time(),
             disk: self.space.disk_status(),
-            quota: self.space.quota_status(&self.raft, &self.state),
+            quota: self.space.quota_status(&self.raft, &self.state, self.member_names()),
             move_record: self.state.move_record().cloned(),
             security: SecurityStatus::default(), // Filled in by the transport.
             version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -205,10 +205,9 @@ impl Replica {
 
     /// Returns the problems that this node currently knows of, with itself or with other members.
     pub fn warnings(&self, now: Instant) -> Vec<Warning> {
-        let warnings = self.integrity.warnings(&self.raft).chain(self.slowness.warnings(now));
-        let names = self.member_names();
-        warnings
-            .map(|warning| Warning { message: names.apply_to(&warning.message), ..warning })
+        self.integrity
+            .warnings(&self.raft, self.member_names())
+            .chain(self.slowness.warnings(now))
             .collect()
     }
 

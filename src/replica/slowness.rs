@@ -4,7 +4,7 @@ use kvstore_core::raft::{Cause, MemberProgress, Raft, RaftEvent, Stall, StepDown
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
-use kvstore_protocol::client::{Warning, WarningKind};
+use kvstore_protocol::client::{MemberNames, Warning, WarningKind};
 use litemap::LiteMap;
 
 use super::event_log::describe_contact;
@@ -18,6 +18,14 @@ pub(super) const SLOW_SYNC: Duration = Duration::from_millis(50);
 const LONG_WAIT: Duration = Duration::from_millis(250);
 /// How long a warning is shown after its cause has ended, and how often a lasting one is logged.
 const WARNING_TTL: Duration = Duration::from_secs(30);
+
+/// A kind of write whose duration is checked.
+struct Work {
+    /// The words for it in a warning.
+    description: &'static str,
+    /// The typical duration from which it is slow.
+    limit: Duration,
+}
 
 /// The subject of a warning. There is at most one warning per member and topic.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -64,7 +72,14 @@ impl Slowness {
         })
     }
 
-    fn observe(&mut self, now: Instant, member: Member, topic: Topic, reason: String) {
+    fn observe(
+        &mut self,
+        now: Instant,
+        member: Member,
+        topic: Topic,
+        reason: String,
+        names: &MemberNames,
+    ) {
         let observation = self.observations.entry((member.id, topic)).or_default();
         let verdict = match topic {
             Topic::Writes | Topic::OneWrite | Topic::Leadership => "is slow",
@@ -72,7 +87,7 @@ impl Slowness {
             Topic::Quorum => "lost its quorum",
             Topic::Unresponsive => "was unresponsive",
         };
-        observation.message = format!("node {member} {verdict}: {reason}");
+        observation.message = format!("node {} {verdict}: {reason}", names.label(member.id));
         observation.seen_at = now;
         if now >= observation.next_line_at
             || matches!(topic, Topic::Leadership | Topic::Quorum | Topic::Unresponsive)
@@ -83,15 +98,27 @@ impl Slowness {
     }
 
     /// Records that this process was paused or blocked for `length`.
-    pub(super) fn on_stalled(&mut self, now: Instant, local: Member, length: Duration) {
+    pub(super) fn on_stalled(
+        &mut self,
+        now: Instant,
+        local: Member,
+        length: Duration,
+        names: &MemberNames,
+    ) {
         if length >= LONG_WAIT {
             let reason = format!("its process stalled for {} ms", length.as_millis());
-            self.observe(now, local, Topic::Pause, reason);
+            self.observe(now, local, Topic::Pause, reason, names);
         }
     }
 
     /// Records the member that is to blame for `event`, if there is one.
-    pub(super) fn on_event(&mut self, now: Instant, raft: &Raft, event: RaftEvent) {
+    pub(super) fn on_event(
+        &mut self,
+        now: Instant,
+        raft: &Raft,
+        event: RaftEvent,
+        names: &MemberNames,
+    ) {
         let local = raft.member();
         let (member, reason) = match event {
             RaftEvent::NewLeader { leader, .. } => {
@@ -112,7 +139,8 @@ impl Slowness {
                 (
                     leader,
                     format!(
-                        "node {local} replaced it as the leader after {ms} ms without a heartbeat"
+                        "node {} replaced it as the leader after {ms} ms without a heartbeat",
+                        names.label(local.id)
                     ),
                 )
             }
@@ -125,7 +153,13 @@ impl Slowness {
                 let is_connected =
                     |voter: &Member| *voter == local || raft.status().is_linked(*voter);
                 if voters.iter().filter(is_connected).count() >= voters.majority() {
-                    self.observe(now, local, Topic::Quorum, describe_contact(responding, others));
+                    self.observe(
+                        now,
+                        local,
+                        Topic::Quorum,
+                        describe_contact(responding, others),
+                        names,
+                    );
                 }
                 return;
             }
@@ -136,24 +170,31 @@ impl Slowness {
             _ => return,
         };
         if member == local {
-            self.observe(now, member, Topic::Leadership, reason);
+            self.observe(now, member, Topic::Leadership, reason, names);
         } else if raft.status().is_linked(member) {
             // A member without a connection needs no warning, because it is already shown as down.
-            self.observe(now, member, Topic::Unresponsive, reason);
+            self.observe(now, member, Topic::Unresponsive, reason, names);
         }
     }
 
     /// Records that this leader transfers leadership to `to` because its disk is slow.
-    pub(super) fn on_slow_leader(&mut self, now: Instant, raft: &Raft, to: Member) {
+    pub(super) fn on_slow_leader(
+        &mut self,
+        now: Instant,
+        raft: &Raft,
+        to: Member,
+        names: &MemberNames,
+    ) {
         let reason = format!(
-            "syncing its log takes {} ms, so it transfers leadership to node {to}",
-            raft.status().write_latency().current(now).as_millis()
+            "syncing its log takes {} ms, so it transfers leadership to node {}",
+            raft.status().write_latency().current(now).as_millis(),
+            names.label(to.id)
         );
-        self.observe(now, raft.member(), Topic::Leadership, reason);
+        self.observe(now, raft.member(), Topic::Leadership, reason, names);
     }
 
     /// Updates the warnings. Call this in every turn.
-    pub(super) fn check(&mut self, now: Instant, raft: &Raft) {
+    pub(super) fn check(&mut self, now: Instant, raft: &Raft, names: &MemberNames) {
         if now.since(self.checked_at) < CHECK_INTERVAL {
             return;
         }
@@ -166,28 +207,29 @@ impl Slowness {
             raft.member(),
             syncs.typical(),
             syncs.pending(now),
-            SLOW_SYNC,
-            "syncing its log",
+            Work { description: "syncing its log", limit: SLOW_SYNC },
+            names,
         );
         for member in raft.log().members() {
-            self.check_follower(now, raft, member);
+            self.check_follower(now, raft, member, names);
         }
         if let Some(Stall { member, length, .. }) = raft.status().recurring_stall() {
             let local = raft.member();
             let ms = length.as_millis();
             let timeout_ms = raft.status().election_min().as_millis();
             let reason = format!(
-                "it was repeatedly {ms} ms late, so node {local} has raised its election timeout \
-                 to {timeout_ms} ms"
+                "it was repeatedly {ms} ms late, so node {} has raised its election timeout \
+                 to {timeout_ms} ms",
+                names.label(local.id)
             );
-            self.observe(now, member, Topic::Timeouts, reason);
+            self.observe(now, member, Topic::Timeouts, reason, names);
         }
     }
 
     /// Observes a follower that is slow to acknowledge entries. A follower with a slow disk keeps
     /// responding to heartbeats, but a disconnected one does not, so only the time during which it
     /// has responded counts.
-    fn check_follower(&mut self, now: Instant, raft: &Raft, member: Member) {
+    fn check_follower(&mut self, now: Instant, raft: &Raft, member: Member, names: &MemberNames) {
         let Some(MemberProgress { heard_at, latency, .. }) = raft.status().progress_of(member)
         else {
             return;
@@ -202,8 +244,8 @@ impl Slowness {
             member,
             latency.typical(),
             pending,
-            SLOW_SYNC * 2,
-            "acknowledging entries",
+            Work { description: "acknowledging entries", limit: SLOW_SYNC * 2 },
+            names,
         );
     }
 
@@ -216,19 +258,20 @@ impl Slowness {
         member: Member,
         typical: Duration,
         pending: Duration,
-        limit: Duration,
-        work: &str,
+        Work { description, limit }: Work,
+        names: &MemberNames,
     ) {
         if pending >= LONG_WAIT.max(typical * 2) {
-            let reason = format!("{work} took more than {} ms", pending.as_millis());
-            self.observe(now, member, Topic::OneWrite, reason);
+            let reason = format!("{description} took more than {} ms", pending.as_millis());
+            self.observe(now, member, Topic::OneWrite, reason, names);
         } else if typical >= limit && pending >= limit / 2 {
             self.observations.remove(&(member.id, Topic::OneWrite));
             self.observe(
                 now,
                 member,
                 Topic::Writes,
-                format!("{work} takes {} ms", typical.as_millis()),
+                format!("{description} takes {} ms", typical.as_millis()),
+                names,
             );
         }
     }

@@ -9,7 +9,7 @@ use kvstore_storage::{StorageEvent, WriteResult};
 use kvstore_store::Applied;
 
 use super::users::audit;
-use super::{Header, Replica, ReplicaTimer, Transport, leases};
+use super::{Header, Replica, ReplicaTimer, Transport, leases, snapshots};
 
 /// The maximum number of entries that one call to `apply_committed` applies, which keeps each turn
 /// of the event loop short. After a disk write, the limit rises to twice the number of entries
@@ -73,7 +73,7 @@ impl Replica {
     /// Sends the queued responses, each to its client or to the follower that relayed its request.
     pub(super) fn send_responses(&mut self, transport: &mut dyn Transport) {
         self.relay.send(&mut self.responses, transport);
-        self.responses.send(self.event_log.recorder.names(), transport);
+        self.responses.send(transport);
     }
 
     /// Returns whether this turn's entries should be flushed together with its first responses.
@@ -263,8 +263,12 @@ impl Replica {
         self.reject_lost(expired);
         let was_transferring =
             self.leadership_transfer.note_transfer(self.raft.status().transferring_to());
-        self.leadership_transfer
-            .respond_to_transfers(&self.raft, &mut self.responses.at(self.header()));
+        let responder = &mut self.responses.at(self.header());
+        self.leadership_transfer.respond_to_transfers(
+            &self.raft,
+            self.event_log.recorder.names(),
+            responder,
+        );
         if was_transferring {
             self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
         }
@@ -350,13 +354,22 @@ impl Replica {
             self.space.capacity().is_low_on_memory,
         );
         let responder = &mut self.responses.at(self.header());
-        self.snapshots.step(now, clock, &mut self.raft, &mut self.storage, transport, responder)?;
+        let names = self.event_log.recorder.names();
+        let turn = snapshots::Turn {
+            now,
+            raft: &mut self.raft,
+            storage: &mut self.storage,
+            responder,
+            names,
+        };
+        self.snapshots.step(clock, transport, turn)?;
         if !self.has_unsynced() {
             self.snapshots.continue_loading(
                 now,
                 &mut self.raft,
                 &mut self.storage,
                 &mut self.state,
+                names,
                 |storage| self.membership.join.store(storage),
             )?;
         }

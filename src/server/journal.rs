@@ -1,9 +1,8 @@
-//! Decides when the journal is saved, and passes the members' names to the logger.
+//! Decides when the journal is saved.
 
 use std::sync::mpsc::{Receiver, TryRecvError};
 
 use kvstore_core::time::{Duration, Instant};
-use kvstore_process::log_writer;
 
 use crate::replica::Replica;
 
@@ -25,16 +24,12 @@ pub(super) struct JournalUpkeep {
 }
 
 impl JournalUpkeep {
-    /// Schedules a write if the journal has changed, and passes the members' names to the logger.
-    /// Starts a write that is due. Call it after each turn.
+    /// Schedules a write if the journal has changed, and starts a write that is due. Call it after
+    /// each turn.
     pub(super) fn step(&mut self, now: Instant, replica: &mut Replica) {
         if self.version != replica.journal_version() {
             self.version = replica.journal_version();
             self.save_at.get_or_insert(now + SAVE_DELAY);
-            let names = replica.member_names().clone();
-            if !names.is_empty() {
-                log_writer::rewrite_messages(move |message| names.apply_to(message));
-            }
         }
         if self.save_at.take_if(|at| *at <= now).is_none() {
             return;

@@ -275,7 +275,7 @@ impl Node {
             self.replica.on_stalled(began, now);
         }
         self.replica.on_turn_end(now);
-        self.bus.trace.end_turn(now, self.bus.has_viewers());
+        self.bus.trace.end_turn(now, self.bus.has_viewers(), self.replica.member_names());
         wake
     }
 
@@ -369,5 +369,6 @@ pub fn membership(replica: &Replica) -> MembershipView {
             .collect(),
         vouched: replica.vouched(),
         removed: replica.removed_members().clone(),
+        names: replica.member_names().clone(),
     }
 }

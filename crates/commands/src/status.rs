@@ -83,8 +83,8 @@ impl<'a> ClusterStatus<'a> {
         {
             writeln!(out, "{}", warning_line(&status.quota.alarm))?;
         }
-        for risk in self.statuses().flat_map(risks) {
-            writeln!(out, "{}", warning_line(&self.names.apply_to(&risk)))?;
+        for risk in self.statuses().flat_map(|status| risks(status, &self.names)) {
+            writeln!(out, "{}", warning_line(&risk))?;
         }
         Ok(())
     }
@@ -109,17 +109,17 @@ impl<'a> ClusterStatus<'a> {
         let remarks = self.nodes.iter().filter_map(|node| self.remark(node));
         let sentence = [self.headline()].into_iter().chain(remarks).collect::<Vec<_>>().join("; ");
         // Nodes supply part of the text, so remove terminal escapes.
-        self.names.apply_to(&sentence).replace(char::is_control, " ")
+        sentence.replace(char::is_control, " ")
     }
 
     fn headline(&self) -> String {
         let mut waits =
             self.statuses().filter_map(|status| Some((status.id, status.cluster.as_ref().err()?)));
         match (self.clusters.len(), self.leader) {
-            (0, _) => waits
-                .next()
-                .map_or_else(String::new, |(id, why)| format!("node {id} is in no cluster: {why}")),
-            (1, Some(leader)) => format!("node {leader} leads"),
+            (0, _) => waits.next().map_or_else(String::new, |(id, why)| {
+                format!("node {} is in no cluster: {why}", self.names.label(id))
+            }),
+            (1, Some(leader)) => format!("node {} leads", self.names.label(leader)),
             (1, None) => match rivals(self.nodes) {
                 Some([one, other]) => format!(
                     "the nodes at {one} and {other} are both leaders: immediately stop every node \
@@ -149,8 +149,10 @@ impl<'a> ClusterStatus<'a> {
         let nodes = self.nodes.iter().filter(|node| node.status.iter().any(is_of_it));
         let addresses: Vec<&str> = nodes.map(|node| node.address.as_str()).collect();
         let leader = newest_leader(self.statuses().filter(|status| is_of_it(status)));
-        let leader =
-            leader.map_or_else(|| "no leader".to_owned(), |leader| format!("node {leader} leads"));
+        let leader = leader.map_or_else(
+            || "no leader".to_owned(),
+            |leader| format!("node {} leads", self.names.label(leader)),
+        );
         format!("one at {} ({leader}) with id {cluster}", addresses.join(","))
     }
 
@@ -164,13 +166,16 @@ impl<'a> ClusterStatus<'a> {
             && first.address != *address
         {
             return Some(format!(
-                "node {id} runs twice, at {} and {address}: stop the clone",
+                "node {} runs twice, at {} and {address}: stop the clone",
+                self.names.label(id),
                 first.address
             ));
         }
         let status = match (id, status) {
             (_, Ok(status)) => status,
-            (Some(id), Err(why)) => return Some(format!("node {id} is unreachable ({why})")),
+            (Some(id), Err(why)) => {
+                return Some(format!("node {} is unreachable ({why})", self.names.label(*id)));
+            }
             (None, Err(why)) => return Some(format!("{address} is unreachable ({why})")),
         };
         let problem = if status.cluster.is_err() && !self.clusters.is_empty() {
@@ -190,7 +195,7 @@ impl<'a> ClusterStatus<'a> {
         } else {
             return None;
         };
-        Some(format!("node {} {problem}", status.id))
+        Some(format!("node {} {problem}", self.names.label(status.id)))
     }
 
     /// Returns the leader's commit index in the cluster that node `of` belongs to. If the leader
@@ -265,29 +270,30 @@ fn warning_line(message: &str) -> String {
 }
 
 /// Describes a node's unsafe settings, and the problems with its certificates.
-fn risks(NodeStatus { id, disk, security, .. }: &NodeStatus) -> Vec<String> {
+fn risks(NodeStatus { id, disk, security, .. }: &NodeStatus, names: &MemberNames) -> Vec<String> {
+    let node = names.label(*id);
     let mut risks = Vec::new();
     if !disk.fsync {
         risks.push(format!(
-            "node {id} runs with --unsafe-no-fsync: a power failure can lose its writes"
+            "node {node} runs with --unsafe-no-fsync: a power failure can lose its writes"
         ));
     }
     if security.insecure {
         risks.push(format!(
-            "node {id} runs with --insecure: any client that can reach it may read and write \
+            "node {node} runs with --insecure: any client that can reach it may read and write \
              everything"
         ));
     }
     if !security.last_error.is_empty() {
-        risks.push(format!("node {id}: {}", security.last_error));
+        risks.push(format!("node {node}: {}", security.last_error));
     }
     if let Some(Ok(expires)) = security.certificate_expires.map(i64::try_from)
         && expires < unix_now() + NOTICE_SECONDS
     {
         let ends = if expires > unix_now() { "expires on" } else { "expired on" };
         let certificate = match security.expiring_ca.as_str() {
-            "" => format!("the certificate of node {id}"),
-            ca => format!("{ca} in the chain of node {id}"),
+            "" => format!("the certificate of node {node}"),
+            ca => format!("{ca} in the chain of node {node}"),
         };
         risks.push(format!("{certificate} {ends} {}: replace it with a renewed one", day(expires)));
     }

@@ -9,14 +9,13 @@
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::io::{self, Write};
-use std::sync::RwLock;
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::Duration;
 use std::{env, panic, thread};
 
 use env_logger::Target;
 use env_logger::fmt::Formatter;
-use log::{Level, LevelFilter, Log, Metadata, Record, warn};
+use log::{Level, LevelFilter, Record, warn};
 use serde_json::Value;
 
 use super::stderr;
@@ -26,47 +25,6 @@ const QUEUE_LINES: usize = 4096;
 /// How long an exiting process waits for its log to be written. It outlasts a typical stall of the
 /// machine, so that the last line, which explains the exit, is not lost.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// A function that returns the text to log in place of a message.
-type Rewrite = Box<dyn Fn(&str) -> String + Send + Sync>;
-
-static REWRITE: RwLock<Option<Rewrite>> = RwLock::new(None);
-
-/// Passes every later message of this process through `rewrite`, which must not log. This replaces
-/// the function of an earlier call.
-pub fn rewrite_messages(rewrite: impl Fn(&str) -> String + Send + Sync + 'static) {
-    if let Ok(mut current) = REWRITE.write() {
-        *current = Some(Box::new(rewrite));
-    }
-}
-
-/// The logger, which applies [`REWRITE`] before a message is formatted as text or JSON.
-struct RewritingLogger(env_logger::Logger);
-
-impl Log for RewritingLogger {
-    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
-        self.0.enabled(metadata)
-    }
-
-    fn log(&self, record: &Record<'_>) {
-        if !self.enabled(record.metadata()) {
-            return;
-        }
-        let mut message = record.args().to_string();
-        if let Ok(Some(rewrite)) = REWRITE.read().as_deref() {
-            message = rewrite(&message);
-        }
-        self.0.log(
-            &Record::builder()
-                .metadata(record.metadata().clone())
-                .line(record.line())
-                .args(format_args!("{message}"))
-                .build(),
-        );
-    }
-
-    fn flush(&self) {}
-}
 
 enum Order {
     Line(Vec<u8>),
@@ -119,14 +77,12 @@ pub fn init_with(
     if format == Format::Json {
         builder.format(write_json);
     }
-    let logger = builder
+    builder
         .parse_filters(filters.unwrap_or("info"))
         .format_timestamp_millis()
         .format_target(false)
         .target(Target::Pipe(Box::new(writer.clone())))
-        .build();
-    log::set_max_level(logger.filter());
-    log::set_boxed_logger(Box::new(RewritingLogger(logger))).expect("a process has one logger");
+        .init();
     if let Err(malformed) = filters {
         warn!(
             "invalid RUST_LOG filter {malformed:?}, using info instead: expected LEVEL or \

@@ -358,9 +358,12 @@ impl Reject {
     /// The maximum length of `message`, in bytes.
     pub const MAX_MESSAGE_BYTES: usize = 1024;
 
-    /// Creates a rejection for any reason except a removal.
+    /// Creates a rejection for any reason except a removal. Truncates `message` to
+    /// [`Self::MAX_MESSAGE_BYTES`], which long names of members can exceed.
     pub fn new(reason: RejectReason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), removed: None, sender: None }
+        let mut message = message.into();
+        message.truncate(message.floor_char_boundary(Self::MAX_MESSAGE_BYTES));
+        Self { reason, message, removed: None, sender: None }
     }
 
     /// Creates a rejection for a node that is not in the configuration at `index`.

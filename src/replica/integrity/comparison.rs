@@ -17,6 +17,7 @@ use std::collections::BTreeMap;
 use kvstore_core::raft::Raft;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Entry, Member};
+use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::peer::DigestReport;
 use kvstore_store::StateMachine;
 use litemap::LiteMap;
@@ -81,7 +82,13 @@ impl Comparison {
     }
 
     /// Compares the digests in a report of the member `from` with the local ones.
-    pub(super) fn on_report(&mut self, from: Member, report: &DigestReport, raft: &Raft) {
+    pub(super) fn on_report(
+        &mut self,
+        from: Member,
+        report: &DigestReport,
+        raft: &Raft,
+        names: &MemberNames,
+    ) {
         let before = self.peers.remove(&from).unwrap_or_default().differs_at;
         let mut differs_at = if report.quarantined_at.is_none() { before } else { None };
         let mut ascending = LiteMap::new_vec();
@@ -103,7 +110,10 @@ impl Comparison {
         if before.is_none()
             && let Some(index) = differs_at
         {
-            log::error!("this node's data differs from that of node {from} at log index {index}");
+            log::error!(
+                "this node's data differs from that of node {} at log index {index}",
+                names.label(from.id)
+            );
         }
         let latest = report.latest.iter().map(|(index, _)| *index).collect();
         self.peers.insert(from, Peer { latest, differs_at });

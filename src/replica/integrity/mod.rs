@@ -16,7 +16,7 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Configuration, Member};
-use kvstore_protocol::client::{Warning, WarningKind};
+use kvstore_protocol::client::{MemberNames, Warning, WarningKind};
 use kvstore_protocol::peer::{DigestReport, PeerMessage};
 use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
@@ -69,6 +69,7 @@ impl Integrity {
         report: &DigestReport,
         state: Option<&StateMachine>,
         raft: &mut Raft,
+        names: &MemberNames,
     ) {
         if !other_members(raft).contains(&from) {
             return;
@@ -79,7 +80,7 @@ impl Integrity {
             if report.latest.iter().any(|(index, _)| *index == raft.log().applied()) {
                 self.comparison.sample(state, raft);
             }
-            self.comparison.on_report(from, report, raft);
+            self.comparison.on_report(from, report, raft, names);
         }
     }
 
@@ -161,11 +162,15 @@ impl Integrity {
 
     /// Returns whether any member is known to be quarantined or to differ from this node.
     pub(super) fn has_alarm(&self, raft: &Raft) -> bool {
-        self.warnings(raft).next().is_some()
+        !raft.status().quarantined().is_empty() || self.comparison.differences().next().is_some()
     }
 
     /// Returns a warning for each member that is quarantined or differs from this node.
-    pub(super) fn warnings(&self, raft: &Raft) -> impl Iterator<Item = Warning> {
+    pub(super) fn warnings(
+        &self,
+        raft: &Raft,
+        names: &MemberNames,
+    ) -> impl Iterator<Item = Warning> {
         let local = raft.member();
         let warning = |member: Member, message| Warning {
             kind: WarningKind::Corrupt,
@@ -174,18 +179,27 @@ impl Integrity {
         };
         let quarantined = raft.status().quarantined().keys().map(move |&member| {
             let message = format!(
-                "node {member} has corrupt data, and serves no clients until it is repaired or \
-                 restarted"
+                "node {} has corrupt data, and serves no clients until it is repaired or \
+                 restarted",
+                names.label(member.id)
             );
             warning(member, message)
         });
         let differences = self.comparison.differences().map(move |(peer, index)| {
             if self.comparison.confirmed >= index {
-                warning(peer, format!("the data of node {peer} differs from that of the majority"))
+                warning(
+                    peer,
+                    format!(
+                        "the data of node {} differs from that of the majority",
+                        names.label(peer.id)
+                    ),
+                )
             } else {
                 let message = format!(
-                    "the data of node {local} differs from that of node {peer}, and no majority \
-                     confirms it"
+                    "the data of node {} differs from that of node {}, and no majority \
+                     confirms it",
+                    names.label(local.id),
+                    names.label(peer.id)
                 );
                 warning(local, message)
             }

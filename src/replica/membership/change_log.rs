@@ -1,8 +1,9 @@
 //! Logs one line for each change of a member, when this node has applied it.
 
 use kvstore_core::raft::{Log, Position};
-use kvstore_core::types::LogIndex;
+use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Configuration, Goal, MemberRecord, MemberRole};
+use kvstore_protocol::client::MemberNames;
 
 /// Compares each applied configuration with the previous one.
 ///
@@ -28,8 +29,14 @@ impl ChangeLog {
     }
 
     /// Logs the changes that have been applied since the last call. Passes those of single entries
-    /// to `on_change` with their indexes, together with the requests that take further entries.
-    pub(crate) fn record(&mut self, log: &Log, mut on_change: impl FnMut(LogIndex, String)) {
+    /// to `on_change` with their indexes and members, together with the requests that take further
+    /// entries.
+    pub(crate) fn record(
+        &mut self,
+        log: &Log,
+        names: &MemberNames,
+        mut on_change: impl FnMut(LogIndex, NodeId, String),
+    ) {
         let latest = log.configured_by(log.applied());
         let known = self.applied.as_ref().map_or(LogIndex::ZERO, |(index, _)| *index);
         if latest <= known {
@@ -43,13 +50,13 @@ impl ChangeLog {
                 && self.is_new(index, log)
             {
                 let lines = describe(&before, after);
-                for line in &lines {
-                    log::info!("{line}");
+                for (id, line) in &lines {
+                    log::info!("{line}{}", names.log_field(*id));
                 }
                 // A snapshot sums up changes that the other members have recorded one by one.
                 if index >= log.first_index() {
-                    for line in lines.into_iter().chain(describe_requests(&before, after)) {
-                        on_change(index, line);
+                    for (id, line) in lines.into_iter().chain(describe_requests(&before, after)) {
+                        on_change(index, id, line);
                     }
                 }
             }
@@ -57,39 +64,37 @@ impl ChangeLog {
     }
 }
 
-/// Returns a line for each difference between two configurations that matters to the operator.
-fn describe(before: &Configuration, after: &Configuration) -> Vec<String> {
+/// Returns a line for each difference between two configurations that matters to the operator,
+/// with the member that it is about.
+fn describe(before: &Configuration, after: &Configuration) -> Vec<(NodeId, String)> {
     let line = |event, record: &MemberRecord| {
         format!("member {event} id={} address={}", record.id, record.address)
     };
     let removed = before.records().iter().filter(|record| after.record(record.id).is_none());
-    let mut lines = Vec::from_iter(removed.map(|record| line("removed", record)));
+    let mut lines = Vec::from_iter(removed.map(|record| (record.id, line("removed", record))));
     for new in after.records() {
+        let mut push = |line| lines.push((new.id, line));
         let Some(old) = before.record(new.id) else {
-            lines.push(format!(
-                "{} read_only={}",
-                line("added", new),
-                new.role == MemberRole::Reader
-            ));
+            push(format!("{} read_only={}", line("added", new), new.role == MemberRole::Reader));
             continue;
         };
         if new.directory != old.directory {
-            lines.push(line("joined", new));
+            push(line("joined", new));
         } else if new.address != old.address {
-            lines.push(format!("{} old_address={}", line("moved", new), old.address));
+            push(format!("{} old_address={}", line("moved", new), old.address));
         }
         if new.next_address != old.next_address && !new.next_address.is_empty() {
-            lines.push(format!("{} next_address={}", line("may move", new), new.next_address));
+            push(format!("{} next_address={}", line("may move", new), new.next_address));
         }
         if new.role == MemberRole::Voter && old.role != MemberRole::Voter {
-            lines.push(line("promoted", new));
+            push(line("promoted", new));
         }
         if new.priority != old.priority {
             let line = line("priority changed", new);
-            lines.push(format!("{line} priority={} old_priority={}", new.priority, old.priority));
+            push(format!("{line} priority={} old_priority={}", new.priority, old.priority));
         }
         if old.goal == Some(Goal::Leave) && new.goal.is_none() {
-            lines.push(line("removal cancelled", new));
+            push(line("removal cancelled", new));
         }
     }
     lines
@@ -97,7 +102,7 @@ fn describe(before: &Configuration, after: &Configuration) -> Vec<String> {
 
 /// Returns a line for each change that `after` requests, and that a later entry will complete. Only
 /// the request has a client to which the journal can attribute the change.
-fn describe_requests(before: &Configuration, after: &Configuration) -> Vec<String> {
+fn describe_requests(before: &Configuration, after: &Configuration) -> Vec<(NodeId, String)> {
     let describe = |new: &MemberRecord| {
         let old = before.record(new.id)?;
         let request = match new.goal.filter(|_| new.goal != old.goal) {
@@ -108,14 +113,14 @@ fn describe_requests(before: &Configuration, after: &Configuration) -> Vec<Strin
             }
             None => return None,
         };
-        Some(format!("member {request} requested id={} address={}", new.id, new.address))
+        Some((new.id, format!("member {request} requested id={} address={}", new.id, new.address)))
     };
     after.records().iter().filter_map(describe).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use kvstore_core::types::{ClusterId, Incarnation, NodeId};
+    use kvstore_core::types::{ClusterId, Incarnation};
     use kvstore_core::wire::entry::Member;
 
     use super::super::next_step::with_record;
@@ -128,10 +133,10 @@ mod tests {
             Configuration::bootstrap(ClusterId(1), 1, [(member, "db1:9001".to_owned())]).unwrap();
         let leaving =
             with_record(&staying, member.id, |record| record.goal = Some(Goal::Leave)).unwrap();
-        assert_eq!(describe(&staying, &leaving), [""; 0]);
+        assert_eq!(describe(&staying, &leaving), []);
         assert_eq!(
             describe(&leaving, &staying),
-            ["member removal cancelled id=1 address=db1:9001"]
+            [(member.id, "member removal cancelled id=1 address=db1:9001".to_owned())]
         );
     }
 }

@@ -3,11 +3,9 @@
 
 use bytes::Bytes;
 use kvstore_core::raft::Log;
-use kvstore_core::types::{LogIndex, NodeId, in_words, nodes_in_words};
+use kvstore_core::types::{LogIndex, NodeId, in_words};
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_core::wire::entry::{
-    Configuration, Goal, LeaderPriority, Member, MemberRecord, MemberRole,
-};
+use kvstore_core::wire::entry::{Configuration, Goal, LeaderPriority, MemberRecord, MemberRole};
 use kvstore_protocol::address::parse_reachable;
 use kvstore_protocol::client::MemberChange;
 
@@ -56,7 +54,10 @@ pub(super) fn plan(
         | MemberChange::Describe { id, address: Some(address), .. }
             if let Some(other) = other_at(now, *id, address) =>
         {
-            return Err(format!("node {other} already has the address {address}: remove it first"));
+            return Err(format!(
+                "node {} already has the address {address}: remove it first",
+                facts.label(other)
+            ));
         }
         MemberChange::Add { id, .. } | MemberChange::Invite { id, .. }
             if now.record(*id).is_none() && now.records().len() >= MAX_MEMBERS =>
@@ -68,10 +69,11 @@ pub(super) fn plan(
         {
             if record.address != *address {
                 return Err(format!(
-                    "node {id} is already listed, but not at {address}: use another id"
+                    "node {} is already listed, but not at {address}: use another id",
+                    facts.label(*id)
                 ));
             }
-            return add(now, *id, *read_only);
+            return add(now, facts, *id, *read_only);
         }
         MemberChange::Invite { id, read_only, address, metadata } => with_records(now, |records| {
             let address = address.clone();
@@ -82,24 +84,26 @@ pub(super) fn plan(
             return describe(now, facts, *id, address.as_deref(), metadata);
         }
         MemberChange::SetPriority { id, priority } => {
-            if known(now, *id)?.priority == *priority {
+            if known(now, facts, *id)?.priority == *priority {
                 return Ok(ChangePlan::Nothing);
             }
             with_record(now, *id, |record| record.priority = *priority)
         }
-        MemberChange::Add { id, read_only } => return add(now, *id, *read_only),
-        MemberChange::Promote { id } => match known(now, *id)?.role {
+        MemberChange::Add { id, read_only } => return add(now, facts, *id, *read_only),
+        MemberChange::Promote { id } => match known(now, facts, *id)?.role {
             MemberRole::Reader if let Some(new) = successor(now, *id) => {
                 return Err(format!(
-                    "node {new} is replacing node {id}. Promote the new node instead: member \
-                     promote {new}"
+                    "node {} is replacing node {}. Promote the new node instead: member \
+                     promote {new}",
+                    facts.label(new),
+                    facts.label(*id)
                 ));
             }
             MemberRole::Reader => with_record(now, *id, |record| {
                 record.role = MemberRole::Joining;
                 stay(record);
             }),
-            MemberRole::Joining | MemberRole::Voter => return add(now, *id, false),
+            MemberRole::Joining | MemberRole::Voter => return add(now, facts, *id, false),
         },
         MemberChange::Move { id, address } => return move_to(now, facts, *id, address),
         MemberChange::Replace { old, new } => {
@@ -118,22 +122,31 @@ fn change_to(next: Option<Configuration>) -> Result<ChangePlan, String> {
 }
 
 /// Plans `member add`, which also cancels a pending removal.
-fn add(now: &Configuration, id: NodeId, read_only: bool) -> Result<ChangePlan, String> {
+fn add(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    id: NodeId,
+    read_only: bool,
+) -> Result<ChangePlan, String> {
     change_to(match now.record(id) {
         Some(_) if let Some(new) = successor(now, id) => {
             return Err(format!(
-                "node {new} is replacing node {id}. To keep node {id}, run: member remove {new}"
+                "node {name} is replacing node {id}. To keep node {id}, run: member remove {new}",
+                name = facts.label(new),
+                id = facts.label(id)
             ));
         }
         Some(record) if record.role == MemberRole::Reader && !read_only => {
             return Err(format!(
-                "node {id} is read-only. To make it a voter, run: member promote {id}"
+                "node {} is read-only. To make it a voter, run: member promote {id}",
+                facts.label(id)
             ));
         }
         Some(record) if record.role != MemberRole::Reader && read_only => {
             return Err(format!(
-                "node {id} was added as a voter. To make it read-only, run: member remove {id} \
-                     --wait, then add it again"
+                "node {} was added as a voter. To make it read-only, run: member remove {id} \
+                     --wait, then add it again",
+                facts.label(id)
             ));
         }
         Some(record) if record.goal == Some(Goal::Leave) => with_record(now, id, stay),
@@ -153,7 +166,7 @@ fn describe(
     // A wrong address must not cut off a member that runs, or that a majority may need. The
     // only member has no links to lose, and its old address may be one that no other
     // machine can use.
-    let is_needed = facts.is_responsive(known(now, id)?.member()) || facts.may_fail(now) < 0;
+    let is_needed = facts.is_responsive(known(now, facts, id)?.member()) || facts.may_fail(now) < 0;
     let keeps_address = is_needed && now.members().count() > 1;
     change_to(with_record(now, id, |record| {
         record.metadata = Bytes::copy_from_slice(metadata);
@@ -177,7 +190,7 @@ fn move_to(
     id: NodeId,
     address: &str,
 ) -> Result<ChangePlan, String> {
-    let record = known(now, id)?;
+    let record = known(now, facts, id)?;
     if record.address == address {
         return Ok(ChangePlan::Nothing);
     }
@@ -186,15 +199,17 @@ fn move_to(
     if let Some(other) = now.records().iter().find(is_there) {
         return Err(format!(
             "node {} is already running at {address}: give the address at which other nodes \
-                     reach node {id}",
-            other.id
+                     reach node {}",
+            facts.label(other.id),
+            facts.label(id)
         ));
     }
     if facts.is_responsive(record.member()) {
         let found = &record.address;
         return Err(format!(
-            "node {id} is still responding at {found}: it cannot be moved, because a wrong \
-                     address would lock it out"
+            "node {} is still responding at {found}: it cannot be moved, because a wrong \
+                     address would lock it out",
+            facts.label(id)
         ));
     }
     change_to(with_addresses(now, &[(id, address.to_owned())]))
@@ -251,9 +266,14 @@ fn successor(now: &Configuration, id: NodeId) -> Option<NodeId> {
     }
 }
 
-fn known(now: &Configuration, id: NodeId) -> Result<&MemberRecord, String> {
-    now.record(id)
-        .ok_or_else(|| format!("there is no node {id} in this cluster: check the list of members"))
+fn known<'a>(
+    now: &'a Configuration,
+    facts: &ClusterFacts,
+    id: NodeId,
+) -> Result<&'a MemberRecord, String> {
+    now.record(id).ok_or_else(|| {
+        format!("there is no node {} in this cluster: check the list of members", facts.label(id))
+    })
 }
 
 fn replace(
@@ -262,61 +282,14 @@ fn replace(
     old: NodeId,
     new: NodeId,
 ) -> Result<ChangePlan, String> {
-    let record = known(now, old)?;
+    let record = known(now, facts, old)?;
     let goal = Some(Goal::ReplacedBy(new));
     let joins_already = record.directory.is_none()
         || record.role == MemberRole::Joining && facts.is_responsive(record.member());
     if record.goal == goal || (new == old && record.goal.is_none() && joins_already) {
         return Ok(ChangePlan::Nothing);
     }
-    if let Some(other) = successor(now, old) {
-        return Err(format!(
-            "node {other} is already replacing node {old}. To cancel that first, run: member \
-             remove {other}"
-        ));
-    }
-    // Reject the replacement if either node is being removed. The replacement would cancel that
-    // removal, although another operator may already have seen it accepted.
-    let mut both = [old, new].into_iter().filter_map(|id| now.record(id));
-    if let Some(MemberRecord { id, role, .. }) =
-        both.find(|record| record.goal == Some(Goal::Leave))
-    {
-        let keep = if *role == MemberRole::Reader { "promote" } else { "add" };
-        return Err(format!("node {id} is being removed. To keep it, run: member {keep} {id}"));
-    }
-    if new != old && is_voter(now, new) {
-        return Err(format!(
-            "node {new} is already a voter. To remove node {old}, run: member remove {old}"
-        ));
-    }
-    let is_taken = |record: &&MemberRecord| {
-        new != old && record.id != old && successor(now, record.id) == Some(new)
-    };
-    if let Some(taken) = now.records().iter().find(is_taken) {
-        let other = taken.id;
-        let free = free_id(now);
-        return Err(format!(
-            "node {new} is already replacing node {other}. Use a free id: member replace {old} \
-             {free}"
-        ));
-    }
-    // The proposed successor is itself being replaced, so it would never become a voter.
-    if new != old
-        && let Some(other) = successor(now, new)
-    {
-        let free = free_id(now);
-        return Err(format!(
-            "node {new} is itself being replaced by node {other}. Use a free id: member replace \
-             {old} {free}"
-        ));
-    }
-    if new == old && facts.is_responsive(record.member()) {
-        return Err(format!(
-            "node {old} is responding, so it may already have been replaced. If not, stop it \
-             first, or replace it with a new id: member replace {old} {}",
-            free_id(now)
-        ));
-    }
+    check_replacement(now, facts, record, new)?;
     let is_reader = record.role == MemberRole::Reader;
     let priority = record.priority;
     let next = with_records(now, |records| {
@@ -343,6 +316,77 @@ fn replace(
         .ok_or_else(|| format!("a cluster has at most {MAX_MEMBERS} members"))
 }
 
+/// Checks that node `new` may replace the member with this `record`.
+fn check_replacement(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    record: &MemberRecord,
+    new: NodeId,
+) -> Result<(), String> {
+    let old = record.id;
+    if let Some(other) = successor(now, old) {
+        return Err(format!(
+            "node {} is already replacing node {}. To cancel that first, run: member \
+             remove {other}",
+            facts.label(other),
+            facts.label(old)
+        ));
+    }
+    // Reject the replacement if either node is being removed. The replacement would cancel that
+    // removal, although another operator may already have seen it accepted.
+    let mut both = [old, new].into_iter().filter_map(|id| now.record(id));
+    if let Some(MemberRecord { id, role, .. }) =
+        both.find(|record| record.goal == Some(Goal::Leave))
+    {
+        let keep = if *role == MemberRole::Reader { "promote" } else { "add" };
+        return Err(format!(
+            "node {} is being removed. To keep it, run: member {keep} {id}",
+            facts.label(*id)
+        ));
+    }
+    if new != old && is_voter(now, new) {
+        return Err(format!(
+            "node {} is already a voter. To remove node {}, run: member remove {old}",
+            facts.label(new),
+            facts.label(old)
+        ));
+    }
+    let is_taken = |record: &&MemberRecord| {
+        new != old && record.id != old && successor(now, record.id) == Some(new)
+    };
+    if let Some(taken) = now.records().iter().find(is_taken) {
+        let other = taken.id;
+        let free = free_id(now);
+        return Err(format!(
+            "node {} is already replacing node {}. Use a free id: member replace {old} \
+             {free}",
+            facts.label(new),
+            facts.label(other)
+        ));
+    }
+    // The proposed successor is itself being replaced, so it would never become a voter.
+    if new != old
+        && let Some(other) = successor(now, new)
+    {
+        let free = free_id(now);
+        return Err(format!(
+            "node {} is itself being replaced by node {}. Use a free id: member replace \
+             {old} {free}",
+            facts.label(new),
+            facts.label(other)
+        ));
+    }
+    if new == old && facts.is_responsive(record.member()) {
+        return Err(format!(
+            "node {} is responding, so it may already have been replaced. If not, stop it \
+             first, or replace it with a new id: member replace {old} {}",
+            facts.label(old),
+            free_id(now)
+        ));
+    }
+    Ok(())
+}
+
 fn free_id(now: &Configuration) -> NodeId {
     NodeId(
         now.records().iter().map(|record| record.id.0).max().unwrap_or_default().saturating_add(1),
@@ -366,8 +410,10 @@ fn remove(
         leaving.iter().find_map(|old| Some((old, successor(now, *old).filter(is_to_come)?)));
     if let Some((old, new)) = replaced {
         return Err(format!(
-            "node {new} is already replacing node {old}, which will then be removed. To cancel \
-             that, run: member remove {new}"
+            "node {} is already replacing node {}, which will then be removed. To cancel \
+             that, run: member remove {new}",
+            facts.label(new),
+            facts.label(*old)
         ));
     }
     let next = with_records(now, |records| {
@@ -423,8 +469,11 @@ fn check_removal(
     let count = left.voters().count();
     let shrinks = count < all && ids.iter().any(|id| is_voter(now, *id));
     if shrinks && after < 0 {
-        let unresponsive: Vec<Member> =
-            left.voters().filter(|voter| !facts.is_responsive(Some(*voter))).collect();
+        let unresponsive: Vec<NodeId> = left
+            .voters()
+            .filter(|voter| !facts.is_responsive(Some(*voter)))
+            .map(|voter| voter.id)
+            .collect();
         let is = if unresponsive.len() == 1 { "is" } else { "are" };
         let voter = if count == 1 { "voter" } else { "voters" };
         let voters = in_words(&left.voters().collect::<Vec<_>>());
@@ -432,7 +481,7 @@ fn check_removal(
             "removal would leave {voter} {voters}, and {} {is} unresponsive: the cluster would \
              stop. Remove {} first",
             in_words(&unresponsive),
-            nodes_in_words(&unresponsive)
+            facts.names.nodes_in_words(&unresponsive)
         ));
     }
     let leaves_no_spare = shrinks && after <= 0;
@@ -449,8 +498,9 @@ fn check_removal(
         let all: Vec<String> = ids.iter().chain(&others).map(ToString::to_string).collect();
         let all = all.join(" ");
         return Err(format!(
-            "other voters are already being removed. To keep node {other}, add it again first. To \
-             remove them all, run: member remove {all} --force"
+            "other voters are already being removed. To keep node {}, add it again first. To \
+             remove them all, run: member remove {all} --force",
+            facts.label(*other)
         ));
     }
     if leaves_no_spare && before > 0 && !force {
@@ -472,8 +522,10 @@ fn advice_to_the_last(now: &Configuration, facts: &ClusterFacts, ids: &[NodeId])
     match pairs.find(|(old, new)| is_voter(now, *old) && replace(now, facts, *old, *new).is_ok()) {
         Some((old, new)) => {
             format!(
-                "no voter would be left. To replace node {old} with node {new}, run: member \
-                 replace {old} {new}"
+                "no voter would be left. To replace node {} with node {}, run: member \
+                 replace {old} {new}",
+                facts.label(old),
+                facts.label(new)
             )
         }
         None => "the last voter cannot be removed: stop it instead".to_owned(),

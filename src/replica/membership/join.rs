@@ -146,7 +146,7 @@ impl JoinState {
             return;
         }
         if stored.is_none() && known.as_ref().is_none_or(|(known, ..)| known.cluster != cluster) {
-            log::info!("joined cluster={cluster} through node {from}");
+            log::info!("joined cluster={cluster} through node {}", members.names.label(from.id));
         }
         self.join(from, index, configuration);
     }

@@ -5,7 +5,7 @@ use kvstore_core::raft::{Config, Raft, TransferError};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{NodeId, Term};
 use kvstore_core::wire::entry::{Member, MemberRecord, MemberRole};
-use kvstore_protocol::client::{RequestError, RequestResult, ResponseBody};
+use kvstore_protocol::client::{MemberNames, RequestError, RequestResult, ResponseBody};
 
 use super::Membership;
 use crate::replica::transport::{ClientConnection, Responder, Waiter, at_limit};
@@ -78,8 +78,9 @@ impl LeadershipTransfers {
         if let Some(to) = raft.resign(now) {
             self.in_flight = Some(to);
             log::info!(
-                "transferring leadership to id={to} port={}",
-                membership.members.port(to, raft)
+                "transferring leadership to id={to} port={}{}",
+                membership.members.port(to, raft),
+                membership.members.names.log_field(to.id)
             );
         }
     }
@@ -125,6 +126,10 @@ impl LeadershipTransfers {
         }
         raft.transfer_leadership(now, to).map_err(|error| match error {
             TransferError::NotLeader => membership.not_leader(raft),
+            TransferError::InProgress(other) => RequestError::TransferFailed(format!(
+                "a leadership transfer to node {} is already in progress; {hint}",
+                membership.members.names.label(other.id)
+            )),
             _ => RequestError::TransferFailed(format!("{error}; {hint}")),
         })?;
         self.in_flight = Some(to);
@@ -137,7 +142,12 @@ impl LeadershipTransfers {
     /// A transfer has definitely failed only if this node is still the leader in the same term and
     /// never confirmed the transfer to the target. In any other unsuccessful case, the target may
     /// still become leader or may have led briefly, so the client gets `LeadershipLost`.
-    pub(crate) fn respond_to_transfers(&mut self, raft: &Raft, responder: &mut Responder<'_>) {
+    pub(crate) fn respond_to_transfers(
+        &mut self,
+        raft: &Raft,
+        names: &MemberNames,
+        responder: &mut Responder<'_>,
+    ) {
         let leader = raft.leader();
         let in_flight = raft.status().transferring_to();
         let is_open = |asked: &TransferRequest| leader.is_none() || in_flight == Some(asked.to);
@@ -152,7 +162,10 @@ impl LeadershipTransfers {
             {
                 responder.reject(waiter, RequestError::LeadershipLost);
             } else {
-                let message = format!("node {to} did not become leader in time; check its status");
+                let message = format!(
+                    "node {} did not become leader in time; check its status",
+                    names.label(to.id)
+                );
                 responder.reject(waiter, RequestError::TransferFailed(message));
             }
         }

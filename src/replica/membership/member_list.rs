@@ -3,9 +3,9 @@
 
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{mebibytes, nodes_in_words};
+use kvstore_core::types::mebibytes;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, MemberRole};
-use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList, SeenMembers};
+use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList, MemberNames, SeenMembers};
 use kvstore_protocol::peer::{DiskSpace, SpaceLevel};
 
 use super::members::Members;
@@ -83,7 +83,7 @@ fn state_of(
     let goal = match record.goal {
         Some(Goal::Leave) => ", leaving".to_owned(),
         Some(Goal::ReplacedBy(id)) if id == record.id => ", waiting for a new directory".to_owned(),
-        Some(Goal::ReplacedBy(id)) => format!(", being replaced by node {id}"),
+        Some(Goal::ReplacedBy(id)) => format!(", being replaced by node {}", facts.label(id)),
         None => String::new(),
     };
     let Some(member) = record.member() else {
@@ -95,7 +95,7 @@ fn state_of(
     let Some(place) = place else { return format!("silent{goal}") };
     let cut_off = facts.cut_off(now, member);
     if record.role == MemberRole::Joining && !cut_off.is_empty() {
-        return format!("{place}, unreachable from {}{goal}", nodes_in_words(&cut_off));
+        return format!("{place}, unreachable from {}{goal}", facts.names.nodes_in_words(&cut_off));
     }
     format!("{place}{goal}")
 }
@@ -112,7 +112,7 @@ fn summary(now: &Configuration, facts: &ClusterFacts, space: &Space) -> String {
         Some(may_fail(now, facts)),
         unresponsive_voters(now, facts),
         unresponsive_learner(now, facts),
-        awaited(now),
+        awaited(now, facts),
         lacking,
     ];
     remarks.into_iter().flatten().collect::<Vec<_>>().join("; ")
@@ -125,7 +125,7 @@ fn describe_lag(
     record: &MemberRecord,
     space: &Space,
 ) -> Option<String> {
-    let id = record.id;
+    let node = facts.label(record.id);
     let member = record.member()?;
     if !facts.is_responsive(Some(member)) {
         return None;
@@ -135,47 +135,54 @@ fn describe_lag(
         let free = mebibytes(free_bytes);
         let needed = mebibytes(reserve_bytes);
         return Some(format!(
-            "node {id} does not have enough disk space for the data: {free} free, {needed} needed"
+            "node {node} does not have enough disk space for the data: {free} free, {needed} needed"
         ));
     }
     if let Some(bytes) = space.insufficient_quota(member) {
         return Some(format!(
-            "node {id} is too small for the data: its quota is {}",
+            "node {node} is too small for the data: its quota is {}",
             mebibytes(bytes)
         ));
     }
     if record.role == MemberRole::Reader {
-        return (!facts.is_ready(Some(member))).then(|| format!("node {id} is catching up"));
+        return (!facts.is_ready(Some(member))).then(|| format!("node {node} is catching up"));
     }
     let cut_off = facts.cut_off(now, member);
     if !cut_off.is_empty() {
         let place = place_of(record);
         return Some(format!(
-            "node {id} becomes a voter once it is reachable at {place} from {}",
-            nodes_in_words(&cut_off)
+            "node {node} becomes a voter once it is reachable at {place} from {}",
+            facts.names.nodes_in_words(&cut_off)
         ));
     }
-    Some(format!("node {id} becomes a voter once it has caught up"))
+    Some(format!("node {node} becomes a voter once it has caught up"))
 }
 
 /// Describes an accepted membership change.
 pub(super) fn describe_next_steps(
     now: &Configuration,
     next: &Configuration,
+    names: &MemberNames,
     change: &MemberChange,
 ) -> String {
     match change {
         MemberChange::Add { id, .. } | MemberChange::Invite { id, .. } => match now.record(*id) {
-            None => format!("node {id} is invited"),
-            Some(_) => format!("node {id} remains a member"),
+            None => format!("node {} is invited", names.label(*id)),
+            Some(_) => format!("node {} remains a member", names.label(*id)),
         },
-        MemberChange::Promote { id } => format!("node {id} becomes a voter once it has caught up"),
+        MemberChange::Promote { id } => {
+            format!("node {} becomes a voter once it has caught up", names.label(*id))
+        }
         MemberChange::Replace { old, new: None } => {
-            format!("node {old} may now rejoin with a new data directory")
+            format!("node {} may now rejoin with a new data directory", names.label(*old))
         }
         MemberChange::Replace { old, new: Some(new) } => {
             let is_invited = if now.record(*new).is_none() { "is invited and " } else { "" };
-            format!("node {new} {is_invited}will replace node {old}")
+            format!(
+                "node {} {is_invited}will replace node {}",
+                names.label(*new),
+                names.label(*old)
+            )
         }
         MemberChange::Remove { ids, .. } => {
             let leaving = ids_of(now.records().iter().filter(|record| ids.contains(&record.id)));
@@ -185,16 +192,16 @@ pub(super) fn describe_next_steps(
             };
             let staying = ids_of(now.records().iter().filter(stays));
             let staying = (!staying.is_empty())
-                .then(|| format!(". No longer being replaced: {}", nodes_in_words(&staying)));
+                .then(|| format!(". No longer being replaced: {}", names.nodes_in_words(&staying)));
             format!(
                 "removing {}. Each node exits once it is removed: do not stop it earlier{}",
-                nodes_in_words(&leaving),
+                names.nodes_in_words(&leaving),
                 staying.unwrap_or_default()
             )
         }
         MemberChange::SetPriority { id, priority } => {
             let arbiter = if priority.is_arbiter() { ", so it is an arbiter" } else { "" };
-            format!("node {id} has priority {priority}{arbiter}")
+            format!("node {} has priority {priority}{arbiter}", names.label(*id))
         }
         MemberChange::Move { .. } | MemberChange::Describe { .. } => String::new(),
     }
@@ -209,10 +216,10 @@ pub(super) fn describe_no_change(
     match change {
         // Point out unknown ids, since they may be typos.
         MemberChange::Remove { ids, .. } if ids.iter().all(|id| now.record(*id).is_none()) => {
-            format!("nothing to change. Not in the cluster: {}", nodes_in_words(ids))
+            format!("nothing to change. Not in the cluster: {}", facts.names.nodes_in_words(ids))
         }
         MemberChange::Replace { old, .. } if now.record(*old).is_none() => {
-            format!("nothing to change. Not in the cluster: node {old}")
+            format!("nothing to change. Not in the cluster: node {}", facts.label(*old))
         }
         MemberChange::Replace { old, new: None }
             if now.record(*old).is_some_and(|record| {
@@ -220,8 +227,9 @@ pub(super) fn describe_no_change(
             }) =>
         {
             format!(
-                "nothing to change. Node {old} responds from its new directory. To replace it \
-                 again, stop it first"
+                "nothing to change. Node {} responds from its new directory. To replace it \
+                 again, stop it first",
+                facts.label(*old)
             )
         }
         _ => "nothing to change".to_owned(),
@@ -248,7 +256,7 @@ fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<Stri
             "{} are unresponsive: start them, or check their logs if they are running. If a data \
              directory is lost: member replace ID. If an address has changed: member move ID \
              ADDRESS",
-            nodes_in_words(&ids)
+            facts.names.nodes_in_words(&ids)
         ));
     }
     let MemberRecord { id, goal, .. } = unresponsive.first()?;
@@ -260,20 +268,20 @@ fn unresponsive_voters(now: &Configuration, facts: &ClusterFacts) -> Option<Stri
         Some(Goal::ReplacedBy(new)) if new == id => {
             ": move its old directory aside and start it with an empty directory".to_owned()
         }
-        Some(Goal::ReplacedBy(new)) => format!(", and node {new} is replacing it"),
+        Some(Goal::ReplacedBy(new)) => format!(", and node {} is replacing it", facts.label(*new)),
         Some(Goal::Leave) => " and is being removed".to_owned(),
     };
-    Some(format!("node {id} is unresponsive{hint}"))
+    Some(format!("node {} is unresponsive{hint}", facts.label(*id)))
 }
 
 /// Returns a message that lists the non-voters that have yet to join, or to rejoin with a new data
 /// directory. Voters are listed by `unresponsive_voters` instead.
-fn awaited(now: &Configuration) -> Option<String> {
+fn awaited(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
     let ids = ids_of(now.records().iter().filter(|record| {
         record.role != MemberRole::Voter && record.is_awaited() && record.goal != Some(Goal::Leave)
     }));
     let is = if ids.len() == 1 { "is" } else { "are" };
-    (!ids.is_empty()).then(|| format!("{} {is} expected to join", nodes_in_words(&ids)))
+    (!ids.is_empty()).then(|| format!("{} {is} expected to join", facts.names.nodes_in_words(&ids)))
 }
 
 /// Returns a message about the first non-voter that has joined but is unresponsive. The message
@@ -289,9 +297,10 @@ fn unresponsive_learner(now: &Configuration, facts: &ClusterFacts) -> Option<Str
     let id = record.id;
     let place = place_of(record);
     Some(format!(
-        "node {id} is unresponsive: start it so that all other nodes can reach it at {place}, or \
+        "node {} is unresponsive: start it so that all other nodes can reach it at {place}, or \
          check its log if it is running. If its data directory is lost: member replace {id}. If \
-         its address has changed: member move {id} ADDRESS"
+         its address has changed: member move {id} ADDRESS",
+        facts.label(id)
     ))
 }
 

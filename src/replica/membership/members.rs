@@ -2,6 +2,7 @@
 //! the highest boot number and log index that it is known to have reached.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::vec::Drain;
 
 use kvstore_core::raft::Raft;
@@ -9,6 +10,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, MemberRecord};
+use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::hello::MemberAddress;
 use kvstore_protocol::peer::PeerStatus;
 use litemap::LiteMap;
@@ -24,6 +26,10 @@ pub(crate) struct Members {
     addresses: LiteMap<Member, String>,
     /// `None` if clients use the same addresses as the members.
     pub(super) contact_of: Option<ContactOf>,
+    /// The names for messages. This is a copy of the journal's, which include former members.
+    pub(crate) names: Arc<MemberNames>,
+    /// A counter that is incremented whenever `names` changes.
+    pub(super) names_version: u64,
     /// The high-water mark (furthest known progress) of each other member.
     seen: LiteMap<Member, HighWaterMark>,
     /// The marks that have risen since they were last passed to storage, ordered by member. Marks
@@ -58,6 +64,14 @@ impl Members {
             members.seen.insert(member, mark);
         }
         members
+    }
+
+    /// Replaces the names for messages.
+    pub(crate) fn set_names(&mut self, names: &MemberNames) {
+        if *self.names != *names {
+            self.names = Arc::new(names.clone());
+            self.names_version += 1;
+        }
     }
 
     /// Records a new link to `peer`, and notes in the peer's high-water mark that it has reached

@@ -131,10 +131,11 @@ impl Membership {
         }
     }
 
-    /// Returns a number that increases whenever the configurations, the peers' reported connections
-    /// or the removed members may have changed.
+    /// Returns a number that increases whenever the configurations, the peers' reported
+    /// connections, the names or the removed members may have changed.
     pub(super) fn version(&self, raft: &Raft) -> u64 {
-        raft.log().configuration_version() + self.join.version + self.members.links_version
+        let Members { links_version, names_version, .. } = self.members;
+        raft.log().configuration_version() + self.join.version + links_version + names_version
     }
 
     /// Returns the name and the client address of the member `id`, or `None` if clients use the

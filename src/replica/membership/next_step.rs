@@ -8,11 +8,14 @@
 //! A step adds or removes at most one voter, and only if a majority of the resulting voters is
 //! responsive and up to date. A change that cannot commit would stop the cluster.
 
+use std::sync::Arc;
+
 use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, Goal, Member, MemberRecord, MemberRole, PublicKey,
 };
+use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::peer::JoinRequest;
 use litemap::LiteMap;
 
@@ -30,6 +33,8 @@ pub(crate) struct ClusterFacts {
     pub(super) join_requests: LiteMap<NodeId, JoinRequest>,
     /// The inputs for deciding whether to raise the cluster version.
     pub(super) upgrade: Upgrade,
+    /// The names for messages. No decision depends on them.
+    pub(super) names: Arc<MemberNames>,
 }
 
 /// The leader's view of one other member.
@@ -62,6 +67,11 @@ pub(super) enum MembershipStep {
 }
 
 impl ClusterFacts {
+    /// Returns how a message refers to the member `id`.
+    pub(super) fn label(&self, id: NodeId) -> String {
+        self.names.label(id)
+    }
+
     pub(super) fn is_responsive(&self, member: Option<Member>) -> bool {
         let Some(member) = member else { return false };
         member == self.local || self.members.get(&member).is_some_and(|fact| fact.is_responsive)
@@ -95,13 +105,16 @@ impl ClusterFacts {
     }
 
     /// Returns the responsive voters that do not report a connection to `member`.
-    pub(super) fn cut_off(&self, configuration: &Configuration, member: Member) -> Vec<Member> {
+    pub(super) fn cut_off(&self, configuration: &Configuration, member: Member) -> Vec<NodeId> {
         let has_link = |voter: &Member| {
             *voter == self.local
                 || self.members.get(voter).is_some_and(|fact| fact.links.contains(&member))
         };
         let answering = configuration.voters().filter(|voter| self.is_responsive(Some(*voter)));
-        answering.filter(|voter| *voter != member && !has_link(voter)).collect()
+        answering
+            .filter(|voter| *voter != member && !has_link(voter))
+            .map(|voter| voter.id)
+            .collect()
     }
 }
 

@@ -4,6 +4,8 @@
 //! The decisions are pure functions in [`goals`](super::goals) and [`next_step`](super::next_step).
 //! This file collects their inputs and carries out their results.
 
+use std::sync::Arc;
+
 use kvstore_core::raft::{ChangeError, Raft, longest_lap};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{Incarnation, LogIndex, NodeId};
@@ -102,7 +104,7 @@ impl Reconfiguration {
                 (configuration.clone(), describe_no_change(configuration, facts, change))
             }
             ChangePlan::Change(next) => {
-                let reported = describe_next_steps(configuration, &next, change);
+                let reported = describe_next_steps(configuration, &next, &facts.names, change);
                 (next, reported)
             }
         };
@@ -250,8 +252,9 @@ impl Reconfiguration {
             && raft.transfer_leadership(now, to).is_ok()
         {
             log::info!(
-                "transferring leadership to id={to} port={}: this node is being removed",
-                members.port(to, raft)
+                "transferring leadership to id={to} port={}: this node is being removed{}",
+                members.port(to, raft),
+                members.names.log_field(to.id)
             );
             self.leadership_transfer = Some((now + pause, pause * 2));
         }
@@ -312,7 +315,8 @@ impl Reconfiguration {
         let is_alone = others.values().all(|fact| !fact.is_responsive)
             && record.is_some_and(|record| record.metadata.is_empty());
         let local_address = if is_found || is_alone { address.cloned() } else { None };
-        ClusterFacts { local, local_address, members: others, join_requests, upgrade }
+        let names = Arc::clone(&members.names);
+        ClusterFacts { local, local_address, members: others, join_requests, upgrade, names }
     }
 }
 

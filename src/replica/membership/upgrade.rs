@@ -5,7 +5,6 @@
 //! problem and roll back.
 
 use kvstore_core::time::Duration;
-use kvstore_core::types::nodes_in_words;
 use kvstore_core::wire::cluster_version::{Release, VersionRange};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
 
@@ -86,7 +85,7 @@ pub(super) fn describe_cluster_version(now: &Configuration, facts: &ClusterFacts
     let next_name = Release(next);
     let old = ids_of(come().filter(|record| facts.highest(record) < next));
     if !old.is_empty() {
-        let old = nodes_in_words(&old);
+        let old = facts.names.nodes_in_words(&old);
         return format!(
             "Cluster version {cluster_version}; to upgrade to {next_name}, install kvstore \
              {next_name} or later on {old}"
@@ -97,7 +96,7 @@ pub(super) fn describe_cluster_version(now: &Configuration, facts: &ClusterFacts
     if !unresponsive.is_empty() {
         return format!(
             "Cluster version {cluster_version}; the upgrade to {next_name} is waiting for {}",
-            nodes_in_words(&unresponsive)
+            facts.names.nodes_in_words(&unresponsive)
         );
     }
     let shortest =
@@ -154,7 +153,14 @@ mod tests {
         let local_address = None;
         let join_requests = LiteMap::new();
         let upgrade = Upgrade { local, next, after: AFTER };
-        ClusterFacts { local: member(1), local_address, members, join_requests, upgrade }
+        ClusterFacts {
+            local: member(1),
+            local_address,
+            members,
+            join_requests,
+            upgrade,
+            names: Default::default(),
+        }
     }
 
     /// Takes all possible steps, and returns the cluster version and each member's recorded

@@ -19,6 +19,7 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 use kvstore_core::raft::{InstallResult, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
+use kvstore_protocol::client::MemberNames;
 use kvstore_storage::{Storage, WriteResult};
 use kvstore_store::{SnapshotReader, StateMachine};
 
@@ -74,6 +75,7 @@ impl Snapshots {
         raft: &mut Raft,
         storage: &mut Storage,
         state: &mut StateMachine,
+        names: &MemberNames,
         before_install: impl FnOnce(&mut Storage) -> WriteResult,
     ) -> WriteResult {
         if let SnapshotWork::Restoring(job) = &self.work
@@ -93,11 +95,12 @@ impl Snapshots {
             return Ok(());
         };
         match decoded {
-            Err(why) => self.reject_snapshot(now, from, id, &why, storage),
+            Err(why) => self.reject_snapshot(now, from, id, &why, storage, names),
             // No correct peer can cause this.
             Ok(loaded) if raft.is_leader() || !raft.status().needs_snapshot(&id) => {
                 storage.drop_in_background(loaded);
-                self.reject_snapshot(now, from, id, &"it contradicts the committed log", storage);
+                let why = "it contradicts the committed log";
+                self.reject_snapshot(now, from, id, &why, storage, names);
             }
             Ok(loaded) => {
                 before_install(storage)?;
@@ -107,7 +110,10 @@ impl Snapshots {
                     storage.install_snapshot()?
                 };
                 if raft.status().is_quarantined() {
-                    log::warn!("this node is repaired with a snapshot from node {from}");
+                    log::warn!(
+                        "this node is repaired with a snapshot from node {}",
+                        names.label(from.id)
+                    );
                 }
                 raft.snapshot_transfers().on_installed(snapshot);
                 *state = loaded;

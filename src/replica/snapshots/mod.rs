@@ -31,6 +31,7 @@ use kvstore_protocol::client::{RequestError, RequestResult, ResponseBody};
 use kvstore_storage::{Storage, WriteResult};
 use loading::Loading;
 use receiving::ReceivedSnapshot;
+pub(super) use receiving::Turn;
 use sending::Sender;
 pub(super) use verification::{Parts, Verification};
 
@@ -232,13 +233,11 @@ impl Snapshots {
     /// this turn of the event loop stays short.
     pub(super) fn step(
         &mut self,
-        now: Instant,
         clock: &mut dyn FnMut() -> Instant,
-        raft: &mut Raft,
-        storage: &mut Storage,
         transport: &mut dyn Transport,
-        responder: &mut Responder<'_>,
+        turn: Turn<'_, '_>,
     ) -> WriteResult {
+        let Turn { now, raft, storage, responder, names } = turn;
         for input in raft.snapshot_transfers().take_inputs() {
             self.mark_busy(clock);
             match input {
@@ -253,7 +252,7 @@ impl Snapshots {
         {
             self.stop(storage); // The log has caught up without the snapshot.
         }
-        self.sender.send_chunks(now, raft, storage, transport)?;
+        self.sender.send_chunks(now, raft, storage, transport, names)?;
         if let Some(saved) = storage.snapshot_id() {
             for (waiter, _) in self.waiters.extract_if(.., |(_, index)| *index <= saved.index) {
                 responder.respond(waiter, ResponseBody::SnapshotSaved(saved));
@@ -266,7 +265,7 @@ impl Snapshots {
         if storage.can_receive()
             && let Some((from, chunk)) = self.waiting.pop_front()
         {
-            self.on_chunk(from, chunk, &mut receiving::Turn { now, raft, storage, responder });
+            self.on_chunk(from, chunk, &mut Turn { now, raft, storage, responder, names });
         }
         Ok(())
     }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use kvstore_core::raft::{InstallResult, InstallSnapshot, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::{Member, SnapshotId};
+use kvstore_protocol::client::MemberNames;
 use kvstore_storage::{SnapshotFileError, Storage};
 use kvstore_store::SnapshotReader;
 
@@ -41,12 +42,13 @@ pub(crate) struct ReceivedSnapshot {
     pub(super) from: Member,
 }
 
-/// The current time and the parts of the replica that handling a chunk needs.
-pub(super) struct Turn<'a, 'r> {
-    pub(super) now: Instant,
-    pub(super) raft: &'a mut Raft,
-    pub(super) storage: &'a mut Storage,
-    pub(super) responder: &'a mut Responder<'r>,
+/// The current time and the parts of the replica that snapshot transfers need.
+pub(crate) struct Turn<'a, 'r> {
+    pub(crate) now: Instant,
+    pub(crate) raft: &'a mut Raft,
+    pub(crate) storage: &'a mut Storage,
+    pub(crate) responder: &'a mut Responder<'r>,
+    pub(crate) names: &'a MemberNames,
 }
 
 impl Snapshots {
@@ -158,9 +160,11 @@ impl Snapshots {
             // The bytes are damaged, so allow an immediate retry. If the damage is in the leader's
             // file, the leader detects it when it resends the file from the start.
             Err(error @ (SnapshotFileError::Damaged { .. } | SnapshotFileError::NotASnapshot)) => {
-                return self.abandon_received(from, &error, turn.storage);
+                return self.abandon_received(from, &error, turn.storage, turn.names);
             }
-            Err(error) => return self.reject_snapshot(turn.now, from, id, &error, turn.storage),
+            Err(error) => {
+                return self.reject_snapshot(turn.now, from, id, &error, turn.storage, turn.names);
+            }
         };
         // The first slice reveals a format that this program does not support, before the node
         // gives up its state.
@@ -168,7 +172,7 @@ impl Snapshots {
             && !std::mem::replace(is_format_checked, true)
             && let Err(error) = SnapshotReader::new(self.limits).feed(first)
         {
-            return self.reject_snapshot(turn.now, from, id, &error, turn.storage);
+            return self.reject_snapshot(turn.now, from, id, &error, turn.storage, turn.names);
         }
         if offset >= id.bytes {
             self.work = SnapshotWork::Received(ReceivedSnapshot { id, from });
@@ -181,8 +185,14 @@ impl Snapshots {
     }
 
     /// Logs why the incoming snapshot is unusable, and cancels it.
-    fn abandon_received(&mut self, from: Member, why: &dyn Display, storage: &mut Storage) {
-        log::error!("node {from} sent a snapshot that cannot be used: {why}");
+    fn abandon_received(
+        &mut self,
+        from: Member,
+        why: &dyn Display,
+        storage: &mut Storage,
+        names: &MemberNames,
+    ) {
+        log::error!("node {} sent a snapshot that cannot be used: {why}", names.label(from.id));
         self.stop(storage);
     }
 
@@ -195,9 +205,10 @@ impl Snapshots {
         id: SnapshotId,
         why: &dyn Display,
         storage: &mut Storage,
+        names: &MemberNames,
     ) {
         self.rejected = Some((id, now + PAUSE));
-        self.abandon_received(from, why, storage);
+        self.abandon_received(from, why, storage, names);
     }
 
     /// Takes the received snapshot once all of it is on disk. Discards it and returns `None` if the

@@ -14,6 +14,7 @@ use kvstore_core::raft::{
 };
 use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::Member;
+use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{OpenSnapshot, Storage, WriteResult};
 use litemap::{Entry, LiteMap};
@@ -123,6 +124,7 @@ impl Sender {
         raft: &mut Raft,
         storage: &mut Storage,
         transport: &mut dyn Transport,
+        names: &MemberNames,
     ) -> WriteResult {
         let receivers: Vec<SnapshotReceiver> = self.receivers(raft).collect();
         // Drop transfers that are no longer needed, or whose snapshot is now too old for the
@@ -137,7 +139,7 @@ impl Sender {
             is_needed
         });
         for receiver in receivers.iter().filter(|receiver| receiver.is_linked) {
-            self.send_chunk(now, receiver, raft, storage, transport)?;
+            self.send_chunk(now, receiver, raft, storage, transport, names)?;
         }
         if !receivers.is_empty() {
             transport.flush();
@@ -152,6 +154,7 @@ impl Sender {
         raft: &mut Raft,
         storage: &mut Storage,
         transport: &mut dyn Transport,
+        names: &MemberNames,
     ) -> WriteResult {
         let to = receiver.id;
         let transfer = match self.transfers.entry(to) {
@@ -160,7 +163,8 @@ impl Sender {
                 let Some(snapshot) = storage.open_snapshot()? else { return Ok(()) };
                 let index = snapshot.id().index;
                 let bytes = snapshot.id().bytes;
-                log::info!("sending a snapshot to id={to} index={index} bytes={bytes}");
+                let name = names.log_field(to.id);
+                log::info!("sending a snapshot to id={to} index={index} bytes={bytes}{name}");
                 entry.insert(OutgoingSnapshot {
                     snapshot,
                     began: now,

@@ -25,7 +25,7 @@ use kvstore_core::types::{NodeId, mebibytes};
 use kvstore_core::wire::USUAL_FRAME_BYTES;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::properties::Effect;
-use kvstore_protocol::client::{DiskStatus, Operation, RequestError, RequestResult};
+use kvstore_protocol::client::{DiskStatus, MemberNames, Operation, RequestError, RequestResult};
 use kvstore_protocol::peer::{DiskSpace, PeerStatus, SpaceLevel};
 use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
@@ -234,22 +234,24 @@ impl Space {
         bytes: usize,
         raft: &Raft,
         state: &StateMachine,
+        names: &MemberNames,
     ) -> RequestResult {
         // A higher limit on the history lets it store more data later.
         let adds_data = match *operation {
             Operation::SetHistoryLimit { max_bytes } => max_bytes > state.history().max_bytes,
             _ => operation.has(Effect::AddsData),
         };
-        if adds_data && let Some(alarm) = self.memory_alarm(raft, state) {
+        if adds_data && let Some(alarm) = self.memory_alarm(raft, state, names) {
             return Err(RequestError::NoSpace(alarm));
         }
         let needed = if adds_data { SpaceLevel::Enough } else { SpaceLevel::Low };
-        if let Some((id, space)) = self.blocking_disk(raft, |space| space.level >= needed) {
+        if let Some((member, space)) = self.blocking_disk(raft, |space| space.level >= needed) {
             let free = mebibytes(space.free_bytes);
             let reserve = mebibytes(space.reserve_bytes);
             let advice = advice(space, state);
             return Err(RequestError::NoSpace(format!(
-                "node {id} has {free} of disk left, less than its reserve of {reserve}: {advice}"
+                "node {} has {free} of disk left, less than its reserve of {reserve}: {advice}",
+                names.label(member.id)
             )));
         }
         // Limit bursts of writes, so that a disk cannot fill up between two measurements. The byte
@@ -261,9 +263,10 @@ impl Space {
             space.level >= needed
                 && bytes <= surplus_bytes.saturating_add(self.burst_bytes(space.level))
         });
-        let Some((id, _)) = overrun else { return Ok(()) };
+        let Some((member, _)) = overrun else { return Ok(()) };
         Err(RequestError::Busy(format!(
-            "writes are slowed down because node {id} has little disk space left"
+            "writes are slowed down because node {} has little disk space left",
+            names.label(member.id)
         )))
     }
 
@@ -279,17 +282,24 @@ impl Space {
     }
 
     /// Rejects a lease renewal if this leader, or too many voters, lack the disk space for it.
-    pub(super) fn check_renewal(&self, raft: &Raft, state: &StateMachine) -> RequestResult {
+    pub(super) fn check_renewal(
+        &self,
+        raft: &Raft,
+        state: &StateMachine,
+        names: &MemberNames,
+    ) -> RequestResult {
         match self.disk_that_blocks_leases(raft) {
             None => Ok(()),
-            Some((id, space)) if space.level == SpaceLevel::None => {
+            Some((member, space)) if space.level == SpaceLevel::None => {
                 Err(RequestError::NoSpace(format!(
-                    "node {id} has no disk space left to renew leases: {}",
+                    "node {} has no disk space left to renew leases: {}",
+                    names.label(member.id),
                     advice(space, state)
                 )))
             }
-            Some((id, _)) => Err(RequestError::Busy(format!(
-                "lease renewals are slowed down because node {id} has little disk space left"
+            Some((member, _)) => Err(RequestError::Busy(format!(
+                "lease renewals are slowed down because node {} has little disk space left",
+                names.label(member.id)
             ))),
         }
     }

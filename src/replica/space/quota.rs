@@ -16,7 +16,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, Term, mebibytes};
 use kvstore_core::wire::entry::Member;
 use kvstore_process::LineLimit;
-use kvstore_protocol::client::{Command, QuotaStatus, StorageLimits};
+use kvstore_protocol::client::{Command, MemberNames, QuotaStatus, StorageLimits};
 use kvstore_protocol::peer::Capacity;
 use kvstore_store::StateMachine;
 
@@ -202,7 +202,12 @@ impl Space {
     }
 
     /// Describes the voter whose lack of memory blocks writes, if there is one.
-    pub(super) fn memory_alarm(&self, raft: &Raft, state: &StateMachine) -> Option<String> {
+    pub(super) fn memory_alarm(
+        &self,
+        raft: &Raft,
+        state: &StateMachine,
+        names: &MemberNames,
+    ) -> Option<String> {
         let now = self.looked_at?;
         // A frozen follower keeps its link, but never withdraws its report.
         let is_responsive = |voter| {
@@ -210,23 +215,32 @@ impl Space {
                 .progress_of(voter)
                 .is_none_or(|progress| now.since(progress.heard_at) < raft.status().election_max())
         };
-        let (id, _) = self.voter_capacities(raft).find(|(voter, capacity)| {
+        let (member, _) = self.voter_capacities(raft).find(|(voter, capacity)| {
             capacity.is_some_and(|capacity| capacity.is_low_on_memory) && is_responsive(*voter)
         })?;
         // Deleting all keys must always end the rejections.
-        (state.key_bytes() > state.quota_bytes() / SMALL_DIVISOR)
-            .then(|| format!("node {id} is nearly out of memory: delete keys, or add memory to it"))
+        (state.key_bytes() > state.quota_bytes() / SMALL_DIVISOR).then(|| {
+            format!(
+                "node {} is nearly out of memory: delete keys, or add memory to it",
+                names.label(member.id)
+            )
+        })
     }
 
     /// Returns the size of the data, and why writes that add to it are rejected, as far as this
     /// node knows.
-    pub(crate) fn quota_status(&self, raft: &Raft, state: &StateMachine) -> QuotaStatus {
+    pub(crate) fn quota_status(
+        &self,
+        raft: &Raft,
+        state: &StateMachine,
+        names: &MemberNames,
+    ) -> QuotaStatus {
         let full = state.is_full().then(|| describe_full(state));
         QuotaStatus {
             live_bytes: state.live_bytes(),
             stored_bytes: state.stored_bytes(),
             quota_bytes: state.quota_bytes(),
-            alarm: full.or_else(|| self.memory_alarm(raft, state)).unwrap_or_default(),
+            alarm: full.or_else(|| self.memory_alarm(raft, state, names)).unwrap_or_default(),
         }
     }
 }

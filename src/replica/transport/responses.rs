@@ -3,9 +3,7 @@
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, Revision, Term};
 use kvstore_protocol::client::users::AuthError;
-use kvstore_protocol::client::{
-    MemberNames, Outcome, RequestError, Response, ResponseBody, StoreError,
-};
+use kvstore_protocol::client::{Outcome, RequestError, Response, ResponseBody, StoreError};
 
 use super::{ClientConnection, Trace, Transport};
 
@@ -76,8 +74,8 @@ impl Responses {
     }
 
     /// Sends all queued responses. Fills in the parts of status and no-cluster responses that only
-    /// the transport knows, and the members' `names`.
-    pub(crate) fn send(&mut self, names: &MemberNames, transport: &mut dyn Transport) {
+    /// the transport knows.
+    pub(crate) fn send(&mut self, transport: &mut dyn Transport) {
         for name in self.reached_limits.drain(..) {
             transport.on_limit_reached(&name);
         }
@@ -98,32 +96,9 @@ impl Responses {
                 ResponseBody::Error(RequestError::NoCluster(why)) => *why = transport.waiting_for(),
                 _ => {}
             }
-            if !names.is_empty() {
-                insert_names(&mut response.body, names);
-            }
             transport.reply(client, &response);
         }
         transport.flush();
-    }
-}
-
-/// Replaces ids with `names` in those messages of `body` that are about members.
-fn insert_names(body: &mut ResponseBody, names: &MemberNames) {
-    let apply = |message: &mut String| *message = names.apply_to(message);
-    match body {
-        ResponseBody::MembersChanged(message)
-        | ResponseBody::Error(
-            RequestError::Members(message)
-            | RequestError::TransferFailed(message)
-            | RequestError::NoSpace(message),
-        ) => apply(message),
-        ResponseBody::Members(list) => {
-            list.members.iter_mut().for_each(|member| apply(&mut member.state));
-            apply(&mut list.summary);
-            apply(&mut list.upgrade);
-        }
-        ResponseBody::Status(status) => apply(&mut status.quota.alarm),
-        _ => {}
     }
 }
 

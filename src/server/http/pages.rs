@@ -118,7 +118,7 @@ impl Pages {
         // The browser uses the timestamp `at_us` to estimate this node's clock offset. The
         // timestamp is kept outside `state`, because `state` would otherwise differ at every check.
         let at_us = node.steps.micros_at(node.now);
-        let turns = serde_json::Value::from(node.trace.unsent());
+        let turns = serde_json::Value::from(node.trace.unsent(node.replica.member_names()));
         Some(format!("{{\"at_us\":{at_us},\"state\":{state},\"turns\":{turns}}}"))
     }
 

@@ -4,11 +4,11 @@
 //! While there is no viewer and the trace is off, nothing is recorded and no clock is read.
 
 use std::collections::VecDeque;
-use std::fmt;
 
 use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
+use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::peer::PeerMessage;
 use log::{Level, log_enabled, trace};
 use serde_json::{Value, json};
@@ -98,26 +98,29 @@ impl Activity {
             _ => Interest::Notable,
         }
     }
-}
 
-impl fmt::Display for Activity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match *self {
-            Self::Woken(text) | Self::Changed(text) => f.write_str(text),
-            Self::Received(MessageKind(name, _), from) => write!(f, "read {name} from node {from}"),
-            Self::Request("other") => f.write_str("read a client's request"),
-            Self::Request(kind) => write!(f, "read a client's {kind} request"),
-            Self::Fired(timer) => write!(f, "the {timer} timer fired"),
-            Self::Writing(0) => f.write_str("passed the term and vote to the log's thread"),
-            Self::Writing(1) => f.write_str("passed 1 entry to the log's thread"),
-            Self::Writing(entries) => write!(f, "passed {entries} entries to the log's thread"),
-            Self::Synced(took) => write!(f, "the sync finished after {:.3} ms", millis(took)),
-            Self::Sent(MessageKind(name, _), to) => write!(f, "sent {name} to node {to}"),
-            Self::Dropped(MessageKind(name, _), to) => {
-                write!(f, "could not send {name} to node {to}, which is not connected")
+    /// Returns a phrase for the log and the live view.
+    fn describe(self, names: &MemberNames) -> String {
+        match self {
+            Self::Woken(text) | Self::Changed(text) => text.to_owned(),
+            Self::Received(MessageKind(kind, _), from) => {
+                format!("read {kind} from node {}", names.label(from))
             }
-            Self::Responded => f.write_str("responded to a client"),
-            Self::Streamed => f.write_str("sent a notification to a client"),
+            Self::Request("other") => "read a client's request".to_owned(),
+            Self::Request(kind) => format!("read a client's {kind} request"),
+            Self::Fired(timer) => format!("the {timer} timer fired"),
+            Self::Writing(0) => "passed the term and vote to the log's thread".to_owned(),
+            Self::Writing(1) => "passed 1 entry to the log's thread".to_owned(),
+            Self::Writing(entries) => format!("passed {entries} entries to the log's thread"),
+            Self::Synced(took) => format!("the sync finished after {:.3} ms", millis(took)),
+            Self::Sent(MessageKind(kind, _), to) => {
+                format!("sent {kind} to node {}", names.label(to))
+            }
+            Self::Dropped(MessageKind(kind, _), to) => {
+                format!("could not send {kind} to node {}, which is not connected", names.label(to))
+            }
+            Self::Responded => "responded to a client".to_owned(),
+            Self::Streamed => "sent a notification to a client".to_owned(),
         }
     }
 }
@@ -137,10 +140,10 @@ struct Step {
 
 impl Step {
     /// Returns a phrase for each activity.
-    fn describe(&self) -> Vec<String> {
+    fn describe(&self, names: &MemberNames) -> Vec<String> {
         let listed = self.activities.iter().map(|(activity, count)| match count {
-            1 => activity.to_string(),
-            _ => format!("{activity} ({count} times)"),
+            1 => activity.describe(names),
+            _ => format!("{} ({count} times)", activity.describe(names)),
         });
         listed.chain((self.omitted > 0).then(|| format!("and {} more", self.omitted))).collect()
     }
@@ -167,27 +170,25 @@ impl TurnRecord {
         }
     }
 
-    fn to_json(&self) -> Value {
-        let step = |step: &Step| json!([step.name, step.took.as_micros(), step.describe()]);
+    fn to_json(&self, names: &MemberNames) -> Value {
+        let step = |step: &Step| json!([step.name, step.took.as_micros(), step.describe(names)]);
         json!({
             "number": self.number,
             "routine": self.interest() == Interest::Routine,
-            "summary": self.summary.map(|summary| summary.to_string()),
+            "summary": self.summary.map(|summary| summary.describe(names)),
             "steps": self.steps.iter().map(step).collect::<Value>(),
         })
     }
-}
 
-impl fmt::Display for TurnRecord {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "turn {}", self.number)?;
+    fn to_log_line(&self, names: &MemberNames) -> String {
+        let mut line = format!("turn {}", self.number);
         for step in &self.steps {
-            write!(f, " | {} {:.3} ms", step.name, millis(step.took))?;
+            line += &format!(" | {} {:.3} ms", step.name, millis(step.took));
             if !step.activities.is_empty() {
-                write!(f, ": {}", step.describe().join(", "))?;
+                line += &format!(": {}", step.describe(names).join(", "));
             }
         }
-        Ok(())
+        line
     }
 }
 
@@ -235,12 +236,12 @@ impl TurnTrace {
 
     /// Logs the turn that ends at `now` and keeps it for the viewers. Then starts to record the
     /// next turn, if a viewer or the log will show it.
-    pub(crate) fn end_turn(&mut self, now: Instant, has_viewers: bool) {
+    pub(crate) fn end_turn(&mut self, now: Instant, has_viewers: bool, names: &MemberNames) {
         self.ended += 1;
         if let Some(mut turn) = self.current.take().filter(|turn| turn.interest() > Interest::None)
         {
             turn.end_step(now);
-            trace!("{turn}");
+            trace!("{}", turn.to_log_line(names));
             self.keep(turn);
         }
         if !has_viewers {
@@ -272,8 +273,8 @@ impl TurnTrace {
 
     /// Returns the turns that the viewers have not received. Each step is an array of its name, its
     /// duration in microseconds and its activities.
-    pub(crate) fn unsent(&self) -> Vec<Value> {
-        self.unsent.iter().map(TurnRecord::to_json).collect()
+    pub(crate) fn unsent(&self, names: &MemberNames) -> Vec<Value> {
+        self.unsent.iter().map(|turn| turn.to_json(names)).collect()
     }
 
     /// Forgets the turns that [`TurnTrace::unsent`] has returned.
@@ -293,7 +294,7 @@ mod tests {
     /// Returns a trace that is recording turn 2.
     fn watched() -> TurnTrace {
         let mut trace = TurnTrace::default();
-        trace.end_turn(at(0), true);
+        trace.end_turn(at(0), true, &MemberNames::default());
         trace
     }
 
@@ -301,10 +302,10 @@ mod tests {
     fn nothing_is_evaluated_or_kept_after_the_last_viewer_has_left() {
         let mut trace = watched();
         trace.note(|| Activity::Responded);
-        trace.end_turn(at(1), false);
+        trace.end_turn(at(1), false, &MemberNames::default());
         trace.begin_step("read_sockets", || panic!("the clock was read"));
         trace.note(|| -> Activity { panic!("an activity was built") });
-        assert!(trace.unsent().is_empty());
+        assert!(trace.unsent(&MemberNames::default()).is_empty());
     }
 
     #[test]
@@ -314,9 +315,9 @@ mod tests {
         trace.begin_step("apply", || at(30));
         trace.note(|| Activity::Responded);
         trace.note(|| Activity::Responded);
-        trace.end_turn(at(32), true);
+        trace.end_turn(at(32), true, &MemberNames::default());
         assert_eq!(
-            trace.unsent[0].to_string(),
+            trace.unsent[0].to_log_line(&MemberNames::default()),
             "turn 2 | poll 30.000 ms: woken | apply 2.000 ms: responded to a client (2 times)"
         );
         let steps = json!([
@@ -325,7 +326,7 @@ mod tests {
         ]);
         let summary = "responded to a client";
         let turn = json!({ "number": 2, "routine": false, "summary": summary, "steps": steps });
-        assert_eq!(trace.unsent(), [turn]);
+        assert_eq!(trace.unsent(&MemberNames::default()), [turn]);
     }
 
     #[test]
@@ -334,7 +335,7 @@ mod tests {
         let later = [[Activity::Fired("Raft"); 50], [Activity::Woken("woken"); 50]].concat();
         for activity in [Activity::Writing(1)].into_iter().chain(later) {
             trace.note(|| activity);
-            trace.end_turn(at(0), true);
+            trace.end_turn(at(0), true, &MemberNames::default());
         }
         assert_eq!(Vec::from_iter(trace.unsent.iter().map(|turn| turn.number)), [2, 50, 51, 52]);
         assert!(trace.has_news());
@@ -347,9 +348,12 @@ mod tests {
         let mut trace = watched();
         for _ in 0..100 {
             (0..100).for_each(|entries| trace.note(|| Activity::Writing(entries)));
-            trace.end_turn(at(0), true);
+            trace.end_turn(at(0), true, &MemberNames::default());
         }
         assert_eq!(trace.unsent.len(), MAX_OTHER_TURNS);
-        assert_eq!(trace.unsent[0].steps[0].describe()[MAX_ACTIVITIES..], ["and 92 more"]);
+        assert_eq!(
+            trace.unsent[0].steps[0].describe(&MemberNames::default())[MAX_ACTIVITIES..],
+            ["and 92 more"]
+        );
     }
 }

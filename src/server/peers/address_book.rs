@@ -416,8 +416,10 @@ impl AddressBook {
         self[entry].on_member_at_other_address(member);
         // The remote node already considers this connection established, so it needs an explicit
         // rejection.
-        let message =
-            format!("node {id} has a different address in the log, which is checked first");
+        let message = format!(
+            "node {} has a different address in the log, which is checked first",
+            view.label(id)
+        );
         Err(Reject::new(RejectReason::Early, message))
     }
 

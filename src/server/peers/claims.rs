@@ -160,8 +160,8 @@ impl Peers {
     pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
         let Self { view, book, .. } = self;
         let hello = &self.claims.get(&claim)?.hello;
-        let id = hello.node;
-        let local = view.local_id();
+        let node = view.label(hello.node);
+        let local = view.local_label();
         if hello.cluster.is_some() && !view.has_joined() {
             // A joining node needs only one member in `--peers`, so failing to verify the other
             // members is not a configuration error.
@@ -174,12 +174,14 @@ impl Peers {
             others => format!(" or {others} more"),
         };
         let moved_to = &hello.advertise;
-        let noted = view.membership.record(id).map(|record| &record.address);
+        let noted = view.membership.record(hello.node).map(|record| &record.address);
         let why = if noted.is_some_and(|noted| !noted.is_empty() && noted != moved_to) {
             let hint = if view.has_leader {
                 format!("update its address to {moved_to} through another member")
             } else {
-                format!("restart nodes {local} and {id} with the new addresses in their peer lists")
+                format!(
+                    "restart nodes {local} and {node} with the new addresses in their peer lists"
+                )
             };
             format!(
                 "it advertises {moved_to}, but its recorded address {first} does not respond; if \
@@ -187,42 +189,42 @@ impl Peers {
             )
         } else if noted.is_some() {
             format!(
-                "node {id} does not respond at its advertised address {moved_to}; make sure that \
+                "node {node} does not respond at its advertised address {moved_to}; make sure that \
                  node {local} can reach that address"
             )
         } else {
             format!(
-                "node {id} does not respond at {first}{others} in the peer list of node {local}; \
+                "node {node} does not respond at {first}{others} in the peer list of node {local}; \
                  make sure that node {local} can reach it, or correct the address and restart node \
                  {local}"
             )
         };
-        Some(not_confirmed(view, id, &why))
+        Some(not_confirmed(view, hello.node, &why))
     }
 }
 
 /// Returns the rejection for an incoming connection whose claimed sender, asked at `dialler`'s
 /// address, denies having opened it.
 pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -> Reject {
-    let id = hello.node;
-    let local = view.local_id();
+    let node = view.label(hello.node);
+    let local = view.local_label();
     let at = dialler.address();
     let advertise = &hello.advertise;
     let why = if dialler.has_logged_member() && advertise != at {
         format!(
-            "node {id} is already running at {at} with the same data directory, so the process at \
-             {advertise} is a clone. Stop the clone; to add a node, start it with an empty \
+            "node {node} is already running at {at} with the same data directory, so the process \
+             at {advertise} is a clone. Stop the clone; to add a node, start it with an empty \
              directory and a new id"
         )
     } else {
         format!(
-            "node {id} at {at} did not open this connection; check the address of node {id} in the \
-             peer list of node {local}, and the address of node {local} ({}) in the peer list of \
-             node {id}, then restart the node that you corrected",
+            "node {node} at {at} did not open this connection; check the address of node {node} \
+             in the peer list of node {local}, and the address of node {local} ({}) in the peer \
+             list of node {node}, then restart the node that you corrected",
             view.local_address()
         )
     };
-    not_confirmed(view, id, &why)
+    not_confirmed(view, hello.node, &why)
 }
 
 /// Returns the rejection that a node without a cluster sends to a cluster member that it cannot
@@ -230,14 +232,14 @@ pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -
 fn rejection_before_join(view: &ClusterView) -> Reject {
     Reject::new(
         RejectReason::Early,
-        format!("node {} has not joined the cluster yet", view.local_id()),
+        format!("node {} has not joined the cluster yet", view.local_label()),
     )
 }
 
 /// Builds the rejection for a connection that could not be verified. Both nodes log the message, so
 /// it names both.
 fn not_confirmed(view: &ClusterView, claimed: NodeId, why: &str) -> Reject {
-    let local = view.local_id();
+    let (local, claimed) = (view.local_label(), view.label(claimed));
     let message = format!("node {local} cannot verify a connection from node {claimed}: {why}");
     Reject::new(RejectReason::NotConfirmed, message)
 }

@@ -43,8 +43,9 @@ impl CloneCheck {
         let address = &record.address;
         if !address.is_empty() && address != advertise {
             log::info!(
-                "node {node} has moved from {address} to {advertise}; checking that it is not \
-                 still running at the old address"
+                "node {} has moved from {address} to {advertise}; checking that it is not \
+                 still running at the old address",
+                view.label(node)
             );
             book.find_or_list(address);
         }
@@ -96,7 +97,8 @@ impl CloneCheck {
                 "node {node} is already running at {address} with the same data directory, so one \
                  of the two is a clone and this one may lack recent writes. To move node {node} \
                  here, stop it there and copy its directory again; to add a node, start it with an \
-                 empty directory and a new id"
+                 empty directory and a new id",
+                node = view.label(node)
             )
         })
     }

@@ -81,6 +81,16 @@ impl ClusterView {
         self.identity.node
     }
 
+    /// Returns how a message refers to the node `id`.
+    pub(super) fn label(&self, id: NodeId) -> String {
+        self.membership.names.label(id)
+    }
+
+    /// Returns how a message refers to this node.
+    pub(super) fn local_label(&self) -> String {
+        self.label(self.identity.node)
+    }
+
     pub(super) fn local_member(&self) -> Member {
         Member { id: self.identity.node, incarnation: self.identity.incarnation }
     }
@@ -240,7 +250,7 @@ impl ClusterView {
         if hello.key.is_none() {
             let message = format!(
                 "node {} has not proven a key; run the same release on all members",
-                hello.node
+                self.label(hello.node)
             );
             return Err(Reject::new(RejectReason::NotConfirmed, message));
         }
@@ -250,7 +260,7 @@ impl ClusterView {
         let message = format!(
             "node {} does not have the key that the cluster has recorded for it. If the file `key` \
              in its data directory was lost, restore that file or replace the member",
-            hello.node
+            self.label(hello.node)
         );
         Err(Reject::new(RejectReason::NotConfirmed, message))
     }
@@ -258,24 +268,29 @@ impl ClusterView {
     /// Rejects a node whose boot number or log is behind what was observed earlier, which means
     /// that its data directory was rolled back.
     pub(super) fn check_no_rollback(&self, hello: &PeerHello) -> ConnectionResult {
-        let PeerHello { node, boot, last_index, .. } = hello;
+        let PeerHello { node, boot, last_index, .. } = *hello;
         let seen = self.high_water_mark.get(&hello.member()).copied().unwrap_or_default();
-        let (reason, what) = match seen.forgotten_by(*boot, *last_index) {
+        let (reason, what) = match seen.forgotten_by(boot, last_index) {
             None => return Ok(()),
             Some(RollbackEvidence::Boot(seen)) => {
-                log::debug!("node {node} reports boot {boot}, but boot {seen} was seen before");
+                log::debug!(
+                    "node {} reports boot {boot}, but boot {seen} was seen before",
+                    self.label(node)
+                );
                 (RejectReason::OldBoot, "has a lower boot number than it had before")
             }
             Some(RollbackEvidence::Index(seen)) => {
                 log::debug!(
-                    "node {node} reports last index {last_index}, but index {seen} was seen before"
+                    "node {} reports last index {last_index}, but index {seen} was seen before",
+                    self.label(node)
                 );
                 (RejectReason::StaleDirectory, "lacks log entries that it had before")
             }
         };
         let message = format!(
             "node {node} {what}, so its data directory is an old copy. If node {node} also runs \
-             elsewhere, stop the copy; otherwise move the directory aside and replace the member"
+             elsewhere, stop the copy; otherwise move the directory aside and replace the member",
+            node = self.label(node)
         );
         Err(Reject::new(reason, message))
     }
@@ -294,15 +309,18 @@ impl ClusterView {
         let advice = if self.is_only_voter() {
             format!(
                 "If the directory of node {local} is an old copy, stop node {local} immediately, \
-                 move the directory aside and replace the member"
+                 move the directory aside and replace the member",
+                local = self.label(local.id)
             )
         } else {
             "Stop the node whose directory is an old copy".to_owned()
         };
         let message = format!(
-            "the logs of nodes {local} and {} have diverged: they have different voters at index \
+            "the logs of nodes {} and {} have diverged: they have different voters at index \
              {}. {advice}",
-            hello.node, theirs.index
+            self.label(local.id),
+            self.label(hello.node),
+            theirs.index
         );
         Err(Reject::new(RejectReason::Contradiction, message))
     }
@@ -311,14 +329,16 @@ impl ClusterView {
     pub(super) fn check_cluster_version(&self, hello: &PeerHello) -> ConnectionResult {
         let check = |version| {
             hello.versions.check(version).map_err(|error| {
-                let message = format!("node {} cannot take part: {error}", hello.node);
+                let message = format!("node {} cannot take part: {error}", self.label(hello.node));
                 Reject::new(RejectReason::ClusterVersion, message)
             })
         };
         if self.is_outdated(hello) {
             let lowest = Release(self.identity.versions.lowest);
-            let message =
-                format!("node {} cannot take part: install kvstore {lowest} or later", hello.node);
+            let message = format!(
+                "node {} cannot take part: install kvstore {lowest} or later",
+                self.label(hello.node)
+            );
             return Err(Reject::new(RejectReason::ClusterVersion, message));
         }
         // The latest configuration counts, committed or not. Versions only rise, so it has the

@@ -110,8 +110,8 @@ impl Links {
 }
 
 fn not_hosted(peers: &Peers, hello: &PeerHello, why: &str) -> Reject {
-    let local = peers.view.local_id();
-    let PeerHello { node, advertise, .. } = hello;
+    let local = peers.view.local_label();
+    let (node, advertise) = (peers.view.label(hello.node), &hello.advertise);
     let message = format!("node {local} serves no calls for node {node} at {advertise}: {why}");
     Reject::new(RejectReason::Early, message)
 }

@@ -33,7 +33,7 @@ impl Peers {
             // Even a node with the secret could be a clone or a former member. While a leader or a
             // known member can still show who the members are, that risk is unnecessary.
             if entry.is_none() || !book.is_cut_off(view) {
-                return Err(not_known_yet(member));
+                return Err(not_known_yet(view, member));
             }
             if lacks_secret(view, hello) {
                 return Err(not_endorsed(view, member));
@@ -65,7 +65,7 @@ pub(super) fn may_stay(
     } else {
         view.knows(member) || !lacks_secret(view, hello)
     };
-    if is_trusted { Ok(()) } else { Err(not_known_yet(member)) }
+    if is_trusted { Ok(()) } else { Err(not_known_yet(view, member)) }
 }
 
 /// Returns whether the sender of `hello` has failed to show that it knows the cluster's secret. A
@@ -105,9 +105,10 @@ fn is_member_of_cluster(
     let member = hello.member();
     if let Some(theirs) = hello.cluster.filter(|theirs| *theirs != cluster) {
         let message = format!(
-            "node {member} is in cluster {theirs}, not in cluster {cluster}; correct the peer list \
+            "node {} is in cluster {theirs}, not in cluster {cluster}; correct the peer list \
              or --data-dir. If one side was wiped or restored without the other, stop the side \
-             with the wrong data"
+             with the wrong data",
+            view.label(member.id)
         );
         return Err(Reject::new(RejectReason::WrongCluster, message));
     }
@@ -151,8 +152,9 @@ pub(super) fn check_listed_id(
     };
     let address = dialler.address();
     let message = format!(
-        "the peer list says {expected}={address}, but node {id} responds at that address; correct \
-         the peer list"
+        "the peer list says {expected}={address}, but node {} responds at that address; correct \
+         the peer list",
+        view.label(id)
     );
     Err(Reject::new(RejectReason::Contradiction, message))
 }
@@ -182,15 +184,18 @@ fn check_dialled(
     }
     if !book.may_lead_to(view, &book[entry], member.id, advertise) {
         let id = member.id;
-        let local = view.local_id();
+        let local = view.local_label();
         let message = match book[entry].found().filter(|found| found.id != id) {
             Some(found) => format!(
-                "node {id} responds at {address}, where node {found} responded before; if \
-                 addresses have changed, correct the peer list of node {local} and restart it"
+                "node {} responds at {address}, where node {} responded before; if \
+                 addresses have changed, correct the peer list of node {local} and restart it",
+                view.label(id),
+                view.label(found.id)
             ),
             None => format!(
-                "node {id} is in the peer list more than once, as {address} and {advertise}; \
-                 remove {address}, or correct it if you meant another node"
+                "node {} is in the peer list more than once, as {address} and {advertise}; \
+                 remove {address}, or correct it if you meant another node",
+                view.label(id)
             ),
         };
         return Err(Reject::new(RejectReason::NotConfirmed, message));
@@ -199,11 +204,12 @@ fn check_dialled(
 }
 
 fn rejection_of_forgotten(view: &ClusterView, member: Member) -> Reject {
-    let local = view.local_id();
+    let local = view.local_label();
     let message = format!(
-        "node {member} claims to have joined the cluster, but the only voter, node {local}, has no \
+        "node {} claims to have joined the cluster, but the only voter, node {local}, has no \
          record of that. If the directory of node {local} was restored from an old copy, stop node \
-         {local} immediately, because it serves outdated data"
+         {local} immediately, because it serves outdated data",
+        view.label(member.id)
     );
     Reject::new(RejectReason::Contradiction, message)
 }
@@ -212,13 +218,17 @@ fn rejection_of_forgotten(view: &ClusterView, member: Member) -> Reject {
 /// configurations.
 fn removal_of(view: &ClusterView, member: Member) -> Reject {
     let index = view.membership.removal_index(member);
-    let local = view.local_id();
+    let local = view.local_label();
     let message = match index {
         LogIndex::ZERO => format!(
             "node {local} has no record of node {member} as a member. If node {member} was \
-             removed, stop it; otherwise stop node {local}, whose directory may be an old copy"
+             removed, stop it; otherwise stop node {local}, whose directory may be an old copy",
+            member = view.label(member.id)
         ),
-        index => format!("node {member} was removed from the cluster at log index {index}"),
+        index => format!(
+            "node {} was removed from the cluster at log index {index}",
+            view.label(member.id)
+        ),
     };
     Reject::of_removal(index, message)
 }
@@ -236,29 +246,37 @@ fn rejection_of_newcomer(
     let address = record.and_then(MemberRecord::invited_at).unwrap_or(advertise);
     if view.membership.awaits(member) && book.is_missing_at(address, member) {
         let message = format!(
-            "node {id} is invited, but node {} cannot reach it at {address}; make it listen there, \
+            "node {} is invited, but node {} cannot reach it at {address}; make it listen there, \
              or give it an address that all members can reach",
-            view.local_id()
+            view.label(id),
+            view.local_label()
         );
         // Use the transient reason `Early`, because the address may have been checked before the
         // invited node started.
         return Reject::new(RejectReason::Early, message);
     }
     if view.membership.awaits(member) || view.membership.has(member) {
-        let message = format!("node {id} will join as soon as a majority of the members agrees");
+        let message = format!(
+            "node {} will join as soon as a majority of the members agrees",
+            view.label(id)
+        );
         return Reject::new(RejectReason::Early, message);
     }
     let message = match record {
         Some(record) => format!(
-            "id {id} belongs to another data directory{}. Start node {id} with that directory or, \
+            "id {id} belongs to another data directory{}. Start node {} with that directory or, \
              if it is lost, replace the member",
             if record.address.is_empty() {
                 String::new()
             } else {
                 format!(", at {}", record.address)
-            }
+            },
+            view.label(id)
         ),
-        None => format!("node {id} is not invited into this cluster; add it as a member first"),
+        None => format!(
+            "node {} is not invited into this cluster; add it as a member first",
+            view.label(id)
+        ),
     };
     // Include the index of any removal, because the node may have been accepted and then removed
     // before it received its first log entry.
@@ -268,7 +286,7 @@ fn rejection_of_newcomer(
 /// Returns the rejection that this node sends to all others once it knows that its data directory
 /// is outdated.
 pub(super) fn rejection_as_stale(view: &ClusterView) -> Reject {
-    let node = view.local_id();
+    let node = view.local_label();
     let advertise = view.local_address();
     let message = format!(
         "node {node} at {advertise} accepts no links because its data directory was rejected as an \
@@ -277,18 +295,19 @@ pub(super) fn rejection_as_stale(view: &ClusterView) -> Reject {
     Reject::new(RejectReason::Contradiction, message)
 }
 
-fn not_known_yet(member: Member) -> Reject {
+fn not_known_yet(view: &ClusterView, member: Member) -> Reject {
     Reject::new(
         RejectReason::Early,
-        format!("node {member} is not yet known to this node as a member"),
+        format!("node {} is not yet known to this node as a member", view.label(member.id)),
     )
 }
 
 fn not_endorsed(view: &ClusterView, member: Member) -> Reject {
-    let local = view.local_id();
+    let local = view.local_label();
     let message = format!(
-        "node {member} cannot prove to node {local} that it has joined the cluster. Stop it if it \
-         is not a member; otherwise start a member that both nodes know, or replace node {local}"
+        "node {} cannot prove to node {local} that it has joined the cluster. Stop it if it \
+         is not a member; otherwise start a member that both nodes know, or replace node {local}",
+        view.label(member.id)
     );
     Reject::new(RejectReason::NotConfirmed, message)
 }

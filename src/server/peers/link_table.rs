@@ -163,8 +163,10 @@ impl LinkTable {
         let mut there = found.map(|link| link.hello.node).chain(local);
         let Some(other) = there.find(|other| other != node) else { return Ok(()) };
         let message = format!(
-            "nodes {other} and {node} both advertise {advertise}; correct the advertised address \
-             of the node that is not at that address"
+            "nodes {} and {} both advertise {advertise}; correct the advertised address \
+             of the node that is not at that address",
+            view.label(other),
+            view.label(*node)
         );
         Err(Reject::new(RejectReason::Contradiction, message))
     }

@@ -153,11 +153,14 @@ impl Links {
                 inbox.push_back(Inbound::UnrecordedKeys(keys, secret))
             }
             Effect::Up(node, boot, address, versions) => {
-                debug!("established a link to node {node}, boot {boot}");
+                debug!(
+                    "established a link to node {}, boot {boot}",
+                    self.peers.view.label(node.id)
+                );
                 inbox.push_back(Inbound::LinkUp(node, boot, address, versions));
             }
             Effect::Down(node) => {
-                debug!("lost the link to node {node}");
+                debug!("lost the link to node {}", self.peers.view.label(node.id));
                 steps.note(connections.now(), StepKind::LinkLost, Some(node.id), Term::ZERO);
                 inbox.push_back(Inbound::LinkDown(node));
             }

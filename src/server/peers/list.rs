@@ -3,6 +3,7 @@
 
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Configuration;
+use kvstore_protocol::client::MemberNames;
 use log::warn;
 
 /// One entry of `--peers`.
@@ -16,23 +17,31 @@ pub struct PeerEntry {
 
 /// Warns if `--peers` contradicts the configuration in the log. This is not an error, because an
 /// outdated command line must not keep a member from starting.
-pub fn warn_of_list(entries: &[PeerEntry], configuration: Option<&Configuration>) {
+pub fn warn_of_list(
+    entries: &[PeerEntry],
+    configuration: Option<&Configuration>,
+    names: &MemberNames,
+) {
     let Some(configuration) = configuration else { return };
     let ids: Vec<String> =
         configuration.records().iter().map(|record| record.id.to_string()).collect();
     let ids = ids.join(", ");
-    if configuration.records().len() == 1 && !entries.is_empty() {
+    if let [only] = configuration.records()
+        && !entries.is_empty()
+    {
         warn!(
             "the peer list does not add members: this data directory belongs to a cluster whose \
-             only member is node {ids}. To add a node, add it as a member"
+             only member is node {}. To add a node, add it as a member",
+            names.label(only.id)
         );
     }
     for entry in entries {
         if let Some(node) = entry.node.filter(|node| configuration.record(*node).is_none()) {
             let address = &entry.address;
             warn!(
-                "the peer list names node {node} at {address}, but the members of this cluster are \
-                 {ids}; correct the peer list"
+                "the peer list names node {} at {address}, but the members of this cluster are \
+                 {ids}; correct the peer list",
+                names.label(node)
             );
         }
     }

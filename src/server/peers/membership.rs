@@ -7,6 +7,7 @@ use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, JoinRecord, Member, MemberRecord, PublicKey,
 };
+use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::hello::VotersAt;
 
 /// The members of the cluster according to this node's log.
@@ -31,6 +32,8 @@ pub struct MembershipView {
     /// The members whose removal this process has applied, each with the index of the configuration
     /// that removed that member.
     pub removed: BTreeMap<Member, LogIndex>,
+    /// The names for messages. No decision depends on them.
+    pub names: MemberNames,
 }
 
 impl MembershipView {

@@ -278,7 +278,7 @@ impl Peers {
     /// that the log records there, if there is exactly one.
     pub fn describe(&self, entry: usize) -> String {
         match self.book[entry].noted() {
-            [id] => format!("node {id} at {}", self.address(entry)),
+            [id] => format!("node {} at {}", self.view.label(*id), self.address(entry)),
             _ => self.address(entry).to_owned(),
         }
     }

@@ -122,7 +122,7 @@ fn create_node(
     let now = clock.now();
     replica.set_wall_clock(now, Clock::unix_time());
     replica.open_journal(now);
-    peers::warn_of_list(&config.peers, replica.configuration());
+    peers::warn_of_list(&config.peers, replica.configuration(), replica.member_names());
     warn_of_memory(config);
     let entries = config.peers.clone();
     let mut driver = TcpDriver::listen(registry.try_clone()?, ports.main)?;

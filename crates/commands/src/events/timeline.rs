@@ -168,9 +168,7 @@ impl Records<'_> {
             HungDisk(ms) => ("hung_disk", format!("{old} had a disk that hung for {ms} ms")),
             Transferred => ("transfer", transferred),
             Requested => ("transfer", format!("{transferred} on request")),
-            SteppedAside(reason) => {
-                ("transfer", format!("{transferred} because {}", self.names.apply_to(reason)))
-            }
+            SteppedAside(reason) => ("transfer", format!("{transferred} because {reason}")),
             Exited => ("shutdown", format!("{transferred} and exited")),
             ShutDown => ("shutdown", format!("{old} shut down")),
         }
@@ -193,7 +191,7 @@ impl Records<'_> {
             }
             let mut by = self.requester(*action, record);
             by.user = user.clone().or(by.user);
-            let message = self.names.apply_to(message);
+            let message = message.clone();
             events.push(Event { kind, index: Some(index), by, message, ..event_at(record) });
         }
         events

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use kvstore_core::types::NodeId;
+use kvstore_core::types::{NodeId, nodes_in_words};
 use kvstore_core::wire::layout::{Field, put, take};
 use kvstore_core::wire::{DecodeError, DecodeResult, MAX_ADDRESS_BYTES, Reader, Writer};
 
 /// The names of those members that have one.
 ///
-/// Most code that words a message knows only ids. [`apply_to`](Self::apply_to) therefore inserts
-/// the names where a message leaves the process.
+/// The code that words a message inserts the names, with [`label`](Self::label). An id in a
+/// suggested command stays an id, because names need not be unique.
 ///
 /// Invariant: a name has no control characters, and at most [`MAX_ADDRESS_BYTES`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -83,39 +83,17 @@ impl MemberNames {
         }
     }
 
-    /// Returns `message` with [labels](Self::label) in place of the hexadecimal ids that follow the
-    /// word "node", "nodes" or "member". Other ids stay, because they may be part of a command.
-    ///
-    /// A field `id=` stays too, because scripts parse it. A field `name=` is appended instead.
-    /// Text in double quotes is never changed, because it may be a client's key or name.
+    /// Returns the [labels](Self::label) of `ids`, as in "node m1" or "nodes m1, m2 and m3".
     #[must_use]
-    pub fn apply_to(&self, message: &str) -> String {
-        let mut result = String::with_capacity(message.len());
-        let mut field = None;
-        let mut expects_id = false;
-        let (mut is_quoted, mut is_escaped) = (false, false);
-        for part in message.split_inclusive(' ') {
-            if is_quoted || part.contains('"') {
-                for c in part.chars() {
-                    is_quoted ^= c == '"' && !is_escaped;
-                    is_escaped = c == '\\' && !is_escaped;
-                }
-                result += part;
-                expects_id = false;
-                continue;
-            }
-            let word = part.trim_matches(|c: char| !c.is_alphanumeric());
-            let id = word.parse::<NodeId>().ok().filter(|_| expects_id);
-            match id {
-                Some(id) if !id.is_decimal() => result += &part.replacen(word, &self.label(id), 1),
-                _ => result += part,
-            }
-            field = field.or_else(|| self.get(word.strip_prefix("id=")?.parse().ok()?));
-            expects_id = matches!(word, "node" | "Node" | "nodes" | "member")
-                || id.is_some()
-                || expects_id && word == "and";
-        }
-        result + &field.map(|name| format!(" name={name:?}")).unwrap_or_default()
+    pub fn nodes_in_words(&self, ids: &[NodeId]) -> String {
+        nodes_in_words(&Vec::from_iter(ids.iter().map(|id| self.label(*id))))
+    }
+
+    /// Returns ` name="m1"`, or an empty string if the member `id` has no name. A log line with a
+    /// field `id=` ends with this. The field itself keeps the id, because scripts parse it.
+    #[must_use]
+    pub fn log_field(&self, id: NodeId) -> String {
+        self.get(id).map(|name| format!(" name={name:?}")).unwrap_or_default()
     }
 }
 
@@ -138,25 +116,17 @@ mod tests {
     }
 
     #[test]
-    fn names_replace_ids_in_prose_but_not_in_fields_or_commands() {
+    fn messages_show_the_id_only_if_the_name_is_missing_or_ambiguous() {
         let [a, b, twin, unnamed] = [0xa, 0xb, 0xc, 0xd].map(|digit| NodeId(digit << 60));
         let mut names = MemberNames::default();
         for (id, name) in [(a, "db\n1"), (b, "db2"), (twin, "db2"), (unnamed, "")] {
             names.insert(id, name);
         }
-        for (message, expected) in [
-            (
-                format!("nodes {unnamed}, {a} and {b}: run member remove {a}"),
-                format!("nodes {unnamed}, db\u{FFFD}1 and db2 ({b}): run member remove {a}"),
-            ),
-            (format!("leader id={b} term=2"), format!("leader id={b} term=2 name=\"db2\"")),
-            (format!("id={unnamed} (node 007)"), format!("id={unnamed} (node 007)")),
-            (
-                format!(r#"key="\" node {a} id={a} \\" on node {a}"#),
-                format!(r#"key="\" node {a} id={a} \\" on node db{}1"#, '\u{FFFD}'),
-            ),
-        ] {
-            assert_eq!(names.apply_to(&message), expected);
-        }
+        assert_eq!(
+            names.nodes_in_words(&[unnamed, a, b]),
+            format!("nodes {unnamed}, db\u{FFFD}1 and db2 ({b})")
+        );
+        assert_eq!(names.log_field(b), " name=\"db2\"");
+        assert_eq!(names.log_field(unnamed), "");
     }
 }

@@ -43,6 +43,7 @@ fn facts(now: &Configuration, answering: &[u64]) -> ClusterFacts {
         members,
         join_requests: LiteMap::new(),
         upgrade,
+        names: Arc::default(),
     }
 }
 
@@ -371,7 +372,7 @@ fn promotion_waits_until_every_voter_reaches_the_new_node() {
     assert!(next_step(&now, &known).is_some());
     known.members.get_mut(&member(2)).unwrap().links.clear();
     assert_eq!(next_step(&now, &known), None);
-    assert_eq!(known.cut_off(&now, member(3)), [member(2)]);
+    assert_eq!(known.cut_off(&now, member(3)), [NodeId(2)]);
 }
 
 #[test]

@@ -104,9 +104,6 @@ function overview() {
   return [spare ? "good" : "warn", `Node ${nameOf(leader)} leads term ${term}. ${spare + majority} of ${voters.length} ${nodes} are connected; ${may}.`];
 }
 
-// Replaces the node ids in a text from a node with the members' names.
-const withNames = (text) => text.replace(/\bnode (\w+)/g, (all, id) => `node ${members.find((member) => String(member.id) === id)?.name ?? id}`);
-
 // Returns the quota as the most up-to-date node reports it. Nodes of release 0.2 report none.
 const latestQuota = () => fresh().filter(({ quota }) => quota).sort((a, b) => b.applied - a.applied)[0]?.quota;
 
@@ -117,7 +114,7 @@ function drawWarnings() {
   if (alarm) kinds.set(alarm, "quota");
   const sorted = [...kinds].sort(([, a], [, b]) => (b === "corrupt") - (a === "corrupt"));
   const label = (place) => sorted.length > 1 ? `Warning ${place + 1} of ${sorted.length}` : "Warning";
-  fill(byId("warnings"), sorted.map(([message, kind], place) => html("p", { class: kind }, `${label(place)}: ${withNames(message)}`)));
+  fill(byId("warnings"), sorted.map(([message, kind], place) => html("p", { class: kind }, `${label(place)}: ${message}`)));
 }
 
 // Returns the share of a node's election timeout that is left, or 0 if it reports no timer.
@@ -346,14 +343,14 @@ function drawLoop(turnsOf = (id) => feeds.get(id)?.turns) {
     if (!turn) return;
     row.setAttribute("aria-pressed", turn === loop.held?.turn);
     row.onclick = () => { loop.held = turn === loop.held?.turn ? null : { node, listed, turn }; isDirty = true; };
-    fill(row, html("time", {}, formatInteger(turn.number)), html("span", {}, withNames(turn.summary)), html("time", {}, `${millis(busyMicros(turn) / 1000)} ms`));
+    fill(row, html("time", {}, formatInteger(turn.number)), html("span", {}, turn.summary), html("time", {}, `${millis(busyMicros(turn) / 1000)} ms`));
   });
   if (!shown) return fill(byId("turn"), html("p", {}, "This node has not reported a turn yet."));
   const note = loop.held ? " (click it again to resume)" : hasWritten(shown) ? ", the last that wrote the log" : "";
   fill(byId("turn"), html("h3", {}, `Turn ${formatInteger(shown.number)}${note}`), shown.steps.map(([name, micros, activities], place) => html("div", { class: "phase" },
     html("code", {}, name), html("time", {}, `${millis(micros / 1000)} ms`),
     html("i", { style: `width:${place ? 100 * micros / Math.max(1, busyMicros(shown)) : 0}%` }),
-    html("span", {}, withNames(activities.join(", "))))));
+    html("span", {}, activities.join(", ")))));
 }
 
 // Merges the election steps of all nodes. A gap of more than a second starts a new election.

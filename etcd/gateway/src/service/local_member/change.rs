@@ -11,7 +11,7 @@ use kvstore_client::nonblocking::{Instant, RequestBody, ResponseBody};
 use kvstore_client::{Error, NodeId, Rejection};
 use kvstore_core::wire::entry::{Goal, MemberRecord, MemberRole};
 use kvstore_protocol::address::parse_reachable;
-use kvstore_protocol::client::{MemberChange, Roster};
+use kvstore_protocol::client::{MemberChange, MemberNames, Roster};
 use prost::Message;
 
 use super::{Attributes, LocalMember, MAX_PEER_URL_BYTES, peer_address};
@@ -330,7 +330,9 @@ impl Change {
     /// Translates the leader's rejection. etcd's clients compare the text of an error, so the
     /// reason goes to the log.
     fn rejection(&self, error: &Error) -> Status {
-        log::warn!("cannot change member {}: {error}", self.id);
+        let mut names = MemberNames::default();
+        self.members.iter().for_each(|member| names.insert(NodeId(member.id), &member.name));
+        log::warn!("cannot change member {}: {error}", names.label(self.id));
         let is_other_voter = |member: &Member| {
             member.id != self.id.0 && !member.is_learner && !member.name.is_empty()
         };

@@ -7,7 +7,8 @@ use crate::replica::membership::member_list::describe_next_steps;
 fn removal_message_says_to_keep_the_nodes_running() {
     let three = cluster(&[1, 2, 3]);
     for (ids, nodes) in [(&[2, 9, 2][..], "node 2"), (&[2, 3], "nodes 2 and 3")] {
-        let reported = describe_next_steps(&three, &three, &remove(ids, true));
+        let reported =
+            describe_next_steps(&three, &three, &MemberNames::default(), &remove(ids, true));
         assert_eq!(
             reported,
             format!("removing {nodes}. Each node exits once it is removed: do not stop it earlier")
@@ -20,7 +21,8 @@ fn removing_a_successor_lists_the_cancelled_replacements() {
     let first = wish(&cluster(&[1, 2, 3]), &[2, 3], &replace(2, Some(4))).unwrap();
     let second = wish(&first, &[2, 3], &replace(4, Some(6))).unwrap();
     let undone = wish(&second, &[2, 3], &remove(&[6], false)).unwrap();
-    let reported = describe_next_steps(&second, &undone, &remove(&[6], false));
+    let reported =
+        describe_next_steps(&second, &undone, &MemberNames::default(), &remove(&[6], false));
     assert!(reported.ends_with("No longer being replaced: nodes 2 and 4"), "{reported}");
 }
 
@@ -137,7 +139,10 @@ fn replacement_by_an_invited_node_does_not_invite_it_again() {
         assert_eq!(plan(&invited, &known, &replace(4, None)), Ok(ChangePlan::Nothing));
         let change = replace(2, Some(4));
         let next = wish(&invited, &[2, 3], &change).unwrap();
-        assert_eq!(describe_next_steps(&invited, &next, &change), "node 4 will replace node 2");
+        assert_eq!(
+            describe_next_steps(&invited, &next, &MemberNames::default(), &change),
+            "node 4 will replace node 2"
+        );
     }
 }
 
