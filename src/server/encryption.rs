@@ -5,22 +5,19 @@ use std::io;
 use kvstore_protocol::client::SecurityStatus;
 use kvstore_tls::{Credential, Role, Tls};
 
-/// A node's TLS policy: its credential, and whether it accepts plain text.
+/// A node's TLS policy: a node with a credential accepts no plain text on its main port.
 #[derive(Clone, Debug, Default)]
 pub struct Encryption {
     /// This node's key and certificates, or `None` without TLS.
     credential: Option<Credential>,
-    /// Whether plain text is accepted in addition to TLS.
-    takes_plain: bool,
     /// Whether other machines can connect in plain text.
     is_exposed: bool,
 }
 
 impl Encryption {
-    /// Enables TLS with `credential`. `takes_plain` also allows plain text, which a running cluster
-    /// needs while it migrates to TLS.
-    pub fn new(credential: Credential, takes_plain: bool) -> Self {
-        Self { credential: Some(credential), takes_plain, is_exposed: false }
+    /// Enables TLS with `credential`.
+    pub fn new(credential: Credential) -> Self {
+        Self { credential: Some(credential), is_exposed: false }
     }
 
     /// Records whether other machines can connect in plain text, so that `kv_client status` can
@@ -32,11 +29,6 @@ impl Encryption {
     /// Returns the credential in use, or `None` without TLS.
     pub(crate) fn credential(&self) -> Option<&Credential> {
         self.credential.as_ref()
-    }
-
-    /// Returns whether plain text is accepted in addition to TLS.
-    pub(crate) fn takes_plain(&self) -> bool {
-        self.takes_plain
     }
 
     /// Returns whether the certificates of clients pass the same handshake as those of nodes.
@@ -60,7 +52,7 @@ impl Encryption {
 
     /// Returns whether the node's main port requires TLS.
     pub(crate) fn rejects_plain(&self) -> bool {
-        self.credential.is_some() && !self.takes_plain
+        self.credential.is_some()
     }
 
     /// Returns the TLS state for an incoming connection, or `None` without TLS.

@@ -274,7 +274,7 @@ mod tests {
         let line = "kvstore --id 2 --port 9002 --peers 9001 --host 10.0.0.2 --advertise db2:9002 \
              --heartbeat-ms 50 --election-ms 500-900 --snapshot-log-kib 64 --http 10.0.0.2:9102 \
              --upgrade-after-secs 86400 --cert-file a --key-file b --trusted-ca-file c \
-             --client-cert-auth=true --insecure --unsafe-no-fsync --data-dir data/node-2";
+             --client-cert-auth=true --unsafe-no-fsync --data-dir data/node-2";
         let reported = Cli::command().get_matches_from(line.split(' '));
         assert_eq!(
             start_command(&reported, Path::new("data/node-2")),

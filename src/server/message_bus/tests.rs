@@ -62,7 +62,6 @@ struct World {
     ca: Option<TestCa>,
     /// The credential of node 1, if a test needs to change it.
     first_credential: Option<Credential>,
-    takes_plain: bool,
     limits: Limits,
     heartbeat: Duration,
 }
@@ -84,7 +83,6 @@ impl World {
             nodes,
             ca: None,
             first_credential: None,
-            takes_plain: false,
             limits: LIMITS,
             heartbeat: Duration::from_millis(30),
         }
@@ -97,7 +95,7 @@ impl World {
             Some(credential) if place == 1 => credential.clone(),
             _ => ca.node(&address(place).ip().to_string()),
         };
-        Encryption::new(credential, self.takes_plain)
+        Encryption::new(credential)
     }
 
     /// Returns a bootstrapped cluster of nodes 1 to `count`, all connected to each other.

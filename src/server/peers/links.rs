@@ -21,7 +21,6 @@ use log::{debug, info};
 use rand::RngExt;
 
 use super::dialler::{DialFailure, MAX_PAUSE};
-use super::plain_fallback::PlainFallback;
 use super::proof::{check_response, is_endorsed};
 use super::timeouts::LinkTimeouts;
 use super::{Effect, MembershipView, Peers};
@@ -48,7 +47,6 @@ pub(crate) struct Links {
     has_bootstrap_timer: bool,
     /// When this node last logged why it has no cluster yet.
     bootstrap_logged_at: Instant,
-    plain_fallback: PlainFallback,
     pub(crate) peer_traffic: PeerTraffic,
 }
 
@@ -63,7 +61,6 @@ impl Links {
             redials: Vec::new(),
             has_bootstrap_timer: false,
             bootstrap_logged_at: now,
-            plain_fallback: PlainFallback::new(connections.encryption.takes_plain()),
             peer_traffic: PeerTraffic::default(),
         };
         links.drive_bootstrap(connections);
@@ -216,7 +213,6 @@ impl Links {
                  heartbeat interval to the round-trip time)"
             ));
         }
-        self.plain_fallback.on_dial_failed(entry, failure(cause));
         self.peers.on_dial_failed(now, entry, id, failure(cause));
     }
 
@@ -231,7 +227,6 @@ impl Links {
         match kind {
             ConnectionKind::Dialled(entry) => self.on_dial_failed(connections, id, entry, cause),
             ConnectionKind::DialBack(entry) => {
-                self.plain_fallback.on_dial_failed(entry, failure(cause));
                 self.peers.on_dial_back_ended(
                     connections.now(),
                     entry,
@@ -316,9 +311,7 @@ impl Links {
         let kind = connection.kind();
         // Start TLS only after the connect succeeds: a TLS hello is expensive to compute, and dials
         // to a dead node fail often.
-        if let ConnectionKind::Dialled(entry) | ConnectionKind::DialBack(entry) = kind
-            && !self.plain_fallback.on_connected(entry)
-        {
+        if let ConnectionKind::Dialled(entry) | ConnectionKind::DialBack(entry) = kind {
             connections.start_tls(id, self.peers.address(entry))?;
         }
         if let ConnectionKind::DialBack(entry) = kind {

@@ -45,7 +45,6 @@ mod link_table;
 mod links;
 mod list;
 mod membership;
-mod plain_fallback;
 mod proof;
 mod rejections;
 mod timeouts;

@@ -133,8 +133,8 @@ pub struct Flags {
     /// The options for TLS, which apply to both clients and other nodes
     #[command(flatten)]
     pub tls: ListenFlags,
-    /// Accept plain-text connections even on a non-loopback address or with --cert-file. Unless
-    /// authentication is on, any client that can reach the port then has full access.
+    /// Accept plain-text connections even on a non-loopback address. Unless authentication is on,
+    /// any client that can reach the port then has full access.
     #[arg(long)]
     pub insecure: bool,
     /// Do not sync writes to disk (for experiments only). A machine crash can lose acknowledged
@@ -281,6 +281,11 @@ impl ServerConfig {
             !has_tls || flags.tls.trusted_ca_file.is_some(),
             "--cert-file requires --trusted-ca-file, with which this node verifies its clients and \
              the other nodes"
+        );
+        ensure!(
+            !(has_tls && flags.insecure),
+            "--insecure cannot be used with --cert-file: to turn TLS on or off, stop all nodes and \
+             start them with the new options"
         );
         ensure!(
             address::is_loopback(&host) || has_tls || flags.insecure,
@@ -713,9 +718,10 @@ mod tests {
             let error = check(host, false, false).unwrap_err();
             assert!(error.starts_with(&format!("--host {host} would let the whole network")));
             assert!(error.contains("--cert-file") && error.contains("--insecure"));
-            for (tls, insecure) in [(true, false), (false, true), (true, true)] {
+            for (tls, insecure) in [(true, false), (false, true)] {
                 assert_eq!(check(host, tls, insecure), Ok((tls, insecure)), "{host}");
             }
+            assert!(check(host, true, true).unwrap_err().contains("stop all nodes"));
         }
     }
 

@@ -60,7 +60,7 @@ fn encryption(config: &ServerConfig) -> Result<Encryption, StartError> {
     };
     let Some(credential) = credential else { return Ok(Encryption::default()) };
     credential.log_cas();
-    Ok(Encryption::new(credential, config.insecure))
+    Ok(Encryption::new(credential))
 }
 
 fn take(address: &str) -> Result<Port, StartError> {

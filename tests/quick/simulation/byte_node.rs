@@ -127,7 +127,7 @@ impl ByteNode {
         let driver = Driver::new(pipes.clone(), site);
         let is_secured = pipes.state().plan.is_secured;
         let encryption = match is_secured {
-            true => Encryption::new(open_tls::of_node(&pipes.book().advertise(site)), false),
+            true => Encryption::new(open_tls::of_node(&pipes.book().advertise(site))),
             false => Encryption::default(),
         };
         let bus = MessageBus::new(Box::new(driver), peers, limits, encryption, now);

@@ -251,12 +251,6 @@ impl Connections {
             CloseCause::Frame(error) if error.header_was_sound() => {
                 malformed(error.to_string()).into()
             }
-            // The remote node does not use TLS yet, which is allowed during a migration to TLS.
-            // Report the error as an early close, because that makes the next dial to this address
-            // use plain text.
-            _ if cause.tls_error() == Some(&TlsError::Plain) && self.encryption.takes_plain() => {
-                CloseCause::Io(ErrorKind::UnexpectedEof.into())
-            }
             _ => cause,
         };
         let kind = if let CloseCause::Rejecting(rejection) = &cause {

@@ -13,12 +13,12 @@ use crate::server::metrics::HandshakeCounts;
 
 const ALICE: &str = "alice";
 
-fn secured(takes_plain: bool) -> World {
-    World { ca: Some(TestCa::new()), takes_plain, ..World::new() }
+fn secured() -> World {
+    World { ca: Some(TestCa::new()), ..World::new() }
 }
 
 fn with_high_connection_limit() -> World {
-    World { limits: Limits { unknown: 100, clients: 100, ..LIMITS }, ..secured(false) }.bootstrap(1)
+    World { limits: Limits { unknown: 100, clients: 100, ..LIMITS }, ..secured() }.bootstrap(1)
 }
 
 /// The files that node 1 follows: `ca`, `pem` and `crl`.
@@ -39,7 +39,7 @@ impl Files {
 /// Returns a cluster whose node 1 follows its files, and trusts a second CA besides that of the
 /// cluster.
 fn with_files(nodes: u64) -> (World, Files) {
-    let world = World { limits: Limits { unknown: 100, clients: 100, ..LIMITS }, ..secured(false) };
+    let world = World { limits: Limits { unknown: 100, clients: 100, ..LIMITS }, ..secured() };
     let directory = TempDir::new().unwrap();
     let file = |name: &str, text: String| {
         std::fs::write(directory.path().join(name), text).unwrap();
@@ -145,7 +145,7 @@ impl TlsClient {
 
 #[test]
 fn nodes_with_certificates_link_and_messages_pass() {
-    let mut world = secured(false).bootstrap(3);
+    let mut world = secured().bootstrap(3);
     for (from, to) in [(1, 2), (2, 3), (3, 1)] {
         assert!(world.node(from).bus.link(member(to)).is_some(), "from {from} to {to}");
         world.node(from).bus.send(
@@ -161,30 +161,22 @@ fn nodes_with_certificates_link_and_messages_pass() {
 }
 
 #[test]
-fn rolling_migration_to_tls_restores_all_links_after_each_restart() {
+fn cluster_gets_its_links_back_after_all_nodes_restart_with_tls() {
     let mut world = World::bootstrapped(3);
-    let ca = TestCa::new();
-    world.ca = Some(ca);
-    for takes_plain in [true, false] {
-        world.takes_plain = takes_plain;
-        for id in 1..=3 {
-            world.kill(id);
-            world.pass(100);
-            world.start(id, 2 + u64::from(!takes_plain), &[1, 2, 3], Some(cluster_of(&[1, 2, 3])));
-            world.pass(1_000);
-            for (from, to) in [(1, 2), (2, 3), (3, 1), (2, 1), (3, 2), (1, 3)] {
-                assert!(
-                    world.node(from).bus.link(member(to)).is_some(),
-                    "{from} to {to} after {id} moved"
-                );
-            }
-        }
+    world.ca = Some(TestCa::new());
+    (1..=3).for_each(|id| world.kill(id));
+    for id in 1..=3 {
+        world.start(id, 2, &[1, 2, 3], Some(cluster_of(&[1, 2, 3])));
+    }
+    world.pass(1_000);
+    for (from, to) in [(1, 2), (2, 3), (3, 1), (2, 1), (3, 2), (1, 3)] {
+        assert!(world.node(from).bus.link(member(to)).is_some(), "{from} to {to}");
     }
 }
 
 #[test]
 fn all_requests_in_one_tls_record_are_delivered() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
     (1..=40).for_each(|id| client.send(FrameKind::Request, |out| request(id).encode(out)));
@@ -196,7 +188,7 @@ fn all_requests_in_one_tls_record_are_delivered() {
 
 #[test]
 fn incomplete_tls_record_is_counted_and_times_out_like_a_frame() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
@@ -219,7 +211,7 @@ fn incomplete_tls_record_is_counted_and_times_out_like_a_frame() {
 
 #[test]
 fn request_sent_just_before_closing_tls_is_delivered_before_the_disconnect() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
@@ -232,19 +224,13 @@ fn request_sent_just_before_closing_tls_is_delivered_before_the_disconnect() {
 }
 
 #[test]
-fn plain_text_client_is_rejected_unless_plain_text_is_allowed() {
-    for takes_plain in [false, true] {
-        let mut world = secured(takes_plain).bootstrap(1);
-        let mut client = world.client(1);
-        client.send(FrameKind::ClientHello, |_| {});
-        world.settle();
-        let is_in =
-            world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(..)));
-        assert_eq!(is_in, takes_plain);
-        if !takes_plain {
-            assert_eq!(client.rejection(), RejectReason::Certificate);
-        }
-    }
+fn plain_text_client_is_rejected() {
+    let mut world = secured().bootstrap(1);
+    let mut client = world.client(1);
+    client.send(FrameKind::ClientHello, |_| {});
+    world.settle();
+    assert!(!world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(..))));
+    assert_eq!(client.rejection(), RejectReason::Certificate);
 }
 
 #[test]
@@ -259,7 +245,7 @@ fn node_without_tls_rejects_a_tls_client_in_plain_text() {
 
 #[test]
 fn peer_hello_with_the_certificate_of_a_client_or_of_another_host_is_rejected() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let ca = world.ca();
     let for_clients =
         ca.issue_with(ALICE, &["10.0.0.2"], |params| params.extended_key_usages.truncate(1));
@@ -303,7 +289,7 @@ fn peer_hello_with_the_certificate_of_a_client_or_of_another_host_is_rejected() 
 /// The attacker's certificate is valid for the host that it advertises, like that of a gateway.
 #[test]
 fn certificate_for_its_own_host_does_not_let_a_process_replace_a_member_that_is_down() {
-    let mut world = secured(false).bootstrap(2);
+    let mut world = secured().bootstrap(2);
     world.kill(2);
     world.pass(100);
     world.inbound(1);
@@ -337,7 +323,7 @@ fn certificate_for_its_own_host_does_not_let_a_process_replace_a_member_that_is_
 
 #[test]
 fn tls_handshake_completes_without_application_data_and_then_times_out() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     world.talk(&mut client);
     assert!(client.stream.tls().unwrap().may_seal() && client.end.is_none());
@@ -348,7 +334,7 @@ fn tls_handshake_completes_without_application_data_and_then_times_out() {
 
 #[test]
 fn https_metrics_require_a_certificate() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.stream.output().put(b"GET /metrics HTTP/1.1\r\nHost: a\r\n\r\n");
     world.talk(&mut client);
@@ -370,7 +356,7 @@ fn https_metrics_require_a_certificate() {
 
 #[test]
 fn request_that_arrives_with_the_last_handshake_step_and_a_close_is_read() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     world.settle(); // The node responds to the TLS hello.
     client.stream.output().put(b"GET /metrics HTTP/1.0\r\n\r\n");
@@ -469,7 +455,7 @@ fn evictions_after_removing_a_ca_are_spread_over_several_turns() {
 
 #[test]
 fn tls_handshake_on_the_http_listener_times_out_after_two_seconds() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     world.turn_of(0); // This turn accepts the connection.
     let id = world.node(1).bus.connections.iter().next().unwrap().0;
@@ -582,7 +568,7 @@ fn text_of(world: &mut World) -> usize {
 
 #[test]
 fn https_request_in_one_byte_records_is_spread_over_several_turns() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     world.talk(&mut client);
     client.drip(&[b'G'; 4_000]);
@@ -616,7 +602,7 @@ fn unauthenticated_peers_sending_one_byte_records_share_one_read_budget() {
 
 #[test]
 fn one_byte_tls_record_costs_more_than_one_byte_of_read_budget() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
     client.send(FrameKind::ClientHello, |_| {});
     world.talk(&mut client);
@@ -653,7 +639,7 @@ fn identified_by_a_handshake_step(world: &mut World) -> (TlsClient, ClientConnec
 
 #[test]
 fn client_in_the_read_queue_of_nodes_moves_to_that_of_clients() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let (_client, name) = identified_by_a_handshake_step(&mut world);
     let now = world.now;
     let bus = &mut world.node(1).bus;
@@ -667,7 +653,7 @@ fn client_in_the_read_queue_of_nodes_moves_to_that_of_clients() {
 
 #[test]
 fn request_behind_a_waiting_hello_is_read_after_the_greeting_without_a_new_event() {
-    let mut world = secured(false).bootstrap(1);
+    let mut world = secured().bootstrap(1);
     let (_client, name) = identified_by_a_handshake_step(&mut world);
     let now = world.now;
     let bus = &mut world.node(1).bus;

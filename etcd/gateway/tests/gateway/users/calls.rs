@@ -244,18 +244,15 @@ fn common_name_is_the_user_only_without_a_token_and_through_a_gateway_that_may_s
     let files = Files::new();
     let certificates = Certificates::new()?;
     certificates.issue("bob")?;
-    let cluster = certificates.start_node_with(&[&CHEAP_HASHES[..], &["--insecure"]].concat())?;
-    let start = |user: Option<&str>, more: &str| {
+    let cluster = certificates.start_node_with(&CHEAP_HASHES)?;
+    let start = |user: &str, more: &str| {
         let listener = "--cert-file @sec1.crt --key-file @sec1.key --trusted-ca-file @trusted.crt";
-        let tls = user.map(|user| certificates.dialling(user).join(" ")).unwrap_or_default();
+        let tls = certificates.dialling(user).join(" ");
         Gateway::start_with(&cluster, &words(&files.options(&format!("{listener} {tls} {more}"))))
     };
-    let [of_root, of_bob, plain] =
-        [Some("root"), Some("bob"), None].map(|user| start(user, "--client-cert-auth"));
-    let of_root = of_root?;
-    let of_bob = of_bob?;
-    let plain = plain?;
-    let without_names = start(Some("root"), "")?;
+    let of_root = start("root", "--client-cert-auth")?;
+    let of_bob = start("bob", "--client-cert-auth")?;
+    let without_names = start("root", "")?;
     let mut root = Session::enable(files.client(&of_root, Some("alice"))?)?;
     root.add_user("alice", &["write a"])?;
     root.add_user("bob", &["write b"])?;
@@ -266,7 +263,6 @@ fn common_name_is_the_user_only_without_a_token_and_through_a_gateway_that_may_s
         (&without_names, "alice", [NO_USER; 2]),
         (&of_bob, "bob", [DENIED, ALLOWED]),
         (&of_bob, "alice", [DENIED; 2]),
-        (&plain, "alice", [DENIED; 2]),
     ];
     for (index, (gateway, name, expected)) in cases.into_iter().enumerate() {
         let mut session = Session::anonymous(files.client(gateway, Some(name))?);
