@@ -66,13 +66,13 @@ fn request() -> Request {
     Request {
         id: 9,
         time_left_ms: 5_000,
-        unresponsive_leader: None,
+        options: Default::default(),
         body: RequestBody::Write(put()),
     }
 }
 
 fn append_entries() -> Message {
-    let command = Command::Write(put()).to_bytes();
+    let command = Command::anonymous(put()).to_bytes();
     let previous = LogIndex(9);
     let entry = |offset| {
         let payload = Payload::Command(command.clone());

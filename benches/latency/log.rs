@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use criterion::Criterion;
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, Member, Payload};
 use kvstore_storage::{Batch, FileDisk, Storage, StorageOptions};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -56,8 +57,12 @@ impl Log {
         let disk = FileDisk::open(&directory)?;
         let (mut storage, _) =
             Storage::open(disk, member.id, StorageOptions::default(), member.incarnation)?;
-        let bootstrap = Configuration::bootstrap(ClusterId(1), 1, [(member, String::new())])
-            .context("the configuration is invalid")?;
+        let bootstrap = Configuration::bootstrap(
+            ClusterId(1),
+            VersionRange::SUPPORTED.highest,
+            [(member, String::new())],
+        )
+        .context("the configuration is invalid")?;
         let last = LogIndex(1);
         let entry =
             Entry::new(last, Term::ZERO, ClusterTime::ZERO, Payload::Configuration(bootstrap));

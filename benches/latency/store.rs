@@ -86,7 +86,7 @@ impl Store {
             operation,
         };
         let index = self.state.index().next();
-        let applied = self.state.apply_fully(index, ClusterTime::ZERO, Command::Write(write));
+        let applied = self.state.apply_fully(index, ClusterTime::ZERO, Command::anonymous(write));
         assert!(matches!(applied, Applied::Written { cached: false, .. }), "{applied:?}");
     }
 

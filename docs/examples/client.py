@@ -9,12 +9,13 @@
 """
 import collections, itertools, random, socket, struct, sys, time
 
+PROTOCOL_VERSION = 1
 CLIENT_HELLO, SERVER_HELLO, REQUEST, RESPONSE = 2, 3, 6, 7
 ERROR, NOT_LEADER, NO_LEADER, BUSY, REUSED, EXPIRED, LOST, STORE = 8, 1, 2, 3, 6, 7, 9, 16
 WATCH_CREATED, EVENTS = 19, 20
-NONE = b"\x00"
+NONE, NO_OPTIONS = b"\x00", b""
 STORE_ERRORS = (None, "compacted", "future revision", "lease not found", "lease exists", "key not found", "empty key",
-                "duplicate key", "too many operations", "too deep", "TTL out of range", "lease forbidden")
+                "duplicate key", "too many operations", "too deep", "TTL out of range")
 
 Pair = collections.namedtuple("Pair", "key value create_revision mod_revision version lease")
 
@@ -29,7 +30,7 @@ def crc32c(data):
             crc = (crc >> 1) ^ (0x82F63B78 if crc & 1 else 0)
     return crc ^ 0xFFFFFFFF
 
-def frame(kind, payload=b""):
+def frame(kind, payload):
     head = b"KV\x01" + struct.pack("<BI", kind, len(payload))
     return head + struct.pack("<I", crc32c(head + payload)) + payload
 
@@ -91,17 +92,19 @@ class Connection:
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host.strip("[]"), int(port)), timeout)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.socket.sendall(frame(CLIENT_HELLO))
+        self.socket.sendall(frame(CLIENT_HELLO, struct.pack("<I", PROTOCOL_VERSION)))
         hello = self.read(SERVER_HELLO, timeout)
         self.cluster = hello.option(lambda: hello.take(16))
         self.node, self.cluster_time, _, _, self.term = (hello.u64() for _ in range(5))
         self.leader, self.members = hello.option(hello.u64), dict(hello.list(hello.member))
+        _cluster_version, version = hello.u32(), hello.u32()
+        assert version == PROTOCOL_VERSION, f"the node has protocol version {version}"
 
     def read(self, wanted, timeout):
         self.socket.settimeout(timeout)
         head = self.exactly(12)
         magic, kind, length, checksum = struct.unpack("<3sBII", head)
-        assert magic == b"KV\x01" and length <= 3_158_016, "invalid frame header"
+        assert magic == b"KV\x01" and length <= 20_983_808, "invalid frame header"
         payload = self.exactly(length)
         assert checksum == crc32c(head[:8] + payload) and kind == wanted, f"corrupt or unexpected frame of kind {kind}: {payload[:200]}"
         return Fields(payload)
@@ -118,7 +121,7 @@ class Connection:
 class Client:
     def __init__(self, addresses, timeout=5.0):
         self.addresses, self.timeout, self.connections = list(addresses), timeout, {}
-        self.leader, self.leader_term, self.unresponsive = None, 0, NONE  # self.leader is an address
+        self.leader, self.leader_term, self.options = None, 0, NO_OPTIONS  # self.leader is an address
         self.client_id, self.sequence, self.request_id = None, 0, 0
         self.cluster = None  # the first cluster id seen, and the address that reported it
 
@@ -161,7 +164,7 @@ class Client:
     def watch_on(self, connection, prefix):
         def send(body):
             self.request_id += 1
-            connection.socket.sendall(frame(REQUEST, struct.pack("<QI", self.request_id, 1000) + NONE + body))
+            connection.socket.sendall(frame(REQUEST, struct.pack("<QI", self.request_id, 1000) + blob(NO_OPTIONS) + body))
             return self.request_id
         options = struct.pack("<QBIB", self.watch_from, 0, 1 << 20, self.watch_resumed)
         watch, held, created = send(b"\x12" + prefixed(prefix) + options), [], False
@@ -206,7 +209,7 @@ class Client:
 
     def call(self, body, write):
         """Tries each node in turn until one returns a result or the deadline passes. Writes go to the leader first."""
-        deadline, in_doubt, turn, self.unresponsive = time.monotonic() + self.timeout, False, 0, NONE
+        deadline, in_doubt, turn, self.options = time.monotonic() + self.timeout, False, 0, NO_OPTIONS
         while (left := deadline - time.monotonic()) > 0:
             to_leader = write and self.leader is not None
             address, sent = self.leader if to_leader else self.addresses[turn % len(self.addresses)], False
@@ -214,7 +217,7 @@ class Client:
             try:
                 connection = self.connect(address, min(left, 0.3))
                 self.request_id += 1
-                request = struct.pack("<QI", self.request_id, int(left * 1000)) + self.unresponsive + body(connection)
+                request = struct.pack("<QI", self.request_id, int(left * 1000)) + blob(self.options) + body(connection)
                 sent = write
                 connection.socket.sendall(frame(REQUEST, request))
                 response = self.read_response(connection, min(left, 0.1 if to_leader else 0.25))
@@ -222,7 +225,7 @@ class Client:
                 in_doubt |= sent
                 self.connections.pop(address, None)
                 if to_leader:
-                    self.leader, self.unresponsive = None, self.encode_unresponsive(address)
+                    self.leader, self.options = None, self.report_unresponsive(address)
                 continue
             if response.u8() != ERROR:
                 self.leader = address if write else self.leader
@@ -278,10 +281,11 @@ class Client:
         if address and term > self.leader_term:
             self.leader, self.leader_term = address, term
 
-    def encode_unresponsive(self, address):
+    def report_unresponsive(self, address):
+        """Returns the options that ask a node not to redirect the client to the leader at `address`."""
         members = [member for connection in self.connections.values() for member in connection.members.items()]
         nodes = [node for node, known in members if known == address]
-        return b"\x01" + struct.pack("<QQ", nodes[0], self.leader_term) if nodes else NONE
+        return b"\x01" + struct.pack("<QQ?", nodes[0], self.leader_term, False) if nodes else NO_OPTIONS
 
 def load(client, seconds):
     count, slowest, end = 0, 0.0, time.monotonic() + float(seconds)

@@ -95,7 +95,7 @@ impl Replica {
 
     /// Checks a request against the users that this node has applied.
     pub(super) fn authorize(&self, pending: &PendingRequest) -> RequestResult {
-        let PendingRequest { requester, author, request, .. } = pending;
+        let PendingRequest { author, request, .. } = pending;
         let awaits_root = self.awaits_root();
         if !self.state.users().is_enabled() && !awaits_root {
             return Ok(());
@@ -117,7 +117,7 @@ impl Replica {
                 "this node serves no data until the cluster has stored its root password",
             ));
         }
-        if requester.needs_root {
+        if request.options.requester.needs_root {
             self.state.require_root(author)?;
         }
         if matches!(body, RequestBody::RenewLeases(_)) {
@@ -258,8 +258,9 @@ impl Replica {
         };
         let timestamp = self.cluster_time(now);
         let command = Command::Users(login);
-        self.space.on_lease_entries(command.to_bytes().len());
-        match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
+        let encoded = command.encode_for(self.cluster_version())?;
+        self.space.on_lease_entries(encoded.len());
+        match self.requests.propose(waiter, &command, encoded, timestamp, &mut self.raft) {
             Ok(_) => Ok(()),
             Err(ProposeError::NotLeader) => Err(self.not_leader()),
             Err(ProposeError::Transferring | ProposeError::Full) => {
@@ -273,12 +274,12 @@ impl Replica {
 /// before they can log in. A one-way request cannot be rejected.
 fn needs_no_user(pending: &PendingRequest) -> bool {
     let body = &pending.request.body;
-    is_status(body) && pending.requester.proof.is_none() || body.has(Flag::OneWay)
+    is_status(body) && pending.request.options.requester.proof.is_none() || body.has(Flag::OneWay)
 }
 
 /// Returns whether every user may make a request.
 fn needs_no_role(pending: &PendingRequest) -> bool {
-    is_status(&pending.request.body) && !pending.requester.needs_root
+    is_status(&pending.request.body) && !pending.request.options.requester.needs_root
 }
 
 /// Returns whether a request only asks for the state of the cluster.

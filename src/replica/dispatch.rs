@@ -14,9 +14,9 @@ use kvstore_protocol::client::journal::Action;
 use kvstore_protocol::client::properties::{Flag, Route, Timing};
 use kvstore_protocol::client::users::AuthError;
 use kvstore_protocol::client::{
-    Command, ExportStep, ITEM_BYTES, MemberChange, Operation, Range, RangeResult, RenewalResult,
-    RequestBody, RequestError, RequestResult, ResponseBody, StoreError, StoreResult, Txn,
-    UnresponsiveLeader, Write,
+    Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RenewalResult, RequestBody,
+    RequestError, RequestResult, ResponseBody, StoreError, StoreResult, Txn, UnresponsiveLeader,
+    Write,
 };
 use kvstore_protocol::peer::RelayRequest;
 use kvstore_store::Recorded;
@@ -62,7 +62,6 @@ impl Replica {
             if self.awaits_root() {
                 self.authorize(&pending)?;
             }
-            self.check_leader_decodes(&pending.request.body, leader)?;
             pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
         }
@@ -79,7 +78,7 @@ impl Replica {
         }
         let is_for_leader = route == Route::Leader;
         if (is_for_leader || timing == Timing::Read) && self.leader().is_none()
-            || is_for_leader && !self.knows_better_leader(now, pending.request.unresponsive_leader)
+            || is_for_leader && !self.knows_better_leader(now, pending.request.options.unresponsive_leader)
             // The link to the leader is down, and a redirect would be of no use to this client.
             || is_for_leader && !self.raft.is_leader() && self.relays_unasked(&pending)
         {
@@ -107,31 +106,12 @@ impl Replica {
     /// be deleted, and a local read must reflect its client's earlier responses.
     fn timing_of(&self, pending: &PendingRequest) -> Timing {
         let timing = pending.request.body.properties().timing;
-        if timing != Timing::Stale && pending.local_after.is_none() {
+        let local_after = pending.request.options.local_after;
+        if timing != Timing::Stale && local_after.is_none() {
             return timing;
         }
-        let is_behind = pending.local_after.is_some_and(|after| self.raft.log().applied() < after);
+        let is_behind = local_after.is_some_and(|after| self.raft.log().applied() < after);
         if is_behind || !self.has_caught_up() { Timing::Read } else { Timing::Stale }
-    }
-
-    /// Rejects a request that is new in release 0.3, unless `leader` is known to run that release.
-    /// Release 0.2 would close the link over which the request is relayed.
-    fn check_leader_decodes(&self, body: &RequestBody, leader: Member) -> RequestResult {
-        let message = match body {
-            RequestBody::RenewLeases(_) => {
-                "the leader is not known to accept batches: renew each lease alone"
-            }
-            RequestBody::LeasedKeys { .. }
-            | RequestBody::Priorities
-            | RequestBody::ChangeMembers { change: MemberChange::SetPriority { .. }, .. } => {
-                "the leader is not known to run release 0.3"
-            }
-            _ => return Ok(()),
-        };
-        if self.membership.members.is_newer_than_0_2(leader) {
-            return Ok(());
-        }
-        Err(RequestError::Malformed(message.to_owned()))
     }
 
     /// Executes a request that has waited as its [`Timing`] requires, and adds the work of a read
@@ -145,7 +125,7 @@ impl Replica {
         work_bytes: &mut u64,
     ) -> RequestResult {
         use RequestBody as R;
-        let max_bytes = pending.max_result_bytes;
+        let max_bytes = pending.max_result_bytes();
         // An arm that returns has no response yet, or none at all.
         let body = match pending.request.body {
             R::Write(ref write) => {
@@ -158,7 +138,7 @@ impl Replica {
             R::Watch { keys, from, previous, credit, resumed } => {
                 let watch =
                     NewWatch { keys, author: pending.author, from, previous, credit, resumed };
-                self.start_watch(waiter, watch, pending.local_after.is_some())?
+                self.start_watch(waiter, watch, pending.request.options.local_after.is_some())?
             }
             R::WatchCredit { watch, bytes } => {
                 self.watches.add_credit(waiter.client, watch, bytes);
@@ -188,12 +168,9 @@ impl Replica {
             R::LeasedKeys { .. }
             | R::Usage { .. }
             | R::Status
-            | R::Warnings
-            | R::LeaderWarnings
             | R::History
             | R::Hash { .. }
             | R::Members
-            | R::Priorities
             | R::Roster { .. }
             | R::ChangeMembers { .. }
             | R::Transfer { .. }
@@ -211,9 +188,6 @@ impl Replica {
             R::LogIn { .. } | R::HashPassword { .. } => return self.passwords.push(pending),
             R::Users(query) => {
                 ResponseBody::Users(self.state.users().report(&pending.author, &query)?)
-            }
-            R::AsUser { .. } | R::Local { .. } | R::Limited { .. } => {
-                unreachable!("a pending request has been unwrapped")
             }
         };
         self.respond_within(waiter, body, max_bytes, work_bytes)
@@ -293,7 +267,7 @@ impl Replica {
         }
         let body = &pending.request.body;
         let asking = UnresponsiveLeader { id: leader.id, term: self.raft.term(), relay: true };
-        let is_asked = pending.request.unresponsive_leader == Some(asking);
+        let is_asked = pending.request.options.unresponsive_leader == Some(asking);
         let is_wanted = body.is_for_leader() && (is_asked || self.relays_unasked(pending));
         (is_wanted && self.membership.members.is_linked(leader)).then_some(leader)
     }
@@ -314,7 +288,13 @@ impl Replica {
     /// Serves a request that `from` has relayed. Only a current member may vouch for a client: a
     /// removed node can keep its link for a while, but has lost its permissions.
     pub(super) fn on_relay_request(&mut self, now: Instant, from: Member, request: RelayRequest) {
-        let mut pending = self.relay.on_request(now, from, request);
+        let mut pending = match self.relay.on_request(now, from, request) {
+            Ok(pending) => pending,
+            Err((id, error)) => {
+                let response = self.header().response(id, ResponseBody::Error(error));
+                return self.responses.push(ClientConnection::RELAY, response);
+            }
+        };
         self.identify(&mut pending);
         if !self.is_member(from) {
             self.reject(pending.waiter(), RequestError::NoLeader);
@@ -365,8 +345,7 @@ impl Replica {
             return Err(busy("this node is loading a snapshot"));
         }
         let complete = self.state.revision();
-        let horizon = self.state.changes().oldest();
-        self.respond(waiter, ResponseBody::WatchProgress { complete, horizon });
+        self.respond(waiter, ResponseBody::WatchProgress { complete });
         Ok(())
     }
 
@@ -450,10 +429,12 @@ impl Replica {
             self.record_request(action, waiter.client, &pending.author);
         }
         // ANCHOR: propose
-        let command = Command::write_from(waiter.account, pending.author.clone(), write);
+        let command =
+            Command::Write { account: waiter.account, author: pending.author.clone(), write };
+        let encoded = command.encode_for(self.cluster_version())?;
         let timestamp = self.cluster_time(now);
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
-        match self.requests.propose(waiter, &command, timestamp, &mut self.raft) {
+        match self.requests.propose(waiter, &command, encoded, timestamp, &mut self.raft) {
             Ok(index) => {
                 self.pacer.on_proposed(now, index, work_bytes, new_keys);
                 self.space.on_taken(waiter.bytes);
@@ -526,6 +507,7 @@ impl Replica {
         let Some(pending) = self.requests.parking.take(slot, timer) else { return };
         let is_outdated = pending
             .request
+            .options
             .unresponsive_leader
             .is_some_and(|unresponsive| unresponsive.term > self.raft.term());
         let error = if self.raft.status().hears_leader(now) && !is_outdated {

@@ -231,7 +231,7 @@ impl Replica {
     /// after the measurement.
     fn choose_leader(&mut self, now: Instant, transport: &mut dyn Transport) {
         let Self { leader_choice, raft, membership, space, slowness, .. } = self;
-        leader_choice.notify_target(raft, transport);
+        leader_choice.notify_target(transport);
         if let Some(reason) = leader_choice.check(now, raft, membership, space, slowness) {
             self.event_log.explain_transfer(&self.raft, reason);
         }

@@ -68,7 +68,7 @@ impl EventLog {
         if let Some(term) = timely_term(index, timely_after, log) {
             let audit::Change { message, user, .. } = change;
             let action = Action::ChangeUsers(index);
-            self.recorder.add(now, term, Fact::Done { action, message, user });
+            self.recorder.add(now, term, Fact::Done { action, message, user, member: None });
         }
     }
 
@@ -78,7 +78,11 @@ impl EventLog {
         let message = "snapshot download started".to_owned();
         log::info!("{message} by={} index={}", audit::quote_user(user.as_deref()), export.index);
         let action = Action::Download(export);
-        self.recorder.add(now, term, Fact::Done { action, message, user: user.clone() });
+        self.recorder.add(
+            now,
+            term,
+            Fact::Done { action, message, user: user.clone(), member: None },
+        );
         self.recorder.on_request(action, term, client, user);
     }
 
@@ -106,8 +110,8 @@ impl EventLog {
         self.members.record(raft.log(), names, |index, member, message| {
             if let Some(term) = timely_term(index, timely_after, raft.log()) {
                 let action = Action::ChangeMembers(index);
-                let fact = Fact::Done { action, message, user: None };
-                self.recorder.add_member_change(now, term, member, fact);
+                let fact = Fact::Done { action, message, user: None, member: Some(member) };
+                self.recorder.add(now, term, fact);
             }
         });
         let id = raft.member();

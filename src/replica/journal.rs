@@ -60,9 +60,6 @@ pub(super) struct Recorder {
     reads: usize,
     /// The requests of this turn with their users. Only the transport knows their addresses.
     requests: Vec<(Action, Term, ClientConnection, Option<String>)>,
-    /// Copies of the records about members that have no name yet. A new member publishes its name
-    /// only after it has joined.
-    unnamed: Vec<(NodeId, Record)>,
 }
 
 impl Recorder {
@@ -83,34 +80,6 @@ impl Recorder {
         if names != self.journal.names {
             self.journal.names = if names.len() > MAX_NAMES { current } else { names };
             self.version += 1;
-            self.append_names();
-        }
-    }
-
-    /// Adds a record about a change of `member`. Its message ends with the member's name, as soon
-    /// as that is known.
-    pub(super) fn add_member_change(
-        &mut self,
-        now: Instant,
-        term: Term,
-        member: NodeId,
-        fact: Fact,
-    ) {
-        self.add(now, term, fact);
-        self.unnamed.retain(|(_, record)| self.journal.records.contains(record));
-        self.unnamed.extend(self.journal.records.last().map(|record| (member, record.clone())));
-        self.append_names();
-    }
-
-    /// Completes the records in `unnamed` whose member has a name by now.
-    fn append_names(&mut self) {
-        let Journal { names, records, .. } = &mut self.journal;
-        for (id, copy) in self.unnamed.extract_if(.., |(id, _)| names.get(*id).is_some()) {
-            if let Some(Record { fact: Fact::Done { message, .. }, .. }) =
-                records.iter_mut().find(|record| **record == copy)
-            {
-                message.push_str(&names.log_field(id));
-            }
         }
     }
 
@@ -342,9 +311,6 @@ impl Replica {
                 self.event_log.recorder.reads += 1;
                 self.event_log.recorder.journal.clone()
             }
-            JournalRequest::Names => {
-                Journal { names: self.membership.names(&self.raft), records: Vec::new() }
-            }
             JournalRequest::ReportCaller { action, address } => {
                 let user = audit::user_of(author, self.state.users());
                 let fact =
@@ -361,28 +327,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn change_of_a_new_member_gets_the_name_that_it_publishes_later() {
-        let added = |message: &str| {
-            let action = Action::ChangeMembers(LogIndex(4));
-            Fact::Done { action, message: message.to_owned(), user: None }
-        };
-        let mut recorder = Recorder::default();
-        recorder.add_member_change(Instant::ZERO, Term(1), NodeId(2), added("member added id=2"));
-        let mut names = MemberNames::default();
-        for (id, name) in [(1, "m1"), (2, "m2"), (3, "m3")] {
-            names.insert(NodeId(id), name);
-            recorder.set_names(names.clone());
-        }
-        assert_eq!(recorder.journal.records[0].fact, added("member added id=2 name=\"m2\""));
-    }
-
-    #[test]
     fn flood_of_user_changes_displaces_only_older_user_changes() {
         let mut recorder = Recorder::default();
         let election = Fact::Elected { leader: NodeId(1), previous: Term::ZERO };
         let change = |index: usize| {
             let action = Action::ChangeUsers(LogIndex(index as u64));
-            Fact::Done { action, message: String::new(), user: None }
+            Fact::Done { action, message: String::new(), user: None, member: None }
         };
         recorder.add(Instant::ZERO, Term(1), election.clone());
         for index in 0..3 * Topic::CAPACITY {

@@ -37,7 +37,6 @@
 use kvstore_core::raft::{MemberProgress, Raft, WriteLatency};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Term};
-use kvstore_core::wire::cluster_version::MEMBER_PRIORITIES;
 use kvstore_core::wire::entry::{Configuration, LeaderPriority, Member};
 use kvstore_protocol::peer::PeerMessage;
 use litemap::LiteMap;
@@ -132,10 +131,8 @@ impl LeaderChoice {
 
     /// Notifies the target of a manual transfer. Call this in every turn. The message then precedes
     /// the pre-vote response without which the target does not campaign.
-    pub(super) fn notify_target(&mut self, raft: &Raft, transport: &mut dyn Transport) {
-        if let Some(to) = self.to_notify.take()
-            && raft.log().configuration().is_some_and(|it| it.cluster_version >= MEMBER_PRIORITIES)
-        {
+    pub(super) fn notify_target(&mut self, transport: &mut dyn Transport) {
+        if let Some(to) = self.to_notify.take() {
             transport.send(to, &PeerMessage::ManualTransfer);
         }
     }
@@ -334,7 +331,7 @@ impl LeaderChoice {
 }
 
 /// Returns the priorities other than the default in the latest configuration, sorted by id.
-pub(super) fn priorities(raft: &Raft) -> impl Iterator<Item = (NodeId, LeaderPriority)> {
+fn priorities(raft: &Raft) -> impl Iterator<Item = (NodeId, LeaderPriority)> {
     raft.log().configuration().into_iter().flat_map(Configuration::priorities)
 }
 

@@ -17,12 +17,10 @@ impl Replica {
         index: LogIndex,
         command: &Command,
     ) -> Option<(Author, Waiter)> {
-        let Operation::GrantLease { .. } = command.as_write()?.operation else { return None };
+        let Command::Write { author, write, .. } = command else { return None };
+        let Operation::GrantLease { .. } = write.operation else { return None };
         let waiter = self.requests.writes.newest_waiter(index, self.raft.term())?;
-        match command {
-            Command::UserWrite(_, author, _) => Some((author.clone(), waiter)),
-            _ => Some((Author::Anonymous, waiter)),
-        }
+        Some((author.clone(), waiter))
     }
 
     /// Records that `author` grants or renews `lease` with the request of `waiter`.

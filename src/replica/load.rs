@@ -25,7 +25,7 @@ pub(crate) struct OpenWatch<'a> {
 }
 
 impl Replica {
-    /// Works like [`on_request`](Self::on_request), but first passes the unwrapped request and its
+    /// Works like [`on_request`](Self::on_request), but first passes the request and its
     /// author to `observe`.
     pub(crate) fn on_observed_request(
         &mut self,

@@ -4,16 +4,16 @@
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{NodeId, Revision};
-use kvstore_core::wire::layout::to_bytes;
+use kvstore_core::wire::layout::{cluster_version_of, to_bytes};
 use kvstore_protocol::client::journal::{Action, VacancyCause};
 use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
-    ExportStep, MemberChange, RequestBody, RequestError, RequestResult, ResponseBody, SeenMembers,
+    ExportStep, MemberChange, MemberList, RequestBody, RequestError, RequestResult, ResponseBody,
+    SeenMembers,
 };
 use kvstore_store::StateMachine;
 
 use super::Replica;
-use super::leader_choice::priorities;
 use super::membership::{Membership, is_joining, seen_members};
 use super::requests::{PendingRequest, digest_of};
 use super::transport::{Waiter, busy};
@@ -29,18 +29,16 @@ impl Replica {
         work_bytes: &mut u64,
     ) -> RequestResult {
         use RequestBody as R;
-        let max_bytes = pending.max_result_bytes;
+        let max_bytes = pending.max_result_bytes();
         let body = match pending.request.body {
             R::LeasedKeys { prefix, from } => self.leased_keys(now, &prefix, &from, work_bytes),
             R::Usage { prefix, from } => {
                 ResponseBody::Usage(self.state.usage(&prefix, &from, work_bytes))
             }
-            R::Status => ResponseBody::Status(Box::new(self.status())),
-            R::Warnings | R::LeaderWarnings => ResponseBody::Warnings(self.warnings(now)),
+            R::Status => ResponseBody::Status(Box::new(self.status(now))),
             R::History => self.history_response(),
             R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),
-            R::Priorities => ResponseBody::Priorities(priorities(&self.raft).collect()),
             R::Roster { stale } => {
                 ResponseBody::Roster(self.membership.roster(now, stale, &self.raft, &self.space)?)
             }
@@ -77,18 +75,15 @@ impl Replica {
 
     fn history_response(&self) -> ResponseBody {
         let quota = self.space.quota_status(&self.raft, &self.state, self.member_names());
-        ResponseBody::History(
-            self.state.history(),
-            quota,
-            self.state.move_record().cloned().map(Box::new),
-        )
+        ResponseBody::History(self.state.history(), quota)
     }
 
     /// Responds with the leader's view of the members.
     fn on_members(&mut self, now: Instant, waiter: Waiter) -> RequestResult {
         let progress = |member| self.snapshots.sender.progress(member);
         if let Some(list) = self.membership.list(now, &self.raft, &self.space, progress) {
-            self.respond(waiter, ResponseBody::Members(list));
+            let (names, warnings) = (self.membership.names(&self.raft), self.warnings(now));
+            self.respond(waiter, ResponseBody::Members(MemberList { names, warnings, ..list }));
         }
         Ok(())
     }
@@ -106,6 +101,7 @@ impl Replica {
         if seen != seen_members(&self.raft) {
             return Err(RequestError::MembersMoved);
         }
+        RequestError::check_cluster_version(cluster_version_of(change), self.cluster_version())?;
         let Membership { reconfiguration, members, .. } = &mut self.membership;
         let facts = reconfiguration.facts(now, &self.raft, members, &self.space);
         let index = reconfiguration.begin_change(now, waiter, change, &facts, &mut self.raft)?;

@@ -7,7 +7,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Configuration, JoinRecord, Member};
 use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning};
-use kvstore_protocol::hello::ServerHello;
+use kvstore_protocol::hello::{PROTOCOL_VERSION, ServerHello};
 use kvstore_store::StateMachine;
 
 use super::{CatchUp, Counters, Replica, WatchCounters, resource_usage};
@@ -43,6 +43,11 @@ impl Replica {
     /// Returns the latest cluster configuration, or `None` if this node has none yet.
     pub fn configuration(&self) -> Option<&Configuration> {
         self.raft.log().configuration()
+    }
+
+    /// Returns the cluster version in the latest configuration, or 0 if this node has none yet.
+    pub fn cluster_version(&self) -> u32 {
+        self.configuration().map_or(0, |configuration| configuration.cluster_version)
     }
 
     /// Returns the deadline for the next call to `tick`, or `None` if no timer is set.
@@ -167,15 +172,14 @@ impl Replica {
             term: self.raft.term(),
             leader: self.raft.leader().map(|leader| leader.id),
             members: self.membership.members.all_addresses(&self.raft),
-            cluster_version: self
-                .configuration()
-                .map_or(0, |configuration| configuration.cluster_version),
+            cluster_version: self.cluster_version(),
+            protocol_version: PROTOCOL_VERSION,
         }
     }
 
     /// Returns this node's status. The transport later adds its resource limits, its security
     /// settings and, if this node is not in a cluster, what the node is waiting for.
-    pub fn status(&self) -> NodeStatus {
+    pub fn status(&self, now: Instant) -> NodeStatus {
         let log = self.raft.log();
         NodeStatus {
             id: self.raft.member().id,
@@ -195,11 +199,12 @@ impl Replica {
             cluster_time: self.state.cluster_time(),
             disk: self.space.disk_status(),
             quota: self.space.quota_status(&self.raft, &self.state, self.member_names()),
-            move_record: self.state.move_record().cloned(),
             security: SecurityStatus::default(), // Filled in by the transport.
             version: env!("CARGO_PKG_VERSION").to_owned(),
             members: self.membership.members.all_addresses(&self.raft),
             resources: self.resources(),
+            names: self.membership.names(&self.raft),
+            warnings: self.warnings(now),
         }
     }
 

@@ -34,14 +34,6 @@ pub enum StateError {
         /// Why decoding failed.
         cause: DecodeError,
     },
-    /// A log entry has a command that only release 0.1 wrote. A new member can receive one from a
-    /// leader of release 0.2.
-    #[error(
-        "log entry {0} has a format of kvstore 0.1, which this release does not read. Run kvstore \
-         0.2 on this node until it has caught up, make it take a snapshot, and then upgrade it \
-         (see \"Data of release 0.1\" in docs/reference/operations-reference.md)"
-    )]
-    OldCommand(LogIndex),
 }
 
 /// Checks that every command in `entries` can be decoded. A committed command cannot be skipped, so
@@ -52,13 +44,8 @@ pub enum StateError {
 pub fn check_commands(entries: &[Entry]) -> Result<(), StateError> {
     for entry in entries {
         if let Payload::Command(command) = &entry.payload {
-            Command::decode(command.clone()).map_err(|cause| {
-                if Command::is_of_release_0_1(&cause) {
-                    StateError::OldCommand(entry.index)
-                } else {
-                    StateError::Command { index: entry.index, cause }
-                }
-            })?;
+            Command::decode(command.clone())
+                .map_err(|cause| StateError::Command { index: entry.index, cause })?;
         }
     }
     Ok(())

@@ -4,7 +4,7 @@
 use kvstore_core::time::Instant;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::{Entry, Payload};
-use kvstore_protocol::client::{Command, Outcome, RequestError, ResponseBody};
+use kvstore_protocol::client::{Command, Outcome, ResponseBody};
 use kvstore_storage::{StorageEvent, WriteResult};
 use kvstore_store::Applied;
 
@@ -224,10 +224,6 @@ impl Replica {
                 self.requests.writes.respond(index, term, body, responder);
             }
             Applied::Rejected(error) => {
-                // The store is busy only at one of its limits on sessions.
-                if self.raft.is_leader() && matches!(error, RequestError::Busy(_)) {
-                    self.responses.reached_limits.push("sessions".to_owned());
-                }
                 let responder = &mut self.responses.at(self.header());
                 self.requests.writes.respond(index, term, ResponseBody::Error(error), responder);
             }

@@ -52,7 +52,7 @@ impl Replica {
     ) {
         let body = RequestBody::LogIn { name, password, token: Secret::default(), caller };
         let request =
-            Request { id: 0, time_left_ms: LOGIN_TIMEOUT_MS, unresponsive_leader: None, body };
+            Request { id: 0, time_left_ms: LOGIN_TIMEOUT_MS, options: Default::default(), body };
         let mut pending = self.requests.accept(now, client, request);
         pending.is_viewer = true;
         if let Err(error) = self.passwords.push(pending) {

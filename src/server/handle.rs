@@ -8,11 +8,13 @@ use std::{fmt, io};
 use bytes::Bytes;
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::types::Incarnation;
+use kvstore_core::wire::MAX_MEMBERS;
+use kvstore_core::wire::cluster_version::{Release, VersionRange};
 use kvstore_core::wire::entry::Member;
-use kvstore_core::wire::{MAX_MEMBERS, Reader};
 use kvstore_core::worker::Wake;
 use kvstore_net::{PassedConnection, PipeSocket};
-use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
+use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
+use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest, SurveyResponse};
 
 use super::NodeMetrics;
 use super::peers::{Guest, NodeKey};
@@ -162,11 +164,20 @@ impl NodeHandle {
         receiver.recv().expect("the node responds to each observer that it takes")
     }
 
-    /// Notes the sender of a survey. A survey that names none still gets its response.
-    pub(super) fn on_survey(&self, payload: Bytes) {
-        if let Ok(request) = SurveyRequest::decode(&mut Reader::new(payload)) {
-            self.on_caller(request.sender);
-        }
+    /// Decodes a survey, and notes its sender.
+    ///
+    /// # Errors
+    /// Rejects a sender that could not decode the response. It would take this member for dead,
+    /// whereas a rejection shows that it is running.
+    pub(super) fn on_survey(&self, payload: Bytes) -> ConnectionResult<SurveyRequest> {
+        let request = SurveyRequest::decode(payload).ok();
+        let lowest = VersionRange::SUPPORTED.lowest;
+        let Some(request) = request.filter(|request| request.versions.highest >= lowest) else {
+            let message = format!("this member needs kvstore {} or later", Release(lowest));
+            return Err(Reject::new(RejectReason::ClusterVersion, message));
+        };
+        self.on_caller(request.sender.clone());
+        Ok(request)
     }
 
     pub(super) fn on_caller(&self, address: String) {
@@ -180,13 +191,14 @@ impl NodeHandle {
         Some(self.lock().survey_response.as_ref()?.0.clone())
     }
 
-    /// Signs the `response` to the survey with the payload `request`, if a key has been set.
-    pub(super) fn sign(&self, request: &[u8], response: SurveyResponse) -> SurveyResponse {
-        let key = self.lock().survey_response.as_ref().map(|(_, key)| key.clone());
-        match key {
-            Some(key) => key.sign_survey(request, response),
-            None => response,
-        }
+    /// Signs the `response` to `request`. Returns `None` until a key has been set.
+    pub(super) fn sign(
+        &self,
+        request: &SurveyRequest,
+        response: SurveyResponse,
+    ) -> Option<SignedSurveyResponse> {
+        let key = self.lock().survey_response.as_ref()?.1.clone();
+        Some(key.sign_survey(request, response))
     }
 
     pub(super) fn set_wake(&self, wake: Wake) {

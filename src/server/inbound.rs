@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use bytes::Bytes;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{BootNumber, LogIndex};
 use kvstore_core::wire::cluster_version::VersionRange;
@@ -10,6 +9,7 @@ use kvstore_core::wire::entry::{ClusterSecret, Configuration, Member, PublicKey}
 use kvstore_net::ConnectionId;
 use kvstore_protocol::client::Request;
 use kvstore_protocol::peer::{JoinRequest, PeerMessage};
+use kvstore_protocol::survey::SurveyRequest;
 
 use super::http::HttpRoute;
 use super::metrics::{Activity, MessageKind, request_kind};
@@ -34,9 +34,9 @@ pub enum Inbound {
     ClientGone(ClientConnection),
     /// An HTTP client requested a page and waits for the response.
     Http(ConnectionId, HttpRoute),
-    /// A program that is about to start a node sent a survey with this payload, and waits for the
+    /// A program that is about to start a node sent this survey, and waits for the
     /// response.
-    Survey(ConnectionId, Bytes),
+    Survey(ConnectionId, SurveyRequest),
     /// A link (the verified connection to a member) was established or replaced. Carries the
     /// member's boot number, its advertised address (empty unless verified), and the cluster
     /// versions that it supports.

@@ -388,7 +388,7 @@ fn is_extra_attempt(response: &ResponseBody) -> bool {
         ResponseBody::Written { cached, .. } => *cached,
         ResponseBody::Error(Store(StoreError::Auth(error))) => error.needs_login(),
         ResponseBody::Error(error) => {
-            matches!(error, NotLeader { .. } | NoLeader | NoCluster(_) | Busy(_))
+            matches!(error, NotLeader { .. } | NoLeader | NoCluster(_) | Busy { .. })
         }
         _ => false,
     }

@@ -5,6 +5,7 @@ use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_protocol::client::{Request, RequestBody};
+use kvstore_protocol::hello::ClientHello;
 use kvstore_storage::{FileDisk, Storage, StorageOptions};
 use tempfile::TempDir;
 
@@ -73,7 +74,7 @@ impl Server {
 /// Connects `count` clients and waits until the server has accepted each one's hello.
 fn connect(server: &mut Server, address: &str, count: usize) -> Vec<TcpStream> {
     let mut hello = Writer::new();
-    frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
+    frame::encode(FrameKind::ClientHello, &mut hello, |out| ClientHello::CURRENT.encode(out));
     let hello = hello.into_bytes();
     let mut clients = Vec::new();
     while clients.len() < count {
@@ -151,7 +152,7 @@ fn one_poll_reports_every_ready_connection() {
     let (mut server, mut clients, _directory) = crowded();
     let mut request = Writer::new();
     let body = RequestBody::Get { key: "key".into(), stale: true };
-    let get = Request { id: 1, time_left_ms: 1_000, unresponsive_leader: None, body };
+    let get = Request { id: 1, time_left_ms: 1_000, options: Default::default(), body };
     frame::encode(FrameKind::Request, &mut request, |out| get.encode(out));
     let request = request.into_bytes();
     // The kernel may deliver some requests slightly later, so retry until one poll reports them

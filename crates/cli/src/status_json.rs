@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 /// Returns a node's status as an element of `nodes` in `kv_client status --json`. `address` is
 /// where the node was reached, and its lag is measured against `commit`.
 #[must_use]
-pub fn node(status: &NodeStatus, warnings: &[Warning], address: &str, commit: LogIndex) -> Value {
+pub fn node(status: &NodeStatus, address: &str, commit: LogIndex) -> Value {
     let resources = status.resources.iter();
     let resources = resources.map(|resource| {
         (resource.name.clone(), json!({ "used": resource.used, "cap": resource.limit }))
@@ -33,7 +33,7 @@ pub fn node(status: &NodeStatus, warnings: &[Warning], address: &str, commit: Lo
         "stored_bytes": status.quota.stored_bytes,
         "quota_bytes": status.quota.quota_bytes,
         "alarm": status.quota.alarm,
-        "warnings": warnings.iter().map(warning).collect::<Value>(),
+        "warnings": status.warnings.iter().map(warning).collect::<Value>(),
         "insecure": status.security.insecure,
         "certificate_expires": status.security.certificate_expires,
         "expiring_ca": status.security.expiring_ca,

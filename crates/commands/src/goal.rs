@@ -92,7 +92,6 @@ impl TrackedChange<'_> {
             MemberChange::Add { id, .. }
             | MemberChange::Promote { id }
             | MemberChange::Move { id, .. }
-            | MemberChange::Invite { id, .. }
             | MemberChange::Describe { id, .. }
             | MemberChange::SetPriority { id, .. }
             | MemberChange::Replace { old: id, new: None } => (Some(*id), &[][..], Goal::Leave),
@@ -160,8 +159,15 @@ mod tests {
         let seen = SeenMembers { term: Term(1), index: LogIndex(index) };
         let summary = String::new();
         let upgrade = String::new();
-        let value =
-            MemberList { seen, members: members.to_vec(), summary, cluster_version: 1, upgrade };
+        let value = MemberList {
+            seen,
+            members: members.to_vec(),
+            summary,
+            cluster_version: 1,
+            upgrade,
+            names: Default::default(),
+            warnings: Vec::new(),
+        };
         let revision = Revision::FIRST;
         let index = LogIndex(applied);
         let term = Term(1);
@@ -192,7 +198,7 @@ mod tests {
 
     #[test]
     fn add_completes_once_the_member_has_its_role_and_data() {
-        let add = MemberChange::Add { id: NodeId(4), read_only: true };
+        let add = MemberChange::add(NodeId(4), true);
         let mut watched = watched(&add);
         assert_eq!(
             look(&mut watched, &[member(4, None, MemberRole::Reader)]),
@@ -225,7 +231,7 @@ mod tests {
     #[test]
     fn change_undone_by_another_command_is_cancelled() {
         let voter = |id| member(id, Some(id), MemberRole::Voter);
-        let add = MemberChange::Add { id: NodeId(4), read_only: false };
+        let add = MemberChange::add(NodeId(4), false);
         assert_eq!(look(&mut watched(&add), &[voter(1)]), GoalStatus::GivenUp);
         assert_eq!(
             look(&mut watched(&add), &[with_goal(voter(4), Goal::Leave)]),

@@ -104,7 +104,6 @@ fn is_known_single_key_lock(key: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use kvstore_core::types::account::Caller;
     use kvstore_core::types::{LeaseId, Revision};
     use kvstore_protocol::client::LeaseOrigin;
 
@@ -120,7 +119,8 @@ mod tests {
             lease: LeaseId(lease),
             ttl_ms: 0,
             remaining_ms: 0,
-            caller: Caller::NONE,
+            caller_address: None,
+            is_proxied: false,
             user: None,
             origin: LeaseOrigin::Unknown,
         }

@@ -35,20 +35,10 @@ impl MemberCommand {
         };
         let (change, Wait { wait }) = match *self {
             Self::List => return Ok(None),
-            Self::Add { id, address: None, read_only, wait } => {
-                (MemberChange::Add { id: check(id)?, read_only }, wait)
-            }
-            Self::Add { id, address: Some(ref at), read_only, wait } => {
-                let metadata = Bytes::new();
-                (
-                    MemberChange::Invite {
-                        id: check(id)?,
-                        read_only,
-                        address: reachable(at)?,
-                        metadata,
-                    },
-                    wait,
-                )
+            Self::Add { id, ref address, read_only, wait } => {
+                let id = check(id)?;
+                let address = address.as_ref().map(|at| reachable(at)).transpose()?;
+                (MemberChange::Add { id, read_only, address, metadata: Bytes::new() }, wait)
             }
             Self::Promote { ref id, wait } => (MemberChange::Promote { id: find(id)? }, wait),
             Self::Replace { ref old, ref new, wait } => {
@@ -83,7 +73,7 @@ pub(crate) fn explained(client: &mut Client, failure: Failure, limit: Duration) 
         _ => return failure,
     }
     let nodes = client.cluster_status().unwrap_or_default();
-    let names = names::fetch(client, nodes.iter().filter_map(|node| node.id), limit);
+    let names = names::of(&nodes);
     // Count only members towards the majority, because the endpoints may include nodes that are not
     // members.
     let statuses = nodes.iter().flat_map(|node| &node.status);

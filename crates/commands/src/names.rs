@@ -1,30 +1,17 @@
-//! Fetches the members' names, and finds the member that an argument refers to.
+//! Collects the members' names, and finds the member that an argument refers to.
 
-use std::time::Duration;
-
-use kvstore_client::unstable::Admin;
-use kvstore_client::{Client, Error, Rejection};
+use kvstore_client::Client;
+use kvstore_client::unstable::{Admin, NodeView};
 use kvstore_core::types::{NodeId, in_words};
 use kvstore_protocol::client::MemberNames;
 
 use crate::Failure;
 
-/// The longest wait for names that only decorate a result.
-const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Returns the names of the members, or none if the request fails. `ids` are the members to show,
-/// and `timeout` is that of the whole command.
-pub(crate) fn fetch(
-    client: &Client,
-    mut ids: impl Iterator<Item = NodeId>,
-    timeout: Duration,
-) -> MemberNames {
-    // Only `kv_etcd` has names, and its ids are hexadecimal.
-    if ids.all(NodeId::is_decimal) {
-        return MemberNames::default();
-    }
-    let client = client.with_timeout(OPTIONAL_TIMEOUT.min(timeout / 2));
-    client.member_names().map(|reply| reply.value).unwrap_or_default()
+/// Returns the names of the members, as the nodes that have responded know them.
+pub(crate) fn of(nodes: &[NodeView]) -> MemberNames {
+    let mut names = MemberNames::default();
+    nodes.iter().flat_map(|node| &node.status).for_each(|status| names.extend(&status.names));
+    names
 }
 
 /// Returns the id of the member that `argument` refers to. An argument that is a valid id is never
@@ -34,13 +21,8 @@ pub(crate) fn resolve(client: &Client, argument: &str) -> Result<NodeId, Failure
         return Ok(id);
     }
     let usage = |problem: &str| Failure::Usage(format!("{argument:?} {problem}"));
-    let names = client.member_names().map_err(|error| match error {
-        Error::Rejected { reason: Rejection::Malformed, .. } => {
-            usage("is not a node id, and a name needs release 0.3 on the node")
-        }
-        error => error.into(),
-    })?;
-    match &Vec::from_iter(names.value.ids_of(argument))[..] {
+    let names = client.status()?.value.names;
+    match &Vec::from_iter(names.ids_of(argument))[..] {
         [id] => Ok(*id),
         [] => Err(usage("is neither a node id nor the name of a member")),
         ids => Err(usage(&format!("is the name of {}: give one of these ids", in_words(ids)))),

@@ -26,10 +26,9 @@ impl Newcomer {
     /// invitation by the address. Also fails if etcdctl would spell the id differently.
     pub(crate) fn of(change: &MemberChange, client: &Client) -> Result<Option<Self>, Failure> {
         let (id, needs_address) = match *change {
-            MemberChange::Add { id, .. } | MemberChange::Replace { new: Some(id), .. } => {
-                (id, true)
-            }
-            MemberChange::Invite { id, .. } | MemberChange::Replace { old: id, new: None } => {
+            MemberChange::Add { id, address: None, .. }
+            | MemberChange::Replace { new: Some(id), .. } => (id, true),
+            MemberChange::Add { id, .. } | MemberChange::Replace { old: id, new: None } => {
                 (id, false)
             }
             _ => return Ok(None),

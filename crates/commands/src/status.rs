@@ -240,7 +240,7 @@ impl<'a> ClusterStatus<'a> {
     fn node_json(&self, node: &NodeView) -> Value {
         let NodeView { id, address, status, .. } = node;
         let mut object = match status {
-            Ok(status) => status_json::node(status, &node.warnings, address, self.commit(status)),
+            Ok(status) => status_json::node(status, address, self.commit(status)),
             Err(why) => {
                 let id = id.map(status_json::id);
                 let mut object =
@@ -260,7 +260,7 @@ impl<'a> ClusterStatus<'a> {
 
 /// Returns one line for each different warning of `nodes`, without terminal escapes.
 pub(crate) fn warning_lines(nodes: &[NodeView]) -> BTreeSet<String> {
-    let warnings = nodes.iter().flat_map(|node| &node.warnings);
+    let warnings = nodes.iter().flat_map(|node| &node.status).flat_map(|status| &status.warnings);
     warnings.map(|warning| warning_line(&warning.message)).collect()
 }
 

@@ -10,16 +10,16 @@
 //!              | nonce u128 | signature (64 bytes) | option endorsement (32 bytes)
 //! DialBack     node u64 | advertise string | list of dial u64
 //! Confirmation node u64 | incarnation u64 | boot u64 | list of dial u64
-//! ClientHello  empty
+//! ClientHello  protocol version u32
 //! ServerHello  cluster option u128 | node u64 | cluster time u64 | revision u64 | index u64
 //!              | term u64 | leader option u64 | list of (id u64, address string)
-//!              | cluster version u32
+//!              | cluster version u32 | protocol version u32
 //! Reject       reason u8 | message string | for a removal: the index of a configuration u64
 //!              | optionally, up to the end of the frame: the sender's PeerHello
 //! ```
 //!
-//! The client's and the server's hello are extensible: a later release may append fields, so their
-//! decoders ignore any bytes after the fields that they know.
+//! These messages are read before the versions are known. The client's and the server's hello may
+//! therefore gain only fields that are safe to ignore, and the others never change.
 
 use kvstore_core::types::{
     BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term,
@@ -28,8 +28,14 @@ use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::codec::{DecodeError, DecodeResult, Reader, Writer};
 use kvstore_core::wire::entry::{Member, PublicKey};
-use kvstore_core::wire::layout::{Field, Omitted, UpTo, formats, layout, put, take};
+use kvstore_core::wire::layout::{
+    Field, Omitted, UpTo, formats, layout, put, take, take_displayed,
+};
 use thiserror::Error;
+
+/// The version of the client protocol. It rises only with an incompatible change, and not with a
+/// new request or optional field.
+pub const PROTOCOL_VERSION: u32 = 1;
 
 /// An unguessable random number that identifies one outgoing connection of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -207,15 +213,45 @@ pub struct Confirmation {
 layout! { struct Confirmation { node, incarnation, boot, dials: UpTo<{ DialBack::MAX_DIALS }> } }
 formats! { part Confirmation }
 
-/// The first message from a client. It is empty, because each write carries its client id.
+/// The first message from a client. It identifies no session, because each write carries its
+/// client id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClientHello;
+pub struct ClientHello {
+    /// The client's [`PROTOCOL_VERSION`], or 0 for a build from before the first release.
+    pub protocol_version: u32,
+}
+
+layout! { struct ClientHello { ; protocol_version } }
 
 impl ClientHello {
-    /// Decodes the hello, which has no fields. Skips any fields that a later release has added.
+    /// The hello of this build.
+    pub const CURRENT: Self = Self { protocol_version: PROTOCOL_VERSION };
+
+    /// Appends the encoded hello to `out`.
+    pub fn encode(&self, out: &mut Writer) {
+        put(self, out);
+    }
+
+    /// Decodes the hello. Skips any fields that a later release has added.
     pub fn decode(bytes: &mut Reader) -> DecodeResult<Self> {
-        bytes.rest();
-        Ok(Self)
+        take_displayed(bytes.rest())
+    }
+
+    /// Checks that this build can serve the client.
+    ///
+    /// # Errors
+    /// Returns the rejection for a client with another protocol version.
+    pub fn check_version(self) -> ConnectionResult {
+        if self == Self::CURRENT {
+            return Ok(());
+        }
+        let message = format!(
+            "the client has protocol version {}, but this node serves version {PROTOCOL_VERSION}: \
+             use a client for kvstore {}",
+            self.protocol_version,
+            env!("CARGO_PKG_VERSION")
+        );
+        Err(Reject::new(RejectReason::ClusterVersion, message))
     }
 }
 
@@ -252,11 +288,14 @@ pub struct ServerHello {
     /// The cluster version, which determines the requests that the cluster supports. Zero if the
     /// node has not joined a cluster yet.
     pub cluster_version: u32,
+    /// The node's [`PROTOCOL_VERSION`], or 0 for a build from before the first release.
+    pub protocol_version: u32,
 }
 
 layout! {
     struct ServerHello {
-        cluster, node, cluster_time, revision, index, term, leader, members, cluster_version
+        cluster, node, cluster_time, revision, index, term, leader, members, cluster_version;
+        protocol_version
     }
 }
 
@@ -268,9 +307,7 @@ impl ServerHello {
 
     /// Decodes the hello. Skips any fields that a later release has added.
     pub fn decode(bytes: &mut Reader) -> DecodeResult<Self> {
-        let hello = take(bytes, "hello")?;
-        bytes.rest();
-        Ok(hello)
+        take_displayed(bytes.rest())
     }
 }
 
@@ -304,7 +341,8 @@ pub enum RejectReason {
     /// The rejected node connected too early: the membership change that lets it join is still in
     /// progress.
     Early = 12,
-    /// The rejected node does not support the current cluster version.
+    /// The rejected node does not support the current cluster version, or the rejected client has
+    /// another protocol version.
     ClusterVersion = 13,
     /// The rejected side presented no certificate, or the wrong one.
     Certificate = 14,

@@ -1,21 +1,20 @@
 //! Surveys, with which a program that embeds a node asks other members how to start it.
 //!
 //! ```text
-//! survey:          sender string | nonce (16 bytes) | line end
+//! survey:          sender string | nonce u128 | lowest cluster version u32
+//!                  | highest cluster version u32 | the bytes CR and LF
 //! survey response: option configuration | last term u64 | last index u64 | is leader bool
 //!                  | list of (member, high-water mark) | note bytes
-//! note:            public key (32 bytes) | signature (64 bytes) | option endorsement (32 bytes)
-//!                  | the program's message
+//!                  | public key (32 bytes) | signature (64 bytes) | option endorsement (32 bytes)
 //! ```
 //!
-//! The receiver decodes nothing after `sender`. Its signature covers the hash of the survey's whole
-//! payload, and the response with only the program's message as its note. The random nonce
-//! therefore keeps a response from being replayed. Release 0.2.0 sends no nonce, and its note has
-//! only the program's message.
+//! The signature covers the request and the rest of the response. The random nonce therefore keeps
+//! a response from being replayed.
 
 use bytes::Bytes;
 use kvstore_core::types::{LogIndex, Term};
-use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, WithoutSecret};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, PublicKey, WithoutSecret};
 use kvstore_core::wire::layout::{UpTo, formats, layout};
 
 /// The maximum size of [`SurveyResponse::note`], in bytes.
@@ -26,10 +25,25 @@ pub const MAX_NOTE_BYTES: usize = 64 << 10;
 pub struct SurveyRequest {
     /// The `HOST:PORT` at which the receiver can survey the sender in turn.
     pub sender: String,
+    /// A random number, which the signature of the response covers.
+    pub nonce: u128,
+    /// The cluster versions that the sender supports.
+    pub versions: VersionRange,
+    /// Always CR and LF. If etcd runs at the address, it waits for the end of a line, and then
+    /// reveals itself with an HTTP error.
+    line_end: [u8; 2],
 }
 
-layout! { struct SurveyRequest { sender } }
-formats! { part SurveyRequest }
+impl SurveyRequest {
+    /// Creates the request of this build. `nonce` must be random.
+    #[must_use]
+    pub fn new(sender: String, nonce: u128) -> Self {
+        Self { sender, nonce, versions: VersionRange::SUPPORTED, line_end: *b"\r\n" }
+    }
+}
+
+layout! { struct SurveyRequest { sender, nonce, versions, line_end } }
+formats! { whole SurveyRequest }
 
 /// Describes a node's log. The sender of a survey need not be a member, so this must not contain
 /// keys or values.
@@ -43,8 +57,7 @@ pub struct SurveyResponse {
     pub is_leader: bool,
     /// The furthest progress that the node knows of each other member.
     pub high_water_marks: Vec<(Member, HighWaterMark)>,
-    /// A message from the program that runs the node. Nodes do not interpret it, but put their
-    /// signature in front of it when they send it.
+    /// A message from the program that runs the node. Nodes do not interpret it.
     pub note: Bytes,
 }
 
@@ -54,4 +67,20 @@ layout! {
         note: UpTo<MAX_NOTE_BYTES>
     }
 }
-formats! { whole SurveyResponse }
+
+/// A [`SurveyResponse`] with the proof that the holder of a key has sent it for one request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SignedSurveyResponse {
+    /// The description of the sender's log.
+    pub response: SurveyResponse,
+    /// The key of the sender's data directory.
+    pub key: PublicKey,
+    /// The Ed25519 signature of the request and of `response`.
+    pub signature: [u8; 64],
+    /// The [endorsement](crate::hello::Proof::endorsement) of `key`, if the sender has the
+    /// cluster's secret.
+    pub endorsement: Option<[u8; 32]>,
+}
+
+layout! { struct SignedSurveyResponse { response, key, signature, endorsement } }
+formats! { whole SignedSurveyResponse }

@@ -106,24 +106,12 @@ pub enum OpenError {
         /// The version error, whose message says which release to install.
         cause: ClusterVersionError,
     },
-    /// The directory has cluster version 0.1, or its log has a command that only release 0.1 wrote.
+    /// The directory was written by a build from before the first release.
     #[error(
-        "{path} still needs the formats of kvstore 0.1, which this release does not read; nothing \
-         was changed. Run kvstore 0.2 on this node and on every node that still has 0.1, wait \
-         up to ten minutes until the cluster version is 0.2, make this node take a snapshot, and \
-         then upgrade it (see \"Data of release 0.1\" in docs/reference/operations-reference.md)"
+        "{path} was written by a kvstore older than 0.4.0, whose files this release does not read; \
+         nothing was changed"
     )]
-    OldFormats {
-        /// The path of the directory.
-        path: String,
-    },
-    /// The directory has the incomplete data of a live move that release 0.1 did not finish.
-    #[error(
-        "{path} has the incomplete data of an unfinished live move from etcd; nothing was changed. \
-         Keep using etcd, and convert its data directories instead (see \"Data of release 0.1\" in \
-         docs/reference/operations-reference.md)"
-    )]
-    UnfinishedMove {
+    OldFormat {
         /// The path of the directory.
         path: String,
     },

@@ -82,6 +82,7 @@ use kvstore_core::wire::entry::{
 use kvstore_core::worker::Wake;
 pub use reading::OpenSnapshot;
 use recovery::ClassifiedFiles;
+pub use recovery::check_format;
 pub use restore::{RestoreError, restore};
 pub use salvage::{Damage, Loss, Salvaged, salvage};
 use segment::{PAGE_BYTES, RecordKind, record_bytes};

@@ -17,7 +17,7 @@ use kvstore_core::wire::entry::{Entry, SnapshotId};
 use kvstore_core::wire::layout::take_whole;
 
 use super::disk::{self, Disk};
-use super::recovery::{list, open, read_snapshot, segment_numbers, unreadable};
+use super::recovery::{check_format, list, open, read_snapshot, segment_numbers, unreadable};
 use super::segment::{PAGE_BYTES, RecordKind, Salt, SegmentHeader, guess_salt, scan_past_damage};
 use super::snapshot_file::snapshot_index;
 use super::state::{DurableState, StoredBatch};
@@ -91,6 +91,7 @@ struct ReadableLog {
 /// Fails if the operating system cannot read a file, or if an intact file has a format that this
 /// program does not support.
 pub fn salvage(disk: &mut dyn Disk) -> OpenResult<Salvaged> {
+    check_format(disk)?;
     let mut remains = ReadableLog::default();
     for number in segment_numbers(disk)? {
         remains.read_segment(disk, number)?;

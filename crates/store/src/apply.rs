@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use kvstore_core::time::Duration;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
     ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence,
@@ -16,7 +15,7 @@ use kvstore_protocol::client::{
 
 use super::keyspace::Budget;
 use super::lease::Payer;
-use super::sessions::{Receipt, SessionCheck, Summary};
+use super::sessions::{Receipt, Sender, SessionCheck, Summary};
 use super::txn::{self, Plan, Step};
 use super::{Applied, OperationCounts, StateMachine, check_write};
 
@@ -49,13 +48,6 @@ enum Report {
     Written(Operation, Receipt, Budget),
 }
 
-/// The client that sent a write, as far as the log entry describes it.
-#[derive(Default)]
-struct Caller {
-    account: Account,
-    author: Author,
-}
-
 impl StateMachine {
     /// Applies the command in the next log entry.
     ///
@@ -68,19 +60,8 @@ impl StateMachine {
     pub fn apply(&mut self, index: LogIndex, timestamp: ClusterTime, command: Command) -> Applied {
         let timestamp = timestamp.max(self.cluster_time);
         match command {
-            Command::Write(write) => self.apply_write(index, timestamp, Caller::default(), write),
-            Command::AuthenticatedWrite(account, write) => {
-                self.apply_write(index, timestamp, Caller { account, ..Caller::default() }, write)
-            }
-            Command::UserWrite(mut account, author, write) => {
-                // A named session belongs to its account, and several users can share a
-                // certificate.
-                if matches!(write.client, ClientId::Named(_))
-                    && let Ok(Some(user)) = self.users.name_of(&author)
-                {
-                    account = Account::of_owner(user);
-                }
-                self.apply_write(index, timestamp, Caller { account, author }, write)
+            Command::Write { account, author, write } => {
+                self.apply_write(index, timestamp, account, &author, write)
             }
             Command::Users(command) => self.apply_user_command(index, timestamp, command),
             Command::ExpireSessions => {
@@ -274,7 +255,8 @@ impl StateMachine {
         &mut self,
         index: LogIndex,
         timestamp: ClusterTime,
-        caller: Caller,
+        account: Account,
+        author: &Author,
         write: Write,
     ) -> Applied {
         self.other_work_bytes += match &write.operation {
@@ -285,12 +267,19 @@ impl StateMachine {
         // A write that is denied leaves no result in its session, so its client can retry it after
         // a new login.
         if let Err(error) =
-            check_write(&write).and_then(|()| Ok(self.authorize_write(&caller.author, &write)?))
+            check_write(&write).and_then(|()| Ok(self.authorize_write(author, &write)?))
         {
             self.advance(index, timestamp);
             return Applied::Rejected(error);
         }
-        let (mut plan, mut summary) = self.plan(caller.account, &write);
+        let sender = match write.client {
+            // A named session belongs to its user, and several users can share a certificate.
+            ClientId::Named(_) if let Ok(Some(user)) = self.users.name_of(author) => {
+                Sender { account: Account::of_user(user), is_owner: true }
+            }
+            _ => Sender { account, is_owner: false },
+        };
+        let (mut plan, mut summary) = self.plan(sender.account, &write);
         if let Err(error) = self.check_quota(&plan) {
             plan.steps.clear();
             summary = Summary::Failed(error);
@@ -301,7 +290,7 @@ impl StateMachine {
             let receipt = Receipt { revision, summary };
             // ANCHOR: session
             match state.sessions.record_if_new(
-                caller.account,
+                sender,
                 &write,
                 &receipt,
                 timestamp,
@@ -348,8 +337,8 @@ impl StateMachine {
             Operation::Delete { .. } | Operation::CloseSession { .. } => {
                 unchanged(Summary::NotFound)
             }
-            &Operation::GrantLease { id, ttl_ms, caller } => {
-                let payer = Payer { account, caller };
+            &Operation::GrantLease { id, ttl_ms, caller, caller_address } => {
+                let payer = Payer { account, caller, caller_address };
                 let has_capacity = self.leases.check_capacity(payer, self.max_leases_in_quota());
                 match has_capacity.and_then(|()| self.leases.new_id(id, self.cluster, self.index)) {
                     Ok(id) => (
@@ -499,19 +488,8 @@ impl StateMachine {
             }
         };
         // The results come first, because they may need the history that this drops.
-        self.keyspace.history.trim(
-            self.cluster_time,
-            self.history_capacity_bytes(),
-            self.is_history_ageing(),
-        );
+        self.keyspace.history.trim(self.cluster_time, self.history_capacity_bytes());
         applied
-    }
-
-    /// Returns whether old revisions leave the history because of their age. After a live move,
-    /// they do so only once the move itself is that old.
-    fn is_history_ageing(&self) -> bool {
-        let max_age = Duration::from_millis(self.changes().limits.max_age_ms);
-        self.move_record().is_none_or(|record| self.cluster_time.since(record.ended_at) >= max_age)
     }
 
     /// Builds the result of a write from its receipt. `cached` is set for a retry.

@@ -1,6 +1,7 @@
 //! Reads for operators, which walk all keys with a prefix one limited page at a time.
 
 use bytes::Bytes;
+use kvstore_core::types::account::Caller;
 use kvstore_core::types::{ClusterTime, Revision};
 use kvstore_protocol::client::{
     LeaseOrigin, LeasedKey, LeasedKeysPage, SegmentUsage, SpaceUsage, UsageCursor, UsagePage, quota,
@@ -100,7 +101,8 @@ impl StateMachine {
                 lease: lease.id,
                 ttl_ms: lease.ttl_ms,
                 remaining_ms: lease.deadline.0.saturating_sub(now.0),
-                caller: lease.caller(),
+                caller_address: lease.payer.caller_address,
+                is_proxied: lease.payer.caller != Caller::NONE,
                 user: None,
                 origin: LeaseOrigin::Unknown,
             });

@@ -11,6 +11,8 @@
 //!
 //! Leases have no owner. The account that granted a lease only pays for its slot in the table.
 
+use std::net::{IpAddr, SocketAddr};
+
 use bytes::Bytes;
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::{Account, Caller};
@@ -35,12 +37,12 @@ pub struct LeaseRecord {
     pub ttl_ms: u64,
     /// The last cluster time at which the lease cannot expire.
     pub deadline: ClusterTime,
-    payer: Payer,
+    pub(super) payer: Payer,
 }
 
 layout! { struct LeaseRecord { id, ttl_ms, deadline, payer } }
 
-/// The shares of the table that a lease uses.
+/// The party that has granted a lease, and whose shares of the table it uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Payer {
     /// The identity that granted the lease.
@@ -48,9 +50,11 @@ pub(crate) struct Payer {
     /// The caller for which it did so. Any client can name any caller, so this only divides the
     /// share of `account`.
     pub(crate) caller: Caller,
+    /// The address of that caller, so that every later leader can report it.
+    pub(crate) caller_address: Option<SocketAddr>,
 }
 
-layout! { struct Payer { account, caller } }
+layout! { struct Payer { account, caller, caller_address } }
 
 /// The accounts that lead to one share, outermost first, followed by [`Account::ANONYMOUS`].
 type Share = [Account; 3];
@@ -237,7 +241,7 @@ impl Leases {
 
     /// Returns the size of all leases in a snapshot, in bytes.
     pub(super) fn snapshot_bytes(&self) -> u64 {
-        const ITEM_BYTES: u64 = 53;
+        const ITEM_BYTES: u64 = 73;
         ITEM_BYTES * self.len() as u64
     }
 
@@ -349,13 +353,8 @@ impl Leases {
 }
 
 impl LeaseRecord {
-    /// Returns the caller for which a proxy has granted the lease, or [`Caller::NONE`].
-    pub(super) fn caller(&self) -> Caller {
-        self.payer.caller
-    }
-
     pub(super) fn hash(&self) -> u64 {
-        let Payer { account, caller: Caller { client, connection } } = self.payer;
+        let Payer { account, caller: Caller { client, connection }, caller_address } = self.payer;
         let fields = [
             self.id.0.cast_unsigned(),
             self.ttl_ms,
@@ -364,7 +363,13 @@ impl LeaseRecord {
             client.0,
             connection.0,
         ];
-        Hash64::new(LEASE_DOMAIN).numbers(&fields).finish()
+        let hash = Hash64::new(LEASE_DOMAIN).numbers(&fields);
+        let Some(address) = caller_address else { return hash.finish() };
+        let hash = hash.number(address.port().into());
+        match address.ip() {
+            IpAddr::V4(ip) => hash.bytes(&ip.octets()).finish(),
+            IpAddr::V6(ip) => hash.bytes(&ip.octets()).finish(),
+        }
     }
 }
 
@@ -406,7 +411,7 @@ mod tests {
 
     fn payer([account, client, connection]: [u64; 3]) -> Payer {
         let caller = Caller { client: Account(client), connection: Account(connection) };
-        Payer { account: Account(account), caller }
+        Payer { account: Account(account), caller, caller_address: None }
     }
 
     /// Grants leases for these accounts until one is rejected, and returns how many they got.

@@ -72,9 +72,8 @@ pub use etcd_snapshot::{
 use keyspace::{Budget, Keyspace};
 pub use keyspace::{Candidate, Change, DEFAULT_HISTORY_AGE_MS, History, MAX_EXAMINED};
 use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Revision};
-use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::{
-    HistoryInfo, MoveRecord, Operation, Outcome, Range, RangeResult, RequestError, RequestResult,
+    HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, RequestResult,
     ResourceUsage, ResponseBody, SessionInfo, StorageLimits, StoreResult, Txn, Write,
 };
 pub use lease::{LeaseRecord, Leases};
@@ -153,8 +152,6 @@ pub struct StateMachine {
     sessions: Sessions,
     users: Users,
     storage_limits: StorageLimits,
-    /// The record of a finished live move, if release 0.1 has filled this store with one.
-    move_record: Option<Box<MoveRecord>>,
     // The remaining fields are local: they are in neither snapshots nor the digest.
     /// The part of `work_bytes` that the store does not count.
     other_work_bytes: u64,
@@ -180,7 +177,6 @@ impl StateMachine {
             sessions: Sessions::new(limits, ClusterTime::ZERO),
             users: Users::default(),
             storage_limits: StorageLimits::NONE,
-            move_record: None,
             other_work_bytes: 0,
             unfinished: None,
             revision_of_results: None,
@@ -222,7 +218,6 @@ impl StateMachine {
             index: self.index(),
             cluster_time: self.cluster_time,
             storage_limits: self.storage_limits,
-            move_record: self.move_record.clone(),
             users: self.users.clone(),
             ..Self::new(limits)
         };
@@ -370,11 +365,6 @@ impl StateMachine {
         &self.users
     }
 
-    /// Returns the record of the live move that has filled this store, or `None` if there was none.
-    pub fn move_record(&self) -> Option<&MoveRecord> {
-        self.move_record.as_deref()
-    }
-
     /// Returns the number of keys.
     pub fn key_count(&self) -> usize {
         self.keyspace.store.len()
@@ -387,11 +377,10 @@ impl StateMachine {
 
     /// Returns a close upper estimate of the size of a snapshot of this state, in bytes.
     pub fn snapshot_bytes(&self) -> u64 {
-        const SESSION_OVERHEAD_BYTES: u64 = 169;
-        const CLOSED_ID_BYTES: u64 = 30;
+        const SESSION_OVERHEAD_BYTES: u64 = 170;
+        const CLOSED_ID_BYTES: u64 = 31;
         const FILE_OVERHEAD_BYTES: u64 = 8 << 10;
         let pairs = self.keyspace.store.stored_bytes();
-        let move_record = self.move_record().map_or(0, |record| to_bytes(record).len() as u64);
         let sessions =
             self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
         let closed = CLOSED_ID_BYTES * self.sessions.ended.len() as u64;
@@ -399,7 +388,6 @@ impl StateMachine {
         FILE_OVERHEAD_BYTES
             + pairs
             + (self.users.table.bytes + self.users.tokens.bytes()) as u64
-            + move_record
             + self.changes().bytes()
             + self.leases.snapshot_bytes()
             + sessions
@@ -486,10 +474,7 @@ impl StateMachine {
         if let Some(entry) = &self.unfinished {
             return entry.digest;
         }
-        let hash = Hash64::new(STATE_DOMAIN);
-        // The 0 is what release 0.2.0 hashes after the record of a finished move.
-        self.move_record()
-            .map_or(hash, |record| hash.bytes(&to_bytes(record)).number(0))
+        Hash64::new(STATE_DOMAIN)
             .bytes(&self.cluster.0.to_le_bytes())
             .number(self.index.0)
             .number(self.cluster_time.0)

@@ -16,17 +16,15 @@
 //!   type 6   change   length of the previous pair u32 | previous stored pair, if any
 //!                     | new stored pair, if any
 //!   type 7   lease    id i64 | TTL u64 (ms) | deadline u64 | account u64 | client u64
-//!                     | connection u64
+//!                     | connection u64 | option caller's address
 //!   type 8   limits   quota u64 | limit that disks and memory put on the history u64
 //!   type 9   revision revision u64 | timestamp u64          (of the changes that follow)
-//!   type 10  move     the record of a finished live move, as in a status
-//!                     (absent unless release 0.1 has filled the store with one)
 //!   type 12  users    is enabled u8 | revision u64 | list of (name, optional hash, list of roles)
 //!                     | list of (name, list of grants)
 //!                     (absent if the store has never had users)
 //!   type 13  token    id u128 | user | deadline u64
 //! stored pair: is the value omitted u8 | pair (see `store/pair.rs`)
-//! holder:    account u64 | postdated u8
+//! holder:    account u64 | is owner u8 | postdated u8
 //! ```
 //!
 //! `forgotten` is the latest creation time of any ephemeral id that had a session and is no longer
@@ -35,7 +33,7 @@
 //! A shared value is written once. If a change in the history put it, the later pair that has it
 //! omits it, and the reader shares it again.
 //!
-//! The order is: header, limits, move, changes, key-value pairs, users, tokens, leases, ephemeral
+//! The order is: header, limits, changes, key-value pairs, users, tokens, leases, ephemeral
 //! sessions, named sessions, closed ids, end. Each group is sorted, so two nodes at the same index
 //! produce identical bytes. Checksums are left to the storage and network layers. The final digest
 //! verifies that the rebuilt state equals the original.
@@ -53,8 +51,8 @@ use kvstore_core::wire::layout::{layout, put, take, to_bytes};
 use kvstore_core::wire::{
     DecodeError, DecodeResult, MAX_KEY_BYTES, MAX_VALUE_BYTES, Reader, Writer,
 };
+use kvstore_protocol::client::SESSION_WINDOW;
 use kvstore_protocol::client::users::TokenId;
-use kvstore_protocol::client::{MoveRecord, SESSION_WINDOW};
 use thiserror::Error;
 
 use super::keyspace::HistoryLimits;
@@ -65,7 +63,7 @@ use super::users::{Table, Tokens};
 use super::{History, LeaseRecord, StateMachine};
 
 /// The version of the snapshot's state format.
-const VERSION: u32 = 6;
+const VERSION: u32 = 7;
 /// The maximum size of one item in a snapshot: a change with two of the largest key-value pairs.
 const MAX_ITEM_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (1 << 10);
 // A session that keeps the maximum number of the largest results is smaller.
@@ -80,7 +78,6 @@ const CHANGE: u8 = 6;
 const LEASE: u8 = 7;
 const LIMITS: u8 = 8;
 const REVISION: u8 = 9;
-const MOVE: u8 = MoveRecord::SNAPSHOT_ITEM;
 const USERS: u8 = 12;
 const TOKEN: u8 = 13;
 
@@ -170,9 +167,6 @@ impl SnapshotWriter {
             put(&state.cluster, out);
         });
         put_item(&mut pending, LIMITS, |out| put(&state.storage_limits, out));
-        if let Some(record) = state.move_record() {
-            put_item(&mut pending, MOVE, |out| put(record, out));
-        }
         let (sessions, closed_ids) = state.sessions.into_leaves();
         Self {
             changes: Some((state.keyspace.history, first_change, 0)),
@@ -229,7 +223,7 @@ impl SnapshotWriter {
                 });
             }
             let hashes = put_item(&mut self.pending, CHANGE, |out| {
-                let previous = with_length(out, |out| {
+                let previous = out.with_length(|out| {
                     change.previous().map(|pair| put_pair(out, pair, self.first_change))
                 });
                 [previous, change.pair().map(|pair| put_pair(out, pair, revision.next()))]
@@ -292,20 +286,10 @@ impl SnapshotWriter {
 }
 
 fn put_item<T>(out: &mut Writer, kind: u8, content: impl FnOnce(&mut Writer) -> T) -> T {
-    with_length(out, |out| {
+    out.with_length(|out| {
         out.u8(kind);
         content(out)
     })
-}
-
-/// Writes `content` after its length.
-fn with_length<T>(out: &mut Writer, content: impl FnOnce(&mut Writer) -> T) -> T {
-    let start = out.len();
-    out.u32(0);
-    let result = content(out);
-    let bytes = u32::try_from(out.len() - start - 4).expect("an item is smaller than 4 GiB");
-    out.as_mut_slice()[start..start + 4].copy_from_slice(&bytes.to_le_bytes());
-    result
 }
 
 /// Writes a stored pair, and returns its hash. It omits a shared value that was put at or after
@@ -361,9 +345,6 @@ pub enum SnapshotError {
     /// order.
     #[error("the snapshot's state is inconsistent: {0}")]
     Contradiction(&'static str),
-    /// Release 0.1 or 0.2 saved the snapshot during a live move.
-    #[error("the snapshot has the incomplete data of an unfinished live move from etcd")]
-    UnfinishedMove,
 }
 
 /// Incrementally rebuilds a state machine from the output of a [`SnapshotWriter`].
@@ -464,13 +445,6 @@ impl SnapshotReader {
             USERS => self.state.users.table = Arc::new(Table::new(take(item, "users")?)),
             TOKEN => Arc::make_mut(&mut self.state.users.tokens).insert(take(item, "token")?),
             LIMITS => self.state.storage_limits = take(item, "limits")?,
-            MOVE => {
-                let record: Box<MoveRecord> = take(item, "live move")?;
-                if !record.is_finished() {
-                    return Err(SnapshotError::UnfinishedMove);
-                }
-                self.state.move_record = Some(record);
-            }
             REVISION => self.begin_revision(Revision(item.u64()?), ClusterTime(item.u64()?))?,
             END => {
                 require(

@@ -13,13 +13,13 @@ pub mod checker;
 pub mod exits;
 #[cfg(target_os = "linux")]
 pub mod footprint;
-pub mod golden;
 pub mod idle_driver;
 pub mod kubernetes;
 pub mod logged;
 pub mod memory_disk;
 pub mod memory_network;
 pub mod mesh;
+pub mod old_format;
 pub mod percentile;
 pub mod setup;
 pub mod sim_disk;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use bytes::Bytes;
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
-use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader};
+use kvstore_core::wire::{DecodeError, MAX_PEER_FRAME_BYTES, Reader};
 use kvstore_net::{Socket, Stream, TcpSocket, is_exhausted, readiness, resolve, tls_error};
 use kvstore_protocol::hello::{Reject, RejectReason};
 use kvstore_tls::Credential;
@@ -90,11 +90,14 @@ pub(crate) fn is_loading(error: &Error) -> bool {
 }
 
 /// Returns whether an exchange failed although the member may be running and reachable: a server
-/// has rejected it or failed the TLS handshake, or the cause is in this process.
+/// has rejected it, failed the TLS handshake or responded in another release's format, or the cause
+/// is in this process.
 ///
 /// A closed connection does not count, because a proxy in front of a dead member also closes it.
 pub(crate) fn is_inconclusive(error: &Error) -> bool {
-    let Some(error) = error.downcast_ref::<io::Error>() else { return error.is::<Reject>() };
+    let Some(error) = error.downcast_ref::<io::Error>() else {
+        return error.is::<Reject>() || error.is::<DecodeError>();
+    };
     // `WouldBlock` means the limit on threads, and `StorageFull` epoll's limit on sockets.
     matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::StorageFull)
         || is_exhausted(error)
@@ -104,6 +107,11 @@ pub(crate) fn is_inconclusive(error: &Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn member_that_responds_in_another_format_may_be_running() {
+        assert!(is_inconclusive(&Error::from(DecodeError::Trailing(1)).context("a survey")));
+    }
 
     #[test]
     fn unreachable_ip_address_does_not_hide_the_result_of_another() {

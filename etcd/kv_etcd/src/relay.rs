@@ -139,14 +139,14 @@ impl Relay {
         *current = host;
     }
 
-    /// Connects to `host`, verifies its key, and queues the hello that makes this member its guest.
+    /// Connects to `host`, verifies its key, and queues the proof that makes this member its guest.
     fn dial(&self, guest: &Guest, host: &MemberRecord) -> Result<Dial> {
         let mut result = Err(anyhow!("the member has no address"));
         for address in host.addresses() {
             result = result.or_else(|_| {
                 let mut dial = Dial::open(guest, address, self.tls.as_ref())?;
                 ensure!(host.key == Some(dial.challenge.key), "the process there has another key");
-                frame::encode(FrameKind::ClientHello, dial.stream.output(), |out| {
+                frame::encode(FrameKind::GuestProof, dial.stream.output(), |out| {
                     dial.response.encode(out)
                 });
                 Ok(dial)
@@ -161,9 +161,6 @@ impl Relay {
         let guest = self.node.guest().context("the node needs no host")?;
         let Dial { mut poll, stream: mut remote, .. } = self.dial(&guest, host)?;
         let mut gateway = Stream::connected(pipe.register(poll.registry(), GATEWAY)?);
-        // The guest's hello takes the place of the gateway's. The host sends nothing until that has
-        // been flushed.
-        receive(&mut poll, &mut gateway, FrameKind::ClientHello, TIMEOUT)?;
         let mut events = Events::with_capacity(4);
         let mut buffer = vec![0; 64 << 10];
         loop {

@@ -30,15 +30,13 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
                 "{error}. `kvstore restore` does that, with --up-to-damage if some data is lost"
             )
         }
-        (_, Some(OpenError::OldFormats { .. })) => {
-            format!(
-                "{error}. `kv_client member list` shows the version, and `kv_client snapshot` \
-                 takes the snapshot. If the cluster is gone, use `kvstore restore` of release 0.2"
-            )
-        }
-        (_, Some(OpenError::UnfinishedMove { .. })) => {
-            format!("{error}. If etcd is lost, use `kvstore restore` of release 0.2")
-        }
+        (_, Some(OpenError::OldFormat { .. })) => format!(
+            "{error}. To keep the keys, leases and users: (1) stop all clients; (2) start the old \
+             build on all nodes, and run its `kv_client backup FILE`; (3) stop all nodes, and move \
+             their data directories aside; (4) run `kvstore restore FILE` of this release with one \
+             node's options, which raises the revision and prints how to add the other nodes. See \
+             \"Data of an older build\" in docs/operating/operations.md"
+        ),
         _ => error.to_string(),
     }
 }

@@ -22,7 +22,11 @@ pub(super) fn raise(leases: &Leases, timestamp: ClusterTime, term: Term) -> Opti
         acknowledged: Sequence(0),
         operation: Operation::SetLeaseLimit { max_leases: MAX_LISTED_LEASES },
     };
-    Some(Command::write_from(Account::ANONYMOUS, Author::Name(ROOT.to_owned()), write))
+    Some(Command::Write {
+        account: Account::ANONYMOUS,
+        author: Author::Name(ROOT.to_owned()),
+        write,
+    })
 }
 
 #[cfg(test)]

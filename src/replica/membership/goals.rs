@@ -34,15 +34,13 @@ pub(super) fn plan(
     facts: &ClusterFacts,
     change: &MemberChange,
 ) -> Result<ChangePlan, String> {
-    change.check_cluster_version(now.cluster_version)?;
     let next = match change {
         MemberChange::Add { id: NodeId(0), .. }
-        | MemberChange::Invite { id: NodeId(0), .. }
         | MemberChange::Replace { new: Some(NodeId(0)), .. } => {
             return Err("a node id must be at least 1".to_owned());
         }
         MemberChange::Move { address, .. }
-        | MemberChange::Invite { address, .. }
+        | MemberChange::Add { address: Some(address), .. }
         | MemberChange::Describe { address: Some(address), .. }
             if parse_reachable(address).as_ref() != Some(address) =>
         {
@@ -50,7 +48,7 @@ pub(super) fn plan(
                 "{address:?} is not a HOST:PORT address that other nodes can connect to"
             ));
         }
-        MemberChange::Invite { id, address, .. }
+        MemberChange::Add { id, address: Some(address), .. }
         | MemberChange::Describe { id, address: Some(address), .. }
             if let Some(other) = other_at(now, *id, address) =>
         {
@@ -59,15 +57,13 @@ pub(super) fn plan(
                 facts.label(other)
             ));
         }
-        MemberChange::Add { id, .. } | MemberChange::Invite { id, .. }
+        MemberChange::Add { id, .. }
             if now.record(*id).is_none() && now.records().len() >= MAX_MEMBERS =>
         {
             return Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"));
         }
-        MemberChange::Invite { id, read_only, address, .. }
-            if let Some(record) = now.record(*id) =>
-        {
-            if record.address != *address {
+        MemberChange::Add { id, read_only, address, .. } if let Some(record) = now.record(*id) => {
+            if let Some(address) = address.as_ref().filter(|address| **address != record.address) {
                 return Err(format!(
                     "node {} is already listed, but not at {address}: use another id",
                     facts.label(*id)
@@ -75,8 +71,8 @@ pub(super) fn plan(
             }
             return add(now, facts, *id, *read_only);
         }
-        MemberChange::Invite { id, read_only, address, metadata } => with_records(now, |records| {
-            let address = address.clone();
+        MemberChange::Add { id, read_only, address, metadata } => with_records(now, |records| {
+            let address = address.clone().unwrap_or_default();
             let metadata = Bytes::copy_from_slice(metadata);
             records.push(MemberRecord { address, metadata, ..invited(*id, *read_only) });
         }),
@@ -89,7 +85,6 @@ pub(super) fn plan(
             }
             with_record(now, *id, |record| record.priority = *priority)
         }
-        MemberChange::Add { id, read_only } => return add(now, facts, *id, *read_only),
         MemberChange::Promote { id } => match known(now, facts, *id)?.role {
             MemberRole::Reader if let Some(new) = successor(now, *id) => {
                 return Err(format!(

@@ -63,6 +63,8 @@ pub(super) fn member_list(
         summary: summary(configuration, facts, space),
         cluster_version: configuration.cluster_version,
         upgrade: describe_cluster_version(configuration, facts),
+        names: Default::default(),
+        warnings: Vec::new(),
     })
 }
 
@@ -166,7 +168,7 @@ pub(super) fn describe_next_steps(
     change: &MemberChange,
 ) -> String {
     match change {
-        MemberChange::Add { id, .. } | MemberChange::Invite { id, .. } => match now.record(*id) {
+        MemberChange::Add { id, .. } => match now.record(*id) {
             None => format!("node {} is invited", names.label(*id)),
             Some(_) => format!("node {} remains a member", names.label(*id)),
         },

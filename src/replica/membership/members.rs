@@ -147,11 +147,6 @@ impl Members {
         self.notices.get(&member).map(|(links, _)| links.clone()).unwrap_or_default()
     }
 
-    /// Returns whether `member` has reported a later release than 0.2.
-    pub(crate) fn is_newer_than_0_2(&self, member: Member) -> bool {
-        self.notices.get(&member).is_some_and(|(_, version)| !version.starts_with("0.2."))
-    }
-
     /// Returns the program version that `member` last reported, or an empty string.
     pub(super) fn version_of(&self, member: Member) -> String {
         self.notices.get(&member).map(|(_, version)| version.clone()).unwrap_or_default()

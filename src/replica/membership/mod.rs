@@ -237,7 +237,7 @@ impl Membership {
             log.configuration_at(index).ok_or(RequestError::NoCluster(String::new()))?;
         let in_sync = configuration.members().filter(|member| facts.is_in_sync(*member));
         Ok(Box::new(Roster {
-            configuration: configuration.without_priorities(),
+            configuration: configuration.clone(),
             seen: SeenMembers { term: raft.term(), index: log.configured_by(index) },
             leader: raft.leader().map(|leader| leader.id),
             in_sync: in_sync.map(|member| member.id).collect(),

@@ -11,7 +11,6 @@
 use std::sync::Arc;
 
 use kvstore_core::types::{Incarnation, NodeId};
-use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, Goal, Member, MemberRecord, MemberRole, PublicKey,
 };
@@ -335,7 +334,7 @@ pub(super) fn with_keys(
     keys: &[(Member, PublicKey)],
     secret: ClusterSecret,
 ) -> Option<Configuration> {
-    if keys.is_empty() || now.cluster_version < MEMBER_KEYS {
+    if keys.is_empty() {
         return None;
     }
     let mut next = with_records(now, |records| {

@@ -27,7 +27,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::types::{BootNumber, NodeId};
 use kvstore_core::wire::entry::Member;
-use kvstore_protocol::client::{Request, RequestError, RequestResult, Response, ResponseBody};
+use kvstore_protocol::client::{RequestError, RequestResult, Response, ResponseBody};
 use kvstore_protocol::peer::{PeerMessage, RelayRequest, RelayResponse};
 use outbox::Outbox;
 
@@ -88,13 +88,14 @@ impl Relay {
     ) -> RequestResult {
         let waiter = pending.waiter();
         let id = self.take_id();
-        let (account, request) = pending.into_original();
+        let PendingRequest { connection_account: account, mut request, .. } = pending;
+        request.id = id;
         // A report of an unresponsive leader would ask the receiver to relay the request again.
-        let mut request = Request { id, unresponsive_leader: None, ..request };
+        request.options.unresponsive_leader = None;
         request.body.detach();
         let weight = outbox::weight(&request.body);
-        let message =
-            PeerMessage::RelayRequest(Box::new(RelayRequest { boot: self.boot, account, request }));
+        let relayed = RelayRequest { boot: self.boot, account, request: Ok(request) };
+        let message = PeerMessage::RelayRequest(Box::new(relayed));
         let cause = "too many requests are being relayed to the leader";
         if !self.usage.allows(waiter.account, weight, self.max_sent) {
             return Err(at_limit("relayed_requests", cause));
@@ -167,17 +168,21 @@ impl Relay {
 // The leader's side.
 impl Relay {
     /// Records where the response to a relayed request must go, and returns the request to serve.
+    /// If that could not be decoded, returns the id and the error for its response instead.
     pub(super) fn on_request(
         &mut self,
         now: Instant,
         from: Member,
         relayed: RelayRequest,
-    ) -> PendingRequest {
+    ) -> Result<PendingRequest, (u64, RequestError)> {
+        let original = relayed.id();
         let RelayRequest { boot, account, request } = relayed;
         let id = self.take_id();
-        self.received.insert(id, Received { follower: from, boot, request: request.id, account });
-        let request = Request { id, unresponsive_leader: None, ..request };
-        PendingRequest::new(now, ClientConnection::RELAY, account, request)
+        self.received.insert(id, Received { follower: from, boot, request: original, account });
+        let mut request = request.map_err(|undecoded| (id, undecoded.rejection))?;
+        request.id = id;
+        request.options.unresponsive_leader = None;
+        Ok(PendingRequest::new(now, ClientConnection::RELAY, account, request))
     }
 
     /// Returns the follower that has relayed the request of `waiter`, until that has its response.

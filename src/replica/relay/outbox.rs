@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use kvstore_core::types::account::{Account, Usage};
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::layout::to_bytes;
+use kvstore_protocol::client::Request;
 use kvstore_protocol::client::properties::Subject;
 use kvstore_protocol::client::{RequestBody, ResponseBody};
 use kvstore_protocol::peer::PeerMessage;
@@ -70,7 +71,7 @@ impl Outbox {
         self.large.retain(|_, queue| {
             queue.retain(|queued| {
                 let PeerMessage::RelayRequest(relayed) = &queued.message else { return true };
-                let is_obsolete = ids.binary_search(&relayed.request.id).is_ok();
+                let is_obsolete = ids.binary_search(&relayed.id()).is_ok();
                 if is_obsolete {
                     self.bytes.remove(queued.account, queued.bytes);
                 }
@@ -111,7 +112,7 @@ pub(super) fn weight(body: &RequestBody) -> usize {
 fn is_batch_of_renewals(message: &PeerMessage) -> bool {
     match message {
         PeerMessage::RelayRequest(relayed) => {
-            matches!(relayed.request.body.properties().subject, Subject::Renewals(_))
+            matches!(relayed.request, Ok(Request { body: RequestBody::RenewLeases(_), .. }))
         }
         PeerMessage::RelayResponse(relayed) => {
             matches!(relayed.response.body, ResponseBody::LeasesRenewed(_))

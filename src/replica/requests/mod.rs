@@ -18,6 +18,7 @@ mod writes;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use kvstore_core::raft::{Priority, ProposeError, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
@@ -180,10 +181,11 @@ impl Requests {
         &mut self,
         waiter: Waiter,
         command: &Command,
+        encoded: Bytes,
         timestamp: ClusterTime,
         raft: &mut Raft,
     ) -> Result<LogIndex, ProposeError> {
-        let index = raft.propose(timestamp, command.to_bytes(), Priority::Normal)?;
+        let index = raft.propose(timestamp, encoded, Priority::Normal)?;
         self.writes.on_proposed(index, command);
         self.writes.wait_for_entry(waiter, index, raft.log());
         Ok(index)

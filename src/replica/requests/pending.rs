@@ -1,10 +1,10 @@
 //! A request that has no response yet, and the counters that limit how many such requests can wait.
 
 use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::Revision;
 use kvstore_core::types::account::{Account, Usage};
-use kvstore_core::types::{LogIndex, Revision};
 use kvstore_protocol::client::properties::Subject;
-use kvstore_protocol::client::users::{Author, Proof, Requester};
+use kvstore_protocol::client::users::{Author, Proof};
 use kvstore_protocol::client::{Operation, RangeEnd, Request, RequestBody, RequestResult};
 use ring::digest::{SHA256, digest};
 
@@ -26,20 +26,13 @@ pub(crate) struct PendingRequest {
     pub(crate) account: Account,
     /// The account of the request's connection, whichever user the request has.
     pub(crate) connection_account: Account,
-    /// The party for which the sender made the request.
-    pub(crate) requester: Requester,
-    /// The user that `requester` claims to be.
+    /// The user that the request claims to be from.
     pub(crate) author: Author,
     /// Whether the request waits for a read index only so that its user can be checked. It is then
     /// routed again.
     pub(crate) awaits_authorization: bool,
     /// Whether the request is the login of a browser, which gets a ticket instead of a token.
     pub(crate) is_viewer: bool,
-    /// The size above which the result of a read is replaced with an error, in bytes.
-    pub(crate) max_result_bytes: usize,
-    /// The index that a [`RequestBody::Local`] read must reflect, or `None` for other requests.
-    pub(crate) local_after: Option<LogIndex>,
-    /// Invariant: the body does not wrap another request.
     pub(crate) request: Request,
     /// All timeouts count from the arrival in this trace, so waiting a second time does not extend
     /// them.
@@ -56,28 +49,15 @@ impl PendingRequest {
         account: Account,
         request: Request,
     ) -> Self {
-        let (requester, body) = Requester::split(request.body);
-        let author = requester.proof.as_ref().map_or(Author::Anonymous, author_of);
-        let (local_after, body) = match body {
-            RequestBody::Local { after, body } => (Some(after), *body),
-            body => (None, body),
-        };
-        let (max_result_bytes, body) = match body {
-            RequestBody::Limited { max_bytes, body } => (max_bytes as usize, *body),
-            body => (usize::MAX, body),
-        };
-        let request = Request { body, ..request };
+        let author = request.options.requester.proof.as_ref().map_or(Author::Anonymous, author_of);
         let trace = Trace::new(now, &request.body);
         Self {
             client,
             account,
             connection_account: account,
-            requester,
             author,
             awaits_authorization: false,
             is_viewer: false,
-            max_result_bytes,
-            local_after,
             request,
             trace,
             work_bytes: 0,
@@ -114,14 +94,9 @@ impl PendingRequest {
         now.since(self.trace.arrived_at) > self.time_left()
     }
 
-    /// Returns the connection's account, and a request for the leader as its sender sent it.
-    pub(crate) fn into_original(self) -> (Account, Request) {
-        let Self { connection_account, requester, max_result_bytes, mut request, .. } = self;
-        if let Ok(max_bytes) = u32::try_from(max_result_bytes) {
-            request.body = RequestBody::Limited { max_bytes, body: Box::new(request.body) };
-        }
-        request.body = requester.wrap(request.body);
-        (connection_account, request)
+    /// Returns the size above which the result of a read is replaced with an error, in bytes.
+    pub(crate) fn max_result_bytes(&self) -> usize {
+        self.request.options.max_result_bytes.map_or(usize::MAX, |bytes| bytes as usize)
     }
 
     /// Returns whether serving this request as a read may examine many keys. A write is served as a

@@ -281,7 +281,7 @@ mod tests {
             operation: Operation::Delete { key: "key".into() },
         };
         let entry = |index| {
-            let command = Command::Write(write(index)).to_bytes();
+            let command = Command::anonymous(write(index)).to_bytes();
             Entry::new(LogIndex(index), Term(1), ClusterTime::ZERO, Payload::Command(command))
         };
         let log = Log::recover_after(None, &[], (1..=100_000).map(entry).collect());

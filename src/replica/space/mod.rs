@@ -264,7 +264,7 @@ impl Space {
                 && bytes <= surplus_bytes.saturating_add(self.burst_bytes(space.level))
         });
         let Some((member, _)) = overrun else { return Ok(()) };
-        Err(RequestError::Busy(format!(
+        Err(RequestError::busy(format!(
             "writes are slowed down because node {} has little disk space left",
             names.label(member.id)
         )))
@@ -297,7 +297,7 @@ impl Space {
                     advice(space, state)
                 )))
             }
-            Some((member, _)) => Err(RequestError::Busy(format!(
+            Some((member, _)) => Err(RequestError::busy(format!(
                 "lease renewals are slowed down because node {} has little disk space left",
                 names.label(member.id)
             ))),

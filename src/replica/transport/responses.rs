@@ -50,7 +50,7 @@ pub(crate) struct Responses {
     /// The calls that the log of slow calls has not examined yet. It does so in every turn.
     pub(crate) finished: Vec<FinishedCall>,
     /// The name of a limit for each time that it has been reached since the last `send`.
-    pub(crate) reached_limits: Vec<String>,
+    reached_limits: Vec<String>,
 }
 
 impl Responses {
@@ -126,25 +126,22 @@ impl Responder<'_> {
 
 /// Returns the error for a request that can be retried shortly. At a limit, use [`at_limit`].
 pub(crate) fn busy(cause: &str) -> RequestError {
-    RequestError::Busy(format!("{cause}; try again in a moment"))
+    RequestError::busy(format!("{cause}; try again in a moment"))
 }
-
-/// The start of the message of [`at_limit`], which continues with the name and a colon. The error
-/// has no other field, and older clients could not decode one.
-const LIMIT_PREFIX: &str = "reached the limit ";
 
 /// Returns the error for a request that exceeds the limit with this `name` in
 /// `docs/reference/bounds.md`, and can be retried shortly. Sending it logs and counts the name.
 pub(crate) fn at_limit(name: &'static str, cause: &str) -> RequestError {
-    busy(&format!("{LIMIT_PREFIX}{name}: {cause}"))
+    RequestError::at_limit(
+        name,
+        format!("reached the limit {name}: {cause}; try again in a moment"),
+    )
 }
 
 /// Returns the name of the limit because of which `body` reports a failure, if there is one.
 pub(crate) fn reached_limit(body: &ResponseBody) -> Option<&str> {
     match body {
-        ResponseBody::Error(RequestError::Busy(message)) => {
-            Some(message.strip_prefix(LIMIT_PREFIX)?.split_once(':')?.0)
-        }
+        ResponseBody::Error(RequestError::Busy { limit, .. }) => limit.as_deref(),
         ResponseBody::Error(RequestError::TooLarge(_)) => Some("sizes"),
         ResponseBody::Error(RequestError::Store(error))
         | ResponseBody::Written { outcome: Outcome::Failed(error), .. } => match error {

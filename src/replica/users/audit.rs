@@ -41,11 +41,8 @@ pub(crate) fn describe(command: &Command, users: &Users) -> Option<Change> {
             has_client: false,
         });
     }
-    let Operation::ChangeUsers(change) = &command.as_write()?.operation else { return None };
-    let author = match command {
-        Command::UserWrite(_, author, _) => author,
-        _ => &Author::Anonymous,
-    };
+    let Command::Write { author, write, .. } = command else { return None };
+    let Operation::ChangeUsers(change) = &write.operation else { return None };
     (!users.is_unchanged_by(change)).then(|| Change {
         message: describe_change(change),
         user: user_of(author, users),

@@ -492,7 +492,7 @@ impl Watches {
         }
         let idle = self.idle_position();
         let subscriber = subscriber_of(&mut self.subscribers, client);
-        subscriber.send_progress(idle, idle == Position::end_of(history), history.oldest(), out);
+        subscriber.send_progress(idle, idle == Position::end_of(history), out);
         if subscriber.is_empty() {
             self.subscribers.remove(&client);
             self.ready.remove(client);

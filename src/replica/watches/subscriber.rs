@@ -192,22 +192,16 @@ impl Subscriber {
     ///
     /// `is_current` says whether `matched` is the end of the history. A request waits until that
     /// holds and no watch is runnable, so that it usually reports the current revision, but never
-    /// beyond the next notice. `horizon` is the oldest revision in the history.
-    pub(super) fn send_progress(
-        &mut self,
-        matched: Position,
-        is_current: bool,
-        horizon: Revision,
-        out: &mut Output,
-    ) {
+    /// beyond the next notice.
+    pub(super) fn send_progress(&mut self, matched: Position, is_current: bool, out: &mut Output) {
         let complete = self.progress(matched).complete();
         if self.is_notice_due || self.is_empty() || is_current && !self.has_runnable() {
             for request in std::mem::take(&mut self.progress_requests) {
-                out.reply(self.client, request, ResponseBody::WatchProgress { complete, horizon });
+                out.reply(self.client, request, ResponseBody::WatchProgress { complete });
             }
         }
         if std::mem::take(&mut self.is_notice_due) && !self.is_empty() {
-            out.stream(self.client, 0, ResponseBody::WatchProgress { complete, horizon });
+            out.stream(self.client, 0, ResponseBody::WatchProgress { complete });
             self.late_notices =
                 if complete < matched.complete() { self.late_notices + 1 } else { 0 };
             if self.late_notices >= NOTICES_PER_SWEEP.max(self.len() / SWEPT_PER_NOTICE) {

@@ -4,12 +4,12 @@
 use std::net::SocketAddr;
 
 use kvstore_core::types::account::{Account, Caller, Certified};
-use kvstore_protocol::client::RequestBody;
 use kvstore_protocol::client::users::{Proof, ROOT};
+use kvstore_protocol::client::{Request, RequestBody};
 
 /// Replaces the claims in a request from another process that its sender is not entitled to make.
 /// `certified` is from the sender's certificate. The user [`ROOT`] may speak for any caller.
-pub(super) fn restrict(body: &mut RequestBody, certified: &Certified, address: Option<SocketAddr>) {
+pub(super) fn restrict(request: &mut Request, certified: &Certified, address: Option<SocketAddr>) {
     let sender = certified.user.as_deref();
     // A rejection here would be wrong while authentication is off. While it is on, the empty name
     // is denied.
@@ -21,11 +21,8 @@ pub(super) fn restrict(body: &mut RequestBody, certified: &Certified, address: O
             name.clear();
         }
     };
-    match body {
-        RequestBody::AsUser { proof, body, .. } => {
-            restrict_proof(proof);
-            restrict(body, certified, address);
-        }
+    request.options.requester.proof.iter_mut().for_each(restrict_proof);
+    match &mut request.body {
         RequestBody::RenewLeases(batch) => {
             batch.groups.iter_mut().flat_map(|group| &mut group.proof).for_each(restrict_proof);
         }
@@ -48,7 +45,7 @@ pub(super) fn restrict(body: &mut RequestBody, certified: &Certified, address: O
 mod tests {
     use kvstore_core::types::LeaseId;
     use kvstore_protocol::client::users::{Requester, Secret};
-    use kvstore_protocol::client::{LeaseBatch, LeaseGroup};
+    use kvstore_protocol::client::{LeaseBatch, LeaseGroup, RequestOptions};
 
     use super::*;
 
@@ -59,28 +56,32 @@ mod tests {
         }
     }
 
-    /// Returns the caller that remains of the one `claimed` in a login. The login is wrapped, with
-    /// a claim to be root that must not count.
+    /// Returns a request whose sender claims to be the certified user `name`.
+    fn request_of(name: &str, body: RequestBody) -> Request {
+        let requester = Requester::user(Proof::Certificate(name.into()));
+        let options = RequestOptions { requester, ..RequestOptions::default() };
+        Request { id: 1, time_left_ms: 0, options, body }
+    }
+
+    /// Returns the caller that remains of the one `claimed` in a login. The login has a claim to be
+    /// root that must not count.
     fn caller_of_login(claimed: Caller, sender: Option<&str>, address: &str) -> Caller {
         let password = Secret::default();
         let token = Secret::default();
         let login = RequestBody::LogIn { name: ROOT.into(), password, token, caller: claimed };
-        let mut body = Requester::user(Proof::Certificate(ROOT.into())).wrap(login);
-        restrict(&mut body, &certified(sender), Some(address.parse().unwrap()));
-        let (_, RequestBody::LogIn { caller, .. }) = Requester::split(body) else {
-            panic!("not a login")
-        };
+        let mut request = request_of(ROOT, login);
+        restrict(&mut request, &certified(sender), Some(address.parse().unwrap()));
+        let RequestBody::LogIn { caller, .. } = request.body else { panic!("not a login") };
         caller
     }
 
     #[test]
     fn certified_name_is_accepted_only_from_its_holder_and_from_root() {
-        let as_user =
-            |name: &str| Requester::user(Proof::Certificate(name.into())).wrap(RequestBody::Status);
+        let as_user = |name: &str| request_of(name, RequestBody::Status);
         let as_group = |name: &str| {
             let proof = Some(Proof::Certificate(name.into()));
             let groups = vec![LeaseGroup { proof, ids: vec![LeaseId(1)] }];
-            RequestBody::RenewLeases(LeaseBatch { groups })
+            request_of("", RequestBody::RenewLeases(LeaseBatch { groups }))
         };
         for (sender, remaining) in [
             (None, ""),
@@ -90,9 +91,9 @@ mod tests {
             (Some("node-1"), ""),
         ] {
             for request in [as_user, as_group] {
-                let mut body = request("alice");
-                restrict(&mut body, &certified(sender), None);
-                assert_eq!(body, request(remaining), "{sender:?}");
+                let mut sent = request("alice");
+                restrict(&mut sent, &certified(sender), None);
+                assert_eq!(sent, request(remaining), "{sender:?}");
             }
         }
     }

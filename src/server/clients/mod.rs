@@ -39,14 +39,12 @@ use kvstore_core::types::account::{Account, Certified};
 use kvstore_core::types::{LogIndex, Revision, Term};
 use kvstore_core::wire::frame::{self, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::layout::to_bytes;
-use kvstore_core::wire::{
-    DecodeError, MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, USUAL_FRAME_BYTES,
-};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, USUAL_FRAME_BYTES};
 use kvstore_net::{ConnectionId, Stream};
 use kvstore_process::slow_log::describe_caller;
 use kvstore_protocol::client::properties::Flag;
 use kvstore_protocol::client::{
-    Outcome, Request, RequestDecodeError, RequestError, Response, ResponseBody, StoreError,
+    Outcome, Request, RequestDecodeError, RequestError, Response, ResponseBody,
 };
 use kvstore_protocol::hello::{ClientHello, ConnectionResult};
 use kvstore_tls::MAX_RECORD_BYTES;
@@ -383,7 +381,7 @@ impl Clients {
         } else {
             (connections.identify(id)?, connections.peer_address(id))
         };
-        decode_all("client hello", payload, ClientHello::decode)?;
+        decode_all("client hello", payload, ClientHello::decode)?.check_version()?;
         let account = certified.account;
         let mut client = ClientState {
             certified,
@@ -440,7 +438,7 @@ impl Clients {
             Ok(mut request) => {
                 self.counts.on_request(&request.body);
                 if !client.is_proxy {
-                    claims::restrict(&mut request.body, &client.certified, client.address);
+                    claims::restrict(&mut request, &client.certified, client.address);
                 }
                 if request.body.has(Flag::OneWay) {
                     // These requests get no response, so they are finished once they are read.
@@ -449,7 +447,9 @@ impl Clients {
                 inbox.push_back(Inbound::Request(ClientConnection(id.to_u64()), request));
                 return Ok(());
             }
-            Err(RequestDecodeError { id: Some(request), error }) => (request, undecodable(&error)),
+            Err(error @ RequestDecodeError { id: Some(request), .. }) => {
+                (request, error.rejection())
+            }
             Err(RequestDecodeError { id: None, error }) => {
                 return Err(malformed(format!("request: {error}")));
             }
@@ -859,22 +859,10 @@ fn held_bytes(response: &Response) -> usize {
     if bytes > SMALL_RESPONSE_BYTES { bytes } else { 0 }
 }
 
-/// Returns the error for a request that cannot be decoded.
-fn undecodable(error: &DecodeError) -> RequestError {
-    match error {
-        DecodeError::TooLong { .. } => RequestError::TooLarge(error.to_string()),
-        DecodeError::TooDeep => RequestError::Store(StoreError::TooDeep),
-        DecodeError::TooManyOperations => RequestError::Store(StoreError::TooManyOperations),
-        _ => RequestError::Malformed(format!(
-            "{error}: use the same kvstore version for the client and the node"
-        )),
-    }
-}
-
 /// Returns the error that replaces `response` when unread responses use too much memory.
 fn retry_error(response: &Response) -> Response {
     let error = if is_read_response(response) {
-        RequestError::Busy("too many unread responses: read them, then retry".to_owned())
+        RequestError::busy("too many unread responses: read them, then retry")
     } else {
         // `Busy` would claim that a write was not applied. The retry gets the recorded result.
         RequestError::LeadershipLost

@@ -70,7 +70,7 @@ impl Pages {
                 HttpResponse::ok(prometheus::CONTENT_TYPE, self.metrics(now, node))
             }
             HttpRoute::Events(Viewer { origin, seen, .. }) => {
-                let members = node.replica.status().members;
+                let members = node.replica.status(now).members;
                 if origin.as_ref().is_some_and(|origin| !is_of_member(origin, &members)) {
                     return HttpResponse::line(
                         403,
@@ -89,8 +89,7 @@ impl Pages {
                 let status = node.status();
                 let local = status.members.iter().find(|member| member.id == status.id);
                 let address = local.map_or("", |local| local.address.as_str());
-                let json =
-                    status_json::node(&status, &node.replica.warnings(now), address, status.commit);
+                let json = status_json::node(&status, address, status.commit);
                 HttpResponse::ok("application/json", format!("{json}\n"))
             }
         }

@@ -33,7 +33,7 @@ use kvstore_net::{ConnectionId, ListenerKind, Readiness, SocketDriver};
 use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
 use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason, ServerHello};
 use kvstore_protocol::peer::PeerMessage;
-use kvstore_protocol::survey::SurveyResponse;
+use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 use kvstore_tls::Tls;
 
 use super::clients::{Clients, confinement};
@@ -402,10 +402,16 @@ impl MessageBus {
     }
 
     /// Sends the response to an [`Inbound::Survey`], and closes the connection.
-    pub(super) fn respond_to_survey(&mut self, id: ConnectionId, request: &[u8], raft: &Raft) {
+    pub(super) fn respond_to_survey(
+        &mut self,
+        id: ConnectionId,
+        request: &SurveyRequest,
+        raft: &Raft,
+    ) {
         let handle = self.handle.as_ref().expect("only a node with a handle accepts surveys");
-        let response = handle.sign(request, self.survey_response(raft));
-        self.connections.queue(id, FrameKind::SurveyResponse, |out| response.encode(out));
+        if let Some(response) = handle.sign(request, self.survey_response(raft)) {
+            self.connections.queue(id, FrameKind::SurveyResponse, |out| response.encode(out));
+        }
         self.connections.dismiss(id);
     }
 
@@ -582,12 +588,6 @@ impl MessageBus {
         let Self { connections, links, clients, inbox, steps, .. } = self;
         let Some(connection_kind) = connections.kind(id) else { return Ok(()) };
         if connection_kind == ConnectionKind::Unknown {
-            if kind == FrameKind::ClientHello
-                && connections.role(id) == ListenerRole::Peers
-                && connections.get(id).is_some_and(|connection| connection.key_exchange.is_some())
-            {
-                links.on_guest_proof(connections, id, payload.clone())?;
-            }
             connections.role(id).admit(kind == FrameKind::ClientHello)?;
         }
         match (connection_kind, kind) {
@@ -609,6 +609,11 @@ impl MessageBus {
             (ConnectionKind::Unknown | ConnectionKind::Dialled(_), FrameKind::Proof) => {
                 links.on_proof(connections, id, payload)?
             }
+            (ConnectionKind::Unknown, FrameKind::GuestProof)
+                if connections.role(id) == ListenerRole::Peers =>
+            {
+                links.on_guest_proof(connections, id, payload)?
+            }
             // A node that is still loading its data directory is a new process, so the previous
             // process at this address has exited. Report that as "connection refused", which proves
             // the same.
@@ -625,8 +630,7 @@ impl MessageBus {
                 links.on_reject_frame(connections, inbox, id, payload)
             }
             (ConnectionKind::Unknown, FrameKind::Survey) if let Some(handle) = &self.handle => {
-                handle.on_survey(payload.clone());
-                inbox.push_back(Inbound::Survey(id, payload))
+                inbox.push_back(Inbound::Survey(id, handle.on_survey(payload)?))
             }
             (ConnectionKind::Unknown, FrameKind::DialBack) => {
                 links.on_dial_back(connections, id, payload)?

@@ -4,13 +4,13 @@ use bytes::{Bytes, BytesMut};
 use kvstore_core::raft::{Heartbeat, Message, TimeoutNow};
 use kvstore_core::time::Duration;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Revision, Term};
-use kvstore_core::wire::cluster_version::{FIRST, VersionRange};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_core::wire::frame::Frame;
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 use kvstore_net::Socket;
 use kvstore_protocol::client::{Outcome, Request, RequestBody, RequestError, ResponseBody};
-use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{ClientHello, DialNumber, PeerHello, Reject, RejectReason};
 use kvstore_tls::Credential;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -30,8 +30,8 @@ mod nodes;
 mod streams;
 mod tls;
 
-/// The cluster versions in the hello of a member.
-const MEMBER_VERSIONS: VersionRange = VersionRange { lowest: FIRST, ..VersionRange::SUPPORTED };
+/// The cluster versions of a build from before the first release.
+const OUTDATED_VERSIONS: VersionRange = VersionRange { lowest: 1, highest: 3 };
 const EMFILE: i32 = 24;
 const LIMITS: Limits = Limits {
     clients: 2,
@@ -64,6 +64,8 @@ struct World {
     first_credential: Option<Credential>,
     limits: Limits,
     heartbeat: Duration,
+    /// The cluster versions of the nodes that are started from now on.
+    versions: VersionRange,
 }
 
 struct TestNode {
@@ -85,6 +87,7 @@ impl World {
             first_credential: None,
             limits: LIMITS,
             heartbeat: Duration::from_millis(30),
+            versions: VersionRange::SUPPORTED,
         }
     }
 
@@ -139,7 +142,7 @@ impl World {
             boot: BootNumber(boot),
             last_index: LogIndex(u64::from(configuration.is_some())),
             advertise: address(place).to_string(),
-            versions: VersionRange::SUPPORTED,
+            versions: self.versions,
         };
         let peers = Peers::new(
             identity,
@@ -214,7 +217,7 @@ impl World {
     /// Connects a client to `node` and sends its hello. Returns the client and its connection ID.
     fn connected(&mut self, node: u64) -> (TestClient, ClientConnection) {
         let mut client = self.client(node);
-        client.send(FrameKind::ClientHello, |_| {});
+        client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
         self.settle();
         let hello = self.inbound(node).pop();
         let Some(Inbound::ClientHello(name, _)) = hello else { panic!("{hello:?}") };
@@ -304,16 +307,21 @@ impl TestClient {
     }
 
     fn rejection(&mut self) -> RejectReason {
+        self.receive_reject().reason
+    }
+
+    /// Decodes the last frame that has arrived, which must be a rejection.
+    fn receive_reject(&mut self) -> Reject {
         let frames = self.receive();
         let last = frames.last().expect("a rejection frame arrives");
         assert_eq!(last.kind, FrameKind::Reject);
-        Reject::decode(&mut Reader::new(last.payload.clone())).unwrap().reason
+        Reject::decode(&mut Reader::new(last.payload.clone())).unwrap()
     }
 }
 
 fn request(id: u64) -> Request {
     let body = RequestBody::Get { key: Bytes::from_static(b"key"), stale: false };
-    Request { id, time_left_ms: 1000, unresponsive_leader: None, body }
+    Request { id, time_left_ms: 1000, options: Default::default(), body }
 }
 
 fn response(id: u64, bytes: usize) -> Response {
@@ -348,7 +356,7 @@ fn accept_pauses_when_out_of_descriptors_and_then_resumes() {
     let mut world = World::bootstrapped(1);
     world.network.fail_accept(address(1), &[EMFILE]);
     let mut client = world.client(1);
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     world.settle();
     assert_eq!(world.inbound(1), [], "accepting is paused, and the loop does not spin");
     world.pass(101);

@@ -99,7 +99,7 @@ impl RequestCounts {
             {
                 Verdict::No
             }
-            Error(RequestError::Busy(_)) => Verdict::Busy,
+            Error(RequestError::Busy { .. }) => Verdict::Busy,
             Error(RequestError::NoSpace(_))
             | Written { outcome: Outcome::Failed(StoreError::QuotaExceeded { .. }), .. } => {
                 Verdict::NoSpace

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use kvstore_core::types::{BootNumber, Incarnation, LogIndex, NodeId};
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_core::wire::cluster_version::{self, Release, VersionRange};
+use kvstore_core::wire::cluster_version::{Release, VersionRange};
 use kvstore_core::wire::entry::{
     Configuration, HighWaterMark, Member, MemberRecord, MemberRole, PublicKey, RollbackEvidence,
 };
@@ -220,22 +220,10 @@ impl ClusterView {
             joined: join_record.map_or(LogIndex::ZERO, |join_record| join_record.index),
             has_moved: join_record.is_some() && !is_noted,
             committed_voters: self.membership.committed_voters().cloned(),
-            versions: self.advertised_versions(),
+            versions: self.identity.versions,
             key: None,
             is_endorsed: false,
         }
-    }
-
-    /// Returns the cluster versions for this node's hello.
-    ///
-    /// A node of release 0.2.0 rejects a peer unless that supports every configuration that it does
-    /// not know to be superseded. After a restart, these reach back to its snapshot, and so may
-    /// have version 0.1. A member can read those, and must say so, or that node could never catch
-    /// up. A new node does not, so that a cluster that is still at version 0.1 rejects it.
-    fn advertised_versions(&self) -> VersionRange {
-        let versions = self.identity.versions;
-        let lowest = if self.has_joined() { cluster_version::FIRST } else { versions.lowest };
-        VersionRange { lowest, ..versions }
     }
 
     /// Returns whether the sender of `hello` supports only cluster versions that this build has

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 
 use kvstore_core::types::{ClusterId, LogIndex};
-use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{ClusterSecret, Configuration, Member, MemberRecord, MemberRole};
 use kvstore_protocol::hello::PeerHello;
 use rand::RngExt;
@@ -132,7 +131,7 @@ impl Discovery {
         let configuration = Configuration::new(cluster, version, voters);
         let mut configuration = configuration
             .expect("the length of the peer list is limited, and the ids of its nodes differ");
-        configuration.secret = (version >= MEMBER_KEYS).then(|| ClusterSecret(random.random()));
+        configuration.secret = Some(ClusterSecret(random.random()));
         Some(configuration)
     }
 
@@ -207,7 +206,7 @@ fn first_record(
     MemberRecord {
         directory: Some(member.incarnation),
         cluster_version,
-        key: if cluster_version >= MEMBER_KEYS { key } else { None },
+        key,
         ..MemberRecord::invited(member.id, MemberRole::Voter, address)
     }
 }

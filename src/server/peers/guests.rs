@@ -8,7 +8,8 @@
 //! guest                         host
 //!     PeerHello   ---------->
 //!                 <----------   Proof
-//!     ClientHello ---------->                 (its payload is the guest's Proof)
+//!     GuestProof  ---------->
+//!     ClientHello ---------->
 //!                 <----------   ServerHello or Reject
 //! ```
 //!
@@ -74,7 +75,7 @@ impl Peers {
 }
 
 impl Links {
-    /// Handles a client's hello that follows a challenge. If its proof is that of a member which
+    /// Handles a guest's response to a challenge. If its proof is that of a member which
     /// may be a guest, marks the connection as that guest's.
     pub(crate) fn on_guest_proof(
         &self,
@@ -86,7 +87,7 @@ impl Links {
         let binding = connections.tls(id).and_then(Tls::channel_binding);
         let state = connections.get_mut(id).and_then(|connection| connection.key_exchange.take());
         let Some(KeyExchange::Challenged(mut hello, challenge)) = state.map(|state| *state) else {
-            return Err(malformed("unexpected client hello on this connection".to_owned()));
+            return Err(malformed("unexpected proof on this connection".to_owned()));
         };
         check_guest_response(&hello, &challenge, &proof, binding)?;
         hello.key = Some(proof.key);

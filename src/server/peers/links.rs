@@ -13,7 +13,6 @@ use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::{DecodeError, DecodeResult};
 use kvstore_net::ConnectionId;
-use kvstore_protocol::client::Command;
 use kvstore_protocol::hello::{Confirmation, ConnectionResult, DialBack, PeerHello, Proof, Reject};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_tls::Tls;
@@ -342,7 +341,7 @@ impl Links {
             Some(KeyExchange::Challenged(..)) => {
                 Err(malformed("expected a proof after the hello".to_owned()))
             }
-            // An outdated node could not decode the challenge, and would not learn why it fails.
+            // An outdated node is rejected whatever it can prove.
             None if !self.peers.view.is_outdated(&hello) && !self.peers.is_handshaken(id) => {
                 let nonce = self.peers.random.random();
                 let binding = connections.tls(id).and_then(Tls::channel_binding);
@@ -517,11 +516,6 @@ impl Links {
                 inbox.push_back(Inbound::Unfit(hint.clone()));
             }
             return Err(malformed(hint));
-        }
-        // A follower of release 0.2.0 relays any client's step of a live move. That client must not
-        // be able to close the link, so drop the request and let it time out.
-        if decoded.as_ref().is_err_and(Command::is_of_release_0_1) {
-            return Ok(());
         }
         let message = decoded.map_err(|error| malformed(format!("message: {error}")))?;
         // Before the bootstrap, a node that this node has not dialled yet is not trusted, so drop

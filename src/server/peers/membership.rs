@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvstore_core::types::{LogIndex, NodeId};
-use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, JoinRecord, Member, MemberRecord, PublicKey,
 };
@@ -60,14 +59,12 @@ impl MembershipView {
         self.record(member.id).filter(|record| record.member() == Some(member))
     }
 
-    /// Returns whether the latest configuration lists `member`, and could hold `key` for it but
-    /// does not. The secret is recorded with the keys, so they all count as missing until there is
+    /// Returns whether the latest configuration lists `member` without `key`.
+    /// The secret is recorded with the keys, so they all count as missing until there is
     /// one.
     pub(super) fn lacks_key(&self, member: Member, key: PublicKey) -> bool {
-        self.configurations.last().is_some_and(|latest| latest.cluster_version >= MEMBER_KEYS)
-            && self
-                .current_record(member)
-                .is_some_and(|record| record.key != Some(key) || self.secret().is_none())
+        self.current_record(member)
+            .is_some_and(|record| record.key != Some(key) || self.secret().is_none())
     }
 
     /// Returns the cluster's secret, if the latest configuration has one.

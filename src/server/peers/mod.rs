@@ -76,7 +76,7 @@ use self::link_table::LinkTable;
 pub(super) use self::links::Links;
 pub use self::list::{PeerEntry, warn_of_list};
 pub use self::membership::MembershipView;
-pub use self::proof::{NodeKey, SurveySignature};
+pub use self::proof::{NodeKey, SurveySigner};
 
 /// An action that [`Peers`] asks its caller to perform, or an event for the replica. Effects must
 /// be handled in order.

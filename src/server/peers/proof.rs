@@ -20,17 +20,15 @@
 //! One node may have joined after the end of the other's log. Each therefore adds an *endorsement*
 //! of its key, which only a node with the cluster's secret can compute.
 //!
-//! A [survey](kvstore_protocol::survey) has only one round trip. The sender appends a nonce to its
-//! request, and the response is signed together with that request.
+//! A [survey](kvstore_protocol::survey) has only one round trip. Its request has a nonce, and
+//! the response is signed together with that request.
 
 use std::sync::Arc;
 
 use kvstore_core::wire::entry::{ClusterSecret, PublicKey};
-use kvstore_core::wire::layout::{layout, put, take, to_bytes};
-use kvstore_core::wire::{Reader, Writer};
+use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::hello::{ConnectionResult, PeerHello, Process, Proof, Reject, RejectReason};
-use kvstore_protocol::survey::SurveyResponse;
-use ring::digest::{SHA256, digest};
+use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest, SurveyResponse};
 use ring::hmac;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
@@ -124,19 +122,19 @@ impl NodeKey {
         tag.as_ref().try_into().expect("a SHA-256 hash has 32 bytes")
     }
 
-    /// Returns `response` with a signature in front of its note. `request` is the whole payload of
-    /// the survey.
-    pub fn sign_survey(&self, request: &[u8], response: SurveyResponse) -> SurveyResponse {
+    /// Signs `response` for the survey `request`.
+    pub fn sign_survey(
+        &self,
+        request: &SurveyRequest,
+        response: SurveyResponse,
+    ) -> SignedSurveyResponse {
         let secret = response.configuration.as_ref().and_then(|configuration| configuration.secret);
-        let signature = SurveySignature {
+        SignedSurveyResponse {
             key: self.public(),
             signature: self.sign(&survey_transcript(request, &response)),
             endorsement: secret.map(|secret| self.endorsement(secret)),
-        };
-        let mut note = Writer::new();
-        put(&signature, &mut note);
-        note.put(&response.note);
-        SurveyResponse { note: note.into_bytes(), ..response }
+            response,
+        }
     }
 
     fn sign(&self, transcript: &[u8]) -> [u8; 64] {
@@ -144,28 +142,21 @@ impl NodeKey {
     }
 }
 
-/// The proof that the holder of a key has responded to one particular survey.
+/// The process that has signed the response to a survey.
 #[derive(Debug)]
-pub struct SurveySignature {
-    /// The key of the responding process.
+pub struct SurveySigner {
+    /// The key that the process has proven.
     pub key: PublicKey,
-    signature: [u8; 64],
     endorsement: Option<[u8; 32]>,
 }
 
-layout! { struct SurveySignature { key, signature, endorsement } }
-
-impl SurveySignature {
-    /// Removes the signature from the note of `response`, and returns it. Returns `None` unless it
-    /// is valid for `request`, which is the whole payload of the survey. Release 0.2.0 signs
-    /// nothing.
-    pub fn take_from(response: &mut SurveyResponse, request: &[u8]) -> Option<Self> {
-        let mut note = Reader::new(response.note.clone());
-        let signed: Self = take(&mut note, "signature").ok()?;
-        response.note = note.rest();
-        let key = UnparsedPublicKey::new(&ED25519, signed.key.0);
-        key.verify(&survey_transcript(request, response), &signed.signature).ok()?;
-        Some(signed)
+impl SurveySigner {
+    /// Returns the signer of `signed`, or `None` unless its signature is valid for `request`.
+    pub fn of(signed: &SignedSurveyResponse, request: &SurveyRequest) -> Option<Self> {
+        let SignedSurveyResponse { ref response, key, ref signature, endorsement } = *signed;
+        let transcript = survey_transcript(request, response);
+        UnparsedPublicKey::new(&ED25519, key.0).verify(&transcript, signature).ok()?;
+        Some(Self { key, endorsement })
     }
 
     /// Returns whether the responding process knows `secret`.
@@ -174,8 +165,8 @@ impl SurveySignature {
     }
 }
 
-fn survey_transcript(request: &[u8], response: &SurveyResponse) -> Vec<u8> {
-    [SURVEYED, digest(&SHA256, request).as_ref(), &to_bytes(response)].concat()
+fn survey_transcript(request: &SurveyRequest, response: &SurveyResponse) -> Vec<u8> {
+    [SURVEYED, &to_bytes(request), &to_bytes(response)].concat()
 }
 
 /// Verifies the dialling node's response to the [challenge](NodeKey::challenge) that this node has
@@ -255,16 +246,15 @@ mod tests {
     #[test]
     fn signed_survey_response_holds_only_for_its_request_and_contents() {
         let response = SurveyResponse { note: "note".into(), ..SurveyResponse::default() };
-        let signed = key_of(1).sign_survey(b"request", response.clone());
-        let mut received = signed.clone();
-        let signature = SurveySignature::take_from(&mut received, b"request").unwrap();
-        assert_eq!((signature.key, &received), (key_of(1).public(), &response));
-        assert!(!signature.is_endorsed(ClusterSecret([1; 32])));
+        let [request, replayed] = [1, 2].map(|nonce| SurveyRequest::new("a:1".to_owned(), nonce));
+        let mut signed = key_of(1).sign_survey(&request, response);
+        let signer = SurveySigner::of(&signed, &request).unwrap();
+        assert_eq!(signer.key, key_of(1).public());
+        assert!(!signer.is_endorsed(ClusterSecret([1; 32])));
 
-        assert!(SurveySignature::take_from(&mut signed.clone(), b"replayed").is_none());
-        for mut forged in [SurveyResponse { is_leader: true, ..signed }, response] {
-            assert!(SurveySignature::take_from(&mut forged, b"request").is_none());
-        }
+        assert!(SurveySigner::of(&signed, &replayed).is_none());
+        signed.response.is_leader = true;
+        assert!(SurveySigner::of(&signed, &request).is_none());
     }
 
     #[test]

@@ -2,7 +2,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use kvstore_core::types::{ClusterId, Incarnation};
-use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::{JoinRecord, MemberRecord, MemberRole};
 use kvstore_protocol::hello::{Confirmation, DialBack, RejectReason};
 
@@ -72,7 +71,8 @@ fn cluster_of(ids: &[u64]) -> Configuration {
 
 /// Returns a configuration that has a secret, as that of a running cluster does.
 pub(in crate::server) fn configuration_of(records: Vec<MemberRecord>) -> Configuration {
-    let mut configuration = Configuration::new(ClusterId(9), MEMBER_KEYS, records).unwrap();
+    let version = VersionRange::SUPPORTED.lowest;
+    let mut configuration = Configuration::new(ClusterId(9), version, records).unwrap();
     configuration.secret = Some(ClusterSecret([9; 32]));
     configuration
 }
@@ -403,8 +403,8 @@ fn unsupported_cluster_version_is_rejected_with_an_upgrade_hint() {
         |lowest, highest| PeerHello { versions: VersionRange { lowest, highest }, ..hello(2, 1) };
     let mut rejected = |hello| connect_and_confirm(&mut peers, at(0), 1, hello).unwrap_err();
     for (hello, hint) in [
-        (with(1, 1), "install kvstore 0.2 or later"),
-        (with(3, 4), "install kvstore 0.3 on every node first"),
+        (with(1, 3), "install kvstore 0.4 or later"),
+        (with(5, 6), "install kvstore 0.5 on every node first"),
     ] {
         let rejection = rejected(hello);
         assert_eq!(rejection.reason, RejectReason::ClusterVersion);
@@ -421,6 +421,24 @@ fn unsupported_cluster_version_is_rejected_with_an_upgrade_hint() {
         "a removal takes precedence over a version mismatch"
     );
     assert_eq!(connect_and_confirm(&mut peers, at(0), 1, with(0, 9)), Ok(()));
+}
+
+#[test]
+fn outdated_node_that_is_dialled_is_rejected_and_not_reported_dead() {
+    let mut peers = bootstrapped(1);
+    peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
+    peers.on_closed(at(100), connection(1000));
+    peers.end_turn();
+
+    // An outdated node proves no key.
+    let versions = VersionRange { lowest: 1, highest: 3 };
+    let outdated = PeerHello { versions, key: None, is_endorsed: false, ..hello(2, 2) };
+    peers.on_dial(0, connection(1));
+    let rejection = peers.on_hello(at(101), connection(1), Some(0), outdated).unwrap_err();
+    assert_eq!(rejection.reason, RejectReason::ClusterVersion);
+    assert_eq!(rejection.message, "node 2 cannot take part: install kvstore 0.4 or later");
+    peers.on_closed(at(102), connection(1));
+    assert!(!peers.end_turn().contains(&Effect::Dead(member(2))));
 }
 
 #[test]

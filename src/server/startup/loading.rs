@@ -236,11 +236,14 @@ impl EarlyConnection {
             && let Ok(frame) = frame::cut(&mut stream.input, MAX_HELLO_BYTES).transpose()?
         {
             if let (FrameKind::Survey, Some(response)) = (frame.kind, handle.survey_response()) {
-                let response = handle.sign(&frame.payload, response);
-                handle.on_survey(frame.payload);
-                frame::encode(FrameKind::SurveyResponse, stream.output(), |out| {
-                    response.encode(out)
-                });
+                let out = stream.output();
+                match handle.on_survey(frame.payload) {
+                    Ok(request) => {
+                        let signed = handle.sign(&request, response).expect("a response has a key");
+                        frame::encode(FrameKind::SurveyResponse, out, |out| signed.encode(out));
+                    }
+                    Err(reject) => frame::encode(FrameKind::Reject, out, |out| reject.encode(out)),
+                }
                 return Some(AfterResponse::Close);
             }
             if frame.kind == FrameKind::PeerHello

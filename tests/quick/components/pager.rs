@@ -169,7 +169,7 @@ fn apply(state: &StateMachine, txn: Txn) -> Option<(StateMachine, TxnResult)> {
         acknowledged: Sequence(0),
         operation: Operation::Txn(txn),
     };
-    match state.apply_fully(state.index().next(), ClusterTime(1), Command::Write(write)) {
+    match state.apply_fully(state.index().next(), ClusterTime(1), Command::anonymous(write)) {
         Applied::Written { outcome: Outcome::Txn(result), .. } => Some((state, result)),
         Applied::Rejected(_) => None,
         other => panic!("{other:?}"),

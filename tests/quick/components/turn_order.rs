@@ -258,7 +258,8 @@ impl Node {
         let write =
             Write { client, sequence: Sequence(request), acknowledged: Sequence(0), operation };
         let body = RequestBody::Write(write);
-        let request = Request { id: request, time_left_ms: 5_000, unresponsive_leader: None, body };
+        let request =
+            Request { id: request, time_left_ms: 5_000, options: Default::default(), body };
         self.replica.on_request(NOW, ClientConnection(1), request);
     }
 

@@ -17,7 +17,9 @@ use kvstore_core::wire::{
 };
 use kvstore_protocol::client::users::*;
 use kvstore_protocol::client::*;
-use kvstore_protocol::hello::{MemberAddress, Reject, RejectReason, ServerHello};
+use kvstore_protocol::hello::{
+    ClientHello, MemberAddress, PROTOCOL_VERSION, Reject, RejectReason, ServerHello,
+};
 
 const CLUSTER: ClusterId = ClusterId(0x0102_0304_0506_0708_090A_0B0C_0D0E_0F10);
 const DOCUMENT: &str = include_str!("../../../docs/reference/protocol.md");
@@ -44,7 +46,11 @@ fn framed(kind: FrameKind, write: impl FnOnce(&mut Writer)) -> Vec<u8> {
 }
 
 fn request(id: u64, time_left_ms: u32, body: RequestBody) -> Vec<u8> {
-    let request = Request { id, time_left_ms, unresponsive_leader: None, body };
+    request_with(id, time_left_ms, RequestOptions::default(), body)
+}
+
+fn request_with(id: u64, time_left_ms: u32, options: RequestOptions, body: RequestBody) -> Vec<u8> {
+    let request = Request { id, time_left_ms, options, body };
     framed(FrameKind::Request, |out| request.encode(out))
 }
 
@@ -95,13 +101,14 @@ fn greetings() -> Vec<(&'static str, Vec<u8>)> {
         term: Term(3),
         leader: Some(NodeId(1)),
         members: vec![member(1, "10.0.0.1:9001"), member(2, "10.0.0.2:9001"), member(3, "")],
-        cluster_version: 2,
+        cluster_version: 4,
+        protocol_version: PROTOCOL_VERSION,
     };
     let message = "frame payload of 4000000 bytes exceeds this connection's limit of 3158016 bytes"
         .to_owned();
     let rejection = Reject::new(RejectReason::FrameTooLarge, message);
     vec![
-        ("client-hello", framed(FrameKind::ClientHello, |_| {})),
+        ("client-hello", framed(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out))),
         ("server-hello", framed(FrameKind::ServerHello, |out| server_hello.encode(out))),
         ("reject", framed(FrameKind::Reject, |out| rejection.encode(out))),
     ]
@@ -116,20 +123,14 @@ fn requests() -> Vec<(&'static str, Vec<u8>)> {
         expected: Some(bytes("red")),
         new: bytes("green"),
     };
-    let compare = Request {
-        id: 3,
-        time_left_ms: 1200,
-        unresponsive_leader: Some(UnresponsiveLeader {
-            id: NodeId(1),
-            term: Term(3),
-            relay: false,
-        }),
-        body: write(ClientId::Named(billing()), 7, 0, compare),
-    };
+    let compare = write(ClientId::Named(billing()), 7, 0, compare);
+    let unresponsive_leader =
+        Some(UnresponsiveLeader { id: NodeId(1), term: Term(3), relay: false });
+    let options = RequestOptions { unresponsive_leader, ..RequestOptions::default() };
     vec![
         ("put", request(1, 5000, write(ephemeral(), 1, 1, put))),
         ("delete", request(2, 5000, write(ephemeral(), 2, 2, delete))),
-        ("compare-and-set", framed(FrameKind::Request, |out| compare.encode(out))),
+        ("compare-and-set", request_with(3, 1200, options, compare)),
         ("get", request(4, 5000, RequestBody::Get { key: bytes("colour"), stale: false })),
         ("status", request(7, 1000, RequestBody::Status)),
         ("transfer", request(8, 5000, RequestBody::Transfer { to: NodeId(3) })),
@@ -160,11 +161,12 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
             quota_bytes: 1 << 30,
             alarm: String::new(),
         },
-        move_record: None,
         security: SecurityStatus::default(),
-        version: "0.1.0".to_owned(),
+        version: "0.4.0".to_owned(),
         members: vec![member(2, "h:1")],
         resources: vec![ResourceUsage { name: "parked_requests".to_owned(), used: 0, limit: 4096 }],
+        names: MemberNames::default(),
+        warnings: Vec::new(),
     };
     let session = SessionInfo {
         name: billing(),
@@ -173,7 +175,7 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
         last_write: Revision(45),
     };
     let rejected = |rejected| response(1, 42, ResponseBody::Error(rejected));
-    let busy = "the log waits for a majority of disks; try again in a moment".to_owned();
+    let busy = "the log waits for a majority of disks; try again in a moment";
     let expired = RequestError::SessionExpired { cluster_time: ClusterTime(104_000), unused: true };
     let not_leader =
         RequestError::NotLeader { term: Term(3), leader: Some(member(1, "10.0.0.1:9001")) };
@@ -193,7 +195,7 @@ fn responses() -> Vec<(&'static str, Vec<u8>)> {
             "no-cluster",
             rejected(RequestError::NoCluster("no link yet to 10.0.0.2:9001".to_owned())),
         ),
-        ("busy", rejected(RequestError::Busy(busy))),
+        ("busy", rejected(RequestError::busy(busy))),
         ("session-expired", rejected(expired)),
     ]
 }
@@ -237,14 +239,15 @@ fn store_messages() -> Vec<(&'static str, Vec<u8>)> {
 fn user_requests() -> Vec<(&'static str, Vec<u8>)> {
     let token = Secret::new(0x5F1C_9A03_E7B2_486D_C035_8EF4_71AD_269B_u128.to_be_bytes());
     let get = RequestBody::Get { key: bytes("colour"), stale: false };
-    let as_user = Requester::user(Proof::Token(token.clone())).wrap(get);
+    let requester = Requester::user(Proof::Token(token.clone()));
+    let options = RequestOptions { requester, ..RequestOptions::default() };
     let login = RequestBody::LogIn {
         name: "bob".into(),
         password: Secret::new("secret"),
         token,
         caller: Caller::NONE,
     };
-    vec![("log-in", request(20, 5000, login)), ("as-user", request(21, 5000, as_user))]
+    vec![("log-in", request(20, 5000, login)), ("as-user", request_with(21, 5000, options, get))]
 }
 
 fn assert_document_has(row: &str) {
@@ -301,7 +304,10 @@ fn each_hex_listing_is_a_frame_that_the_code_reads() {
                 drop(ServerHello::decode(&mut Reader::new(frame.payload)).expect(name))
             }
             FrameKind::Reject => drop(Reject::decode(&mut Reader::new(frame.payload)).expect(name)),
-            FrameKind::ClientHello => assert!(frame.payload.is_empty()),
+            FrameKind::ClientHello => assert_eq!(
+                ClientHello::decode(&mut Reader::new(frame.payload)),
+                Ok(ClientHello::CURRENT)
+            ),
             kind => panic!("{name:?} is a {kind:?}, which no client sees"),
         }
     }
@@ -310,10 +316,10 @@ fn each_hex_listing_is_a_frame_that_the_code_reads() {
 #[test]
 fn checksum_examples_match_the_code() {
     assert_document_has(&format!("`{:08X}`", crc32c::crc32c(b"123456789")));
-    let header = b"KV\x01\x02\0\0\0\0";
-    for end in 1..=header.len() {
-        let state = !crc32c::crc32c(&header[..end]);
-        assert_document_has(&format!("| `{:02X}` | `{state:08X}` |", header[end - 1]));
+    let hello = b"KV\x01\x02\x04\0\0\0\x01\0\0\0";
+    for end in 1..=hello.len() {
+        let state = !crc32c::crc32c(&hello[..end]);
+        assert_document_has(&format!("| `{:02X}` | `{state:08X}` |", hello[end - 1]));
     }
 }
 
@@ -323,7 +329,7 @@ fn each_error_code_is_listed_as_definite_or_unknown() {
     let rejections = [
         RequestError::NotLeader { term: Term(1), leader: None },
         RequestError::NoLeader,
-        RequestError::Busy(text()),
+        RequestError::busy(text()),
         RequestError::TooLarge(text()),
         RequestError::Malformed(text()),
         RequestError::SequenceReused,
@@ -335,6 +341,7 @@ fn each_error_code_is_listed_as_definite_or_unknown() {
         RequestError::NoCluster(text()),
         RequestError::Members(text()),
         RequestError::MembersMoved,
+        RequestError::Unsupported(text()),
         RequestError::Store(StoreError::EmptyKey),
     ];
     let rows: Vec<Vec<&str>> = DOCUMENT

@@ -392,7 +392,7 @@ fn definite_errors_exit_4_with_one_line() {
     assert!(status == 4 && stderr.contains("seq reused"), "{stderr}");
     assert_eq!(line(&store.address, "transfer 7").0, 4);
     let busy = FakeNode::alone(Box::new(|_| {
-        reject(RequestError::Busy("too many sessions: close some".into()))
+        reject(RequestError::busy("too many sessions: close some"))
     }));
     let (status, _, stderr) = line(&busy.address, "--timeout-ms 3000 put k v");
     assert_eq!((status, stderr.as_str()), (4, "kv_client: busy: too many sessions: close some\n"));

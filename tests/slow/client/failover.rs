@@ -52,9 +52,9 @@ fn write_is_retried_with_the_same_id_when_the_leader_dies() {
     assert!(2 <= reply.attempts);
     let at_leader = nodes[0].requests.iter().find(is_put).unwrap();
     let at_other = nodes[1].requests.iter().find(is_put).unwrap();
-    assert_eq!(at_leader.unresponsive_leader, None);
+    assert_eq!(at_leader.options.unresponsive_leader, None);
     assert_eq!(
-        at_other.unresponsive_leader,
+        at_other.options.unresponsive_leader,
         Some(UnresponsiveLeader { id: NodeId(1), term: Term(5), relay: false })
     );
     assert_eq!(write_of(at_leader), write_of(at_other));

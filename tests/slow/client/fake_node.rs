@@ -20,7 +20,7 @@ use kvstore_protocol::client::{
     RangeEnd, RangeResult, Request, RequestBody, RequestError, Response, ResponseBody, RoleName,
     SecurityStatus, SessionInfo, TxnResult, Write,
 };
-use kvstore_protocol::hello::{MemberAddress, ServerHello};
+use kvstore_protocol::hello::{MemberAddress, PROTOCOL_VERSION, ServerHello};
 
 /// What a node does with a request.
 pub(crate) enum Reaction {
@@ -143,6 +143,7 @@ impl FakeNode {
             leader: Some(NodeId(1)),
             members,
             cluster_version: 1,
+            protocol_version: PROTOCOL_VERSION,
         };
         thread::spawn(move || {
             for stream in listener.incoming() {
@@ -304,7 +305,6 @@ impl Store {
                 self.range(range)
             }
             RequestBody::Status => ResponseBody::Status(Box::new(self.status())),
-            RequestBody::Warnings => ResponseBody::Warnings(Vec::new()),
             RequestBody::Members | RequestBody::ChangeMembers { .. } => {
                 return reject(RequestError::Members(
                     "this node has no cluster to change".to_owned(),
@@ -316,7 +316,7 @@ impl Store {
             }
             RequestBody::ListSessions => ResponseBody::Sessions(self.sessions()),
             RequestBody::Snapshot | RequestBody::Export(_) => {
-                return reject(RequestError::Busy("no snapshots here".into()));
+                return reject(RequestError::busy("no snapshots here"));
             }
             other => panic!("the fake node does not support {other:?}"),
         };
@@ -396,11 +396,12 @@ impl Store {
             cluster_time: ClusterTime::ZERO,
             disk: DiskStatus { fsync: true, free_bytes: 3 << 30, reserve_bytes: 1 << 20 },
             quota: QuotaStatus::default(),
-            move_record: None,
             security: SecurityStatus::default(),
-            version: "0.1.0".into(),
+            version: "0.4.0".into(),
             members: self.members.clone(),
             resources: Vec::new(),
+            names: Default::default(),
+            warnings: Vec::new(),
         }
     }
 }

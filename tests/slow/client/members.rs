@@ -29,7 +29,15 @@ fn list(seen: u64, members: &[(u64, u64)]) -> Reaction {
     let seen = SeenMembers { term: Term(1), index: LogIndex(seen) };
     Reaction::Respond(
         10,
-        ResponseBody::Members(MemberList { seen, members, summary, cluster_version: 1, upgrade }),
+        ResponseBody::Members(MemberList {
+            seen,
+            members,
+            summary,
+            cluster_version: 1,
+            upgrade,
+            names: Default::default(),
+            warnings: Vec::new(),
+        }),
     )
 }
 

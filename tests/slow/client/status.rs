@@ -40,7 +40,7 @@ fn status_is_a_table_that_lines_up() {
     let expected = format!(
         "node 1 leads\n\
          ID  ADDRESS          ROLE    TERM  LEADER  COMMIT  APPLIED  LAST  LAG  FREE      VERSION\n\
-         1   {address}  leader  5     1       12      11       13    1    3072 MiB  0.1.0\n"
+         1   {address}  leader  5     1       12      11       13    1    3072 MiB  0.4.0\n"
     );
     assert_eq!((status, stdout), (0, expected));
 }
@@ -196,13 +196,7 @@ fn status_of_a_node_that_does_not_sync_warns() {
 fn status_shows_warnings_and_still_succeeds() {
     let warning =
         Warning { kind: WarningKind::Slow, member: NodeId(2), message: "node 2\nis slow".into() };
-    let mut store = Store::default();
-    let node = FakeNode::alone(Box::new(move |request| match &request.body {
-        RequestBody::Warnings => {
-            Reaction::Respond(1, ResponseBody::Warnings(vec![warning.clone()]))
-        }
-        other => store.react(other),
-    }));
+    let node = node(move |status| status.warnings = vec![warning.clone()]);
     let (status, stdout, _) = line(&node.address, "status");
     assert_eq!((status, stdout.lines().last()), (0, Some("WARNING: node 2 is slow")));
     let json: serde_json::Value =

@@ -17,6 +17,14 @@ use testkit::writers::Writers;
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
 
+/// Makes `node` take a snapshot, and returns the contents of its file, which can serve as a backup.
+pub(crate) fn snapshot_file(cluster: &Cluster, node: usize) -> Result<Vec<u8>> {
+    ensure!(kv(cluster, node, "snapshot")?.status == 0);
+    let paths = fs::read_dir(cluster.data(node))?.flatten().map(|entry| entry.path());
+    let latest = paths.filter(|path| path.extension().is_some_and(|it| it == "snap")).max();
+    Ok(fs::read(latest.context("no snapshot file")?)?)
+}
+
 /// Runs `kv_client backup` against `node`.
 pub(crate) fn backup(
     cluster: &Cluster,
@@ -187,9 +195,8 @@ fn flipped_bit_in_a_backup_is_detected() -> Result<()> {
     fill(&cluster, 20, 100)?;
     let file = cluster.directory().join("all.backup");
     ensure!(backup(&cluster, 0, &file, &[])?.status == 0);
-    let of_release_0_1 =
-        fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/0.1.0/backup"))?;
-    for whole in [&fs::read(&file)?, &of_release_0_1] {
+    let snapshot = snapshot_file(&cluster, 0)?;
+    for whole in [&fs::read(&file)?, &snapshot] {
         for at in [0, 9, 30, 4094, 4100, whole.len() / 2, whole.len() - 1] {
             let mut content = whole.clone();
             content[at] ^= 4;
@@ -207,7 +214,7 @@ fn flipped_bit_in_a_backup_is_detected() -> Result<()> {
     }
 
     // An intact backup of another format version is not called incomplete.
-    let mut older = of_release_0_1;
+    let mut older = snapshot;
     older[8] -= 1;
     let checksum = crc32c::crc32c(&older[..4092]);
     older[4092..4096].copy_from_slice(&checksum.to_le_bytes());

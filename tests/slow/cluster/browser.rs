@@ -198,8 +198,6 @@ fn view_shows_the_data_against_the_quota() -> Result<()> {
             json!(["3.0 MiB of 3.0 MiB (100%)", "data quota", "Warning: full"]),
         ),
         (quota(None, ""), json!(["3.0 MiB, no quota yet", null, null])),
-        // A node of release 0.2 sends no quota.
-        (Value::Null, json!([null, null, null])),
     ] {
         assert_eq!(draw(quota)?, expected);
     }

@@ -76,7 +76,7 @@ impl Attacker {
             for _ in 0..BATCH {
                 match Response::decode(self.next_frame()?.payload)?.body {
                     ResponseBody::Written { .. } => applied += 1,
-                    ResponseBody::Error(RequestError::Busy(_)) => {}
+                    ResponseBody::Error(RequestError::Busy { .. }) => {}
                     body => bail!("unexpected response: {body:?}"),
                 }
             }

@@ -23,7 +23,6 @@ mod demo;
 mod du_and_locks;
 mod fairness;
 mod full_disk;
-mod golden;
 mod hostile;
 mod http;
 mod idle;

@@ -10,8 +10,11 @@ use kvstore_core::types::{ClientId, Sequence};
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::{MAX_PEER_FRAME_BYTES, Reader, Writer};
 use kvstore_local_cluster::TIMEOUT;
-use kvstore_protocol::client::{Operation, Request, RequestBody, Response, Write as ClientWrite};
-use kvstore_protocol::hello::ServerHello;
+use kvstore_protocol::client::users::Requester;
+use kvstore_protocol::client::{
+    Operation, Request, RequestBody, RequestOptions, Response, Write as ClientWrite,
+};
+use kvstore_protocol::hello::{ClientHello, ServerHello};
 use socket2::SockRef;
 
 /// Encodes a frame whose payload is written by `write`.
@@ -23,12 +26,18 @@ pub(super) fn frame(kind: FrameKind, write: impl FnOnce(&mut Writer)) -> Vec<u8>
 
 /// Encodes a `ClientHello` frame.
 pub(super) fn client_hello() -> Vec<u8> {
-    frame(FrameKind::ClientHello, |_| {})
+    frame(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out))
 }
 
 /// Encodes a request frame.
 pub(super) fn request(id: u64, body: RequestBody) -> Vec<u8> {
-    let request = Request { id, time_left_ms: 10_000, unresponsive_leader: None, body };
+    request_as(Requester::default(), id, body)
+}
+
+/// Encodes a request frame for `requester`.
+pub(super) fn request_as(requester: Requester, id: u64, body: RequestBody) -> Vec<u8> {
+    let options = RequestOptions { requester, ..RequestOptions::default() };
+    let request = Request { id, time_left_ms: 10_000, options, body };
     frame(FrameKind::Request, |out| request.encode(out))
 }
 

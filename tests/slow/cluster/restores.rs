@@ -9,13 +9,14 @@ use anyhow::{Context, Result, ensure};
 use kvstore_core::types::ClusterId;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use rustix::process::Signal;
+use testkit::old_format::OldDirectory;
 use testkit::setup::{
     ProcessOutput, bootstrapped, client_of, kv, kv_client, prepared, program, run,
 };
 use testkit::writers::{Writers, Written, check_nothing_is_lost};
 
 use crate::background::Background;
-use crate::backups::{backup, fill};
+use crate::backups::{backup, fill, snapshot_file};
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
 use crate::members::wait_until_durable;
@@ -240,14 +241,34 @@ fn only_etcds_format_needs_a_temporary_directory_on_standard_input() -> Result<(
         command.args(["inspect", "-"]).env("TMPDIR", "/nonexistent");
         run(command, input)
     };
-    let old = inspect_input(&fs::read(concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/tests/golden/0.1.0/backup"
-    ))?)?;
-    ensure!(old.status == 0, "{old:?}");
-    let new = inspect_input(&kv(&bootstrapped(1)?, 0, "backup -")?.stdout)?;
-    ensure!(new.status == 1 && new.text().contains("set TMPDIR"), "{new:?}");
+    let cluster = bootstrapped(1)?;
+    let native = inspect_input(&snapshot_file(&cluster, 0)?)?;
+    ensure!(native.status == 0, "{native:?}");
+    let of_etcd = inspect_input(&kv(&cluster, 0, "backup -")?.stdout)?;
+    ensure!(of_etcd.status == 1 && of_etcd.text().contains("set TMPDIR"), "{of_etcd:?}");
     Ok(())
+}
+
+#[test]
+fn directory_of_an_older_build_is_neither_started_nor_restored_and_stays_unchanged() -> Result<()> {
+    let mut old = bootstrapped(1)?;
+    ensure!(kv(&old, 0, "put colour blue")?.status == 0);
+    kill(&mut old, 0)?;
+    let directory = OldDirectory::new(&old.data(0))?;
+    let new = prepared(1)?;
+    for output in [run(old.command(0), b"")?, restore(&new, 0, &old.data(0))?] {
+        ensure!(output.status == 1, "{output:?}");
+        for expected in [
+            "older than 0.4.0",
+            "nothing was changed",
+            "(1) stop all clients",
+            "`kv_client backup FILE`",
+            "`kvstore restore FILE`",
+        ] {
+            ensure!(output.stderr.contains(expected), "expected {expected:?} in {output:?}");
+        }
+    }
+    directory.check_unchanged()
 }
 
 #[test]

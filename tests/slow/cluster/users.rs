@@ -84,9 +84,14 @@ fn closed(nodes: usize) -> Result<Cluster> {
     Ok(cluster)
 }
 
-fn call(cluster: &Cluster, node: usize, body: RequestBody) -> Result<ResponseBody> {
+fn call(
+    cluster: &Cluster,
+    node: usize,
+    requester: Requester,
+    body: RequestBody,
+) -> Result<ResponseBody> {
     let (mut connection, _) = Raw::client(cluster.port(node))?;
-    connection.send(&raw::request(1, body))?;
+    connection.send(&raw::request_as(requester, 1, body))?;
     Ok(connection.response()?.body)
 }
 
@@ -105,9 +110,10 @@ fn change_users(cluster: &Cluster, leader: usize, change: UserChange) -> Result<
     let client = ClientId::Ephemeral { born: hello.cluster_time, nonce: hello.index.0 };
     let operation = Operation::ChangeUsers(Box::new(change));
     let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
-    for body in [login, Requester::user(Proof::Token(token)).wrap(RequestBody::Write(write))] {
+    let root = Requester::user(Proof::Token(token));
+    for (requester, body) in [(Requester::default(), login), (root, RequestBody::Write(write))] {
         assert_eq!(
-            call(cluster, leader, body)?,
+            call(cluster, leader, requester, body)?,
             ResponseBody::Written { outcome: Outcome::Done, cached: false }
         );
     }
@@ -420,8 +426,11 @@ fn session_and_lease_of_another_user_cannot_be_used_and_leak_nothing() -> Result
 
 #[test]
 fn connection_without_a_certificate_cannot_claim_a_name() -> Result<()> {
-    let claim = Requester::user(Proof::Certificate(ROOT.into())).wrap(RequestBody::ListLeases);
-    assert_eq!(call(&closed(1)?, 0, claim)?, ResponseBody::Error(AuthError::Denied.into()));
+    let claim = Requester::user(Proof::Certificate(ROOT.into()));
+    assert_eq!(
+        call(&closed(1)?, 0, claim, RequestBody::ListLeases)?,
+        ResponseBody::Error(AuthError::Denied.into())
+    );
     Ok(())
 }
 
@@ -475,10 +484,9 @@ fn cluster_that_is_restored_from_a_backup_or_a_directory_stays_closed() -> Resul
         let app = client_as(&cluster, APP, APP_PASSWORD)?;
         assert_eq!(app.get("app/a")?.value, Some("1".into()));
         assert_eq!(app.get("a").err(), Some(failure(AuthError::Denied)));
-        let with_old_token =
-            Requester::user(Proof::Token(Secret::new(ROOT_TOKEN))).wrap(RequestBody::ListLeases);
+        let with_old_token = Requester::user(Proof::Token(Secret::new(ROOT_TOKEN)));
         assert_eq!(
-            call(&cluster, 0, with_old_token)?,
+            call(&cluster, 0, with_old_token, RequestBody::ListLeases)?,
             ResponseBody::Error(AuthError::InvalidToken.into())
         );
     }
@@ -497,7 +505,7 @@ fn retried_change_of_users_is_logged_once() -> Result<()> {
         let write =
             Write { client: client.clone(), sequence, acknowledged: Sequence(0), operation };
         let root = Requester::user(Proof::Token(Secret::new(ROOT_TOKEN)));
-        call(&cluster, 0, root.wrap(RequestBody::Write(write)))?;
+        call(&cluster, 0, root, RequestBody::Write(write))?;
     }
     cluster.wait_for_line(0, since, |line| line.contains(r#"role added role="last" by="root""#))?;
     for text in [r#"role added role="retried""#, "with a node's root password"] {

@@ -447,23 +447,26 @@ fn installing_starts_nothing_and_the_services_need_their_settings() -> Result<()
     )
 }
 
-/// `tests/tools/machines` upgrades from the real package of 0.2.0, which takes minutes to build.
 #[test]
-fn settings_or_data_of_release_0_1_never_lead_to_a_new_or_open_cluster() -> Result<()> {
+fn package_replaces_an_older_build_only_once_its_data_is_moved_aside() -> Result<()> {
     let machines = installed_alone()?;
     let upgrade_from = "/var/lib/dpkg/info/kvstore.preinst upgrade";
-    machines.run(1, &format!("systemctl enable kvstore; {upgrade_from} 0.2.0"))?;
-    machines.check(1, &format!("! {upgrade_from} 0.1.0 2>&1"), "Upgrade to kvstore 0.2 first")?;
+    machines
+        .run(1, &format!("mkdir -p /var/lib/kvstore/data/member/kvstore; {upgrade_from} 0.4.0"))?;
+    machines.check(1, &format!("! {upgrade_from} 0.3.0 2>&1"), "Data of an older build")?;
 
-    machines.run(1, "touch /run/kvstore-bootstrap /etc/kvstore/node.env")?;
-    for unit in ["kvstore", "kv-gateway"] {
-        machines.check_start_fails(1, unit, "has the settings of kvstore 0.1", "failed")?;
-    }
+    let [_, move_aside, ..] = blocks::<5>(GUIDE, "Restoring the cluster");
+    machines.run(1, &format!("{move_aside}\n{upgrade_from} 0.3.0"))?;
+    Ok(())
+}
 
-    // Like the node of 0.1, this one keeps its files at the top of the data directory.
+#[test]
+fn directory_of_a_kvstore_node_never_leads_to_a_new_cluster_and_can_be_restored() -> Result<()> {
+    let machines = installed_alone()?;
+    // Unlike a member, this node keeps its files at the top of the data directory.
     machines.run(
         1,
-        "rm /etc/kvstore/node.env
+        "systemctl enable kvstore; touch /run/kvstore-bootstrap
          systemd-run --unit old --uid kvstore \
              kvstore --id 1 --port 9001 --data-dir /var/lib/kvstore/data
          kv_client --port 9001 --timeout-ms 60000 put key old
@@ -474,7 +477,7 @@ fn settings_or_data_of_release_0_1_never_lead_to_a_new_or_open_cluster() -> Resu
     let [_, _, restore, _, _] = blocks(GUIDE, "Restoring the cluster");
     machines.run(
         1,
-        &format!("backup=/var/lib/kvstore/data-0.1; mv /var/lib/kvstore/data $backup\n{restore}"),
+        &format!("backup=/var/lib/kvstore/data-old; mv /var/lib/kvstore/data $backup\n{restore}"),
     )?;
     ensure!(
         machines.workstation("ETCDCTL_ENDPOINTS=https://10.0.0.1:2379 etcdctl get key")?

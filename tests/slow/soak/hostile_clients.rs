@@ -170,7 +170,7 @@ fn endless_request() -> Vec<u8> {
 
 fn get_large(id: u64) -> Vec<u8> {
     let body = RequestBody::Get { key: Bytes::from_static(LARGE_KEY.as_bytes()), stale: false };
-    let request = Request { id, time_left_ms: 10_000, unresponsive_leader: None, body };
+    let request = Request { id, time_left_ms: 10_000, options: Default::default(), body };
     let mut out = Writer::new();
     frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
     out.into_bytes().to_vec()

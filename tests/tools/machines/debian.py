@@ -4,7 +4,7 @@ import json
 from contextlib import contextmanager
 
 from guide import adapted, blocks
-from lab import TIMEOUT_SECONDS, fetched, in_parallel, step, wait_until
+from lab import TIMEOUT_SECONDS, in_parallel, step, wait_until
 
 MEMBERS = 1, 2, 3
 CLIENT = 5
@@ -253,28 +253,4 @@ def debian(lab):
     limit_memory(lab)
 
 
-def debian_upgrade(lab):
-    """Upgrades from the previous release's package, one machine at a time, under writes."""
-    in_parallel(lab.boot, [*MEMBERS, CLIENT])
-    client = lab.machines[CLIENT]
-    # The guide installs the package that is in `build`.
-    [previous] = fetched("previous-package").glob("kvstore_*.deb")
-    lab.workstation.copy_in(previous)
-    lab.workstation.run(f"mkdir new; mv build/kvstore_*.deb new; mv {previous.name} build")
-    install_cluster(lab)
-    install_local_gateway(lab, client)
-    old_version = client.run("kvstore --version")
-
-    for machine in [*members(lab), client]:
-        machine.run("rm kvstore_*.deb")
-        lab.workstation.run(f"scp new/kvstore_*.deb {machine.address}:")
-    upgrade_members(lab)
-    step("upgrading the gateway")
-    client.run(commands("Upgrading")[0])
-    wait_for_gateway(client)
-    for machine in [*members(lab), client]:
-        assert machine.run("kvstore --version") != old_version, f"{machine.name} still has {old_version}"
-    check_access(lab)
-
-
-PARTS = [debian, debian_upgrade]
+PARTS = [debian]

@@ -6,14 +6,14 @@ use kvstore_core::wire::entry::SnapshotId;
 use kvstore_protocol::client::journal::{Journal, JournalRequest};
 use kvstore_protocol::client::load::LoadReports;
 use kvstore_protocol::client::{
-    ExportId, ExportStep, HistoryInfo, LeasedKeysPage, MemberChange, MemberList, MemberNames,
-    NodeStatus, Operation, Outcome, QuotaStatus, RequestBody, ResponseBody, Roster, SessionInfo,
-    UsageCursor, UsagePage,
+    ExportId, ExportStep, HistoryInfo, LeasedKeysPage, MemberChange, MemberList, NodeStatus,
+    Operation, Outcome, QuotaStatus, RequestBody, ResponseBody, Roster, SessionInfo, UsageCursor,
+    UsagePage,
 };
 use kvstore_protocol::hello::MemberAddress;
 
 use super::Client;
-use crate::core::{Error, Rejection, Reply, Result};
+use crate::core::{Reply, Result};
 use crate::operations::{NodeView, part};
 
 /// One chunk of a backup, as returned by [`Admin::export`].
@@ -70,13 +70,6 @@ pub trait Admin {
         client.block_on(client.0.members())
     }
 
-    /// Returns the same as [`Admin::members`], but with each member's priority instead of the
-    /// default. This takes a second request.
-    fn members_with_priorities(&self) -> Result<Reply<MemberList>> {
-        let client = self.client();
-        client.block_on(client.0.members_with_priorities())
-    }
-
     /// Returns the latest configuration in the log of the first endpoint that has one. It may be
     /// out of date.
     fn roster(&self) -> Result<Reply<Roster>> {
@@ -84,23 +77,10 @@ pub trait Admin {
         call(self.client(), RequestBody::Roster { stale: true }, take)
     }
 
-    /// Returns the members' names, as the first endpoint that responds knows them.
-    ///
-    /// # Errors
-    /// [`Malformed`](crate::Rejection::Malformed) if that node runs release 0.2.0.
-    fn member_names(&self) -> Result<Reply<MemberNames>> {
-        let take = part!(ResponseBody::Journal(journal) => journal.names);
-        call(self.client(), RequestBody::Journal(JournalRequest::Names), take)
-    }
-
     /// Returns the journal of the first endpoint that responds.
-    ///
-    /// # Errors
-    /// [`Malformed`](crate::Rejection::Malformed) if that node runs release 0.2.0.
     fn journal(&self) -> Result<Reply<Journal>> {
         let take = part!(ResponseBody::Journal(journal) => journal);
         call(self.client(), RequestBody::Journal(JournalRequest::Read), take)
-            .map_err(|error| explain_old_node(error, "`events` needs release 0.3 on the node"))
     }
 
     /// Requests a membership change, and returns a message for the operator about its effect or the
@@ -136,32 +116,21 @@ pub trait Admin {
 
     /// Returns the size and the limit of the history, and those of the live data.
     fn store_size(&self) -> Result<Reply<(HistoryInfo, QuotaStatus)>> {
-        let take = part!(ResponseBody::History(history, quota, _) => (history, quota));
+        let take = part!(ResponseBody::History(history, quota) => (history, quota));
         call(self.client(), RequestBody::History, take)
     }
 
     /// Returns the page at `from` of the space that the keys with `prefix` and their history use.
-    ///
-    /// # Errors
-    /// [`Malformed`](Rejection::Malformed) if the node runs release 0.2. Otherwise the same as a
-    /// read.
     fn usage(&self, prefix: &[u8], from: UsageCursor) -> Result<Reply<UsagePage>> {
         let body = RequestBody::Usage { prefix: Bytes::copy_from_slice(prefix), from };
         call(self.client(), body, part!(ResponseBody::Usage(page) => page))
-            .map_err(|error| explain_old_node(error, "`du` needs release 0.3 on the node"))
     }
 
     /// Returns the page at the key `from` of the keys with `prefix` that have a lease. Pass an
     /// empty `from` for the first page.
-    ///
-    /// # Errors
-    /// [`Malformed`](Rejection::Malformed) if the leader runs release 0.2. Otherwise the same as a
-    /// read.
     fn leased_keys(&self, prefix: &[u8], from: Bytes) -> Result<Reply<LeasedKeysPage>> {
         let body = RequestBody::LeasedKeys { prefix: Bytes::copy_from_slice(prefix), from };
-        call(self.client(), body, part!(ResponseBody::LeasedKeys(page) => page)).map_err(|error| {
-            explain_old_node(error, "`locks` needs release 0.3 on the node and on the leader")
-        })
+        call(self.client(), body, part!(ResponseBody::LeasedKeys(page) => page))
     }
 
     /// Makes the first reachable endpoint take a snapshot, and returns the snapshot's id once it is
@@ -208,26 +177,14 @@ pub trait Admin {
     /// Returns the first reachable endpoint's reports of the load after the number `after`, which
     /// is [`LoadReports::last`] of the previous call. The first call passes `None`, and makes the
     /// node start counting.
-    ///
-    /// # Errors
-    /// [`Malformed`](crate::Rejection::Malformed) if the node runs release 0.2.0.
     fn load_reports(&self, after: Option<u64>) -> Result<Reply<LoadReports>> {
         call(self.client(), RequestBody::Top { after }, part!(ResponseBody::Top(all) => all))
-            .map_err(|error| explain_old_node(error, "`top` needs release 0.3 on the node"))
     }
 }
 
 impl Admin for Client {
     fn client(&self) -> &Client {
         self
-    }
-}
-
-/// Replaces the message of a node that could not decode a request with `message`.
-fn explain_old_node(error: Error, message: &str) -> Error {
-    match error {
-        Error::Rejected { reason: Rejection::Malformed, .. } => Rejection::Malformed.error(message),
-        error => error,
     }
 }
 

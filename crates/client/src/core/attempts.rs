@@ -23,7 +23,7 @@
 //! | `Written` | success | success |
 //! | `NotLeader`, `NoLeader`, `NoCluster`, `LeadershipLost` | retry | retry |
 //! | `Busy` | retry after a longer pause | the same |
-//! | `TooLarge`, `Malformed`, `TransferFailed`, `NoSpace`, `Members`, `MembersMoved` | definite error | unknown |
+//! | `TooLarge`, `Malformed`, `Unsupported`, `TransferFailed`, `NoSpace`, `Members`, `MembersMoved` | definite error | unknown |
 //! | `SequenceReused` | definite error | the same |
 //! | `SessionExpired`, unused id, generated | retry once in a new session, then definite error | the same |
 //! | `SessionExpired`, unused id, given | definite error | the same |
@@ -225,9 +225,10 @@ pub(super) fn meaning_of(
         | RequestError::NoLeader
         | RequestError::NoCluster(_)
         | RequestError::LeadershipLost => RetryDecision::RetryNow,
-        RequestError::Busy(_) => RetryDecision::RetryLater,
+        RequestError::Busy { .. } => RetryDecision::RetryLater,
         RequestError::TooLarge(message) => definite(Rejection::TooLarge.error(message)),
         RequestError::Malformed(message) => definite(Rejection::Malformed.error(message)),
+        RequestError::Unsupported(message) => definite(Rejection::Unsupported.error(message)),
         RequestError::TransferFailed(message) => definite(Rejection::TransferFailed.error(message)),
         RequestError::NoSpace(message) => definite(Rejection::NoSpace.error(message)),
         RequestError::Members(message) => definite(Rejection::Members.error(message)),
@@ -274,14 +275,15 @@ mod tests {
         // may be in a log.
         let expired =
             |unused| RequestError::SessionExpired { cluster_time: ClusterTime(1), unused };
-        let rows: [(RequestError, [&str; 4]); 13] = [
+        let rows: [(RequestError, [&str; 4]); 14] = [
             (RequestError::NotLeader { term: Term(1), leader: None }, ["ask on"; 4]),
             (RequestError::NoLeader, ["ask on"; 4]),
             (RequestError::NoCluster(message()), ["ask on"; 4]),
             (RequestError::LeadershipLost, ["ask on"; 4]),
-            (RequestError::Busy(message()), ["ask later"; 4]),
+            (RequestError::busy(message()), ["ask later"; 4]),
             (RequestError::TooLarge(message()), ["definite", "unknown", "definite", "unknown"]),
             (RequestError::Malformed(message()), ["definite", "unknown", "definite", "unknown"]),
+            (RequestError::Unsupported(message()), ["definite", "unknown", "definite", "unknown"]),
             (
                 RequestError::TransferFailed(message()),
                 ["definite", "unknown", "definite", "unknown"],

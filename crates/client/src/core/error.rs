@@ -214,6 +214,8 @@ pub enum Rejection {
     NoSpace,
     /// A node could not decode the request, or found it invalid.
     Malformed,
+    /// The request needs a later release on the nodes, or a later cluster version.
+    Unsupported,
     /// A leadership transfer was rejected or aborted.
     TransferFailed,
     /// A membership change was rejected.
@@ -230,6 +232,7 @@ impl Rejection {
             Self::Busy => "busy: ",
             Self::NoSpace => "no space: ",
             Self::Malformed => "rejected as malformed: ",
+            Self::Unsupported => "unsupported: ",
             Self::TransferFailed => "leadership transfer failed: ",
         }
     }
@@ -280,6 +283,7 @@ impl Error {
                 Rejection::Busy => "busy",
                 Rejection::NoSpace => "no_space",
                 Rejection::Malformed => "malformed",
+                Rejection::Unsupported => "unsupported",
                 Rejection::TransferFailed => "transfer_failed",
                 Rejection::Members => "members",
             },
@@ -309,11 +313,9 @@ impl Error {
                 StoreError::TooManyWatches { .. } => "too_many_watches",
                 StoreError::ResultTooLarge => "too_large",
                 StoreError::QuotaExceeded { .. } => "quota_exceeded",
-                StoreError::Following => "following",
-                StoreError::OutOfStep => "out_of_step",
                 StoreError::TooDeep => "too_deep",
                 StoreError::TtlOutOfRange => "ttl_out_of_range",
-                StoreError::LeaseForbidden(_) | StoreError::Auth(_) => "forbidden",
+                StoreError::Auth(_) => "forbidden",
             },
             Self::ResultsLost { .. } => "results_lost",
             Self::LockLost => "lock_lost",
@@ -403,6 +405,7 @@ mod tests {
             (Rejection::Busy, "busy", "busy: why", true),
             (Rejection::NoSpace, "no_space", "no space: why", false),
             (Rejection::Malformed, "malformed", "rejected as malformed: why", false),
+            (Rejection::Unsupported, "unsupported", "unsupported: why", false),
             (
                 Rejection::TransferFailed,
                 "transfer_failed",

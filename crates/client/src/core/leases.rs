@@ -14,7 +14,7 @@ use kvstore_protocol::client::{
 use litemap::LiteMap;
 
 use super::dispatcher::CallId;
-use super::error::{Error, Rejection, Result};
+use super::error::{Error, Result};
 
 /// A lease is renewed this many times per TTL, so that one renewal can fail or be late without
 /// harm.
@@ -207,10 +207,6 @@ pub fn renewal_results(result: Result<ResponseBody>, count: usize) -> Result<Vec
         Ok(ResponseBody::LeasesRenewed(results)) => Ok(results),
         Ok(_) => Err(Error::unexpected_result()),
         Err(Error::Store(StoreError::LeaseNotFound(_))) => Ok(vec![RenewalResult::NotFound; count]),
-        // Release 0.2.0 does not know batches.
-        Err(Error::Rejected { reason: Rejection::Malformed, .. }) if count > 1 => {
-            Ok(vec![RenewalResult::Skipped; count])
-        }
         Err(error) => Err(error),
     }
 }

@@ -55,17 +55,9 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
             check_length("prefix", prefix.len(), MAX_KEY_BYTES)?;
             check_length("range bound", from.len(), MAX_BOUND_BYTES)
         }
-        RequestBody::Limited { body, .. } if body.can_be_limited() => check_request(body),
-        RequestBody::Limited { .. } => invalid("only a read of keys or leases can be limited"),
         RequestBody::ChangeMembers { change, .. } => check_change(change),
         RequestBody::Write(_) => invalid("a write must be started with Driver::write"),
-        RequestBody::Local { .. } => {
-            invalid("a local read must get its index from Dispatcher::read_locally_after")
-        }
         RequestBody::Gateway(_) => invalid("a gateway must report with Dispatcher::send_report"),
-        RequestBody::AsUser { .. } => {
-            invalid("a forwarded request must get its user from Dispatcher::forward")
-        }
         RequestBody::Watch { .. }
         | RequestBody::WatchCredit { .. }
         | RequestBody::CancelWatch { .. }
@@ -77,9 +69,6 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         }
         RequestBody::Users(_)
         | RequestBody::Status
-        | RequestBody::Warnings
-        | RequestBody::LeaderWarnings
-        | RequestBody::Priorities
         | RequestBody::Roster { .. }
         | RequestBody::Transfer { .. }
         | RequestBody::ListSessions
@@ -139,7 +128,7 @@ pub(crate) fn check_change(change: &MemberChange) -> Result<()> {
             let all = ids.len();
             invalid(format!("{all} members were given, but a cluster has at most {MAX_MEMBERS}"))
         }
-        MemberChange::Move { address, .. }
+        MemberChange::Move { address, .. } | MemberChange::Add { address: Some(address), .. }
             if parse_reachable(address).as_ref() != Some(address) =>
         {
             invalid(format!("{address:?} is not a HOST:PORT at which a node can be reached"))

@@ -5,10 +5,10 @@ use std::collections::VecDeque;
 use std::io;
 
 use kvstore_core::wire::frame::{self, FrameError, FrameKind};
-use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
+use kvstore_core::wire::{Bytes, MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 use kvstore_net::{Socket, Stream};
 use kvstore_protocol::client::{Request, Response};
-use kvstore_protocol::hello::{Reject, ServerHello};
+use kvstore_protocol::hello::{ClientHello, PROTOCOL_VERSION, Reject, ServerHello};
 
 /// The first byte of the alert with which a TLS server rejects plain text.
 const TLS_ALERT: u8 = 0x15;
@@ -17,7 +17,7 @@ const TLS_ALERT: u8 = 0x15;
 #[must_use]
 pub fn hello() -> Writer {
     let mut out = Writer::new();
-    frame::encode(FrameKind::ClientHello, &mut out, |_| {});
+    frame::encode(FrameKind::ClientHello, &mut out, |out| ClientHello::CURRENT.encode(out));
     out
 }
 
@@ -89,8 +89,9 @@ impl<S: Socket> NodeConnection<S> {
         };
         let decoded = match frame.kind {
             FrameKind::ServerHello if !self.has_server_hello => {
+                let hello = decode_server_hello(frame.payload)?;
                 self.has_server_hello = true;
-                ServerHello::decode(&mut Reader::new(frame.payload)).map(ServerFrame::ServerHello)
+                Ok(ServerFrame::ServerHello(hello))
             }
             FrameKind::Response if self.has_server_hello => {
                 Response::decode(frame.payload).map(ServerFrame::Response)
@@ -112,6 +113,18 @@ impl<S: Socket> NodeConnection<S> {
     }
 }
 
+/// Decodes a node's hello, and fails if the node serves another version of the protocol.
+fn decode_server_hello(payload: Bytes) -> io::Result<ServerHello> {
+    let hello = ServerHello::decode(&mut Reader::new(payload)).map_err(protocol_error)?;
+    match hello.protocol_version {
+        PROTOCOL_VERSION => Ok(hello),
+        other => Err(protocol_error(format_args!(
+            "it serves protocol version {other}, but this client needs version {PROTOCOL_VERSION}; \
+             use the client of the node's release"
+        ))),
+    }
+}
+
 fn frame_error(error: FrameError) -> io::Error {
     match error {
         FrameError::Magic(TLS_ALERT) => io::Error::other("this port requires TLS"),
@@ -127,7 +140,7 @@ fn protocol_error(error: impl std::fmt::Display) -> io::Error {
 mod tests {
     use std::io::ErrorKind;
 
-    use kvstore_core::types::{LogIndex, Revision, Term};
+    use kvstore_core::types::{ClusterTime, LogIndex, NodeId, Revision, Term};
     use kvstore_core::wire::codec::Writer;
     use kvstore_protocol::client::{RequestBody, ResponseBody};
 
@@ -172,7 +185,7 @@ mod tests {
         let request = |id| Request {
             id,
             time_left_ms: 1,
-            unresponsive_leader: None,
+            options: Default::default(),
             body: RequestBody::Status,
         };
         let hello = hello().len();
@@ -199,6 +212,38 @@ mod tests {
         connection.stream.input.extend_from_slice(&[0x15, 3, 3, 0, 2, 2, 50]);
         assert!(
             connection.next_said().is_err_and(|error| error.to_string().contains("requires TLS"))
+        );
+    }
+
+    #[test]
+    fn server_hello_without_a_protocol_version_is_explained() {
+        let hello = ServerHello {
+            cluster: None,
+            node: NodeId(1),
+            cluster_time: ClusterTime::ZERO,
+            revision: Revision(1),
+            index: LogIndex(1),
+            term: Term(1),
+            leader: None,
+            members: Vec::new(),
+            cluster_version: 3,
+            protocol_version: PROTOCOL_VERSION,
+        };
+        let mut payload = Writer::new();
+        hello.encode(&mut payload);
+        let receive = |length| {
+            let mut out = Writer::new();
+            let payload = &payload.as_slice()[..length];
+            frame::encode(FrameKind::ServerHello, &mut out, |out| out.put(payload));
+            let mut connection = connection(b"", 0);
+            connection.stream.input.extend_from_slice(out.as_slice());
+            connection.next_said().err().map(|error| error.to_string())
+        };
+        assert_eq!(receive(payload.len()), None);
+        assert_eq!(
+            receive(payload.len() - size_of::<u32>()).unwrap(),
+            "not a kvstore node of a compatible version: it serves protocol version 0, but this \
+             client needs version 1; use the client of the node's release"
         );
     }
 

@@ -314,6 +314,7 @@ mod tests {
             leader: None,
             members: Vec::new(),
             cluster_version: 1,
+            protocol_version: kvstore_protocol::hello::PROTOCOL_VERSION,
         };
         driver.dispatcher.on_connected(now, *driver.links.keys().next().unwrap(), &hello);
         driver.turn(now);

@@ -7,9 +7,8 @@ use std::slice;
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::{Incarnation, NodeId};
-use kvstore_core::wire::cluster_version::MEMBER_PRIORITIES;
 use kvstore_core::wire::entry::{Goal, MemberRole};
-use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList, RequestBody, ResponseBody};
+use kvstore_protocol::client::{MemberChange, MemberList, RequestBody, ResponseBody};
 
 use super::AsyncClient;
 use crate::core::dispatcher::PAUSE_MAX;
@@ -20,22 +19,6 @@ impl AsyncClient {
     /// Returns the leader's view of the cluster's members.
     pub(crate) async fn members(&self) -> Result<Reply<MemberList>> {
         self.call(RequestBody::Members, part!(ResponseBody::Members(list) => list)).await
-    }
-
-    /// Returns the leader's view of the cluster's members, including their priorities.
-    pub(crate) async fn members_with_priorities(&self) -> Result<Reply<MemberList>> {
-        let deadline = self.now() + self.timeout;
-        let mut list = self.members().await?;
-        if list.value.cluster_version >= MEMBER_PRIORITIES {
-            let take = part!(ResponseBody::Priorities(priorities) => priorities);
-            let priorities = self.until(deadline).call(RequestBody::Priorities, take).await?.value;
-            for MemberInfo { record, .. } in &mut list.value.members {
-                if let Some((_, priority)) = priorities.iter().find(|(id, _)| *id == record.id) {
-                    record.priority = *priority;
-                }
-            }
-        }
-        Ok(list)
     }
 
     /// Retries `change` until it succeeds, is rejected, or the timeout expires.
@@ -81,10 +64,6 @@ impl AsyncClient {
         deadline: Instant,
     ) -> Result<Reply<String>> {
         let list = self.until(deadline).members().await?;
-        // A node of release 0.2 would only report that it cannot decode the change.
-        change
-            .check_cluster_version(list.value.cluster_version)
-            .map_err(|message| Rejection::Members.error(message))?;
         let before = &*first.get_or_insert_with(|| list.value.clone());
         let meant = leaving(before, change);
         let is_other = leaving(&list.value, change).iter().any(|found| !meant.contains(found));

@@ -5,7 +5,7 @@ use std::io;
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::{ClusterId, NodeId};
-use kvstore_protocol::client::{NodeStatus, RequestBody, ResponseBody, Warning};
+use kvstore_protocol::client::{NodeStatus, RequestBody, ResponseBody};
 use litemap::LiteMap;
 
 use super::{AsyncClient, Options, RunningCall};
@@ -26,13 +26,11 @@ pub struct NodeView {
     /// Set if the node responded at `address` but not at the address it advertises. Holds the
     /// advertised address and the reason it failed.
     pub misdirected: Option<(String, String)>,
-    /// The problems that the node knows of. Empty if it is unreachable.
-    pub warnings: Vec<Warning>,
 }
 
 impl NodeView {
     fn new(id: Option<NodeId>, address: &str, status: Result<NodeStatus, String>) -> Self {
-        Self { id, address: address.to_owned(), status, misdirected: None, warnings: Vec::new() }
+        Self { id, address: address.to_owned(), status, misdirected: None }
     }
 }
 
@@ -44,10 +42,9 @@ impl AsyncClient {
     pub(crate) async fn cluster_status(&self) -> Result<Vec<NodeView>> {
         let deadline = self.now() + self.timeout;
         let mut responses = StatusResults::new();
-        let mut warnings = LiteMap::new();
         let mut unasked = self.shared().lock().driver.dispatcher.endpoints();
         while !unasked.is_empty() && self.now() < deadline {
-            self.ask_for_statuses(unasked, deadline, &mut responses, &mut warnings).await;
+            self.ask_for_statuses(unasked, deadline, &mut responses).await;
             // Next, query the members that the responses list and that have not been queried yet.
             let members = responses.values().flatten().flat_map(|status| &status.members);
             let addresses = members.map(|member| &member.address);
@@ -61,20 +58,15 @@ impl AsyncClient {
                 .filter_map(|(address, response)| Some((address, response.as_ref().err()?)));
             return Err(none_reachable(errors));
         }
-        let mut views = views(&responses);
-        for view in views.iter_mut().filter(|view| view.status.is_ok()) {
-            view.warnings = warnings.remove(&view.address).unwrap_or_default();
-        }
-        Ok(views)
+        Ok(views(&responses))
     }
 
-    /// Adds the status of the node at each address to `responses`, and its warnings to `warnings`.
+    /// Adds the status of the node at each address to `responses`.
     async fn ask_for_statuses(
         &self,
         addresses: BTreeSet<String>,
         deadline: Instant,
         responses: &mut StatusResults,
-        warnings: &mut LiteMap<String, Vec<Warning>>,
     ) {
         let timeout = (self.timeout / 2).min(deadline.since(self.now()));
         let tls = self.shared().lock().driver.tls().cloned();
@@ -83,15 +75,10 @@ impl AsyncClient {
         };
         let clients: Vec<_> = addresses.iter().map(connect).collect();
         // All calls start before the first wait, so they run in parallel.
-        let calls: Vec<_> = clients.iter().map(begin_status_calls).collect();
+        let calls: Vec<_> = clients.iter().map(begin_status_call).collect();
         for (address, call) in addresses.into_iter().zip(calls) {
             let response = match call {
-                Ok((call, warnings_call)) => {
-                    if let Ok(ResponseBody::Warnings(list)) =
-                        warnings_call.result_while_progressing().await.map(|reply| reply.value)
-                    {
-                        warnings.insert(address.clone(), list);
-                    }
+                Ok(call) => {
                     let shared = call.client.shared();
                     let status = part!(ResponseBody::Status(status) => *status);
                     let result = call.result_while_progressing().await;
@@ -108,10 +95,9 @@ impl AsyncClient {
     }
 }
 
-/// Asks the only endpoint of `client` for its status and its warnings.
-fn begin_status_calls(client: &Result<AsyncClient>) -> Result<(RunningCall<'_>, RunningCall<'_>)> {
-    let client = client.as_ref().map_err(Error::clone)?;
-    Ok((client.begin_request(RequestBody::Status)?, client.begin_request(RequestBody::Warnings)?))
+/// Asks the only endpoint of `client` for its status.
+fn begin_status_call(client: &Result<AsyncClient>) -> Result<RunningCall<'_>> {
+    client.as_ref().map_err(Error::clone)?.begin_request(RequestBody::Status)
 }
 
 impl RunningCall<'_> {

@@ -184,9 +184,7 @@ impl Runner<'_> {
     fn status(&mut self) -> Result<u8, Failure> {
         match self.client.cluster_status() {
             Ok(nodes) => {
-                let ids = nodes.iter().filter_map(|node| node.id);
-                let names = names::fetch(&self.client, ids, self.options.timeout);
-                let cluster = ClusterStatus::of(&nodes, names);
+                let cluster = ClusterStatus::of(&nodes, names::of(&nodes));
                 ended(if cluster.has_leader() { DONE } else { NO }, self.output.status(&cluster))
             }
             Err(
@@ -234,10 +232,8 @@ impl Runner<'_> {
     }
 
     fn list_members(&mut self) -> Result<u8, Failure> {
-        let reply = self.client.members_with_priorities()?;
-        let ids = reply.value.records().map(|record| record.id);
-        let names = names::fetch(&self.client, ids, self.options.timeout);
-        done(self.output.members(&reply, &names))
+        let reply = self.client.members()?;
+        done(self.output.members(&reply, &reply.value.names))
     }
 
     /// Requests a membership change. With `--wait`, waits for it to complete, with no time limit

@@ -15,8 +15,7 @@ impl Runner<'_> {
         let is_live = io::stdout().is_terminal() && flags.count.is_none();
         let count = flags.count.unwrap_or(if is_live { u64::MAX } else { 1 });
         let members = self.client.cluster_status()?;
-        let ids = members.iter().filter_map(|member| member.id);
-        let names = names::fetch(&self.client, ids, self.options.timeout);
+        let names = names::of(&members);
         let sampler = Sampler::start(members, self.options)?;
         let mut status = DONE;
         for _ in 0..count {

@@ -179,7 +179,7 @@ impl Records<'_> {
         let mut events = Vec::new();
         let mut recorded_by = BTreeMap::new();
         for (node, record) in &self.records {
-            let Fact::Done { action, message, user } = &record.fact else { continue };
+            let Fact::Done { action, message, user, member } = &record.fact else { continue };
             let (kind, index) = match *action {
                 Action::ChangeUsers(index) => ("users", index),
                 Action::ChangeMembers(index) => ("members", index),
@@ -191,7 +191,8 @@ impl Records<'_> {
             }
             let mut by = self.requester(*action, record);
             by.user = user.clone().or(by.user);
-            let message = message.clone();
+            let name = member.map(|id| self.names.log_field(id)).unwrap_or_default();
+            let message = format!("{message}{name}");
             events.push(Event { kind, index: Some(index), by, message, ..event_at(record) });
         }
         events
@@ -308,7 +309,8 @@ mod tests {
     #[test]
     fn change_follows_its_election_despite_the_clocks_and_ignores_an_overwritten_request() {
         let action = Action::ChangeUsers(LogIndex(5));
-        let done = Fact::Done { action, message: "role added".to_owned(), user: None };
+        let done =
+            Fact::Done { action, message: "role added".to_owned(), user: None, member: None };
         let request = |address: &str, is_reported| Fact::Requested {
             action,
             user: None,

@@ -4,7 +4,6 @@ use std::io::{self, Write};
 
 use kvstore_cli::write_table;
 use kvstore_client::Reply;
-use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::{HistoryInfo, LeaseOrigin, LeasedKey, QuotaStatus, SpaceUsage};
 use serde_json::{Value, json};
 
@@ -165,11 +164,11 @@ fn lock_rows(lock: &HeldLock) -> Vec<Vec<String>> {
 
 /// Returns the address of the contender with `key`, and that of its gateway or member.
 fn describe_address(key: &LeasedKey) -> String {
-    let caller = key.caller.address().map(|address| address.to_string());
+    let caller = key.caller_address.map(|address| address.to_string());
     match (&key.origin, caller) {
         (LeaseOrigin::Unknown, Some(caller)) => format!("{caller} via a gateway"),
         (LeaseOrigin::Unknown, None) => "unknown until renewed".to_owned(),
-        (LeaseOrigin::Address(address), None) if key.caller == Caller::NONE => address.clone(),
+        (LeaseOrigin::Address(address), None) if !key.is_proxied => address.clone(),
         (LeaseOrigin::Address(address), Some(caller)) => format!("{caller} via {address}"),
         (LeaseOrigin::Address(address), None) => format!("a client of the gateway {address}"),
         (LeaseOrigin::Member(name), Some(caller)) => format!("{caller} via member {name}"),
@@ -189,12 +188,10 @@ fn lock_object(mut object: Value, lock: &HeldLock) -> Value {
 }
 
 fn contender_object(key: &LeasedKey) -> Value {
-    let caller = key.caller.address().map(|address| address.to_string());
+    let caller = key.caller_address.map(|address| address.to_string());
     let (address, gateway, member) = match &key.origin {
         LeaseOrigin::Unknown => (caller, None, None),
-        LeaseOrigin::Address(address) if key.caller == Caller::NONE => {
-            (Some(address.clone()), None, None)
-        }
+        LeaseOrigin::Address(address) if !key.is_proxied => (Some(address.clone()), None, None),
         LeaseOrigin::Address(gateway) => (caller, Some(gateway), None),
         LeaseOrigin::Member(name) => (caller, None, Some(name)),
     };
@@ -223,5 +220,33 @@ fn duration(ms: u64) -> String {
         1..60 => format!("{seconds}s"),
         60..3_600 => format!("{}m{:02}s", seconds / 60, seconds % 60),
         _ => format!("{}h{:02}m", seconds / 3_600, seconds / 60 % 60),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvstore_core::types::{LeaseId, Revision};
+
+    use super::*;
+
+    #[test]
+    fn ipv6_caller_of_a_gateway_is_named() {
+        let key = LeasedKey {
+            key: "lock/1".into(),
+            create_revision: Revision(2),
+            value_bytes: 0,
+            age_ms: 0,
+            is_age_exact: true,
+            lease: LeaseId(1),
+            ttl_ms: 0,
+            remaining_ms: 0,
+            caller_address: "[2001:db8::7]:51234".parse().ok(),
+            is_proxied: true,
+            user: None,
+            origin: LeaseOrigin::Address("10.0.0.1:4000".to_owned()),
+        };
+        assert_eq!(describe_address(&key), "[2001:db8::7]:51234 via 10.0.0.1:4000");
+        assert_eq!(contender_object(&key)["address"], "[2001:db8::7]:51234");
+        assert_eq!(contender_object(&key)["gateway"], "10.0.0.1:4000");
     }
 }

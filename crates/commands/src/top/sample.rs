@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use kvstore_client::unstable::NodeView;
-use kvstore_core::wire::layout::take_whole;
+use kvstore_core::wire::layout::take_displayed;
 use kvstore_protocol::address::{from_octets, is_loopback};
 use kvstore_protocol::client::load::{Dimension, Load, LoadReport, LoadReports, Row, StoredReport};
 
@@ -98,7 +98,7 @@ impl<'a> Sample<'a> {
         }
         for StoredReport { sender, encoded } in reports {
             // Any client can send any bytes as a report.
-            if let Ok(report) = take_whole(encoded) {
+            if let Ok(report) = take_displayed(encoded) {
                 self.add_report(index, sender.map(from_octets), report);
             }
         }
@@ -195,7 +195,6 @@ mod tests {
             address: address.to_owned(),
             status: Err("connection refused".to_owned()),
             misdirected: None,
-            warnings: Vec::new(),
         })
     }
 

@@ -9,16 +9,13 @@
 //! Shares nest: a proxy's share is divided among its [`Caller`]s by the same rule.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 /// An identity may hold at most this many units of a limited resource for each unit that remains
 /// free. Every node applies this rule to sessions when it applies the log, so changing the value
 /// changes the log format.
 const HELD_PER_FREE: u64 = 15;
-/// The accounts that own named sessions are below this number, which distinguishes them from those
-/// of certificates and hosts.
-const OWNERS_END: u64 = 1 << 44;
 
 /// The identity whose share of the resource limits a request counts against: a hash of its user's
 /// name, or of the common name in its client's certificate. A hash collision would make two users
@@ -35,19 +32,6 @@ impl Account {
     #[must_use]
     pub fn of_user(name: &str) -> Self {
         Self::named(&format!("user/{name}"))
-    }
-
-    /// Returns the account of the named sessions that belong to the user `name`.
-    #[must_use]
-    pub fn of_owner(name: &str) -> Self {
-        Self((Self::of_user(name).0 % OWNERS_END).max(1))
-    }
-
-    /// Returns whether this account comes from [`Account::of_owner`]. One in 2^20 other accounts
-    /// also passes this test.
-    #[must_use]
-    pub fn is_owner(self) -> bool {
-        (1..OWNERS_END).contains(&self.0)
     }
 
     /// Returns the account with this name, which is never [`Account::ANONYMOUS`].
@@ -162,37 +146,6 @@ impl Caller {
             connection: Account::named(&format!("connection/{}/{}", client.0, self.connection.0)),
         }
     }
-
-    /// Returns this caller in a form from which [`Caller::address`] recovers `address`, if that is
-    /// an IPv4 address. A lease stores its caller, so every later leader can report the address.
-    ///
-    /// The connection's account then consists of the host (32 bits), the port (16) and a checksum
-    /// (16). A later connection of the client from the same port shares that account.
-    #[must_use]
-    pub fn with_address(self, address: SocketAddr) -> Self {
-        let connection = match address.ip().to_canonical() {
-            IpAddr::V4(host) => {
-                let bits = u64::from(host.to_bits()) << 16 | u64::from(address.port());
-                bits << 16 | self.checksum(bits)
-            }
-            // A hash must not be taken for an address.
-            IpAddr::V6(_) => self.connection.0 ^ u64::from(self.address().is_some()),
-        };
-        Self { connection: Account(connection), ..self }
-    }
-
-    /// Returns the address that [`Caller::with_address`] has stored, or `None` if it has stored
-    /// none. One in 65,536 callers that never went through that function yields a random address.
-    #[must_use]
-    pub fn address(self) -> Option<SocketAddrV4> {
-        let bits = self.connection.0 >> 16;
-        let address = SocketAddrV4::new(Ipv4Addr::from_bits((bits >> 16) as u32), bits as u16);
-        (bits != 0 && self.connection.0 & 0xffff == self.checksum(bits)).then_some(address)
-    }
-
-    fn checksum(self, address_bits: u64) -> u64 {
-        super::fnv1a([address_bits, self.client.0].map(u64::to_le_bytes).as_flattened()) >> 48
-    }
 }
 
 /// Tracks how much of one limited resource is in use on a node, in total and by account.
@@ -284,18 +237,6 @@ mod tests {
     fn large_request_cannot_take_what_is_left_for_others() {
         assert!(Account(1).may_take(5, 10, 6));
         assert!(!Account(1).may_take(6, 10, 6));
-    }
-
-    #[test]
-    fn caller_reveals_an_ipv4_address_and_never_invents_one_for_ipv6() {
-        let stored = |address: &str, number| {
-            let address = address.parse().unwrap();
-            Caller::new(None, address, number).with_address(address).address()
-        };
-        assert_eq!(stored("10.0.0.7:51234", 0), "10.0.0.7:51234".parse().ok());
-        assert_eq!(stored("[::ffff:10.0.0.7]:1", 0), "10.0.0.7:1".parse().ok());
-        assert!((0..200_000).all(|number| stored("[2001:db8::1]:1", number).is_none()));
-        assert_eq!(Caller::NONE.address(), None);
     }
 
     #[test]

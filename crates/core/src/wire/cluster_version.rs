@@ -2,19 +2,20 @@
 //!
 //! During an upgrade, old and new releases run side by side. The **cluster version**, stored in the
 //! [configuration](super::entry::Configuration), names the formats that all members understand. Its
-//! value is the release that introduced those formats, as major * 65,536 + minor, so 0.2 is 2. A
+//! value is the release that introduced those formats, as major * 65,536 + minor, so 0.4 is 4. A
 //! release that changes no network, log or disk format adds no version.
 //!
 //! The leader raises the version one step at a time, once every member has supported the next
 //! version for a while. Code for a new version must follow these rules:
 //!
+//! * Mark each new field or variant with `#[since]` in its [layout](mod@super::layout).
 //! * **Do not propose or send anything new until the entry that raises the version is in the local
 //!   log**, and do not write new file formats until that entry is committed. In every log, new
 //!   content then follows the entry that allows it.
 //! * If a command's behaviour changes, it changes **from that entry's index on**, on every node and
 //!   in every replay.
-//! * Never change data that is decoded before the version is known: peer hellos, rejections, the
-//!   snapshot header, and a configuration up to its version field.
+//! * Never change data that is decoded before the version is known: peer hellos, proofs, rejections,
+//!   the snapshot header, and a configuration up to its version field.
 
 use std::fmt;
 
@@ -24,21 +25,7 @@ use super::layout::layout;
 
 /// The cluster versions that this build supports, in ascending order. Keep at least the newest one
 /// of the previous release, whose files this one must read (`docs/stability.md`).
-const VERSIONS: [u32; 2] = [2, 3];
-
-/// Cluster version 0.1. No node starts at this version. But the log of a cluster that began on
-/// release 0.1 may still have such configurations, before the one that raised the version.
-pub const FIRST: u32 = 1;
-
-/// The cluster version from which a configuration holds each member's metadata and next address.
-pub const MEMBER_METADATA: u32 = 2;
-
-/// The cluster version from which a configuration holds the members' keys and the cluster's secret.
-pub const MEMBER_KEYS: u32 = 2;
-
-/// The cluster version from which a configuration holds the members' priorities, and a leader
-/// announces a manual transfer to its target.
-pub const MEMBER_PRIORITIES: u32 = 3;
+const VERSIONS: &[u32] = &[4];
 
 /// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,10 +58,10 @@ layout! { struct VersionRange { lowest, highest } }
 /// Returns the next higher cluster version that this build supports, if any.
 #[must_use]
 pub fn after(cluster_version: u32) -> Option<u32> {
-    VERSIONS.into_iter().find(|next| *next > cluster_version)
+    VERSIONS.iter().copied().find(|next| *next > cluster_version)
 }
 
-/// Displays a cluster version as the release that introduced it, such as `0.1`.
+/// Displays a cluster version as the release that introduced it, such as `0.4`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Release(pub u32);
 

@@ -22,7 +22,7 @@ pub enum DecodeError {
         /// The number of bytes left in the input.
         left: usize,
     },
-    /// The input has extra bytes after the end of the value. Contains their number.
+    /// The input has extra bytes after the fields that this build knows. Contains their number.
     #[error("{0} unexpected bytes after the end of the value")]
     Trailing(usize),
     /// An enum tag is unknown to this build.
@@ -57,6 +57,15 @@ pub enum DecodeError {
     ClusterVersion(#[from] ClusterVersionError),
 }
 
+impl DecodeError {
+    /// Returns whether the input may be valid in a later release: it has an unknown field or
+    /// variant.
+    #[must_use]
+    pub fn is_unknown(&self) -> bool {
+        matches!(self, Self::Trailing(_) | Self::UnknownTag { .. })
+    }
+}
+
 impl From<DecodeError> for io::Error {
     fn from(error: DecodeError) -> Self {
         Self::new(io::ErrorKind::InvalidData, error)
@@ -68,12 +77,42 @@ impl From<DecodeError> for io::Error {
 #[derive(Clone, Debug)]
 pub struct Reader {
     bytes: Bytes,
+    ignores_unknown_fields: bool,
 }
 
 impl Reader {
     /// Creates a reader at the start of `bytes`.
     pub fn new(bytes: Bytes) -> Self {
-        Self { bytes }
+        Self { bytes, ignores_unknown_fields: false }
+    }
+
+    /// Runs `read` in a mode in which [`with_length`](Self::with_length) skips unread bytes.
+    pub fn ignoring_unknown_fields<T>(&mut self, read: impl FnOnce(&mut Self) -> T) -> T {
+        let before = std::mem::replace(&mut self.ignores_unknown_fields, true);
+        let value = read(self);
+        self.ignores_unknown_fields = before;
+        value
+    }
+
+    /// Returns whether the reader is [ignoring unknown fields](Self::ignoring_unknown_fields).
+    pub fn ignores_unknown_fields(&self) -> bool {
+        self.ignores_unknown_fields
+    }
+
+    /// Reads a `u32` length, and decodes that many bytes with `read`. They are consumed even if
+    /// `read` fails. Bytes that `read` leaves are an error, unless unknown fields are ignored.
+    #[inline]
+    pub fn with_length<T>(
+        &mut self,
+        read: impl FnOnce(&mut Self) -> DecodeResult<T>,
+    ) -> DecodeResult<T> {
+        let length = self.u32()? as usize;
+        let mut inner = Self { bytes: self.take(length)?, ..*self };
+        let value = read(&mut inner)?;
+        if !self.ignores_unknown_fields {
+            inner.finish()?;
+        }
+        Ok(value)
     }
 
     /// Returns the number of unread bytes.
@@ -181,6 +220,7 @@ impl Reader {
 #[derive(Debug, Default)]
 pub struct Writer {
     bytes: Vec<u8>,
+    required_cluster_version: u32,
 }
 
 impl io::Write for Writer {
@@ -201,7 +241,7 @@ impl Writer {
 
     /// Creates an empty writer with space for `capacity` bytes.
     pub fn with_capacity(capacity: usize) -> Self {
-        Self { bytes: Vec::with_capacity(capacity) }
+        Self { bytes: Vec::with_capacity(capacity), required_cluster_version: 0 }
     }
 
     /// Returns the number of bytes written.
@@ -238,6 +278,37 @@ impl Writer {
     /// Empties the buffer but keeps its allocation.
     pub fn clear(&mut self) {
         self.bytes.clear();
+        self.required_cluster_version = 0;
+    }
+
+    /// Drops all but the first `length` bytes.
+    #[inline]
+    pub fn truncate(&mut self, length: usize) {
+        self.bytes.truncate(length);
+    }
+
+    /// Records that a written value needs this cluster version or a later one.
+    pub fn require_cluster_version(&mut self, version: u32) {
+        self.required_cluster_version = self.required_cluster_version.max(version);
+    }
+
+    /// Returns the lowest cluster version that allows all written values, or 0 if any does.
+    pub fn required_cluster_version(&self) -> u32 {
+        self.required_cluster_version
+    }
+
+    /// Appends a `u32` length, followed by the bytes that `write` appends.
+    ///
+    /// # Panics
+    /// Panics at 4 GiB or more. Size limits reject such values earlier.
+    #[inline]
+    pub fn with_length<T>(&mut self, write: impl FnOnce(&mut Self) -> T) -> T {
+        self.u32(0);
+        let start = self.len();
+        let result = write(self);
+        let length = u32::try_from(self.len() - start).expect("limits keep values below 4 GiB");
+        self.bytes[start - 4..start].copy_from_slice(&length.to_le_bytes());
+        result
     }
 
     /// Appends `bytes`. If the writer is empty, it takes over their allocation instead of copying

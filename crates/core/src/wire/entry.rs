@@ -4,17 +4,12 @@
 //! ```text
 //! entry:  index u64 | term u64 | timestamp u64 | type u8 | payload
 //!   type 0  no-op          leader u64
-//!   type 1  configuration  cluster u128 | cluster version u32 | list of members, sorted by id
-//!                          since cluster version 0.2, for each member:
-//!                            next address string | metadata bytes
-//!                          since cluster version 0.3, for each member: priority u8
-//!                          if any member has a key: an empty list before the list of members,
-//!                            and at the end, for each member: option key (32 bytes)
-//!                          if there is a secret: two empty lists, and after the keys,
-//!                            the secret (32 bytes)
+//!   type 1  configuration  cluster u128 | cluster version u32 | length u32
+//!                          | list of members, sorted by id | option secret (32 bytes)
 //!   type 2  command        the rest of the entry, opaque here (`Command` in kvstore-protocol)
-//! member: id u64 | option incarnation u64 | address string | role u8 | goal u8
-//!         | cluster version u32
+//! member: length u32 | id u64 | option incarnation u64 | address string | role u8 | goal u8
+//!         | cluster version u32 | next address string | metadata bytes | option key (32 bytes)
+//!         | priority u8
 //!   role 1 joining, 2 reader, 3 voter; goal 0 none, 1 leave, 2 replaced by (id u64 follows)
 //! join record: cluster u128 | index u64 | option removed u64
 //! snapshot id: index u64 | term u64 | bytes u64 | checksum u32
@@ -25,12 +20,10 @@ use std::fmt;
 
 use bytes::Bytes;
 
-use super::cluster_version::{
-    ClusterVersionError, MEMBER_KEYS, MEMBER_METADATA, MEMBER_PRIORITIES, VersionRange,
-};
+use super::cluster_version::{ClusterVersionError, VersionRange};
 use super::codec::{DecodeError, DecodeResult, Reader, Writer};
 pub use super::high_water_mark::{HighWaterMark, RollbackEvidence};
-use super::layout::{Field, Omitted, formats, layout, put, take};
+use super::layout::{Field, UpTo, cluster_version_of, formats, layout, put, take};
 use super::{MAX_CLIENT_FRAME_BYTES, MAX_MEMBERS};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 
@@ -91,6 +84,16 @@ pub struct ClusterSecret(pub [u8; 32]);
 impl fmt::Debug for ClusterSecret {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("(hidden)")
+    }
+}
+
+impl Field for ClusterSecret {
+    fn put(secret: &Self, out: &mut Writer) {
+        put(&secret.0, out);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Self> {
+        take(bytes, name).map(Self)
     }
 }
 
@@ -256,22 +259,32 @@ impl MemberRecord {
     }
 }
 
-// The member list of the client protocol has this layout too, and cannot grow. So only a
-// `Configuration` encodes the omitted fields.
 layout! {
-    struct MemberRecord {
-        id, directory, address, role, goal: Goal, cluster_version, next_address: Omitted,
-        metadata: Omitted, key: Omitted, priority: Omitted
+    sized struct MemberRecord {
+        id, directory, address, role, goal: Goal, cluster_version, next_address, metadata: Metadata,
+        key, priority
+    }
+}
+
+/// The codec for [`MemberRecord::metadata`].
+struct Metadata;
+
+impl Field<Bytes> for Metadata {
+    fn put(metadata: &Bytes, out: &mut Writer) {
+        out.byte_string(metadata);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Bytes> {
+        // A slice would keep the whole input buffer allocated for as long as the member exists.
+        Ok(Bytes::copy_from_slice(&bytes.byte_string(name, MAX_METADATA_BYTES)?))
     }
 }
 
 /// The cluster's membership. Entry 1 of every log is a configuration.
 ///
 /// Invariants: there are 1 to [`MAX_MEMBERS`] members with distinct ids in ascending order. At
-/// least one is a voter, and every voter has a data directory. Metadata is within its limit. Below
-/// the cluster version [`MEMBER_METADATA`], no member has metadata or a next address. Below
-/// [`MEMBER_KEYS`], none has a key, and there is no secret. Below [`MEMBER_PRIORITIES`], all have
-/// the default priority.
+/// least one is a voter, and every voter has a data directory. Metadata is within its limit. No
+/// member uses a field that needs a later cluster version.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Configuration {
     /// The cluster that these members form.
@@ -296,23 +309,12 @@ impl Configuration {
         let mut voters = records.iter().filter(|record| record.role == MemberRole::Voter);
         let has_voters = voters.clone().next().is_some();
         let voters_have_joined = voters.all(|record| record.directory.is_some());
-        let is_encodable = records.iter().all(|record| {
-            if cluster_version >= MEMBER_METADATA {
-                record.metadata.len() <= MAX_METADATA_BYTES
-            } else {
-                record.metadata.is_empty() && record.next_address.is_empty()
-            }
-        });
-        let keys_fit =
-            cluster_version >= MEMBER_KEYS || records.iter().all(|record| record.key.is_none());
-        let priorities_fit = cluster_version >= MEMBER_PRIORITIES
-            || records.iter().all(|record| record.priority == LeaderPriority::default());
+        let is_encodable = records.iter().all(|record| record.metadata.len() <= MAX_METADATA_BYTES);
         (is_distinct
             && has_voters
             && voters_have_joined
             && is_encodable
-            && keys_fit
-            && priorities_fit
+            && cluster_version_of(&records) <= cluster_version
             && records.len() <= MAX_MEMBERS)
             .then_some(Self { cluster, cluster_version, secret: None, records })
     }
@@ -366,108 +368,39 @@ impl Configuration {
         let all = self.records.iter().map(|record| (record.id, record.priority));
         all.filter(|(_, priority)| *priority != LeaderPriority::default())
     }
-
-    /// Returns this configuration as release 0.2 can decode it: with default priorities, and with a
-    /// cluster version of at most 0.2.
-    #[must_use]
-    pub fn without_priorities(&self) -> Self {
-        let reset = |record: &MemberRecord| MemberRecord {
-            priority: LeaderPriority::default(),
-            ..record.clone()
-        };
-        Self {
-            cluster_version: self.cluster_version.min(MEMBER_PRIORITIES - 1),
-            records: self.records.iter().map(reset).collect(),
-            ..*self
-        }
-    }
 }
 
 formats! { part Configuration }
 
 impl Field for Configuration {
     fn put(Self { cluster, cluster_version, secret, records }: &Self, out: &mut Writer) {
-        let has_keys = secret.is_some() || records.iter().any(|record| record.key.is_some());
         put(cluster, out);
         put(cluster_version, out);
-        if has_keys {
-            // The first builds of 0.2 wrote no keys. An empty list of members, which they never
-            // wrote, announces them.
-            out.u32(0);
-        }
-        if secret.is_some() {
-            out.u32(0);
-        }
-        put(records, out);
-        if *cluster_version >= MEMBER_METADATA {
-            for record in records {
-                put(&record.next_address, out);
-                out.byte_string(&record.metadata);
-            }
-        }
-        if *cluster_version >= MEMBER_PRIORITIES {
-            for record in records {
-                put(&record.priority, out);
-            }
-        }
-        if has_keys {
-            for record in records {
-                put(&record.key, out);
-            }
-        }
-        if let Some(secret) = secret {
-            put(&secret.0, out);
-        }
+        out.with_length(|out| {
+            put(records, out);
+            put(secret, out);
+        });
     }
 
-    /// Decodes a configuration. Fails if its cluster version is too new for this build, because the
-    /// remaining fields may have an unknown format.
+    /// Decodes a configuration. Unless it is only displayed, this fails if its cluster version is
+    /// too new for this build.
     fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Self> {
         let cluster = take(bytes, "cluster")?;
         let cluster_version = bytes.u32()?;
-        if cluster_version > VersionRange::SUPPORTED.highest {
-            return Err(
-                ClusterVersionError { cluster_version, versions: VersionRange::SUPPORTED }.into()
-            );
+        let versions = VersionRange::SUPPORTED;
+        if cluster_version > versions.highest && !bytes.ignores_unknown_fields() {
+            return Err(ClusterVersionError { cluster_version, versions }.into());
         }
-        let mut records: Vec<MemberRecord> = take(bytes, "members")?;
-        let has_keys = records.is_empty();
-        if has_keys {
-            records = take(bytes, "members")?;
-        }
-        let has_secret = records.is_empty() && cluster_version >= MEMBER_KEYS;
-        if has_secret {
-            records = take(bytes, "members")?;
-        }
-        if cluster_version >= MEMBER_METADATA {
-            for record in &mut records {
-                record.next_address = take(bytes, "next address")?;
-                // A slice would keep the whole input buffer allocated for as long as the member
-                // exists.
-                record.metadata =
-                    Bytes::copy_from_slice(&bytes.byte_string("metadata", MAX_METADATA_BYTES)?);
+        bytes.with_length(|bytes| {
+            let records: Vec<MemberRecord> = UpTo::<MAX_MEMBERS>::take(bytes, "members")?;
+            let secret = take(bytes, "secret")?;
+            if records.is_sorted_by_key(|record| record.id)
+                && let Some(configuration) = Self::new(cluster, cluster_version, records)
+            {
+                return Ok(Self { secret, ..configuration });
             }
-        }
-        if cluster_version >= MEMBER_PRIORITIES {
-            for record in &mut records {
-                record.priority = take(bytes, "priority")?;
-            }
-        }
-        if has_keys {
-            for record in &mut records {
-                record.key = take(bytes, "key")?;
-            }
-            if !has_secret && records.iter().all(|record| record.key.is_none()) {
-                return Err(DecodeError::Invalid("configuration"));
-            }
-        }
-        let secret = if has_secret { Some(ClusterSecret(take(bytes, "secret")?)) } else { None };
-        if records.is_sorted_by_key(|record| record.id)
-            && let Some(configuration) = Self::new(cluster, cluster_version, records)
-        {
-            return Ok(Self { secret, ..configuration });
-        }
-        Err(DecodeError::Invalid("configuration"))
+            Err(DecodeError::Invalid("configuration"))
+        })
     }
 }
 

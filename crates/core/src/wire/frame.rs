@@ -25,7 +25,8 @@ use super::codec::Writer;
 /// The first two bytes of every frame. They reveal a peer that speaks another protocol, such as
 /// HTTP.
 pub const MAGIC: [u8; 2] = *b"KV";
-/// The protocol version, which covers both frames and their payloads.
+/// The version of the framing. The hellos name the versions of the payloads, so that programs of
+/// different releases can still explain why they reject each other.
 pub const VERSION: u8 = 1;
 /// The size of a frame header, in bytes.
 pub const HEADER_BYTES: usize = 12;
@@ -62,6 +63,9 @@ pub enum FrameKind {
     SurveyResponse = 11,
     /// A `Proof`, which each node sends once, after the dialling node's hello.
     Proof = 12,
+    /// A `Proof` with which the dialling node becomes a guest. The connection then continues as
+    /// that of a client.
+    GuestProof = 13,
 }
 
 impl FrameKind {
@@ -79,6 +83,7 @@ impl FrameKind {
             Self::Survey,
             Self::SurveyResponse,
             Self::Proof,
+            Self::GuestProof,
         ];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
     }

@@ -9,9 +9,35 @@
 //! }
 //! enum .. { .. } else Inner                   the enum in the variant `Inner` has all other tags
 //! struct .. { .. } if is_sound, "order"       fails with "invalid order" if `is_sound` is false
+//! struct .. { a, b; c, d }                    `c` and `d` are optional, also in a variant
+//! sized struct .. { a, b; c }                 a `u32` length, then the fields
+//! #[since(5)] c                               this field or variant needs cluster version 0.5
 //! ```
+//!
+//! # How a format grows
+//!
+//! A released layout changes only by gaining a variant, or an optional field at its end. The
+//! encoder omits the last optional fields while they have their default values, and the decoder
+//! gives missing ones those values. A program that does not use a new field therefore writes the
+//! same bytes as before.
+//!
+//! The decoder must know where the value ends. So optional fields are allowed only in a `sized`
+//! struct, or in the last value of a frame, a log entry, a snapshot item or a `sized` struct.
+//!
+//! What happens to an unknown field depends on the data:
+//!
+//! 1. **Data that is only displayed or counted** is decoded with [`Displayed`], which ignores
+//!    unknown fields. No other decoder does.
+//! 2. **A request** with an unknown field is rejected as unsupported, because the field could be a
+//!    condition. The connection stays open, also if it is a link over which the request was
+//!    relayed. A node sends a new field in a result only if the request has asked for it.
+//! 3. **Replicated data, and everything else that nodes decide by,** gains a field only with a new
+//!    [cluster version](super::cluster_version), which `#[since]` names. A write is embedded in its
+//!    log entry, so the leader rejects one that needs a later version than the cluster has. An
+//!    unknown field in the log stops the node.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 
@@ -38,15 +64,27 @@ pub trait Field<T = Self> {
 /// the syntax.
 #[macro_export]
 macro_rules! layout {
+    (struct $type:ident $fields:tt $($check:tt)*) => {
+        layout!(@struct in_place, $type $fields $($check)*);
+    };
+    (sized struct $type:ident $fields:tt $($check:tt)*) => {
+        layout!(@struct with_length, $type $fields $($check)*);
+    };
     (
-        struct $type:ident { $($field:ident $(: $as:ty)?),* $(,)? }
+        @struct $framing:ident, $type:ident {
+            $($field:ident $(: $as:ty)?),* $(,)?
+            $(; $($(#[since($since:expr)])? $optional:ident $(: $optional_as:ty)?),+)?
+        }
         $(if $is_sound:expr, $what:literal)?
     ) => {
         impl $crate::wire::layout::Field for $type {
             #[inline]
             fn put(value: &Self, out: &mut $crate::wire::Writer) {
-                let Self { $($field),* } = value;
-                $(layout!(@put out, $field $(, $as)?);)*
+                let Self { $($field,)* $($($optional,)+)? } = value;
+                layout!(@$framing out, {
+                    $(layout!(@put out, $field $(, $as)?);)*
+                    $(layout!(@put_optional out, $([$optional $(, $optional_as)?] $($since)?;)+);)?
+                })
             }
 
             #[inline]
@@ -54,26 +92,38 @@ macro_rules! layout {
                 bytes: &mut $crate::wire::Reader,
                 _: &'static str,
             ) -> Result<Self, $crate::wire::DecodeError> {
-                let value = Self { $($field: layout!(@take bytes, $field $(, $as)?)),* };
-                $(if !$is_sound(&value) {
-                    return Err($crate::wire::DecodeError::Invalid($what));
-                })?
-                Ok(value)
+                layout!(@$framing bytes, {
+                    let value = Self {
+                        $($field: layout!(@take bytes, $field $(, $as)?),)*
+                        $($($optional: layout!(@take_optional bytes, $optional $(, $optional_as)?),)+)?
+                    };
+                    $(if !$is_sound(&value) {
+                        return Err($crate::wire::DecodeError::Invalid($what));
+                    })?
+                    Ok(value)
+                })
             }
         }
     };
     (enum $type:ident $what:literal { $(
-        $tag:literal => $variant:ident $(($($inner:ident $(: $inner_as:ty)?),*))?
-            $({ $($field:ident $(: $as:ty)?),* })?
+        $(#[since($variant_since:expr)])?
+        $tag:literal => $variant:ident $(($($inner:ident $(: $inner_as:ty)?),*))? $({
+            $($field:ident $(: $as:ty)?),*
+            $(; $($(#[since($since:expr)])? $optional:ident $(: $optional_as:ty)?),+)?
+        })?
     ),* $(,)? } $(else $nested:ident)?) => {
         impl $crate::wire::layout::Field for $type {
             #[inline]
             fn put(value: &Self, out: &mut $crate::wire::Writer) {
                 match value {$(
-                    Self::$variant $(($($inner),*))? $({ $($field),* })? => {
+                    Self::$variant $(($($inner),*))? $({ $($field,)* $($($optional,)+)? })? => {
+                        $(out.require_cluster_version($variant_since);)?
                         out.u8($tag);
                         $($(layout!(@put out, $inner $(, $inner_as)?);)*)?
-                        $($(layout!(@put out, $field $(, $as)?);)*)?
+                        $(
+                            $(layout!(@put out, $field $(, $as)?);)*
+                            $(layout!(@put_optional out, $([$optional $(, $optional_as)?] $($since)?;)+);)?
+                        )?
                     }
                 )* $(
                     Self::$nested(nested) => layout!(@put out, nested),
@@ -89,13 +139,31 @@ macro_rules! layout {
                 match bytes.u8()? {
                     $($tag => {
                         $($(let $inner = layout!(@take bytes, $inner $(, $inner_as)?);)*)?
-                        $($(let $field = layout!(@take bytes, $field $(, $as)?);)*)?
-                        Ok(Self::$variant $(($($inner),*))? $({ $($field),* })?)
+                        Ok(Self::$variant $(($($inner),*))? $({
+                            $($field: layout!(@take bytes, $field $(, $as)?),)*
+                            $($($optional: layout!(@take_optional bytes, $optional $(, $optional_as)?),)+)?
+                        })?)
                     })*
                     tag => Err($crate::wire::DecodeError::UnknownTag { what: $what, tag }),
                 }
             }
         }
+    };
+    (@in_place $stream:ident, $body:block) => { $body };
+    (@with_length $stream:ident, $body:block) => { $stream.with_length(|$stream| $body) };
+    (@put_optional $out:ident, $([$field:ident $(, $as:ty)?] $($since:expr)?;)+) => {
+        let mut end = $out.len();
+        $(
+            layout!(@put $out, $field $(, $as)?);
+            if !$crate::wire::layout::is_default($field) {
+                $($out.require_cluster_version($since);)?
+                end = $out.len();
+            }
+        )+
+        $out.truncate(end);
+    };
+    (@take_optional $bytes:ident, $($field:tt)*) => {
+        if $bytes.remaining() == 0 { Default::default() } else { layout!(@take $bytes, $($field)*) }
     };
     (@put $out:ident, $field:ident) => { $crate::wire::layout::put($field, $out) };
     (@put $out:ident, $field:ident, $as:ty) => {
@@ -161,6 +229,20 @@ pub fn to_bytes<T: Field>(value: &T) -> Bytes {
     out.into_bytes()
 }
 
+/// Returns the lowest cluster version that allows every field and variant that `value` uses.
+pub fn cluster_version_of<T: Field>(value: &T) -> u32 {
+    let mut out = Writer::new();
+    put(value, &mut out);
+    out.required_cluster_version()
+}
+
+/// Returns whether an optional field has the value that the decoder assumes if it is missing.
+#[doc(hidden)]
+#[inline]
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
 /// Decodes a value with its type's default codec.
 #[inline]
 pub fn take<T: Field>(bytes: &mut Reader, name: &'static str) -> DecodeResult<T> {
@@ -176,6 +258,11 @@ pub fn take_whole<T: Field>(payload: Bytes) -> DecodeResult<T> {
         bytes.finish()?;
     }
     value
+}
+
+/// Decodes all of `payload` as a value that is only [displayed or counted](Displayed).
+pub fn take_displayed<T: Field>(payload: Bytes) -> DecodeResult<T> {
+    Reader::new(payload).ignoring_unknown_fields(|bytes| T::take(bytes, "value"))
 }
 
 /// Implements `Field` for simple types, given an encode and a decode expression for each.
@@ -236,6 +323,27 @@ layout! {
     enum ClientId "client id" {
         0 => Ephemeral { born, nonce },
         1 => Named(name),
+    }
+}
+
+/// The byte 4 or 6, the 4 or 16 bytes of the IP address, and the port. An IPv6 scope is dropped,
+/// because it means nothing on another machine.
+impl Field for SocketAddr {
+    fn put(address: &Self, out: &mut Writer) {
+        match address.ip() {
+            IpAddr::V4(ip) => put(&([4], ip.octets()), out),
+            IpAddr::V6(ip) => put(&([6], ip.octets()), out),
+        }
+        put(&address.port(), out);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Self> {
+        let ip = match bytes.u8()? {
+            4 => IpAddr::from(take::<[u8; 4]>(bytes, name)?),
+            6 => IpAddr::from(take::<[u8; 16]>(bytes, name)?),
+            _ => return Err(DecodeError::Invalid(name)),
+        };
+        Ok(Self::new(ip, take(bytes, name)?))
     }
 }
 
@@ -368,6 +476,41 @@ impl<T: Field, const MOST: usize> Field<Vec<T>> for UpTo<MOST> {
     }
 }
 
+/// The codec for data that is only displayed or counted. It ignores the unknown fields of every
+/// `sized` struct in the value, so that an older program can read a newer one's report.
+pub struct Displayed;
+
+impl<T: Field> Field<T> for Displayed {
+    fn put(value: &T, out: &mut Writer) {
+        put(value, out);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<T> {
+        bytes.ignoring_unknown_fields(|bytes| take(bytes, name))
+    }
+}
+
+/// The codec for a displayed list of `sized` structs. It skips those with an unknown variant, such
+/// as a new kind of warning.
+pub struct KnownItems;
+
+impl<T: Field> Field<Vec<T>> for KnownItems {
+    fn put(values: &Vec<T>, out: &mut Writer) {
+        put(values, out);
+    }
+
+    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Vec<T>> {
+        let mut values = Vec::new();
+        for _ in 0..bytes.u32()? {
+            match take(bytes, name) {
+                Err(DecodeError::UnknownTag { .. }) if bytes.ignores_unknown_fields() => {}
+                value => values.push(value?),
+            }
+        }
+        Ok(values)
+    }
+}
+
 /// The codec for a field that is not part of a layout. It is decoded as its default value.
 pub struct Omitted;
 
@@ -382,6 +525,102 @@ impl<T: Default> Field<T> for Omitted {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A struct as one release has it.
+    #[derive(Debug, PartialEq)]
+    struct Old {
+        first: u16,
+    }
+
+    /// The same struct in the next release.
+    #[derive(Debug, PartialEq)]
+    struct New {
+        first: u16,
+        second: u16,
+        third: bool,
+    }
+
+    #[derive(Debug, PartialEq)]
+    enum OldKind {
+        Plain { first: u16 },
+    }
+
+    #[derive(Debug, PartialEq)]
+    enum NewKind {
+        Plain { first: u16, second: u16 },
+        Added,
+    }
+
+    layout! { sized struct Old { first } }
+    layout! { sized struct New { first; #[since(5)] second, #[since(6)] third } }
+    layout! { enum OldKind "kind" { 1 => Plain { first } } }
+    layout! {
+        enum NewKind "kind" { 1 => Plain { first; #[since(5)] second }, #[since(6)] 2 => Added }
+    }
+
+    #[test]
+    fn unused_optional_fields_change_no_byte() {
+        let unused = New { first: 1, second: 0, third: false };
+        assert_eq!(to_bytes(&unused), to_bytes(&Old { first: 1 }));
+        assert_eq!(take_whole(to_bytes(&Old { first: 1 })), Ok(unused));
+        let unused = NewKind::Plain { first: 1, second: 0 };
+        assert_eq!(to_bytes(&unused), to_bytes(&OldKind::Plain { first: 1 }));
+        assert_eq!(take_whole(to_bytes(&OldKind::Plain { first: 1 })), Ok(unused));
+    }
+
+    #[test]
+    fn optional_fields_round_trip_and_name_their_cluster_version() {
+        for (second, third, length, version) in
+            [(0, false, 2, 0), (7, false, 4, 5), (0, true, 5, 6)]
+        {
+            let value = New { first: 1, second, third };
+            assert_eq!(to_bytes(&value).len(), 4 + length);
+            assert_eq!(cluster_version_of(&value), version);
+            assert_eq!(take_whole(to_bytes(&value)), Ok(value));
+        }
+        let kinds = [0, 7].map(|second| NewKind::Plain { first: 1, second });
+        assert_eq!(kinds.each_ref().map(cluster_version_of), [0, 5]);
+        assert_eq!(cluster_version_of(&vec![NewKind::Added]), 6);
+    }
+
+    #[test]
+    fn unknown_field_is_an_error_unless_the_value_is_displayed() {
+        let bytes = to_bytes(&(vec![New { first: 1, second: 7, third: true }], 9_u16));
+        assert_eq!(take_whole::<(Vec<Old>, u16)>(bytes.clone()), Err(DecodeError::Trailing(3)));
+        assert_eq!(take_displayed(bytes), Ok((vec![Old { first: 1 }], 9_u16)));
+        let bytes = to_bytes(&NewKind::Plain { first: 1, second: 7 });
+        assert_eq!(take_whole::<OldKind>(bytes), Err(DecodeError::Trailing(2)));
+    }
+
+    #[test]
+    fn unknown_field_after_a_displayed_value_is_an_error() {
+        #[derive(Debug)]
+        struct Pair {
+            displayed: Old,
+            decisive: Old,
+        }
+        layout! { struct Pair { displayed: Displayed, decisive } }
+        let new = |second| New { first: 1, second, third: false };
+        assert!(take_whole::<Pair>(to_bytes(&(new(7), new(0)))).is_ok());
+        assert!(take_whole::<Pair>(to_bytes(&(new(7), new(7)))).is_err());
+    }
+
+    #[test]
+    fn displayed_list_skips_items_of_an_unknown_kind() {
+        #[derive(Debug, PartialEq)]
+        struct Item {
+            kind: OldKind,
+        }
+        layout! { sized struct Item { kind } }
+        let mut out = Writer::new();
+        let kinds = [NewKind::Added, NewKind::Plain { first: 1, second: 7 }];
+        out.list(kinds.iter(), |out, kind| out.with_length(|out| put(kind, out)));
+        let mut bytes = Reader::new(out.into_bytes());
+        let decode = |bytes: &mut Reader| <KnownItems as Field<Vec<Item>>>::take(bytes, "items");
+        assert!(decode(&mut bytes.clone()).is_err());
+        let known = Item { kind: OldKind::Plain { first: 1 } };
+        assert_eq!(bytes.ignoring_unknown_fields(decode), Ok(vec![known]));
+    }
 
     #[test]
     fn list_is_not_decoded_beyond_its_limit() {

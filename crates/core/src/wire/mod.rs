@@ -10,7 +10,7 @@
 //!
 //! Integers are little-endian. A byte string is a `u32` length followed by the bytes. An optional
 //! value is the byte 0, or the byte 1 followed by the value. A list is a `u32` count followed by
-//! the values.
+//! the values. [`mod@layout`] has the rules by which a format may grow.
 
 pub mod cluster_version;
 pub mod codec;

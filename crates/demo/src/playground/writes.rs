@@ -11,6 +11,7 @@ use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use kvstore_protocol::client::{
     Operation, Request, RequestBody, RequestError, Response, ResponseBody, Write,
 };
+use kvstore_protocol::hello::ClientHello;
 use serde_json::{Value, json};
 
 use super::connection::Connection;
@@ -107,9 +108,9 @@ fn encode(number: u64, key: &str) -> Result<Vec<u8>> {
         operation: Operation::Put { key: key.to_owned().into(), value: number.to_string().into() },
     };
     let body = RequestBody::Write(write);
-    let request = Request { id: 1, time_left_ms: u32::MAX, unresponsive_leader: None, body };
+    let request = Request { id: 1, time_left_ms: u32::MAX, options: Default::default(), body };
     let mut out = Writer::new();
-    frame::encode(FrameKind::ClientHello, &mut out, |_| {});
+    frame::encode(FrameKind::ClientHello, &mut out, |out| ClientHello::CURRENT.encode(out));
     frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
     Ok(out.into_bytes().to_vec())
 }

@@ -3,14 +3,17 @@
 //! Commands are also stored on disk, in log entries. Outcomes are not: a session keeps only a
 //! summary, from which the store rebuilds the outcome for a retry.
 
+use std::net::SocketAddr;
+
 use bytes::Bytes;
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{ClientId, ClusterTime, LeaseId, Revision, Sequence};
-use kvstore_core::wire::codec::{DecodeError, DecodeResult, Reader, Writer};
-use kvstore_core::wire::layout::{Field, UpTo, formats, layout, put, take, to_bytes};
+use kvstore_core::wire::codec::Writer;
+use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
 
 use super::range::detach;
+use super::response::{RequestError, RequestResult};
 use super::store_error::StoreError;
 use super::txn::{Txn, TxnResult};
 use super::users::{Author, Grant, UserChange, UserCommand};
@@ -84,6 +87,8 @@ pub enum Operation {
         /// sender. A proxy cannot count its callers' leases itself, because they outlive it and
         /// expire without notice.
         caller: Caller,
+        /// The address of that caller, which `kv_client locks` shows.
+        caller_address: Option<SocketAddr>,
     },
     /// Ends a lease and deletes its keys in one revision.
     RevokeLease {
@@ -150,18 +155,20 @@ pub enum Outcome {
 
 /// The buffer space reserved for an encoded write in addition to its key and values. The buffer
 /// grows if a long client name does not fit.
-const USUAL_OVERHEAD_BYTES: usize = 64;
+const USUAL_OVERHEAD_BYTES: usize = 80;
 
 /// A state machine command, carried in a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
-    /// A write from a plain-text client.
-    Write(Write),
-    /// A write from a client with a certificate. The leader adds the client's account (a hash of
-    /// its name), so that every node counts the session against the same user's limit.
-    AuthenticatedWrite(Account, Write),
-    /// A write that names its user, whose permissions every node checks when it applies the write.
-    UserWrite(Account, Author, Write),
+    /// A client's write, with what the leader knows about its sender.
+    Write {
+        /// The account of the client's certificate or user, whose share of the limits it uses.
+        account: Account,
+        /// The user, whose permissions every node checks when it applies the write.
+        author: Author,
+        /// The write itself.
+        write: Write,
+    },
     /// Changes the tokens, or the root password.
     Users(UserCommand),
     /// Removes the ephemeral sessions and the tokens that have expired as of this entry's
@@ -202,7 +209,7 @@ impl Operation {
     /// renewal. If `id` is [`LeaseId::NONE`], the cluster picks the id.
     #[must_use]
     pub fn grant_lease(id: LeaseId, ttl_ms: u64) -> Self {
-        Self::GrantLease { id, ttl_ms, caller: Caller::NONE }
+        Self::GrantLease { id, ttl_ms, caller: Caller::NONE, caller_address: None }
     }
 
     /// Returns the key of a put, delete or compare-and-set, or `None` for any other operation.
@@ -288,7 +295,7 @@ layout! {
         3 => CompareAndSet { key: Key, expected: Option<Value>, new: Value },
         4 => CloseSession { client },
         5 => Txn(txn),
-        6 => GrantLease { id, ttl_ms, caller },
+        6 => GrantLease { id, ttl_ms; caller, caller_address },
         7 => RevokeLease { id },
         8 => Compact { revision },
         9 => SetHistoryLimit { max_bytes },
@@ -308,31 +315,17 @@ impl Command {
         }
     }
 
-    /// Returns the command for a write that `account` sent.
+    /// Returns the command for a write from a client without a certificate or a user.
     #[must_use]
-    pub fn write(account: Account, write: Write) -> Self {
-        match account {
-            Account::ANONYMOUS => Self::Write(write),
-            _ => Self::AuthenticatedWrite(account, write),
-        }
-    }
-
-    /// Returns the command for a write by `author` that `account` sent.
-    #[must_use]
-    pub fn write_from(account: Account, author: Author, write: Write) -> Self {
-        match author {
-            Author::Anonymous => Self::write(account, write),
-            _ => Self::UserWrite(account, author, write),
-        }
+    pub fn anonymous(write: Write) -> Self {
+        Self::Write { account: Account::ANONYMOUS, author: Author::Anonymous, write }
     }
 
     /// Returns the write in this command, if it is one.
     #[must_use]
     pub fn as_write(&self) -> Option<&Write> {
         match self {
-            Self::Write(write)
-            | Self::AuthenticatedWrite(_, write)
-            | Self::UserWrite(.., write) => Some(write),
+            Self::Write { write, .. } => Some(write),
             Self::ExpireSessions
             | Self::Users(_)
             | Self::RenewLeases(_)
@@ -342,55 +335,43 @@ impl Command {
         }
     }
 
-    /// Returns whether `error`, from decoding a command, shows a command that only release 0.1
-    /// wrote: a write with the prefixes of a certificate, or a step of a live move.
-    #[must_use]
-    pub fn is_of_release_0_1(error: &DecodeError) -> bool {
-        matches!(
-            error,
-            DecodeError::UnknownTag { what: "command", tag: 8 }
-                | DecodeError::UnknownTag { what: "operation", tag: 12 }
-        )
-    }
-
-    /// Encodes the command as the payload of a log entry.
+    /// Encodes the command as the payload of a log entry, without checking the cluster version. Use
+    /// [`encode_for`](Self::encode_for) if a client has supplied its fields.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
+        self.to_writer().into_bytes()
+    }
+
+    /// Encodes the command as the payload of a log entry in a cluster at `cluster_version`.
+    ///
+    /// # Errors
+    /// Fails with [`RequestError::Unsupported`] if the command needs a later version.
+    pub fn encode_for(&self, cluster_version: u32) -> RequestResult<Bytes> {
+        let out = self.to_writer();
+        RequestError::check_cluster_version(out.required_cluster_version(), cluster_version)?;
+        Ok(out.into_bytes())
+    }
+
+    fn to_writer(&self) -> Writer {
         let payload_bytes = self.as_write().map_or(0, |write| write.operation.payload_bytes());
         let mut out = Writer::with_capacity(USUAL_OVERHEAD_BYTES + payload_bytes);
         self.encode(&mut out);
-        out.into_bytes()
+        out
     }
 }
 
 layout! {
     enum Command "command" {
-        1 => Write(write),
+        1 => Write { account, author, write },
         3 => ExpireSessions,
-        5 => AuthenticatedWrite(account, write),
         6 => RenewLeases(ids),
         7 => ExpireLeases,
         9 => SetStorageLimits(limits),
         10 => ExpireLeasesBefore(time),
-        11 => UserWrite(account, author, write: AfterUnusedByte),
         12 => Users(command),
     }
 }
 formats! { whole Command }
-
-/// The codec for the write in a [`Command::UserWrite`], which follows a byte that is always 0.
-struct AfterUnusedByte;
-
-impl Field<Write> for AfterUnusedByte {
-    fn put(write: &Write, out: &mut Writer) {
-        out.u8(0);
-        put(write, out);
-    }
-
-    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Write> {
-        if bytes.u8()? == 0 { take(bytes, name) } else { Err(DecodeError::Invalid(name)) }
-    }
-}
 
 layout! {
     enum Outcome "outcome" {

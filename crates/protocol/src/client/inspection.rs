@@ -3,10 +3,10 @@
 //! A node limits the work of each page, and keeps nothing between pages. Each page shows the store
 //! as it is when that page is read.
 
+use std::net::SocketAddr;
 use std::ops::AddAssign;
 
 use bytes::Bytes;
-use kvstore_core::types::account::Caller;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::layout::{UpTo, layout};
 
@@ -113,9 +113,10 @@ pub struct LeasedKey {
     pub ttl_ms: u64,
     /// The time until the lease expires unless it is renewed, in milliseconds.
     pub remaining_ms: u64,
-    /// The caller for which a proxy granted the lease, or [`Caller::NONE`]. See
-    /// [`Caller::address`].
-    pub caller: Caller,
+    /// The address of the caller for which a proxy has granted the lease, if the proxy knew it.
+    pub caller_address: Option<SocketAddr>,
+    /// Whether a proxy has granted the lease.
+    pub is_proxied: bool,
     /// The user that last granted or renewed the lease, or `None` if authentication was off or
     /// `origin` is unknown.
     pub user: Option<String>,
@@ -147,16 +148,16 @@ impl LeasedKeysPage {
 }
 
 layout! { struct SpaceUsage { keys, live_bytes, changes, history_bytes } }
-layout! { struct SegmentUsage { segment: UpTo<MAX_BOUND_BYTES>, usage } }
+layout! { sized struct SegmentUsage { segment: UpTo<MAX_BOUND_BYTES>, usage } }
 layout! { struct UsageCursor { key: UpTo<MAX_BOUND_BYTES>, revision } }
-layout! { struct UsagePage { segments, next, lease_bytes } }
+layout! { sized struct UsagePage { segments, next, lease_bytes } }
 layout! {
     enum LeaseOrigin "lease origin" { 0 => Unknown, 1 => Address(address), 2 => Member(name) }
 }
 layout! {
-    struct LeasedKey {
+    sized struct LeasedKey {
         key: Key, create_revision, value_bytes, age_ms, is_age_exact,
-        lease, ttl_ms, remaining_ms, caller, user, origin
+        lease, ttl_ms, remaining_ms, caller_address, is_proxied, user, origin
     }
 }
-layout! { struct LeasedKeysPage { keys, next: Option<Key> } }
+layout! { sized struct LeasedKeysPage { keys, next: Option<Key> } }

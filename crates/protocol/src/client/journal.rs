@@ -5,7 +5,7 @@
 //! `kv_client events` combines the journals of all members.
 
 use kvstore_core::types::{LogIndex, NodeId, Term};
-use kvstore_core::wire::layout::layout;
+use kvstore_core::wire::layout::{KnownItems, layout};
 
 use super::{ExportId, MemberNames};
 use crate::limited_fields::Line;
@@ -15,8 +15,6 @@ use crate::limited_fields::Line;
 pub enum JournalRequest {
     /// Requests the whole journal.
     Read,
-    /// Requests only the names of the current members, which every user may read.
-    Names,
     /// Reports for which caller a gateway has performed an action. The response is empty.
     ReportCaller {
         /// The action, which has succeeded.
@@ -78,6 +76,8 @@ pub enum Fact {
         message: String,
         /// The user that requested the action, if the node knows one.
         user: Option<String>,
+        /// The member that the action has changed, if any. It may publish its name only later.
+        member: Option<NodeId>,
     },
     /// A client requested an action, which may have failed afterwards.
     Requested {
@@ -180,19 +180,18 @@ impl Fact {
 layout! {
     enum JournalRequest "journal request" {
         1 => Read,
-        2 => Names,
         3 => ReportCaller { action, address },
     }
 }
-layout! { struct Journal { names, records } }
-layout! { struct Record { unix_ms, term, fact } }
+layout! { sized struct Journal { names, records: KnownItems } }
+layout! { sized struct Record { unix_ms, term, fact } }
 layout! {
     enum Fact "fact" {
         1 => Started { version },
         2 => Stopping,
         3 => Elected { leader, previous },
         4 => Vacancy { leader, cause },
-        5 => Done { action, message: Line, user: Option<Line> },
+        5 => Done { action, message: Line, user: Option<Line>, member },
         6 => Requested { action, user: Option<Line>, address, is_reported },
     }
 }

@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use kvstore_core::types::{LogIndex, NodeId, Term};
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_core::wire::cluster_version::{MEMBER_PRIORITIES, Release};
 use kvstore_core::wire::entry::{
     Configuration, LeaderPriority, MAX_METADATA_BYTES, MemberRecord, WithoutSecret,
 };
-use kvstore_core::wire::layout::{UpTo, layout};
+use kvstore_core::wire::layout::{KnownItems, UpTo, layout};
 
+use super::names::MemberNames;
+use super::status::Warning;
 use crate::limited_fields::Line;
 
 /// A requested membership change. The leader records the desired result in the configuration, and
@@ -21,6 +22,10 @@ pub enum MemberChange {
         id: NodeId,
         /// Whether the node should replicate the data without becoming a voter.
         read_only: bool,
+        /// The only `HOST:PORT` from which the node may join, or `None` for any.
+        address: Option<String>,
+        /// The node's [metadata](MemberRecord::metadata).
+        metadata: Bytes,
     },
     /// Turns a read-only member into a voter.
     Promote {
@@ -48,19 +53,7 @@ pub enum MemberChange {
         /// Whether to proceed even if the cluster could not tolerate a voter's failure afterwards.
         force: bool,
     },
-    /// Invites a new node, which may join only from the given address. It needs cluster version
-    /// 0.2.
-    Invite {
-        /// The id of the new node.
-        id: NodeId,
-        /// Whether the node should replicate the data without becoming a voter.
-        read_only: bool,
-        /// The node's `HOST:PORT`.
-        address: String,
-        /// The node's [metadata](MemberRecord::metadata).
-        metadata: Bytes,
-    },
-    /// Replaces a member's metadata, and optionally its address. It needs cluster version 0.2.
+    /// Replaces a member's metadata, and optionally its address.
     Describe {
         /// The id of the member.
         id: NodeId,
@@ -70,7 +63,7 @@ pub enum MemberChange {
         /// The member's new [metadata](MemberRecord::metadata).
         metadata: Bytes,
     },
-    /// Sets how much a member is preferred as the leader. It needs cluster version 0.3.
+    /// Sets how much a member is preferred as the leader.
     SetPriority {
         /// The id of the member.
         id: NodeId,
@@ -80,20 +73,10 @@ pub enum MemberChange {
 }
 
 impl MemberChange {
-    /// Checks that a cluster of this version can store the change.
-    ///
-    /// # Errors
-    /// Returns a message for the operator if the cluster must be upgraded first.
-    pub fn check_cluster_version(&self, cluster_version: u32) -> Result<(), String> {
-        if !matches!(self, Self::SetPriority { .. }) || cluster_version >= MEMBER_PRIORITIES {
-            return Ok(());
-        }
-        let needed = Release(MEMBER_PRIORITIES);
-        Err(format!(
-            "a priority needs release {needed} on every member, but the cluster version is {}. \
-             Upgrade all members, and wait until `member list` shows cluster version {needed}",
-            Release(cluster_version)
-        ))
+    /// Returns the change that invites node `id` from any address, and without metadata.
+    #[must_use]
+    pub fn add(id: NodeId, read_only: bool) -> Self {
+        Self::Add { id, read_only, address: None, metadata: Bytes::new() }
     }
 }
 
@@ -123,6 +106,10 @@ pub struct MemberList {
     pub cluster_version: u32,
     /// A human-readable line with the cluster version and what its next upgrade is waiting for.
     pub upgrade: String,
+    /// The names of the members.
+    pub names: MemberNames,
+    /// The leader's warnings. It is the only node that measures all members.
+    pub warnings: Vec<Warning>,
 }
 
 impl MemberList {
@@ -135,8 +122,7 @@ impl MemberList {
 /// The leader's view of one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberInfo {
-    /// The member's id and role in the configuration, with the address at which clients reach it.
-    /// Its priority is not sent: see [`RequestBody::Priorities`](super::RequestBody::Priorities).
+    /// The member's record in the configuration, with the address at which clients reach it.
     pub record: MemberRecord,
     /// A human-readable description of what the member is doing or waiting for.
     pub state: String,
@@ -146,13 +132,11 @@ pub struct MemberInfo {
     pub version: String,
 }
 
-/// A node's configuration. Unlike a [`MemberList`], it has the members' metadata, and any node can
+/// A node's configuration. Unlike a [`MemberList`], it can be read linearizably, and any node can
 /// report it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
     /// The committed configuration or, for a stale request, the latest one in the node's log.
-    /// Clients of release 0.2 must be able to decode it, so it comes
-    /// [without priorities](Configuration::without_priorities).
     pub configuration: Configuration,
     /// The node's term and the configuration's index, on which a change can be based if the node is
     /// the leader.
@@ -168,22 +152,25 @@ pub struct Roster {
 
 layout! {
     enum MemberChange "membership change" {
-        1 => Add { id, read_only },
+        1 => Add { id, read_only, address, metadata: UpTo<MAX_METADATA_BYTES> },
         2 => Promote { id },
         3 => Replace { old, new },
         4 => Move { id, address },
         5 => Remove { ids: UpTo<MAX_MEMBERS>, force },
-        6 => Invite { id, read_only, address, metadata: UpTo<MAX_METADATA_BYTES> },
         7 => Describe { id, address, metadata: UpTo<MAX_METADATA_BYTES> },
         8 => SetPriority { id, priority },
     }
 }
 
 layout! { struct SeenMembers { term, index } }
-layout! { struct MemberList { seen, members, summary: Line, cluster_version, upgrade: Line } }
-layout! { struct MemberInfo { record, state: Line, lag, version } }
 layout! {
-    struct Roster {
+    sized struct MemberList {
+        seen, members, summary: Line, cluster_version, upgrade: Line, names, warnings: KnownItems
+    }
+}
+layout! { sized struct MemberInfo { record, state: Line, lag, version } }
+layout! {
+    sized struct Roster {
         configuration: WithoutSecret, seen, leader, in_sync: UpTo<MAX_MEMBERS>, last_index
     }
 }

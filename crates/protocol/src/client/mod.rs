@@ -1,8 +1,7 @@
 //! The client protocol: requests, responses, and the commands that become log entries.
 //!
 //! ```text
-//! Request   id u64 | time left u32 (ms) | unresponsive leader option (id u64, term u64)
-//!           | type u8 | fields
+//! Request   id u64 | time left u32 (ms) | length u32 | options | type u8 | fields
 //! Response  id u64 | revision u64 | index u64 | term u64 | type u8 | fields
 //! Command   type u8 | fields
 //! ```
@@ -18,7 +17,6 @@ mod lease_batch;
 mod limits;
 pub mod load;
 mod members;
-mod move_record;
 mod names;
 pub mod properties;
 pub mod quota;
@@ -44,13 +42,12 @@ pub use limits::{
     MAX_TXN_ITEMS, MIN_LEASE_TTL_MS,
 };
 pub use members::{MemberChange, MemberInfo, MemberList, Roster, SeenMembers};
-pub use move_record::MoveRecord;
 pub use names::MemberNames;
 pub use range::{
     Event, EventKind, ITEM_BYTES, KeyRange, KeyValue, MAX_BOUND_BYTES, Range, RangeEnd,
     RangeResult, RevisionBounds, SortTarget,
 };
-pub use request::{Request, RequestBody, RequestDecodeError, UnresponsiveLeader};
+pub use request::{Request, RequestBody, RequestDecodeError, RequestOptions, UnresponsiveLeader};
 pub use response::{
     HistoryInfo, LeaseInfo, MAX_SCAN_BYTES, MAX_SCAN_PAIRS, RequestError, RequestResult, Response,
     ResponseBody,

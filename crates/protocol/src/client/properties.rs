@@ -41,7 +41,7 @@ pub enum Timing {
 /// A property that only some requests have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flag {
-    /// A [`RequestBody::Limited`] may contain it.
+    /// It may have a [`max_result_bytes`](super::RequestOptions::max_result_bytes).
     Limitable,
     /// It changes the cluster, so a caller that gets no response must be told that the outcome is
     /// unknown.
@@ -126,7 +126,7 @@ pub struct Properties<'a> {
 }
 
 impl RequestBody {
-    /// Returns the properties of this request, or of the request that it wraps.
+    /// Returns the properties of this request.
     pub fn properties(&self) -> Properties<'_> {
         use {Effect::StartsTtl, Flag::*, RequestBody as R, Route::*, Subject::*, Timing::*};
         let (route, timing, flags, subject): (_, _, &[Flag], _) = match self {
@@ -154,12 +154,11 @@ impl RequestBody {
             R::ListLeases => (Any, Read, &[Limitable], Leases),
             R::LeasedKeys { prefix, from } => (Leader, Read, &[], Inspection(prefix, from)),
             R::Usage { prefix, from } => (Any, Read, &[], Inspection(prefix, &from.key)),
-            R::Status | R::Warnings => (Given, Now, &[Unjoined], Status),
+            R::Status => (Given, Now, &[Unjoined], Status),
             R::History => (Any, Read, &[], Status),
-            R::Members | R::Priorities => (Leader, Now, &[], Status),
+            R::Members => (Leader, Now, &[], Status),
             R::Roster { stale: false } => (Leader, Read, &[], Status),
             R::Roster { stale: true } => (Given, Now, &[Unjoined], Status),
-            R::LeaderWarnings => (Leader, Now, &[], Status),
             R::ChangeMembers { .. } => (Leader, Now, &[Changes], Admin),
             R::Transfer { .. } => (Leader, Now, &[Changes], Admin),
             R::ListSessions => (Any, Read, &[], Admin),
@@ -174,19 +173,15 @@ impl RequestBody {
             R::Top { .. } => (Given, Now, &[], Admin),
             R::Gateway(_) => (Any, Now, &[Unjoined, OneWay], Status),
             R::Journal(JournalRequest::Read) => (Given, Now, &[Unjoined], Admin),
-            R::Journal(JournalRequest::Names) => (Given, Now, &[], Status),
             R::Journal(JournalRequest::ReportCaller { .. }) => (Any, Now, &[], Admin),
             R::LogIn { .. } => (Leader, Read, &[Login], Status),
             R::HashPassword { .. } => (Leader, Read, &[], Admin),
             R::Users(query) => (Any, Read, &[], Users(query)),
-            R::AsUser { body, .. } | R::Local { body, .. } | R::Limited { body, .. } => {
-                return body.properties();
-            }
         };
         Properties { route, timing, flags, subject }
     }
 
-    /// Returns whether this request, or the request that it wraps, has `flag`.
+    /// Returns whether this request has `flag`.
     pub fn has(&self, flag: Flag) -> bool {
         self.properties().flags.contains(&flag)
     }
@@ -212,11 +207,9 @@ impl RequestBody {
             Self::Usage { .. } => matches!(response, Usage(_)),
             Self::LeasedKeys { .. } => matches!(response, LeasedKeys(_)),
             Self::Status => matches!(response, Status(_)),
-            Self::Warnings | Self::LeaderWarnings => matches!(response, Warnings(_)),
             Self::History => matches!(response, History(..)),
             Self::Hash { .. } => matches!(response, Hash { .. }),
             Self::Members => matches!(response, Members(_)),
-            Self::Priorities => matches!(response, Priorities(_)),
             Self::Roster { .. } => matches!(response, Roster(_)),
             Self::ChangeMembers { .. } => matches!(response, MembersChanged(_)),
             Self::Transfer { .. } => matches!(response, Transferred),
@@ -228,9 +221,6 @@ impl RequestBody {
             Self::Top { .. } => matches!(response, Top(_)),
             Self::Gateway(_) => false,
             Self::Journal(_) => matches!(response, Journal(_)),
-            Self::AsUser { body, .. } | Self::Local { body, .. } | Self::Limited { body, .. } => {
-                body.is_answered_by(response)
-            }
         }
     }
 }

@@ -3,16 +3,18 @@
 use bytes::Bytes;
 use kvstore_core::types::account::Caller;
 use kvstore_core::types::{LeaseId, LogIndex, NodeId, Revision, Term};
-use kvstore_core::wire::codec::{DecodeError, DecodeResult, Reader, Writer};
-use kvstore_core::wire::layout::{Field, UpTo, layout, put, take, take_whole};
+use kvstore_core::wire::codec::{DecodeError, Writer};
+use kvstore_core::wire::layout::{UpTo, layout, put, take_whole};
 
 use super::command::{Operation, Write};
 use super::journal::JournalRequest;
 use super::load::GatewayMessage;
 use super::properties::{Flag, Route, Subject, Timing};
 use super::range::{KeyRange, MAX_BOUND_BYTES, Range, detach};
+use super::response::RequestError;
+use super::store_error::StoreError;
 use super::txn::{Op, Txn};
-use super::users::{Proof, Secret, UserQuery};
+use super::users::{Requester, Secret, UserQuery};
 use super::{ExportStep, LeaseBatch, MemberChange, SeenMembers, UsageCursor};
 use crate::limited_fields::Key;
 
@@ -23,10 +25,29 @@ pub struct Request {
     pub id: u64,
     /// The time until the client gives up on this request, in milliseconds.
     pub time_left_ms: u32,
-    /// A leader that did not respond to the client. The node should not redirect the client there.
-    pub unresponsive_leader: Option<UnresponsiveLeader>,
+    /// The settings that are not specific to one type of request.
+    pub options: RequestOptions,
     /// The type of request and its arguments.
     pub body: RequestBody,
+}
+
+/// The optional settings of a [`Request`]. With the defaults, their encoding is a length of 0.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RequestOptions {
+    /// A leader that did not respond to the client. The node should not redirect the client there.
+    pub unresponsive_leader: Option<UnresponsiveLeader>,
+    /// The user for whom the request is made.
+    pub requester: Requester,
+    /// The largest result to return, as [`payload_bytes`](super::ResponseBody::payload_bytes)
+    /// counts it. A larger one fails with [`ResultTooLarge`](super::StoreError::ResultTooLarge).
+    /// Responses share a connection, so a client can use this to keep large ones from delaying
+    /// small ones. It is allowed only if the request [can be limited](RequestBody::can_be_limited).
+    pub max_result_bytes: Option<u32>,
+    /// The log index that a read must reflect, if it need not be any newer. A node that has applied
+    /// that index, and has caught up since its start, serves the read without asking the leader.
+    /// Any other node serves it linearizably. It is allowed only if the request
+    /// [can be local](RequestBody::can_be_local).
+    pub local_after: Option<LogIndex>,
 }
 
 /// A leader that a client has found to be unresponsive.
@@ -56,10 +77,6 @@ pub enum RequestBody {
     },
     /// Requests the status of the receiving node.
     Status,
-    /// Requests the [warnings](super::Warning) of the receiving node.
-    Warnings,
-    /// Requests the warnings of the leader, which is the only node that measures all members.
-    LeaderWarnings,
     /// Transfers leadership to another node. Only the leader accepts it.
     Transfer {
         /// The node that should become the leader.
@@ -76,21 +93,17 @@ pub enum RequestBody {
     /// sent.
     RecordBackup,
     /// Requests the receiving node's [reports of the load](super::load), and makes it keep
-    /// counting. Release 0.2.0 rejects it as malformed.
+    /// counting.
     Top {
         /// The number of the last report that the client has, or `None` to begin with the next.
         after: Option<u64>,
     },
-    /// Tells the receiving node about a gateway and the load of its callers. It gets no response,
-    /// except that release 0.2.0 rejects it as malformed.
+    /// Tells the receiving node about a gateway and the load of its callers. It gets no response.
     Gateway(GatewayMessage),
-    /// Reads or adds to the receiving node's journal. Release 0.2.0 rejects it as malformed.
+    /// Reads or adds to the receiving node's journal.
     Journal(JournalRequest),
     /// Requests the leader's view of the members.
     Members,
-    /// Requests the members' priorities from the leader. Send it only if the cluster version is at
-    /// least 0.3. Below that version, all members have the default priority.
-    Priorities,
     /// Requests the [configuration](super::Roster).
     Roster {
         /// Whether the receiving node responds immediately. Otherwise the leader serves a
@@ -146,8 +159,7 @@ pub enum RequestBody {
         /// The lease to renew.
         id: LeaseId,
     },
-    /// Restarts the TTLs of several leases. Release 0.2.0 rejects it as malformed, and so does a
-    /// node that would have to relay it to that release. Renew each lease by itself then.
+    /// Restarts the TTLs of several leases, each for its own user.
     RenewLeases(LeaseBatch),
     /// Requests a lease's TTL and remaining time.
     LeaseInfo {
@@ -159,8 +171,7 @@ pub enum RequestBody {
     },
     /// Lists the ids of all leases.
     ListLeases,
-    /// Reads one page of the space that the keys with a prefix and their history use. Release 0.2.0
-    /// rejects it as malformed.
+    /// Reads one page of the space that the keys with a prefix and their history use.
     Usage {
         /// The prefix, which may be empty.
         prefix: Bytes,
@@ -168,7 +179,6 @@ pub enum RequestBody {
         from: UsageCursor,
     },
     /// Reads one page of the keys with a prefix that have a lease. Only the leader accepts it.
-    /// Release 0.2.0 rejects it as malformed, and so does a node that would have to relay it there.
     LeasedKeys {
         /// The prefix, which may be empty.
         prefix: Bytes,
@@ -231,35 +241,6 @@ pub enum RequestBody {
     },
     /// Reads the users and roles.
     Users(UserQuery),
-    /// A request of a user. It gets the responses of `body`. See
-    /// [`Requester`](super::users::Requester).
-    AsUser {
-        /// Shows who the user is.
-        proof: Proof,
-        /// Whether the user needs the role `root` even if `body` does not.
-        needs_root: bool,
-        /// The user's request, which must not be another `AsUser`.
-        body: Box<RequestBody>,
-    },
-    /// A read that fails with [`ResultTooLarge`](super::StoreError::ResultTooLarge) instead of
-    /// returning a large result. Responses share a connection, so a client can use it to keep large
-    /// ones from delaying small ones.
-    Limited {
-        /// The largest result to return, as
-        /// [`ResponseBody::payload_bytes`](super::ResponseBody::payload_bytes) counts it.
-        max_bytes: u32,
-        /// The read, for which [`can_be_limited`](Self::can_be_limited) must hold.
-        body: Box<RequestBody>,
-    },
-    /// A read that must reflect the log up to an index, and need not be any newer. A node that has
-    /// applied that index, and has caught up since its start, serves it without asking the leader.
-    /// Any other node serves it linearizably.
-    Local {
-        /// The highest index that an earlier response has reported to the client.
-        after: LogIndex,
-        /// The read, for which [`can_be_local`](Self::can_be_local) must hold.
-        body: Box<RequestBody>,
-    },
 }
 
 /// An error from decoding a request.
@@ -269,6 +250,23 @@ pub struct RequestDecodeError {
     pub id: Option<u64>,
     /// The reason why decoding failed.
     pub error: DecodeError,
+}
+
+impl RequestDecodeError {
+    /// Returns the error with which a node responds to the request.
+    #[must_use]
+    pub fn rejection(&self) -> RequestError {
+        match &self.error {
+            error @ DecodeError::TooLong { .. } => RequestError::TooLarge(error.to_string()),
+            DecodeError::TooDeep => RequestError::Store(StoreError::TooDeep),
+            DecodeError::TooManyOperations => RequestError::Store(StoreError::TooManyOperations),
+            error if error.is_unknown() => RequestError::Unsupported(format!(
+                "kvstore {} does not know a part of this request ({error}): upgrade all nodes",
+                env!("CARGO_PKG_VERSION")
+            )),
+            error => RequestError::Malformed(error.to_string()),
+        }
+    }
 }
 
 impl Request {
@@ -282,29 +280,38 @@ impl Request {
         let id = payload.first_chunk().map(|id| u64::from_le_bytes(*id));
         take_whole(payload).map_err(|error| RequestDecodeError { id, error })
     }
+
+    fn has_fitting_options(&self) -> bool {
+        (self.options.max_result_bytes.is_none() || self.body.can_be_limited())
+            && (self.options.local_after.is_none() || self.body.can_be_local())
+    }
 }
 
-layout! { struct Request { id, time_left_ms, unresponsive_leader, body } }
+layout! {
+    struct Request { id, time_left_ms, options, body }
+    if Request::has_fitting_options, "option: it does not apply to this type of request"
+}
+layout! {
+    sized struct RequestOptions { ; unresponsive_leader, requester, max_result_bytes, local_after }
+}
 layout! { struct UnresponsiveLeader { id, term, relay } }
 
 impl RequestBody {
-    /// Returns whether this is a read of keys or leases, which a [`Limited`](Self::Limited) may
-    /// contain.
+    /// Returns whether this is a read of keys or leases, which may have a
+    /// [`max_result_bytes`](RequestOptions::max_result_bytes).
     #[must_use]
     pub fn can_be_limited(&self) -> bool {
         self.has(Flag::Limitable)
-            && !matches!(self, Self::AsUser { .. } | Self::Local { .. } | Self::Limited { .. })
     }
 
-    /// Returns whether this is a stale read of keys or the first request of a watch, which a
-    /// [`Local`](Self::Local) may contain.
+    /// Returns whether this is a stale read of keys or the first request of a watch, which may
+    /// have a [`local_after`](RequestOptions::local_after).
     ///
     /// A resumed watch is always linearizable. A node that is cut off ends its watches, and would
     /// otherwise create and end them again and again.
     #[must_use]
     pub fn can_be_local(&self) -> bool {
         match self {
-            Self::AsUser { .. } | Self::Local { .. } => false,
             Self::Watch { resumed, .. } => !resumed,
             _ => self.has(Flag::Limitable) && self.properties().timing == Timing::Stale,
         }
@@ -337,15 +344,10 @@ impl RequestBody {
                     detach(key);
                 }
             }
-            RequestBody::AsUser { body, .. }
-            | RequestBody::Local { body, .. }
-            | RequestBody::Limited { body, .. } => body.detach(),
             RequestBody::Status
             | RequestBody::LogIn { .. }
             | RequestBody::HashPassword { .. }
             | RequestBody::Users(_)
-            | RequestBody::Warnings
-            | RequestBody::LeaderWarnings
             | RequestBody::Transfer { .. }
             | RequestBody::ListSessions
             | RequestBody::Snapshot
@@ -355,7 +357,6 @@ impl RequestBody {
             | RequestBody::Gateway(_)
             | RequestBody::Journal(_)
             | RequestBody::Members
-            | RequestBody::Priorities
             | RequestBody::Roster { .. }
             | RequestBody::ChangeMembers { .. }
             | RequestBody::History
@@ -407,88 +408,18 @@ layout! {
         20 => CancelWatch { watch },
         21 => WatchProgress,
         24 => ResultPage { range, stale },
-        25 => Limited { max_bytes, body: LimitedRead },
         26 => Export(step),
         27 => RecordBackup,
-        28 => Warnings,
         29 => Hash { revision, stale },
-        30 => LeaderWarnings,
         33 => Roster { stale },
-        34 => AsUser { proof, needs_root, body: UserRequest },
         35 => LogIn { name, password, token, caller },
         36 => HashPassword { name, password, salt },
         37 => Users(query),
         38 => RenewLeases(batch),
-        39 => Local { after, body: LocalRead },
         40 => Top { after },
         41 => Gateway(message),
         42 => Usage { prefix: UpTo<MAX_BOUND_BYTES>, from },
         43 => LeasedKeys { prefix: UpTo<MAX_BOUND_BYTES>, from: UpTo<MAX_BOUND_BYTES> },
         44 => Journal(request),
-        45 => Priorities,
-    }
-}
-
-/// The type of [`RequestBody::AsUser`] in the layout above.
-const AS_USER_TAG: u8 = 34;
-/// The type of [`RequestBody::Limited`] in the layout above.
-const LIMITED_TAG: u8 = 25;
-/// The type of [`RequestBody::Local`] in the layout above.
-const LOCAL_TAG: u8 = 39;
-
-/// The codec for the request inside an `AsUser`. It rejects nesting before it recurses, so that no
-/// input can overflow the stack.
-struct UserRequest;
-
-impl Field<Box<RequestBody>> for UserRequest {
-    fn put(body: &Box<RequestBody>, out: &mut Writer) {
-        put(body, out);
-    }
-
-    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Box<RequestBody>> {
-        match bytes.peek() {
-            Some(AS_USER_TAG) => {
-                Err(DecodeError::Invalid("request of a user: it must not contain another one"))
-            }
-            _ => take(bytes, name),
-        }
-    }
-}
-
-/// The codec for the request inside a local one. It also rejects nesting before it recurses.
-struct LocalRead;
-
-impl Field<Box<RequestBody>> for LocalRead {
-    fn put(body: &Box<RequestBody>, out: &mut Writer) {
-        put(body, out);
-    }
-
-    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Box<RequestBody>> {
-        let body: Option<Box<RequestBody>> = match bytes.peek() {
-            Some(AS_USER_TAG | LOCAL_TAG) => None,
-            _ => Some(take(bytes, name)?),
-        };
-        body.filter(|body| body.can_be_local()).ok_or(DecodeError::Invalid(
-            "local request: it must contain a stale read of keys or a new watch",
-        ))
-    }
-}
-
-/// The codec for the request inside a limited one. It also rejects nesting before it recurses.
-struct LimitedRead;
-
-impl Field<Box<RequestBody>> for LimitedRead {
-    fn put(body: &Box<RequestBody>, out: &mut Writer) {
-        put(body, out);
-    }
-
-    fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Box<RequestBody>> {
-        let body: Option<Box<RequestBody>> = match bytes.peek() {
-            Some(AS_USER_TAG | LOCAL_TAG | LIMITED_TAG) => None,
-            _ => Some(take(bytes, name)?),
-        };
-        body.filter(|body| body.can_be_limited()).ok_or(DecodeError::Invalid(
-            "limited request: it must contain a read of keys or leases",
-        ))
     }
 }

@@ -1,10 +1,11 @@
 //! The responses that nodes send to clients.
 
 use bytes::Bytes;
-use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, NodeId, Revision, Term, setters};
-use kvstore_core::wire::entry::{LeaderPriority, SnapshotId};
-use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
-use kvstore_core::wire::{MAX_MEMBERS, MAX_SNAPSHOT_CHUNK_BYTES};
+use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Revision, Term, setters};
+use kvstore_core::wire::MAX_SNAPSHOT_CHUNK_BYTES;
+use kvstore_core::wire::cluster_version::Release;
+use kvstore_core::wire::entry::SnapshotId;
+use kvstore_core::wire::layout::{Displayed, UpTo, formats, layout, to_bytes};
 
 use super::command::Outcome;
 use super::export::ExportId;
@@ -13,9 +14,8 @@ use super::journal::Journal;
 use super::lease_batch::RenewalResult;
 use super::load::LoadReports;
 use super::members::{MemberList, Roster};
-use super::move_record::MoveRecord;
 use super::range::{Event, ITEM_BYTES, RangeResult};
-use super::status::{NodeStatus, QuotaStatus, SessionInfo, Warning};
+use super::status::{NodeStatus, QuotaStatus, SessionInfo};
 use super::store_error::StoreError;
 use super::txn::TxnResult;
 use super::users::UserReport;
@@ -59,8 +59,6 @@ pub enum ResponseBody {
     Value(Option<Bytes>),
     /// The status of the responding node.
     Status(Box<NodeStatus>),
-    /// The problems that the responding node currently knows of.
-    Warnings(Vec<Warning>),
     /// The target of the leadership transfer is now the leader.
     Transferred,
     /// The list of named sessions.
@@ -92,8 +90,6 @@ pub enum ResponseBody {
     Journal(Journal),
     /// The leader's view of the members.
     Members(MemberList),
-    /// The priorities other than the default, sorted by node id.
-    Priorities(Vec<(NodeId, LeaderPriority)>),
     /// The responding node's configuration.
     Roster(Box<Roster>),
     /// The membership change is committed and the leader is carrying it out, or no change was
@@ -105,9 +101,8 @@ pub enum ResponseBody {
     Txn(TxnResult),
     /// The result of a read-only transaction without its pairs. See [`Outcome::Outline`].
     Outline(TxnResult),
-    /// The state of the history, of the quota that it shares with the live data, and of a live move
-    /// by release 0.1.
-    History(HistoryInfo, QuotaStatus, Option<Box<MoveRecord>>),
+    /// The state of the history, and of the quota that it shares with the live data.
+    History(HistoryInfo, QuotaStatus),
     /// The hash of the responding node's key-value pairs.
     Hash {
         /// A hash of the keys, values and metadata at the requested revision. It is not
@@ -151,8 +146,6 @@ pub enum ResponseBody {
         /// Every watch that has started has been sent all its events up to and including this
         /// revision.
         complete: Revision,
-        /// The oldest revision in the history. Only gateways of release 0.2.0 read it.
-        horizon: Revision,
     },
 }
 
@@ -172,7 +165,7 @@ pub struct HistoryInfo {
     pub max_age_ms: u64,
 }
 
-layout! { struct HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms } }
+layout! { sized struct HistoryInfo { oldest, bytes, max_bytes, age_ms, max_age_ms } }
 
 /// The state of a lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -219,13 +212,21 @@ pub enum RequestError {
     },
     /// The node held the request while waiting for a leader, but none became known in time.
     NoLeader,
-    /// The node has reached a resource limit, which the text describes. The client should retry
-    /// later.
-    Busy(String),
+    /// The node cannot serve the request now. The client should retry later.
+    Busy {
+        /// The cause, for people.
+        message: String,
+        /// The name in `docs/reference/bounds.md` of the limit that was reached, if that is the
+        /// cause.
+        limit: Option<String>,
+    },
     /// A key or value exceeds its size limit.
     TooLarge(String),
     /// The request cannot be decoded or is invalid.
     Malformed(String),
+    /// The request has a type or a field that the node, the leader or the current cluster version
+    /// does not support yet.
+    Unsupported(String),
     /// The client has already used this sequence number for a different write.
     SequenceReused,
     /// The client id has no session and cannot open one. This attempt was not applied.
@@ -273,10 +274,7 @@ impl ResponseBody {
             ResponseBody::Sessions(sessions) => ITEM_BYTES * (1 + sessions.len()),
             ResponseBody::Journal(journal) => ITEM_BYTES + to_bytes(journal).len(),
             ResponseBody::ExportChunk { chunk, .. } => ITEM_BYTES + chunk.len(),
-            ResponseBody::History(_, quota, record) => {
-                let record_bytes = record.as_ref().map_or(0, |record| to_bytes(record).len());
-                3 * ITEM_BYTES + quota.alarm.len() + record_bytes
-            }
+            ResponseBody::History(_, quota) => 3 * ITEM_BYTES + quota.alarm.len(),
             ResponseBody::Range(range) => range.payload_bytes(),
             ResponseBody::Usage(page) => page.payload_bytes(),
             ResponseBody::LeasedKeys(page) => page.payload_bytes(),
@@ -314,41 +312,64 @@ layout! {
     enum ResponseBody "response type" {
         1 => Written { outcome, cached },
         2 => Value(value: Option<Value>),
-        4 => Status(status),
+        4 => Status(status: Displayed),
         5 => Transferred,
-        6 => Sessions(sessions),
+        6 => Sessions(sessions: Displayed),
         8 => Error(error),
         9 => SnapshotSaved(snapshot),
-        11 => Members(list),
+        11 => Members(list: Displayed),
         12 => MembersChanged(message: Line),
         13 => Range(result),
         14 => Txn(result),
-        15 => History(info, quota, move_record),
+        15 => History(info: Displayed, quota: Displayed),
         16 => LeaseRenewed { ttl_ms },
         17 => Lease(info),
         18 => Leases(ids),
         19 => WatchCreated { oldest },
         20 => Events { events, complete },
-        21 => WatchProgress { complete, horizon },
+        21 => WatchProgress { complete },
         22 => Outline(result),
         23 => ExportChunk { export, remaining_bytes, chunk: UpTo<MAX_SNAPSHOT_CHUNK_BYTES> },
         24 => ExportEnded,
         25 => BackupRecorded,
-        26 => Warnings(warnings),
         27 => Hash { hash, compacted },
-        29 => Roster(roster),
+        29 => Roster(roster: Displayed),
         30 => Users(report),
         31 => LeasesRenewed(results),
-        32 => Top(reports),
+        32 => Top(reports: Displayed),
         33 => ReportWanted,
-        34 => Usage(page),
-        35 => LeasedKeys(page),
-        36 => Journal(journal),
-        37 => Priorities(priorities: UpTo<MAX_MEMBERS>),
+        34 => Usage(page: Displayed),
+        35 => LeasedKeys(page: Displayed),
+        36 => Journal(journal: Displayed),
     }
 }
 
 impl RequestError {
+    /// Returns a [`Busy`](Self::Busy) error that no named limit has caused.
+    pub fn busy(message: impl Into<String>) -> Self {
+        Self::Busy { message: message.into(), limit: None }
+    }
+
+    /// Returns the [`Busy`](Self::Busy) error for the limit with this `name`.
+    pub fn at_limit(name: &str, message: impl Into<String>) -> Self {
+        Self::Busy { message: message.into(), limit: Some(name.to_owned()) }
+    }
+
+    /// Checks that a cluster at the version `current` may store a request that needs `required`.
+    ///
+    /// # Errors
+    /// Fails with [`Unsupported`](Self::Unsupported) if the cluster must be upgraded first.
+    pub fn check_cluster_version(required: u32, current: u32) -> RequestResult {
+        if required <= current {
+            return Ok(());
+        }
+        let (required, current) = (Release(required), Release(current));
+        Err(Self::Unsupported(format!(
+            "the request needs cluster version {required}, but the cluster is at {current}: upgrade \
+             all members, and wait until `member list` shows that version"
+        )))
+    }
+
     /// Returns whether the failed attempt was certainly not applied and never will be. An earlier
     /// attempt of the same request may still have been applied.
     #[must_use]
@@ -361,7 +382,7 @@ layout! {
     enum RequestError "request error" {
         1 => NotLeader { term, leader },
         2 => NoLeader,
-        3 => Busy(message: Line),
+        3 => Busy { message: Line, limit },
         4 => TooLarge(message: Line),
         5 => Malformed(message: Line),
         6 => SequenceReused,
@@ -373,6 +394,7 @@ layout! {
         12 => NoCluster(message: Line),
         13 => Members(message: Line),
         14 => MembersMoved,
+        15 => Unsupported(message: Line),
         16 => Store(error),
     }
 }

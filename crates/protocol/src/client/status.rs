@@ -3,10 +3,10 @@
 use kvstore_core::types::{
     ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Revision, Sequence, Term,
 };
-use kvstore_core::wire::layout::layout;
+use kvstore_core::wire::layout::{KnownItems, layout};
 use kvstore_core::wire::raft::RoleName;
 
-use super::move_record::MoveRecord;
+use super::names::MemberNames;
 use crate::hello::MemberAddress;
 use crate::limited_fields::Line;
 
@@ -38,8 +38,6 @@ pub struct NodeStatus {
     pub disk: DiskStatus,
     /// The size of the node's data, and the cluster's quota.
     pub quota: QuotaStatus,
-    /// What a live move by release 0.1 has left, if there was one.
-    pub move_record: Option<MoveRecord>,
     /// Whether the node accepts plain-text connections from other machines, and when its
     /// certificates expire.
     pub security: SecurityStatus,
@@ -49,6 +47,10 @@ pub struct NodeStatus {
     pub members: Vec<MemberAddress>,
     /// The current usage and the limit of each limited resource.
     pub resources: Vec<ResourceUsage>,
+    /// The names of the current members.
+    pub names: MemberNames,
+    /// The problems that the node knows of, with itself or with other members.
+    pub warnings: Vec<Warning>,
 }
 
 /// The state of a node's disk.
@@ -139,20 +141,20 @@ pub struct SessionInfo {
 }
 
 layout! {
-    struct NodeStatus {
+    sized struct NodeStatus {
         id, cluster: Result<ClusterId, Line>, role, term, leader, commit, applied, first_index,
-        last_index, cluster_time, disk, quota, move_record, security, version, members,
-        resources
+        last_index, cluster_time, disk, quota, security, version, members, resources, names,
+        warnings: KnownItems
     }
 }
 layout! { struct DiskStatus { fsync, free_bytes, reserve_bytes } }
-layout! { struct QuotaStatus { live_bytes, stored_bytes, quota_bytes, alarm: Line } }
+layout! { sized struct QuotaStatus { live_bytes, stored_bytes, quota_bytes, alarm: Line } }
 layout! {
     struct SecurityStatus {
         insecure, certificate_expires, expiring_ca: Line, last_error: Line
     }
 }
-layout! { struct ResourceUsage { name, used, limit } }
-layout! { struct Warning { kind, member, message: Line } }
+layout! { sized struct ResourceUsage { name, used, limit } }
+layout! { sized struct Warning { kind, member, message: Line } }
 layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt } }
-layout! { struct SessionInfo { name, last_sequence, kept_results, last_write } }
+layout! { sized struct SessionInfo { name, last_sequence, kept_results, last_write } }

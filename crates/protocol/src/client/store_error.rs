@@ -57,10 +57,6 @@ pub enum StoreError {
         MAX_LEASE_TTL_MS / 1000
     )]
     TtlOutOfRange,
-    /// The lease had a key outside the prefixes in the client's certificate. Only release 0.1
-    /// failed a write like this, but a session may still hold that result.
-    #[error("lease {0} has keys outside this client's permissions")]
-    LeaseForbidden(LeaseId),
     /// The request would examine too many keys and changes, and so delay all other requests.
     #[error(
         "the request would examine too many keys or changes; use a smaller range or a more recent \
@@ -85,7 +81,7 @@ pub enum StoreError {
         /// The node's maximum number of watches.
         limit: u64,
     },
-    /// The result of a [`Limited`](super::RequestBody::Limited) read exceeds its `max_bytes`.
+    /// The result exceeds the request's [`max_result_bytes`](super::RequestOptions::max_result_bytes).
     #[error(
         "the result exceeds the size that the request allows; repeat the read without that limit"
     )]
@@ -96,14 +92,6 @@ pub enum StoreError {
         /// The cluster's quota, in bytes.
         quota_bytes: u64,
     },
-    /// The write arrived during a live move. Only earlier releases failed a write like this, but a
-    /// session may still hold that result.
-    #[error("the write was rejected, because a live move from etcd was in progress")]
-    Following,
-    /// A step of a live move did not fit the store. Only release 0.1 failed a write like this, but
-    /// a session may still hold that result.
-    #[error("a step of a live move from etcd was rejected")]
-    OutOfStep,
     /// The user may not make the request, or a change of the users is invalid.
     #[error("{0}")]
     Auth(AuthError),
@@ -121,14 +109,11 @@ layout! {
         8 => TooManyOperations,
         9 => TooDeep,
         10 => TtlOutOfRange,
-        11 => LeaseForbidden(id),
         12 => TooExpensive,
         13 => TooManyLeases { limit },
         14 => TooManyWatches { limit },
         15 => ResultTooLarge,
         16 => QuotaExceeded { quota_bytes },
-        17 => Following,
-        18 => OutOfStep,
         19 => Auth(error),
     }
 }

@@ -8,7 +8,7 @@ use kvstore_core::wire::layout::{Field, UpTo, layout};
 use kvstore_core::wire::{DecodeResult, MAX_ADDRESS_BYTES, Reader, Writer};
 use thiserror::Error;
 
-use super::{KeyRange, RequestBody};
+use super::KeyRange;
 
 /// The name of the role that may do everything, and of the user that always has it while
 /// authentication is on.
@@ -96,29 +96,9 @@ impl Requester {
     pub fn user(proof: Proof) -> Self {
         Self { proof: Some(proof), needs_root: false }
     }
-
-    /// Returns the request that makes `body` for this requester.
-    #[must_use]
-    pub fn wrap(self, body: RequestBody) -> RequestBody {
-        match self.proof {
-            Some(proof) => {
-                RequestBody::AsUser { proof, needs_root: self.needs_root, body: Box::new(body) }
-            }
-            None => body,
-        }
-    }
-
-    /// Reverses [`wrap`](Self::wrap).
-    #[must_use]
-    pub fn split(body: RequestBody) -> (Self, RequestBody) {
-        match body {
-            RequestBody::AsUser { proof, needs_root, body } => {
-                (Self { proof: Some(proof), needs_root }, *body)
-            }
-            body => (Self::default(), body),
-        }
-    }
 }
+
+layout! { struct Requester { proof, needs_root } }
 
 /// The first 128 bits of a token's SHA-256. Nodes store only this, so their files and backups
 /// contain no usable token.

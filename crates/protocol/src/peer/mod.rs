@@ -19,7 +19,7 @@ mod status;
 
 pub use digests::DigestReport;
 pub use join::{JoinAccept, JoinRequest};
-pub use relay::{RelayRequest, RelayResponse};
+pub use relay::{RelayRequest, RelayResponse, UndecodedRequest};
 pub use status::{Capacity, DiskSpace, PeerStatus, SpaceLevel};
 
 use super::client::users::UserCommand;
@@ -50,8 +50,7 @@ pub enum PeerMessage {
     Introduction(Configuration),
     /// Asks the leader to propose a command.
     Users(UserCommand),
-    /// Informs the target of a leadership transfer that a client has requested it. It needs cluster
-    /// version 0.3.
+    /// Informs the target of a leadership transfer that a client has requested it.
     ManualTransfer,
 }
 

@@ -2,9 +2,10 @@
 
 use kvstore_core::types::BootNumber;
 use kvstore_core::types::account::Account;
-use kvstore_core::wire::layout::layout;
+use kvstore_core::wire::layout::{Field, layout};
+use kvstore_core::wire::{Bytes, DecodeResult, Reader, Writer};
 
-use crate::client::{Request, Response};
+use crate::client::{Request, RequestError, Response};
 
 /// A request from a client that cannot reach the leader. The sender has checked what it claims
 /// about its caller, and never sends this message twice.
@@ -17,7 +18,18 @@ pub struct RelayRequest {
     pub account: Account,
     /// The client's request, under an id that the sender chose. It must be one that only the leader
     /// serves.
-    pub request: Request,
+    pub request: Result<Request, UndecodedRequest>,
+}
+
+/// A relayed request that its receiver cannot decode. The follower may run a later release, so this
+/// fails only the request, and not the link.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UndecodedRequest {
+    /// The id of the request.
+    pub id: u64,
+    /// The error to respond with.
+    pub rejection: RequestError,
+    payload: Bytes,
 }
 
 /// The response to a [`RelayRequest`].
@@ -30,13 +42,44 @@ pub struct RelayResponse {
 }
 
 impl RelayRequest {
+    /// Returns the id that the follower chose for the request.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.request.as_ref().map_or_else(|undecoded| undecoded.id, |request| request.id)
+    }
+
     fn is_for_leader(&self) -> bool {
-        self.request.body.is_for_leader()
+        self.request.iter().all(|request| request.body.is_for_leader())
     }
 }
 
 layout! {
-    struct RelayRequest { boot, account, request }
+    struct RelayRequest { boot, account, request: Relayed }
     if RelayRequest::is_for_leader, "relayed request: any node can serve it"
 }
 layout! { struct RelayResponse { boot, response } }
+
+/// The codec for a relayed request, which fills the rest of its message.
+struct Relayed;
+
+impl Field<Result<Request, UndecodedRequest>> for Relayed {
+    fn put(request: &Result<Request, UndecodedRequest>, out: &mut Writer) {
+        match request {
+            Ok(request) => request.encode(out),
+            Err(undecoded) => out.put(&undecoded.payload),
+        }
+    }
+
+    fn take(
+        bytes: &mut Reader,
+        _: &'static str,
+    ) -> DecodeResult<Result<Request, UndecodedRequest>> {
+        let payload = bytes.rest();
+        let error = match Request::decode(payload.clone()) {
+            Ok(request) => return Ok(Ok(request)),
+            Err(error) => error,
+        };
+        let Some(id) = error.id else { return Err(error.error) };
+        Ok(Err(UndecodedRequest { id, rejection: error.rejection(), payload }))
+    }
+}

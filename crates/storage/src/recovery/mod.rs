@@ -16,14 +16,13 @@
 //! diverges. Any sync positions in the dropped bytes remain true.
 
 mod entries;
-mod old_formats;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::DecodeResult;
-use kvstore_core::wire::cluster_version::{self, VersionRange};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Entry, SnapshotId};
 use kvstore_core::wire::layout::take_whole;
 
@@ -138,6 +137,24 @@ pub(super) fn segment_numbers(disk: &mut dyn Disk) -> OpenResult<Vec<u64>> {
     Ok(numbers)
 }
 
+/// Checks that no log segment has a format older than this build's. It only reads the segments'
+/// headers, so it also recognises an old directory that is damaged.
+///
+/// # Errors
+/// Fails with [`OpenError::OldFormat`], or if the directory cannot be listed.
+pub fn check_format(disk: &mut dyn Disk) -> OpenResult {
+    for number in segment_numbers(disk)? {
+        // Recovery reports a segment that cannot be read.
+        if let Ok((file, _)) = open(disk, &segment_name(number))
+            && let Ok(page) = disk::read_exact(&file, 0, PAGE_BYTES)
+            && let Err(HeaderError::Version(..segment::VERSION)) = SegmentHeader::decode(&page)
+        {
+            return Err(OpenError::OldFormat { path: disk.path_of("") });
+        }
+    }
+    Ok(())
+}
+
 /// Replays the whole log into `survey`, which stays `None` for a new directory. If `node` is given,
 /// the log must belong to that node. After an error, `survey` holds the state replayed so far.
 /// `entry_bytes` limits the memory for the most recent entries. A `known` snapshot is used instead
@@ -150,6 +167,7 @@ pub(super) fn survey(
     known: Option<RecoveredSnapshot>,
     survey: &mut Option<Survey>,
 ) -> OpenResult {
+    check_format(disk)?;
     for number in segment_numbers(disk)? {
         let node = node.or(survey.as_ref().map(|survey| survey.last.header.node));
         let segment = read_segment(disk, number, node)?;
@@ -165,7 +183,7 @@ pub(super) fn survey(
         return Err(damaged(disk, name, scan.end, what));
     }
     survey.join_snapshot(disk, known)?;
-    survey.check_formats(disk, versions)
+    survey.check_cluster_version(disk, versions)
 }
 
 /// Checks that a directory without log segments is really new. A snapshot or an old segment kept
@@ -444,25 +462,16 @@ impl Survey {
         Ok(())
     }
 
-    /// Checks that this build can replay the snapshot and the entries after it, and supports the
-    /// cluster version in the latest configuration. A build that no longer supports that version
-    /// would write data that the other members cannot read.
-    fn check_formats(&self, disk: &dyn Disk, versions: VersionRange) -> OpenResult {
-        let after_snapshot =
-            || self.entries.iter().rev().take_while(|entry| entry.index > self.base);
+    /// Checks that this build supports the cluster version in the latest configuration. A build that
+    /// no longer supports it would write data that the other members cannot read.
+    fn check_cluster_version(&self, disk: &dyn Disk, versions: VersionRange) -> OpenResult {
+        let mut after_snapshot =
+            self.entries.iter().rev().take_while(|entry| entry.index > self.base);
         let of_snapshot = self.snapshot.as_ref().map(|known| &known.snapshot.configuration);
-        let latest = after_snapshot().find_map(Entry::configuration).or(of_snapshot);
+        let latest = after_snapshot.find_map(Entry::configuration).or(of_snapshot);
         let unsupported = latest.and_then(|latest| versions.check(latest.cluster_version).err());
-        if unsupported.is_some_and(|cause| cause.cluster_version == cluster_version::FIRST)
-            || after_snapshot().any(old_formats::has_old_command)
-        {
-            return Err(OpenError::OldFormats { path: disk.path_of("") });
-        }
         if let Some(cause) = unsupported {
             return Err(OpenError::ClusterVersion { path: disk.path_of(&self.last.name), cause });
-        }
-        if self.snapshot.as_ref().is_some_and(old_formats::has_unfinished_move) {
-            return Err(OpenError::UnfinishedMove { path: disk.path_of("") });
         }
         Ok(())
     }

@@ -37,7 +37,7 @@ use thiserror::Error;
 use super::segment::{HeaderError, PAGE_BYTES, header_checksum, header_page, read_header};
 
 /// The format version of snapshot files.
-pub(super) const VERSION: u32 = 4;
+pub(super) const VERSION: u32 = 5;
 
 const MAGIC: [u8; 8] = *b"KVSTSNP\n";
 const CHUNK_HEADER_BYTES: usize = 8;

@@ -412,16 +412,16 @@ impl History {
         self.appended.digest = before.digest.wrapping_add(hash);
     }
 
-    /// Compacts the revisions that exceed the size limit or `free_bytes`. If the history
-    /// `is_ageing`, also compacts those that are too old at the cluster time `now`.
-    pub(crate) fn trim(&mut self, now: ClusterTime, free_bytes: u64, is_ageing: bool) {
+    /// Compacts the revisions that exceed the size limit or `free_bytes`, and those that are too old
+    /// at the cluster time `now`.
+    pub(crate) fn trim(&mut self, now: ClusterTime, free_bytes: u64) {
         let HistoryLimits { max_bytes, max_age_ms } = self.limits;
         let max_bytes = max_bytes.min(free_bytes);
         let step_ms = (max_age_ms / SLACK_DIVISOR).max(1);
         let time = ClusterTime(now.0.saturating_sub(max_age_ms) / step_ms * step_ms);
         // Repeating this for the same time would change nothing, so a node that has loaded a
         // snapshot agrees.
-        if is_ageing && time != std::mem::replace(&mut self.expired_before, time) {
+        if time != std::mem::replace(&mut self.expired_before, time) {
             let revision = self.current_before(time);
             if self.mark(revision.max(self.watchable())).is_some_and(|mark| mark.timestamp < time) {
                 self.compact(revision);

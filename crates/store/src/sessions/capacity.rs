@@ -41,7 +41,7 @@ impl Sessions {
     /// Returns how many more sessions or result bytes this write may use without evicting anything.
     pub(super) fn headroom(&self, pending: &PendingWrite<'_>, resource: Resource) -> Headroom {
         let client = &pending.write.client;
-        let Holder { account, is_postdated } = pending.holder;
+        let Holder { account, is_postdated, .. } = pending.holder;
         let table = self.table(client);
         let limit = pending.limit(resource);
         let free = limit.saturating_sub(match (resource, client) {
@@ -138,23 +138,29 @@ impl PendingWrite<'_> {
                 format!("this identity has used its share of the {limit} {unit}")
             }
             LimitedBy::PostdatedIds => {
-                return SessionCheck::Rejected(RequestError::Busy(format!(
-                    "client ids with a creation time in the future use half of the {limit} {unit}: \
+                return SessionCheck::Rejected(RequestError::at_limit(
+                    "sessions",
+                    format!(
+                        "client ids with a creation time in the future use half of the {limit} {unit}: \
                      reconnect, and create a new id from the leader's cluster time"
-                )));
+                    ),
+                ));
             }
         };
-        SessionCheck::Rejected(RequestError::Busy(match self.write.client {
-            ClientId::Ephemeral { .. } => {
-                let seconds = self.limits.grace.as_secs();
-                format!(
-                    "{cause}; a session can be evicted {seconds} s after its last write, so try \
+        SessionCheck::Rejected(RequestError::at_limit(
+            "sessions",
+            match self.write.client {
+                ClientId::Ephemeral { .. } => {
+                    let seconds = self.limits.grace.as_secs();
+                    format!(
+                        "{cause}; a session can be evicted {seconds} s after its last write, so try \
                      again later"
-                )
-            }
-            ClientId::Named(_) => {
-                format!("{cause} (named sessions); close some sessions")
-            }
-        }))
+                    )
+                }
+                ClientId::Named(_) => {
+                    format!("{cause} (named sessions); close some sessions")
+                }
+            },
+        ))
     }
 }

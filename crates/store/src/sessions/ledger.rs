@@ -7,22 +7,33 @@ use kvstore_core::wire::layout::layout;
 
 use crate::store::{Hash64, Keyed, Tree};
 
+/// The sender of a write, as its session records it.
+#[derive(Clone, Copy)]
+pub(crate) struct Sender {
+    pub(crate) account: Account,
+    /// Whether `account` is that of an authenticated user who writes in a named session. Other
+    /// users may then not use the session.
+    pub(crate) is_owner: bool,
+}
+
 /// The client identity whose share of the quota a session uses: the sender of the session's last
 /// applied write.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Holder {
     pub(crate) account: Account,
+    /// Whether the session belongs to the user with that account. See [`Sender::is_owner`].
+    pub(crate) is_owner: bool,
     /// Whether the session's id claims a creation time later than the session's last write. Such a
     /// session stays protected from eviction for longer than the usual grace period.
     pub(crate) is_postdated: bool,
 }
 
-layout! { struct Holder { account, is_postdated } }
+layout! { struct Holder { account, is_owner, is_postdated } }
 
 impl Holder {
-    /// Feeds this holder's account and `is_postdated` flag into `hash`.
+    /// Feeds all fields into `hash`.
     pub(crate) fn hash(self, hash: Hash64) -> Hash64 {
-        hash.number(self.account.0).number(u64::from(self.is_postdated))
+        hash.numbers(&[self.account.0, self.is_owner.into(), self.is_postdated.into()])
     }
 }
 

@@ -83,6 +83,7 @@ use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, ClusterTime};
 use kvstore_protocol::client::properties::Effect;
 use kvstore_protocol::client::{RequestError, ResourceUsage, SessionInfo, Write};
+pub(super) use ledger::Sender;
 use ledger::{Holder, Holding, Ledger, Resource};
 pub use limits::{Quota, SessionLimits};
 pub(super) use receipt::{MAX_TRACE_BYTES, Receipt, Summary};
@@ -223,7 +224,7 @@ impl Sessions {
     /// limit can still free space.
     pub(super) fn record_if_new(
         &mut self,
-        account: Account,
+        Sender { account, is_owner }: Sender,
         write: &Write,
         receipt: &Receipt,
         timestamp: ClusterTime,
@@ -242,7 +243,7 @@ impl Sessions {
             write,
             receipt,
             timestamp,
-            holder: Holder { account, is_postdated },
+            holder: Holder { account, is_owner, is_postdated },
             limits,
             held_before,
         };
@@ -341,9 +342,10 @@ impl Sessions {
         }
     }
 
-    /// Returns the account of the last write of `client`, if it has an open session.
-    pub(super) fn account_of(&self, client: &ClientId) -> Option<Account> {
-        Some(self.table(client).sessions.get(client)?.holder.account)
+    /// Returns the account of the user to whom the open session of `client` belongs, if any.
+    pub(super) fn owner_of(&self, client: &ClientId) -> Option<Account> {
+        let holder = self.table(client).sessions.get(client)?.holder;
+        holder.is_owner.then_some(holder.account)
     }
 
     /// Returns whether `client` has an open session.

@@ -367,7 +367,7 @@ mod tests {
             acknowledged: Sequence(0),
             operation: Operation::Delete { key: "key".into() },
         };
-        let holder = Holder { account: Account::ANONYMOUS, is_postdated: false };
+        let holder = Holder { account: Account::ANONYMOUS, is_owner: false, is_postdated: false };
         let mut session = SessionState::open(holder, &write(1), ClusterTime::ZERO);
         for sequence in 1..=256 {
             let receipt = Receipt { revision: Revision(sequence), summary: Summary::NotFound };

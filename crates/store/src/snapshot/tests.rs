@@ -10,7 +10,7 @@ fn key(number: u64) -> Bytes {
 fn write(client: &ClientId, sequence: u64, operation: Operation) -> Command {
     let sequence = Sequence(sequence);
     let acknowledged = Sequence(0);
-    Command::Write(Write { client: client.clone(), sequence, acknowledged, operation })
+    Command::anonymous(Write { client: client.clone(), sequence, acknowledged, operation })
 }
 
 /// Returns a state with values of many sizes and sessions of every kind.
@@ -194,7 +194,12 @@ fn writer_detects_a_flipped_bit_in_each_part_of_the_state() {
     let mut state = example(60);
     let client = ClientId::Named(ClientName::new(b"other").unwrap());
     let lease = kvstore_core::types::LeaseId(7);
-    let grant = Operation::GrantLease { id: lease, ttl_ms: 9_000, caller: Default::default() };
+    let grant = Operation::GrantLease {
+        id: lease,
+        ttl_ms: 9_000,
+        caller: Default::default(),
+        caller_address: "[2001:db8::7]:1".parse().ok(),
+    };
     let short = Operation::Put { key: "short".into(), value: "value".into() };
     for (sequence, operation) in (1..).zip([grant, short]) {
         state.apply(
@@ -212,7 +217,7 @@ fn writer_detects_a_flipped_bit_in_each_part_of_the_state() {
         [&b"short"[..], &key(59)].map(|key| state.keyspace.store.pair(key).unwrap());
     let deleted =
         state.changes().since(Revision::FIRST, 0).find_map(|change| change.previous()).unwrap();
-    let Command::Write(retry) =
+    let Command::Write { write: retry, .. } =
         write(&client, 2, Operation::Put { key: "short".into(), value: "value".into() })
     else {
         unreachable!()

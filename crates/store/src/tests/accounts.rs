@@ -14,7 +14,7 @@ fn applier(quota: Quota) -> Applier {
 }
 
 fn put_as(applier: &mut Applier, account: Account, client: &ClientId, sequence: u64) -> Applied {
-    applier.apply(Command::write(account, put(client, sequence)))
+    applier.apply(sent_by(account, put(client, sequence)))
 }
 
 /// Opens sessions until one is rejected as busy, and returns how many were opened.
@@ -38,7 +38,7 @@ fn identity_at_its_share_of_any_session_limit_leaves_capacity_for_another() {
             assert_eq!(flood(&mut applier, MALLORY, client), 60);
             assert_eq!(flood(&mut applier, ALICE, |number| client(100 + number)), 3);
             assert_eq!(put_as(&mut applier, MALLORY, &client(0), 1), cached(1));
-            let next = Command::write(MALLORY, acknowledging(put(&client(0), 2), 2));
+            let next = sent_by(MALLORY, acknowledging(put(&client(0), 2), 2));
             assert!(
                 is_new(&applier.apply(next)),
                 "a write that needs no extra space must be applied"
@@ -53,7 +53,7 @@ fn closed_ids_count_towards_the_share() {
     for nonce in 0..64 {
         let client = ephemeral(0, nonce);
         let close = write(&client, 1, Operation::CloseSession { client: client.clone() });
-        assert_eq!(is_busy(&applier.apply(Command::write(MALLORY, close))), nonce >= 60);
+        assert_eq!(is_busy(&applier.apply(sent_by(MALLORY, close))), nonce >= 60);
     }
     assert!(is_new(&put_as(&mut applier, ALICE, &ephemeral(0, 100), 1)));
 }
@@ -102,7 +102,7 @@ fn replica_that_starts_from_a_snapshot_enforces_the_same_shares() {
     let mut original = applier(QUOTA);
     let closed = ephemeral(0, 1000);
     let close = write(&closed, 1, Operation::CloseSession { client: closed.clone() });
-    original.apply(Command::write(MALLORY, close));
+    original.apply(sent_by(MALLORY, close));
     flood(&mut original, MALLORY, |nonce| ephemeral(LIFETIME_MS, nonce));
     let mut reader = SnapshotReader::new(original.machine.sessions.limits);
     reader

@@ -337,7 +337,7 @@ fn delete_or_revoke_moves_its_pairs_to_the_history_and_compacting_to_it_drops_th
     let id = LeaseId(7);
     for operation in [delete_all(), Operation::RevokeLease { id }] {
         let mut driver = Driver::new();
-        driver.run(Operation::GrantLease { id, ttl_ms: 60_000, caller: Default::default() });
+        driver.run(Operation::grant_lease(id, 60_000));
         for first in (0..10_000_u32).step_by(100) {
             let lease = |number| Some(if number % 10 == 0 { LeaseId::NONE } else { id });
             let put = |number: u32| Put {

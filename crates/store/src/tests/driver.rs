@@ -26,7 +26,7 @@ impl Driver {
     /// Starts to apply `write`, which may return [`Applied::InProgress`].
     pub(super) fn begin(&mut self, write: &Write) -> Applied {
         let index = self.state.index().next();
-        self.state.apply(index, ClusterTime(index.0), Command::Write(write.clone()))
+        self.state.apply(index, ClusterTime(index.0), Command::anonymous(write.clone()))
     }
 
     pub(super) fn apply(&mut self, write: &Write) -> Applied {

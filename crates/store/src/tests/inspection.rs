@@ -1,6 +1,7 @@
 //! Tests the pages of usage and of leased keys: their sums, their ages and their limited work.
 
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
+use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::{
     DeleteRange, KeyRange, KeyValue, Put, RequestBody, SpaceUsage, UsageCursor,
 };

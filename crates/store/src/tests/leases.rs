@@ -88,7 +88,8 @@ fn retried_grant_gets_the_same_id_even_from_a_full_table() {
 fn lease_limit_and_shares_survive_a_snapshot() {
     let grant = |connection| {
         let caller = Caller { client: Account(1), connection: Account(connection) };
-        Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 500, caller }
+        let caller_address = "[2001:db8::7]:51234".parse().ok();
+        Operation::GrantLease { id: LeaseId::NONE, ttl_ms: 500, caller, caller_address }
     };
     let mut applier = Applier::new();
     applier.outcome(Operation::SetLeaseLimit { max_leases: 256 });

@@ -127,7 +127,7 @@ fn one_entry_expires_at_most_a_thousand_sessions() {
         machine.apply(
             LogIndex(nonce),
             ClusterTime::ZERO,
-            Command::Write(put(&ephemeral(0, nonce), 1)),
+            Command::anonymous(put(&ephemeral(0, nonce), 1)),
         );
     }
     let late = ClusterTime(600_001);
@@ -305,10 +305,12 @@ fn new_named_session_at_the_limit_is_busy_until_one_is_closed() {
     let mut applier = Applier::new();
     applier.put(&named("one"), 1);
     applier.put(&named("two"), 1);
-    let Applied::Rejected(RequestError::Busy(message)) = applier.put(&named("three"), 1) else {
+    let Applied::Rejected(RequestError::Busy { message, limit }) = applier.put(&named("three"), 1)
+    else {
         panic!()
     };
     assert!(message.contains("close some sessions"), "{message}");
+    assert_eq!(limit.as_deref(), Some("sessions"));
     assert_eq!(applier.close(&ephemeral(0, 1), 1, &named("one")), done(2));
     assert_eq!(applier.put(&named("three"), 1), done(3));
 }
@@ -377,7 +379,7 @@ fn steady_stream_of_new_clients_is_accepted_without_duplicate_writes() {
     let client = |number: u64| ephemeral(number * 1000 / CLIENTS_A_SECOND, number);
     let first = |number| {
         let delete = Operation::Delete { key: Bytes::from_static(b"none") };
-        Command::Write(write(&client(number), 1, delete))
+        Command::anonymous(write(&client(number), 1, delete))
     };
     for number in 0..3600 * CLIENTS_A_SECOND {
         let now_ms = number * 1000 / CLIENTS_A_SECOND;
@@ -392,7 +394,7 @@ fn steady_stream_of_new_clients_is_accepted_without_duplicate_writes() {
         };
         let next = write(&client(number), 2, next);
         let acknowledged = if number % 4 == 3 { 0 } else { 2 };
-        apply(now_ms, Command::Write(acknowledging(next, acknowledged)));
+        apply(now_ms, Command::anonymous(acknowledging(next, acknowledged)));
         // Retry a write from up to 90 s ago, so that some retries are within the grace period and
         // some are not.
         let (late, _) =

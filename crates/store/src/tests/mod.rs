@@ -7,6 +7,7 @@ use kvstore_core::time::Duration;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{Command, Operation};
 use proptest::prelude::*;
 
@@ -19,7 +20,6 @@ mod inspection;
 mod leases;
 mod life;
 mod model;
-mod move_record;
 mod quota;
 mod scenarios;
 mod users;
@@ -64,7 +64,7 @@ impl Applier {
     }
 
     fn write(&mut self, write: Write) -> Applied {
-        self.apply(Command::Write(write))
+        self.apply(Command::anonymous(write))
     }
 
     /// Applies a put to a key that is unique to `client` and `sequence`.
@@ -112,6 +112,11 @@ fn put_of(client: &ClientId, key: Bytes, value: Bytes) -> Write {
     write(client, 1, Operation::Put { key, value })
 }
 
+/// Returns the command for a write that `account` sent without naming a user.
+fn sent_by(account: Account, write: Write) -> Command {
+    Command::Write { account, author: Author::Anonymous, write }
+}
+
 fn acknowledging(write: Write, acknowledged: u64) -> Write {
     Write { acknowledged: Sequence(acknowledged), ..write }
 }
@@ -136,7 +141,7 @@ fn cached(changes: u64) -> Applied {
 }
 
 fn is_busy(applied: &Applied) -> bool {
-    matches!(applied, Applied::Rejected(RequestError::Busy(_)))
+    matches!(applied, Applied::Rejected(RequestError::Busy { .. }))
 }
 
 fn is_malformed(applied: &Applied) -> bool {
@@ -303,7 +308,7 @@ fn standard_window_keeps_256_results_without_acknowledgements() {
     let client = named("one");
     let mut apply = |sequence| {
         let index = machine.index().next();
-        machine.apply(index, ClusterTime::ZERO, Command::Write(put(&client, sequence)))
+        machine.apply(index, ClusterTime::ZERO, Command::anonymous(put(&client, sequence)))
     };
     for sequence in 1..=257 {
         assert_eq!(apply(sequence), done(sequence));
@@ -439,7 +444,7 @@ fn digest_covers_data_sessions_index_and_time() {
         }
         machine.digest()
     };
-    let put = |client, sequence| Some(Command::Write(put(client, sequence)));
+    let put = |client, sequence| Some(Command::anonymous(put(client, sequence)));
     let close = |client: &ClientId, sequence| {
         write(&ephemeral(0, 1), sequence, Operation::CloseSession { client: client.clone() })
     };
@@ -451,9 +456,9 @@ fn digest_covers_data_sessions_index_and_time() {
         after(put(&ephemeral(0, 1), 3), 0),
         after(put(&ephemeral(0, 2), 3), 0),
         after(put(&named("one"), 3), 0),
-        after(Some(Command::Write(acknowledged)), 0),
-        after(Some(Command::Write(close(&ephemeral(0, 1), 3))), 0),
-        after(Some(Command::Write(close(&ephemeral(0, 2), 3))), 0),
+        after(Some(Command::anonymous(acknowledged)), 0),
+        after(Some(Command::anonymous(close(&ephemeral(0, 1), 3))), 0),
+        after(Some(Command::anonymous(close(&ephemeral(0, 2), 3))), 0),
     ];
     assert_eq!(BTreeSet::from(digests).len(), digests.len());
     assert_eq!(
@@ -474,7 +479,7 @@ fn clone_does_not_see_later_data_or_session_changes() {
     applier.close(&ephemeral(0, 1), 1, &client);
     assert_eq!((clone.digest(), clone.sessions().len()), (digest, 1));
     assert_eq!(clone.sessions.digest(), clone.sessions.recomputed_digest());
-    let applied = clone.apply(LogIndex(2), ClusterTime(0), Command::Write(put(&client, 1)));
+    let applied = clone.apply(LogIndex(2), ClusterTime(0), Command::anonymous(put(&client, 1)));
     assert_eq!(applied, cached(1));
 }
 
@@ -498,7 +503,7 @@ fn step() -> impl Strategy<Value = (u64, Command)> {
         |(account, client, (sequence, ahead), operation)| {
             let write =
                 acknowledging(write(&client, sequence, operation), sequence.saturating_sub(ahead));
-            Command::write(Account(account), write)
+            sent_by(Account(account), write)
         },
     );
     let command = prop_oneof![
@@ -520,7 +525,7 @@ fn dated(steps: Vec<(u64, Command)>) -> Vec<(u64, Command)> {
     };
     let date = |(elapsed_ms, mut command)| {
         now_ms += elapsed_ms;
-        if let Command::Write(write) | Command::AuthenticatedWrite(_, write) = &mut command {
+        if let Command::Write { write, .. } = &mut command {
             let Write { client, operation, .. } = write;
             born(client, now_ms);
             if let Operation::CloseSession { client } = operation {

@@ -133,7 +133,7 @@ fn writers_that_fill_the_session_table_do_not_block_a_delete() {
     let mut is_busy = |client: usize, operation| {
         let write = super::write(&super::ephemeral(0, client as u64), 1, operation);
         let index = driver.state.index().next();
-        super::is_busy(&driver.state.apply_fully(index, ClusterTime(1), Command::Write(write)))
+        super::is_busy(&driver.state.apply_fully(index, ClusterTime(1), Command::anonymous(write)))
     };
     let limit = crate::SessionLimits::STANDARD.within(QUOTA).ephemeral.sessions;
     assert_eq!((0..=limit).position(|client| is_busy(client, put("key", 1))), Some(limit));

@@ -74,7 +74,7 @@ impl Driver {
     }
 
     fn write_as(&mut self, author: Author, write: &Write) -> Applied {
-        self.command(Command::write_from(Account::ANONYMOUS, author, write.clone()))
+        self.command(Command::Write { account: Account::ANONYMOUS, author, write: write.clone() })
     }
 
     fn run_as_root(&mut self, operation: Operation) -> Verdict {
@@ -158,7 +158,7 @@ fn invalid_change_gets_its_error_and_changes_nothing() {
 #[test]
 fn authentication_needs_the_root_user_with_its_role() {
     let mut driver = Driver::new();
-    assert_eq!(driver.state.users.digest(), 0, "earlier releases compute the same digest");
+    assert_eq!(driver.state.users.digest(), 0, "a store without users has nothing to hash");
     assert_eq!(driver.change(Enable), Err(NoRootUser));
     driver.change(AddUser(ROOT.into(), Some(Secret::new(ROOT)))).unwrap();
     assert_eq!((driver.change(Enable), driver.log_in(ROOT, 1)), (Err(NoRootRole), Err(NotEnabled)));
@@ -571,8 +571,7 @@ fn named_session_from_before_authentication_belongs_to_its_next_user() {
     let numbered =
         |sequence| write(&named("w/job"), sequence, Operation::Delete { key: "w/k".into() });
     let certificate = Account::of_user("gateway");
-    verdict(driver.command(Command::write_from(certificate, Author::Anonymous, numbered(1))))
-        .unwrap();
+    verdict(driver.command(sent_by(certificate, numbered(1)))).unwrap();
     driver.change(Enable).unwrap();
     assert_eq!(verdict(driver.write_as(user("alice"), &numbered(2))), Ok(()));
     assert_eq!(verdict(driver.write_as(user("bob"), &numbered(2))), Err(Denied));

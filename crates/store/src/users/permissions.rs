@@ -197,9 +197,9 @@ impl Permissions<'_> {
     fn may_use_session(&self, client: &ClientId) -> bool {
         let ClientId::Named(name) = client else { return true };
         // A session has no owner if its last write was made while authentication was off.
-        let owner = self.sessions.account_of(client).filter(|account| account.is_owner());
+        let owner = self.sessions.owner_of(client);
         self.writable.contains(name.as_bytes())
-            && owner.is_none_or(|owner| owner == Account::of_owner(self.name))
+            && owner.is_none_or(|owner| owner == Account::of_user(self.name))
     }
 
     /// Checks both branches at every depth, so that the verdict reveals nothing about the compared

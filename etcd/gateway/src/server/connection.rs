@@ -349,6 +349,7 @@ mod tests {
 
     use kvstore_core::wire::Writer;
     use kvstore_net::{ConnectionId, Readiness};
+    use kvstore_protocol::hello::ClientHello;
     use mio::Poll;
     use mio::net::UnixListener;
 
@@ -369,7 +370,7 @@ mod tests {
         let shared = Rc::new(Shared { node_connections: Some(node), ..Shared::default() });
 
         let mut hello = Writer::new();
-        frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
+        frame::encode(FrameKind::ClientHello, &mut hello, |out| ClientHello::CURRENT.encode(out));
         for bytes in [hello.as_slice(), b"a request"] {
             client.write_all(bytes)?;
             connection.stream.on_event(Readiness { readable: true, ..Readiness::default() });

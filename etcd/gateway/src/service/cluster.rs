@@ -40,6 +40,8 @@ const WARNINGS_PAUSE: Duration = Duration::from_secs(1);
 pub(super) enum NodeRequest {
     /// A write, which the driver applies at most once.
     Write(Operation),
+    /// A read of keys or leases, which fails if its result exceeds this many bytes.
+    Limited(RequestBody, u32),
     /// Any other request.
     Other(RequestBody),
 }
@@ -49,9 +51,7 @@ impl NodeRequest {
     /// request as it is.
     pub(super) fn limited_to(self, max_bytes: u32) -> Self {
         match self {
-            Self::Other(body) if body.can_be_limited() => {
-                Self::Other(RequestBody::Limited { max_bytes, body: Box::new(body) })
-            }
+            Self::Other(body) if body.can_be_limited() => Self::Limited(body, max_bytes),
             other => other,
         }
     }
@@ -60,10 +60,10 @@ impl NodeRequest {
     fn route(&self) -> Route {
         match self {
             Self::Other(body) if body.can_be_limited() => Route::Reader,
-            Self::Other(RequestBody::Limited { .. } | RequestBody::Export(_)) => Route::Reader,
+            Self::Limited(..) | Self::Other(RequestBody::Export(_)) => Route::Reader,
             // The reader identifies the cluster. The other driver sends nothing before that, and
             // then uses the same.
-            Self::Other(RequestBody::Status | RequestBody::Warnings) => Route::Reader,
+            Self::Other(RequestBody::Status) => Route::Reader,
             Self::Other(_) | Self::Write(_) => Route::Main,
         }
     }
@@ -146,7 +146,7 @@ impl Cluster {
             members: Arc::default(),
             local: config.member.clone(),
             writes: FxHashSet::default(),
-            probes: [RequestBody::Status, RequestBody::Warnings].map(|it| Probe::Due(probe_at, it)),
+            probes: [AVAILABILITY, WARNINGS].map(|_| Probe::Due(probe_at, RequestBody::Status)),
             advertised: config.advertise.clone(),
             voters: Vec::new(),
             succession: Succession::default(),
@@ -231,6 +231,12 @@ impl Cluster {
                 let id = driver.write(now, deadline, operation, None)?;
                 self.writes.insert(id);
                 (true, id)
+            }
+            NodeRequest::Limited(body, max_bytes) => {
+                let (is_for_leader, id) =
+                    (body.is_for_leader(), driver.request(now, deadline, body)?);
+                driver.dispatcher.limit_result(id, max_bytes);
+                (is_for_leader, id)
             }
             NodeRequest::Other(body) => {
                 (body.is_for_leader(), driver.request(now, deadline, body)?)
@@ -363,11 +369,12 @@ impl Cluster {
     /// Replaces the warnings, and logs them if one is about a new problem.
     fn on_warnings(&mut self, now: Instant, probe: Started, result: &CallResult) {
         if probe.is_for_leader && result.is_err() {
-            self.probes[WARNINGS] = Probe::Due(now, RequestBody::Warnings);
+            self.probes[WARNINGS] = Probe::Due(now, RequestBody::Status);
             return;
         }
         let warnings = match result {
-            Ok(Completion { value: ResponseBody::Warnings(warnings), .. }) => &warnings[..],
+            Ok(Completion { value: ResponseBody::Members(list), .. }) => &list.warnings[..],
+            Ok(Completion { value: ResponseBody::Status(status), .. }) => &status.warnings[..],
             // An error says nothing about the cluster's health.
             _ => &[],
         };
@@ -375,8 +382,7 @@ impl Cluster {
             let text = self.known().warnings.text();
             log::warn!("the cluster reports: {text}");
         }
-        let next =
-            if self.is_identified() { RequestBody::LeaderWarnings } else { RequestBody::Warnings };
+        let next = if self.is_identified() { RequestBody::Members } else { RequestBody::Status };
         self.probes[WARNINGS] = Probe::Due(now + WARNINGS_PAUSE, next);
     }
 

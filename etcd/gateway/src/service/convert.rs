@@ -62,6 +62,9 @@ pub(super) fn status(error: &Error) -> Status {
         Error::Rejected { reason: Rejection::Invalid | Rejection::Malformed, .. } => {
             with_text(Code::INVALID_ARGUMENT, error)
         }
+        Error::Rejected { reason: Rejection::Unsupported, .. } => {
+            with_text(Code::UNIMPLEMENTED, error)
+        }
         Error::Rejected { reason: Rejection::TooLarge, .. } => {
             Status::REQUEST_TOO_LARGE.at(FixedLimit::ResultSize)
         }
@@ -96,6 +99,9 @@ pub(super) fn status(error: &Error) -> Status {
 pub(super) fn unsent_status(error: &Error) -> Status {
     match error {
         // The gateway has already checked the size of the whole request.
+        Error::Rejected { reason: Rejection::Unsupported, .. } => {
+            with_text(Code::UNIMPLEMENTED, error)
+        }
         Error::Rejected { reason: Rejection::TooLarge, .. } => {
             Status::REQUEST_TOO_LARGE.at(FixedLimit::KeySize)
         }
@@ -135,14 +141,11 @@ fn store_status(error: StoreError) -> Status {
         }
         StoreError::TtlOutOfRange => Status::LEASE_TTL_TOO_LARGE,
         StoreError::Auth(error) => auth_status(error),
-        StoreError::LeaseForbidden(_) => Status::PERMISSION_DENIED,
         StoreError::QuotaExceeded { .. } => Status::NO_SPACE,
         StoreError::TooExpensive
         | StoreError::TooManyLeases { .. }
         | StoreError::TooManyWatches { .. }
         | StoreError::ResultTooLarge => with_text(Code::RESOURCE_EXHAUSTED, Error::Store(error)),
-        // Any other rejection, such as `Following`, has no equivalent in etcd, and changed nothing.
-        _ => with_text(Code::FAILED_PRECONDITION, Error::Store(error)),
     }
 }
 

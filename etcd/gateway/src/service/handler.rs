@@ -1,5 +1,6 @@
 //! What each unary method asks of the nodes, and how it turns their response into its own.
 
+use std::net::SocketAddr;
 use std::ops::ControlFlow;
 
 use kvstore_client::nonblocking::{
@@ -78,6 +79,7 @@ impl Handler {
     pub(super) fn new(
         request: Request,
         caller: Caller,
+        address: Option<SocketAddr>,
         max_txn_ops: usize,
     ) -> Result<Self, Status> {
         let method = request.method();
@@ -113,7 +115,7 @@ impl Handler {
                     Revision(u64::try_from(request.revision).map_err(|_| Status::COMPACTED)?);
                 write(Operation::Compact { revision })
             }
-            Request::LeaseGrant(request) => write(lease::grant(&request, caller)?),
+            Request::LeaseGrant(request) => write(lease::grant(&request, caller, address)?),
             Request::LeaseRevoke(request) => {
                 write(Operation::RevokeLease { id: LeaseId(request.id) })
             }

@@ -87,7 +87,7 @@ impl Knowledge {
         if is_for_leader {
             self.availability.on_leader_response(now, reply);
         }
-        if let ResponseBody::History(_, quota, _) = &reply.value {
+        if let ResponseBody::History(_, quota) = &reply.value {
             self.quota.clone_from(quota);
         }
     }

@@ -1,6 +1,8 @@
 //! Translates the requests and results of the Lease service. etcd counts seconds, and the nodes
 //! milliseconds.
 
+use std::net::SocketAddr;
+
 use kvstore_client::nonblocking::Operation;
 use kvstore_client::{LeaseId, LeaseInfo};
 use kvstore_core::types::account::Caller;
@@ -12,13 +14,20 @@ use crate::api::{LeaseGrantRequest, LeaseTimeToLiveResponse, ResponseHeader, Sta
 /// The shortest TTL, in seconds. As in etcd, a shorter one is raised without an error.
 const MIN_TTL: i64 = 2;
 
-/// Checks and translates a grant. The nodes count the lease towards the share of `caller`.
-pub fn grant(request: &LeaseGrantRequest, caller: Caller) -> Result<Operation, Status> {
+/// Checks and translates a grant. The nodes count the lease towards the share of `caller`, and
+/// keep its `address` for `kv_client locks`.
+pub fn grant(
+    request: &LeaseGrantRequest,
+    caller: Caller,
+    address: Option<SocketAddr>,
+) -> Result<Operation, Status> {
     if request.ttl > signed(MAX_LEASE_TTL_MS / 1000) {
         return Err(Status::LEASE_TTL_TOO_LARGE);
     }
     let ttl_ms = unsigned(request.ttl.max(MIN_TTL)) * 1000;
-    Ok(Operation::GrantLease { id: LeaseId(request.id), ttl_ms, caller })
+    // A listener on `::` reports an IPv4 caller with a mapped address.
+    let caller_address = address.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()));
+    Ok(Operation::GrantLease { id: LeaseId(request.id), ttl_ms, caller, caller_address })
 }
 
 /// Converts a lease's TTL to seconds. It rounds down, so that a caller never relies on a lease for
@@ -40,4 +49,24 @@ pub(super) fn time_to_live_response(
         None => (-1, 0, Vec::new()),
     };
     LeaseTimeToLiveResponse { header, id: id.0, ttl, granted_ttl, keys }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grant_keeps_the_address_of_its_caller() {
+        for (address, kept) in [
+            ("10.0.0.7:51234", "10.0.0.7:51234"),
+            ("[::ffff:10.0.0.7]:1", "10.0.0.7:1"),
+            ("[2001:db8::7]:1", "[2001:db8::7]:1"),
+        ] {
+            let granted = grant(&LeaseGrantRequest::default(), Caller::NONE, address.parse().ok());
+            let Ok(Operation::GrantLease { caller_address, .. }) = granted else {
+                panic!("{granted:?}")
+            };
+            assert_eq!(caller_address, Some(kept.parse().unwrap()));
+        }
+    }
 }

@@ -286,12 +286,7 @@ impl UnaryCalls {
         let Turn { now, ref cluster, .. } = *turn;
         let scans = cost::scans(&request);
         let key_prefix = KeyPrefix::of(request.first_key().unwrap_or_default());
-        // A lease records its caller, which is how `kv_client locks` finds the holder's address.
-        let caller = match (&request, head.address) {
-            (Request::LeaseGrant(_), Some(address)) => head.caller.with_address(address),
-            _ => head.caller,
-        };
-        let handler = Handler::new(request, caller, self.tuning.max_txn_ops)?;
+        let handler = Handler::new(request, head.caller, head.address, self.tuning.max_txn_ops)?;
         if let Handler::Write { operation, .. } = &handler
             && operation.payload_bytes() > self.tuning.max_write_bytes
         {

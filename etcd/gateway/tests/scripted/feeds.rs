@@ -186,7 +186,7 @@ fn progress_of_a_shared_watch_is_reported_without_waiting_for_a_timer() {
     let [_, (asking, _)] = [(); 2].map(|()| script.open_watch(0));
     script.node.lock().revision = Revision(20);
     script.node.lock().serve = Some(|body| {
-        let progress = ResponseBody::WatchProgress { complete: Revision(20), horizon: Revision(1) };
+        let progress = ResponseBody::WatchProgress { complete: Revision(20) };
         (*body == RequestBody::WatchProgress).then_some(progress)
     });
     script.request(asking, progress());

@@ -2,8 +2,8 @@
 
 use kvstore_client::LeaseId;
 use kvstore_client::nonblocking::{MAX_RENEWAL_REQUESTS, RequestBody};
+use kvstore_protocol::client::RenewalResult;
 use kvstore_protocol::client::users::AuthError;
-use kvstore_protocol::client::{RenewalResult, RequestError};
 
 use super::*;
 
@@ -79,19 +79,6 @@ fn stream_that_is_denied_or_cancelled_does_not_affect_the_others_in_its_batch() 
     assert_eq!(alone.body, RequestBody::RenewLease { id: LeaseId(2) });
     script.respond(&alone, ResponseBody::Error(AuthError::Denied.into()));
     assert!(script.callers.ended.keys().eq([&denied]));
-}
-
-#[test]
-fn node_that_does_not_know_batches_gets_each_renewal_alone() {
-    let mut script = Script::start();
-    let stream = script.open(Method::LeaseKeepAlive);
-    script.renew(stream, 1..=3);
-    script.settle();
-    let [batch] = script.received();
-    script.respond(&batch, ResponseBody::Error(RequestError::Malformed("unknown".into())));
-    assert_eq!(script.node.lock().requests.len(), 3);
-    script.commit_renewals();
-    assert_eq!(script.renewed(stream), [(1, 21), (2, 21), (3, 21)]);
 }
 
 #[test]

@@ -20,14 +20,16 @@ fn lagging(request: &RequestBody) -> Option<ResponseBody> {
         seen: SeenMembers { term: Term(1), index: LogIndex(1) },
         members: Vec::new(),
         summary: String::new(),
-        cluster_version: 2,
+        cluster_version: 4,
         upgrade: String::new(),
+        names: Default::default(),
+        warnings: Vec::new(),
     };
     (*request == RequestBody::Members).then_some(ResponseBody::Members(list))
 }
 
 fn healthy(request: &RequestBody) -> Option<ResponseBody> {
-    let history = ResponseBody::History(HistoryInfo::default(), QuotaStatus::default(), None);
+    let history = ResponseBody::History(HistoryInfo::default(), QuotaStatus::default());
     if *request == RequestBody::History { Some(history) } else { lagging(request) }
 }
 

@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::BytesMut;
 use kvstore_client::nonblocking::Network;
 use kvstore_core::types::{ClusterId, ClusterTime, LogIndex, NodeId, Revision, Term};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use kvstore_net::Socket;
-use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{
-    DiskStatus, NodeStatus, QuotaStatus, Request, RequestBody, RequestError, Response,
-    ResponseBody, RoleName, SecurityStatus, Warning,
+    DiskStatus, NodeStatus, QuotaStatus, Request, RequestBody, Response, ResponseBody, RoleName,
+    SecurityStatus, Warning,
 };
-use kvstore_protocol::hello::{MemberAddress, Reject, ServerHello};
+use kvstore_protocol::hello::{MemberAddress, PROTOCOL_VERSION, Reject, ServerHello};
 use mio::Token;
 use mio::net::UnixStream;
 
@@ -50,8 +50,8 @@ pub(crate) struct Node {
     /// Whether `requests` also gets the writes.
     pub(crate) records_writes: bool,
     pub(crate) revision: Revision,
-    /// The node's warnings, or `None` to reject the request for them.
-    pub(crate) warnings: Option<Vec<Warning>>,
+    /// The warnings in the node's status.
+    pub(crate) warnings: Vec<Warning>,
     /// Returns the response to any other request, or `None` to leave it without one.
     pub(crate) serve: Option<fn(&RequestBody) -> Option<ResponseBody>>,
     /// The response to new connections in place of a server hello.
@@ -104,28 +104,19 @@ impl Node {
             term,
             leader,
             members,
-            cluster_version: 2,
+            cluster_version: VersionRange::SUPPORTED.highest,
+            protocol_version: PROTOCOL_VERSION,
         };
         self.send(connection, FrameKind::ServerHello, |out| hello.encode(out));
     }
 
-    fn on_request(&mut self, connection: usize, Request { id, body, .. }: Request) {
-        let (_, body) = Requester::split(body);
-        let (local_after, body) = match body {
-            RequestBody::Local { after, body } => (Some(after), *body),
-            body => (None, body),
-        };
+    fn on_request(&mut self, connection: usize, Request { id, options, body, .. }: Request) {
+        let local_after = options.local_after;
         let request = Received { connection, id, body, local_after };
         match request.body {
-            RequestBody::Status => self.respond(&request, ResponseBody::Status(status().into())),
-            // Like the other requests for the leader, `LeaderWarnings` gets no response.
-            RequestBody::Warnings => {
-                let unknown =
-                    ResponseBody::Error(RequestError::Malformed("unknown request type".into()));
-                self.respond(
-                    &request,
-                    self.warnings.clone().map_or(unknown, ResponseBody::Warnings),
-                );
+            RequestBody::Status => {
+                let status = NodeStatus { warnings: self.warnings.clone(), ..status() };
+                self.respond(&request, ResponseBody::Status(status.into()));
             }
             RequestBody::Watch { .. }
             | RequestBody::RenewLease { .. }
@@ -155,11 +146,12 @@ fn status() -> NodeStatus {
         cluster_time: ClusterTime::ZERO,
         disk: DiskStatus { fsync: true, free_bytes: 1 << 30, reserve_bytes: 0 },
         quota: QuotaStatus::default(),
-        move_record: None,
         security: SecurityStatus::default(),
         version: String::new(),
         members: vec![MemberAddress { id: NodeId(1), address: ADDRESS.into() }],
         resources: Vec::new(),
+        names: Default::default(),
+        warnings: Vec::new(),
     }
 }
 

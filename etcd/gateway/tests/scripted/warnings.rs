@@ -10,7 +10,7 @@ use super::*;
 impl Script {
     fn warn(&mut self, kind: WarningKind, member: u64, message: &str) {
         self.node.lock().warnings =
-            Some(vec![Warning { kind, member: NodeId(member), message: message.into() }]);
+            vec![Warning { kind, member: NodeId(member), message: message.into() }];
     }
 
     fn call(&mut self, request: Request) -> CallKey {
@@ -67,7 +67,7 @@ fn corrupt_member_has_an_alarm_until_its_warning_ends() {
     let call = script.call(AlarmRequest::default().into());
     let [Response::Alarm(list)] = script.responses(call) else { panic!("no alarms") };
     assert_eq!(list.alarms, [AlarmMember { member_id: 2, alarm: AlarmType::Corrupt as i32 }]);
-    script.node.lock().warnings = Some(Vec::new());
+    script.node.lock().warnings.clear();
     script.wait_until(|script| !script.service.is_corrupt(script.now));
     assert!(script.status_errors().is_empty());
 }

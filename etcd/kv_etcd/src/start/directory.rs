@@ -27,7 +27,7 @@ use kvstore_core::wire::entry::{Configuration, Entry, Member, MemberRecord};
 use kvstore_core::wire::layout::{Field, take_whole, to_bytes};
 use kvstore_storage::{
     FileDisk, OpenError, OpenResult, Recovered, RecoveredSnapshot, Salvaged, Storage,
-    StorageOptions, inspect, is_node_file_name, salvage,
+    StorageOptions, check_format, inspect, is_node_file_name, salvage,
 };
 use kvstore_store::StateMachine;
 
@@ -152,6 +152,7 @@ impl Directory {
     pub(super) fn lock(data_dir: &Path, options: StorageOptions) -> Result<Self> {
         let path = data_dir.join("member");
         check_layout(data_dir, &path)?;
+        check_formats(data_dir, &path)?;
         let _lock = FileDisk::open(&path)?;
         let directory = Self { fingerprint: etcd_files::fingerprint(&path)?, path, options, _lock };
         directory.change(Self::install_next)?;
@@ -171,7 +172,7 @@ impl Directory {
     pub(super) fn open(&self) -> Result<Contents> {
         let store_path = self.store_path();
         let exists = store_path.try_exists()?;
-        // Earlier releases left etcd's files in place after a conversion, so they may be outdated.
+        // etcd's files stay in place until the end of a start, and may be outdated by now.
         ensure!(
             exists || self.fingerprint.is_none() || self.has_new_etcd_files(),
             "{} is missing. If this member has never served as kv_etcd, run `rm {}` to convert \
@@ -527,6 +528,28 @@ fn check_layout(data_dir: &Path, member: &Path) -> Result<()> {
          them to {0}/member",
         data_dir.display()
     );
+    Ok(())
+}
+
+/// Fails if the store, or the one that is about to replace it, has an older build's format. This
+/// comes before any change, so that the older build can still make a backup.
+fn check_formats(data_dir: &Path, member: &Path) -> Result<()> {
+    for store in [STORE, NEXT] {
+        // Opening the store reports any other error.
+        let result =
+            FileDisk::read_only(&member.join(store)).and_then(|mut it| check_format(&mut it));
+        if let Err(error @ OpenError::OldFormat { .. }) = result {
+            bail!(
+                "{error}. To keep the keys, leases and users: (1) stop all clients; (2) start the \
+                 old build on all members, and run `etcdctl snapshot save FILE`; (3) stop all \
+                 members, and move each whole data directory aside, here with `{}`; (4) run \
+                 `etcdutl snapshot restore FILE` for each member, with --bump-revision and \
+                 --mark-compacted, and start this release. See \"Data of an older build\" in \
+                 docs/operating/operations.md",
+                move_aside(data_dir)
+            );
+        }
+    }
     Ok(())
 }
 

@@ -9,15 +9,14 @@ use std::sync::mpsc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Error, Result, anyhow};
+use anyhow::{Context, Error, Result, anyhow};
 use kvstore::server::NodeHandle;
 use kvstore::server::config::ServerConfig;
-use kvstore::server::peers::{NodeKey, SurveySignature};
+use kvstore::server::peers::{NodeKey, SurveySigner};
 use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::entry::ClusterSecret;
 use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::layout::to_bytes;
-use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
+use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest};
 use kvstore_tls::Credential;
 
 use super::local::Local;
@@ -28,9 +27,6 @@ use crate::peer_port::{self, is_inconclusive, is_loading, receive};
 pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 /// The most addresses that are asked at a time, each on a thread of its own.
 const MAX_ADDRESSES: usize = 4 * MAX_MEMBERS;
-/// Follows each request. etcd's peer port waits for the end of a line, and then responds with an
-/// HTTP error.
-const LINE_END: &[u8] = b"\r\n";
 
 /// The result of asking each of some members once.
 #[derive(Default)]
@@ -152,9 +148,7 @@ impl Surveyor {
         for address in others.take(MAX_ADDRESSES) {
             let sender = sender.clone();
             let tls = self.tls.clone();
-            let request = SurveyRequest { sender: local.address.clone() };
-            let nonce: [u8; 16] = rand::random();
-            let request = [&to_bytes(&request), &nonce[..], LINE_END].concat();
+            let request = SurveyRequest::new(local.address.clone(), rand::random());
             let secret = local.configuration.as_ref().and_then(|ours| ours.secret);
             let target = address.clone();
             // Sending fails if the survey has timed out.
@@ -181,17 +175,17 @@ impl Surveyor {
 /// log, if it has one.
 fn ask(
     address: &str,
-    request: &[u8],
+    request: &SurveyRequest,
     tls: Option<&Credential>,
     secret: Option<ClusterSecret>,
 ) -> Result<Report> {
-    let mut response = peer_port::dial(address, tls, |mut poll, mut stream| {
-        frame::encode(FrameKind::Survey, stream.output(), |out| out.put(request));
+    let signed = peer_port::dial(address, tls, |mut poll, mut stream| {
+        frame::encode(FrameKind::Survey, stream.output(), |out| request.encode(out));
         let payload = receive(&mut poll, &mut stream, FrameKind::SurveyResponse, TIMEOUT)?;
-        Ok(SurveyResponse::decode(payload)?)
+        SignedSurveyResponse::decode(payload).context("it runs an incompatible release of kvstore")
     })?;
-    let signed = SurveySignature::take_from(&mut response, request);
-    let report = Report::new(address.to_owned(), signed.as_ref().map(|it| it.key), response);
-    let is_endorsed = signed.is_some_and(|it| secret.is_none_or(|ours| it.is_endorsed(ours)));
+    let signer = SurveySigner::of(&signed, request);
+    let report = Report::new(address.to_owned(), signer.as_ref().map(|it| it.key), signed.response);
+    let is_endorsed = signer.is_some_and(|it| secret.is_none_or(|ours| it.is_endorsed(ours)));
     Ok(Report { is_endorsed, ..report })
 }

@@ -15,7 +15,9 @@ use kvstore_core::wire::Reader;
 use kvstore_core::wire::frame::{Frame, FrameKind};
 use kvstore_local_cluster::{Port, TIMEOUT, free_ports};
 use kvstore_protocol::client::users::{Proof, ROOT, Requester};
-use kvstore_protocol::client::{Request, RequestBody, RequestError, Response, ResponseBody};
+use kvstore_protocol::client::{
+    Request, RequestBody, RequestError, RequestOptions, Response, ResponseBody,
+};
 use kvstore_protocol::hello::{Reject, RejectReason};
 use rustix::process::Signal;
 use testkit::setup::{ChildGuard, eventually};
@@ -24,7 +26,7 @@ use crate::harness::{
     Member, READY, http_get, leader, new_cluster, output_of, running, running_with_long_timeouts,
     start_all,
 };
-use crate::peer_port::{receive, send};
+use crate::peer_port::{first_payload, receive, send};
 use crate::users::{PASSWORD, add_user, set_root_password};
 
 fn address(member: &Member) -> String {
@@ -46,11 +48,11 @@ pub(crate) fn kv_client(port: u16, arguments: &[&str]) -> Result<String> {
     output_of(command.args(["--port", &port.to_string(), "--timeout-ms", "30000"]).args(arguments))
 }
 
-/// Opens a connection to the local `port`, sends an empty frame, and returns the connection and the
-/// response.
+/// Opens a connection to the local `port`, sends a frame of this `kind`, and returns the connection
+/// and the response.
 fn greet(port: u16, kind: FrameKind) -> Result<(TcpStream, Frame)> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    send(&mut stream, kind, |_| {})?;
+    send(&mut stream, kind, |out| first_payload(kind, out))?;
     let response = receive(&mut stream)?;
     Ok((stream, response))
 }
@@ -235,8 +237,9 @@ fn native_client_has_only_the_permissions_of_its_login() -> Result<()> {
     // The member's own gateway may name any user.
     let (mut stream, _) = greet(member.client_port.number(), FrameKind::ClientHello)?;
     let get = RequestBody::Get { key: "app".into(), stale: false };
-    let body = Requester::user(Proof::Certificate(ROOT.into())).wrap(get);
-    let request = Request { id: 1, time_left_ms: 30_000, unresponsive_leader: None, body };
+    let requester = Requester::user(Proof::Certificate(ROOT.into()));
+    let options = RequestOptions { requester, ..RequestOptions::default() };
+    let request = Request { id: 1, time_left_ms: 30_000, options, body: get };
     send(&mut stream, FrameKind::Request, |out| request.encode(out))?;
     let response = Response::decode(receive(&mut stream)?.payload)?;
     assert_eq!(response.body, ResponseBody::Error(RequestError::from(AuthError::Denied)));

@@ -16,6 +16,7 @@ use kvstore_tls::{BlockingTls, Credential};
 
 use crate::harness::{Ca, Member, leader, new_cluster, output_of, start_all};
 use crate::native::Gateway;
+use crate::peer_port::first_payload;
 use crate::peers::revocation_list;
 use crate::users::{PASSWORD, add_user, set_root_password};
 
@@ -47,10 +48,10 @@ fn exchange(stream: &mut (impl Read + Write), request: &[u8]) -> Result<[u8; 12]
     Ok(start)
 }
 
-/// Sends an empty frame, and returns the kind of the response, if that is a frame.
+/// Sends a frame of this `kind`, and returns the kind of the response, if that is a frame.
 fn ask(stream: &mut (impl Read + Write), kind: FrameKind) -> Option<u8> {
     let mut out = Writer::default();
-    frame::encode(kind, &mut out, |_| {});
+    frame::encode(kind, &mut out, |out| first_payload(kind, out));
     let header = exchange(stream, out.as_slice()).ok()?;
     header.starts_with(&MAGIC).then_some(header[3])
 }

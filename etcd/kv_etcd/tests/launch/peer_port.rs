@@ -8,7 +8,8 @@ use bytes::BytesMut;
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_local_cluster::TIMEOUT;
-use kvstore_protocol::survey::SurveyResponse;
+use kvstore_protocol::hello::ClientHello;
+use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest, SurveyResponse};
 
 use crate::harness::Member;
 
@@ -50,5 +51,21 @@ pub(crate) fn ask(
 
 /// Returns what `member` reports about its log to a member that is starting.
 pub(crate) fn survey(member: &Member) -> Result<SurveyResponse> {
-    Ok(SurveyResponse::decode(ask(member, FrameKind::Survey, |_| {})?.payload)?)
+    Ok(signed_survey(member)?.response)
+}
+
+/// Like [`survey`], but also returns the signature.
+pub(crate) fn signed_survey(member: &Member) -> Result<SignedSurveyResponse> {
+    let response = ask(member, FrameKind::Survey, |out| first_payload(FrameKind::Survey, out))?;
+    Ok(SignedSurveyResponse::decode(response.payload)?)
+}
+
+/// Writes a valid client hello, or a valid survey that names no sender. Writes nothing for a frame
+/// of any other `kind`.
+pub(crate) fn first_payload(kind: FrameKind, out: &mut Writer) {
+    match kind {
+        FrameKind::ClientHello => ClientHello::CURRENT.encode(out),
+        FrameKind::Survey => SurveyRequest::new(String::new(), 0).encode(out),
+        _ => {}
+    }
 }

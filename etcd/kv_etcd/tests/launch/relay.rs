@@ -11,6 +11,7 @@ use kv_gateway::api::{
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
+use kvstore_protocol::hello::ClientHello;
 use rustix::process::Signal;
 
 use crate::harness::{Member, leader, new_cluster, running, start_all};
@@ -158,7 +159,7 @@ fn every_peer_listener_rejects_clients_and_http() -> Result<()> {
     let urls = format!("{},http://127.0.0.1:{}", member.peer_url(), second.number());
     member.add_options(&["--listen-peer-urls", &urls]).start()?;
     let mut hello = Writer::new();
-    frame::encode(FrameKind::ClientHello, &mut hello, |_| {});
+    frame::encode(FrameKind::ClientHello, &mut hello, |out| ClientHello::CURRENT.encode(out));
     for port in [member.peer_port.number(), second.number()] {
         for request in [hello.as_slice(), b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"] {
             let mut stream = TcpStream::connect(("127.0.0.1", port))?;

@@ -18,6 +18,7 @@ use kvstore_core::wire::layout::to_bytes;
 use kvstore_local_cluster::TIMEOUT;
 use kvstore_protocol::client::load::{Dimension, GatewayMessage, Load, LoadReport, Row};
 use kvstore_protocol::client::{Request, RequestBody, RoleName};
+use kvstore_protocol::hello::ClientHello;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use testkit::setup::{self, ChildGuard};
@@ -247,10 +248,10 @@ fn forged_report_names_its_sender_and_leaves_the_rows_of_the_node_intact() -> Re
     let (cluster, _) = setup::running(1)?;
     let mut top = Top::start(cluster.port(0), &[])?;
     let mut forger = TcpStream::connect(("127.0.0.1", cluster.port(0)))?;
-    send(&mut forger, FrameKind::ClientHello, |_| {})?;
+    send(&mut forger, FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out))?;
     receive(&mut forger)?;
     let request = |stream: &mut TcpStream, body| {
-        let request = Request { id: 1, time_left_ms: 10_000, unresponsive_leader: None, body };
+        let request = Request { id: 1, time_left_ms: 10_000, options: Default::default(), body };
         send(stream, FrameKind::Request, |out| request.encode(out))
     };
     request(&mut forger, RequestBody::Gateway(GatewayMessage::Hello { sends_reports: true }))?;

@@ -7,7 +7,6 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 
-use kvstore::replica::StateError;
 use kvstore_cli::write_table;
 use kvstore_core::types::{ClusterId, Term};
 use kvstore_process::stdin;
@@ -179,10 +178,6 @@ pub(crate) fn rejection(path: &Path, error: &anyhow::Error) -> String {
         format!("cannot use etcd's snapshot in {name}: {error}, or add --skip-hash-check")
     } else if error.is::<EtcdSnapshotError>() {
         format!("cannot use etcd's snapshot in {name}: {error}")
-    } else if let Some(SnapshotError::UnfinishedMove) = error.downcast_ref() {
-        format!("cannot use {name}: {error}. `kvstore restore` of release 0.2 recovers that data")
-    } else if let Some(StateError::OldCommand(_)) = error.downcast_ref() {
-        format!("{name} needs the formats of kvstore 0.1. Use `kvstore restore` of release 0.2")
     } else if is_other_version {
         format!(
             "{name} was written by another version of kvstore: {error}. Use the version that wrote \

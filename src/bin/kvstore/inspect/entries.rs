@@ -44,11 +44,7 @@ pub(super) fn describe(entry: &Entry) -> Value {
             ("members", format!("{ids} of cluster {}", configuration.cluster))
         }
         Payload::Command(command) => match Command::decode(command.clone()) {
-            Ok(
-                Command::Write(write)
-                | Command::AuthenticatedWrite(_, write)
-                | Command::UserWrite(.., write),
-            ) => {
+            Ok(Command::Write { write, .. }) => {
                 client = Some(write.client.to_string());
                 sequence = Some(write.sequence.0);
                 operation(&write)

@@ -114,8 +114,8 @@ fn run(mut now: Configuration, answering: &[u64]) -> (Vec<Vec<u64>>, bool) {
 #[test]
 fn cluster_grows_and_shrinks_by_one_voter_at_a_time() {
     let one = cluster(&[1]);
-    let two = wish(&one, &[], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
-    let three = wish(&two, &[], &MemberChange::Add { id: NodeId(3), read_only: false }).unwrap();
+    let two = wish(&one, &[], &MemberChange::add(NodeId(2), false)).unwrap();
+    let three = wish(&two, &[], &MemberChange::add(NodeId(3), false)).unwrap();
     assert_eq!(run(three, &[]).0, [vec![1], vec![1, 2], vec![1, 2, 3]]);
     let five = cluster(&[1, 2, 3, 4, 5]);
     let shrinking = wish(&five, &[2, 3, 4, 5], &remove(&[4, 5], true)).unwrap();
@@ -156,8 +156,7 @@ fn successor_whose_directory_is_lost_is_replaced_under_its_id() {
 
 #[test]
 fn replaced_reader_is_not_promoted_and_leaves_once_its_successor_is_ready() {
-    let with_reader =
-        wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: true }).unwrap();
+    let with_reader = wish(&cluster(&[1]), &[], &MemberChange::add(NodeId(2), true)).unwrap();
     let goal = wish(&with_reader, &[], &replace(2, Some(3))).unwrap();
     let promoted = wish(&goal, &[], &MemberChange::Promote { id: NodeId(2) });
     assert_eq!(
@@ -203,8 +202,7 @@ fn replacements_can_be_chained_but_cannot_form_a_cycle() {
     let fourth = wish(&third, &[2], &replace(3, Some(4))).unwrap();
     assert_eq!(run(fourth, &[2]), (vec![vec![1, 2], vec![1, 2, 4], vec![1, 4]], false));
     // A cycle between two nodes that are not voters yet is rejected too.
-    let two =
-        wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
+    let two = wish(&cluster(&[1]), &[], &MemberChange::add(NodeId(2), false)).unwrap();
     let third = wish(&two, &[], &replace(2, Some(3))).unwrap();
     let circle = wish(&third, &[], &replace(3, Some(2)));
     assert_eq!(
@@ -216,7 +214,7 @@ fn replacements_can_be_chained_but_cannot_form_a_cycle() {
 
 #[test]
 fn successor_inherits_the_role_of_the_replaced_member() {
-    let add = MemberChange::Add { id: NodeId(4), read_only: true };
+    let add = MemberChange::add(NodeId(4), true);
     let with_reader = |directory: bool| {
         let invited = wish(&cluster(&[1, 2, 3]), &[2, 3], &add).unwrap();
         let come = with_record(&invited, NodeId(4), |record| {
@@ -296,8 +294,7 @@ fn leaving_members_do_not_count_as_remaining_voters() {
 
 #[test]
 fn lost_directory_can_be_replaced_or_removed_while_the_others_leave_and_one_joins() {
-    let four =
-        wish(&cluster(&[1, 2, 3]), &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false });
+    let four = wish(&cluster(&[1, 2, 3]), &[2, 3], &MemberChange::add(NodeId(4), false));
     let four =
         with_record(&four.unwrap(), NodeId(4), |record| record.directory = Some(Incarnation(4)))
             .unwrap();
@@ -319,8 +316,7 @@ fn removal_check_ignores_joining_and_leaving_members() {
         })
         .unwrap()
     };
-    let added =
-        wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only: false }).unwrap();
+    let added = wish(&three, &[2, 3], &MemberChange::add(NodeId(4), false)).unwrap();
     let replaced = wish(&three, &[2, 3], &replace(3, Some(4))).unwrap();
     let rejected = |now: &Configuration| {
         wish(now, &[2, 3, 4], &remove(&[2], false)).expect_err("the change is rejected")
@@ -345,7 +341,7 @@ fn removal_check_ignores_joining_and_leaving_members() {
 
 #[test]
 fn forced_removal_names_all_voters_that_leave() {
-    let reader = MemberChange::Add { id: NodeId(4), read_only: true };
+    let reader = MemberChange::add(NodeId(4), true);
     let four = wish(&cluster(&[1, 2, 3]), &[2, 3], &reader).unwrap();
     let leaving = wish(&four, &[2, 3], &remove(&[1], true)).unwrap();
     let reported = wish(&leaving, &[2, 3], &remove(&[3], true))
@@ -364,8 +360,7 @@ fn forced_removal_names_all_voters_that_leave() {
 
 #[test]
 fn promotion_waits_until_every_voter_reaches_the_new_node() {
-    let now = wish(&cluster(&[1, 2]), &[2], &MemberChange::Add { id: NodeId(3), read_only: false })
-        .unwrap();
+    let now = wish(&cluster(&[1, 2]), &[2], &MemberChange::add(NodeId(3), false)).unwrap();
     let now =
         with_record(&now, NodeId(3), |record| record.directory = Some(Incarnation(3))).unwrap();
     let mut known = facts(&now, &[2, 3]);
@@ -377,8 +372,7 @@ fn promotion_waits_until_every_voter_reaches_the_new_node() {
 
 #[test]
 fn reader_never_votes_unless_it_is_promoted() {
-    let now =
-        wish(&cluster(&[1]), &[], &MemberChange::Add { id: NodeId(2), read_only: true }).unwrap();
+    let now = wish(&cluster(&[1]), &[], &MemberChange::add(NodeId(2), true)).unwrap();
     assert_eq!(run(now.clone(), &[]).0, [vec![1]]);
     let promoted = wish(&now, &[], &MemberChange::Promote { id: NodeId(2) }).unwrap();
     assert_eq!(run(promoted, &[]).0, [vec![1], vec![1, 2]]);
@@ -435,7 +429,7 @@ fn unsafe_membership_change_is_rejected_with_a_hint() {
                 .ends_with("is not a HOST:PORT address that other nodes can connect to")
         );
     }
-    for unused in [replace(3, Some(0)), MemberChange::Add { id: NodeId(0), read_only: true }] {
+    for unused in [replace(3, Some(0)), MemberChange::add(NodeId(0), true)] {
         assert_eq!(rejected(&three, &[2], &unused), "a node id must be at least 1");
     }
     for mistyped in [replace(7, None), replace(7, Some(2))] {
@@ -446,7 +440,7 @@ fn unsafe_membership_change_is_rejected_with_a_hint() {
 #[test]
 fn conflicting_membership_change_is_rejected_with_a_hint() {
     let three = cluster(&[1, 2, 3]);
-    let add = |id, read_only| MemberChange::Add { id: NodeId(id), read_only };
+    let add = |id, read_only| MemberChange::add(NodeId(id), read_only);
     let rejected = |now: &Configuration, change| {
         wish(now, &[2, 3], &change).expect_err("the change is rejected")
     };
@@ -500,10 +494,10 @@ fn conflicting_membership_change_is_rejected_with_a_hint() {
 
 #[test]
 fn invitation_at_an_address_can_be_repeated_but_not_moved() {
-    let invite = |address: &str| MemberChange::Invite {
+    let invite = |address: &str| MemberChange::Add {
         id: NodeId(2),
         read_only: false,
-        address: address.to_owned(),
+        address: Some(address.to_owned()),
         metadata: "".into(),
     };
     let invited = wish(&cluster(&[1]), &[], &invite("db2:9001")).unwrap();
@@ -515,7 +509,7 @@ fn invitation_at_an_address_can_be_repeated_but_not_moved() {
 fn already_satisfied_command_changes_nothing() {
     let three = cluster(&[1, 2, 3]);
     let known = facts(&three, &[2]);
-    let add = MemberChange::Add { id: NodeId(2), read_only: false };
+    let add = MemberChange::add(NodeId(2), false);
     for change in [add, remove(&[9], false), MemberChange::Promote { id: NodeId(2) }] {
         assert_eq!(plan(&three, &known, &change), Ok(ChangePlan::Nothing), "{change:?}");
     }
@@ -633,8 +627,7 @@ fn removal_of_a_dead_voter_must_name_a_healthy_one_that_would_leave_with_it() {
         "{error}"
     );
     assert!(wish(&pending, &[2], &remove(&[3, 2], true)).is_ok());
-    let kept =
-        wish(&pending, &[2], &MemberChange::Add { id: NodeId(2), read_only: false }).unwrap();
+    let kept = wish(&pending, &[2], &MemberChange::add(NodeId(2), false)).unwrap();
     assert!(wish(&kept, &[2], &remove(&[3], false)).is_ok());
 }
 
@@ -642,7 +635,7 @@ fn removal_of_a_dead_voter_must_name_a_healthy_one_that_would_leave_with_it() {
 fn renewed_member_keeps_its_key_and_votes_again_once_it_has_caught_up() {
     let mut records = cluster(&[1, 2, 3]).records().to_vec();
     records[2].key = Some(PublicKey([3; 32]));
-    let now = Configuration::new(ClusterId(1), MEMBER_KEYS, records).unwrap();
+    let now = Configuration::new(ClusterId(1), 1, records).unwrap();
     let step = renew(&now, &facts(&now, &[1, 2]), member(3), Incarnation(103));
     let Some(MembershipStep::Change(next)) = step else { panic!("the member was not renewed") };
     let directory = Some(Incarnation(103));

@@ -40,7 +40,7 @@ fn cluster_is_named_only_after_the_first_sync() {
     let mut world = World::bootstrapped(1);
     let mut client = world.client(1);
     world.settle();
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     // A malformed request gets its response as soon as it is read.
     client.send(FrameKind::Request, |out| {
         out.u64(7);
@@ -82,7 +82,7 @@ fn waiting_hello_does_not_delay_an_http_probe() {
     let mut client = world.client(1);
     let mut probe = world.client(1);
     world.settle();
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     client.send_get(7);
     probe.send_bytes(b"GET /health HTTP/1.1\r\nHost: 10.0.0.1\r\n\r\n");
     let mut bus = world.nodes.remove(0).bus;

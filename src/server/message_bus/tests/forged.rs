@@ -67,8 +67,12 @@ fn forged_or_replayed_hello_does_not_disturb_an_existing_link() {
             world.nodes.retain(|node| node.id != 2);
             world.start(2, 2, &[1, 2], Some(cluster_of(&[1, 2])));
             world.pass(10);
-            let up =
-                Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), MEMBER_VERSIONS);
+            let up = Inbound::LinkUp(
+                member(2),
+                BootNumber(2),
+                address(2).to_string(),
+                VersionRange::SUPPORTED,
+            );
             let mut inbound = world.inbound(1);
             // If both nodes dial each other simultaneously, `LinkUp` may be reported twice.
             inbound.dedup();
@@ -94,7 +98,8 @@ fn forged_hello_of_a_dead_node_is_rejected_and_the_real_node_links_on_return() {
     forgers = [1, 2, 9].iter().map(|boot| world.forger(&hello_of(2, *boot, 200 + boot))).collect();
     world.start(2, 2, &[1, 2], Some(cluster_of(&[1, 2])));
     world.pass(300);
-    let up = Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), MEMBER_VERSIONS);
+    let up =
+        Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
     assert_eq!(world.inbound(1), [up]);
     drop(forgers);
 }
@@ -113,7 +118,8 @@ fn flood_of_forged_hellos_neither_breaks_nor_blocks_links() {
         world.pass(1);
         assert!(world.node(1).bus.connections.len() <= 2 + LIMITS.unknown + LIMITS.claims + 2);
     }
-    let up = Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), MEMBER_VERSIONS);
+    let up =
+        Inbound::LinkUp(member(2), BootNumber(2), address(2).to_string(), VersionRange::SUPPORTED);
     let mut inbound = world.inbound(1);
     inbound.dedup();
     assert_eq!(inbound, [Inbound::LinkDown(member(2)), Inbound::PeerDead(member(2)), up]);

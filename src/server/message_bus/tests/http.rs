@@ -68,7 +68,7 @@ fn binary_frame_on_an_http_connection_gets_status_400() {
     let (mut world, mut client) = asked(LIVEZ);
     show(&mut world);
     read(&mut client);
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     world.settle();
     assert_eq!(world.inbound(1), []);
     assert!(read(&mut client).starts_with("HTTP/1.1 400 "));

@@ -271,8 +271,35 @@ fn restarted_node_is_linked_again_and_its_previous_boot_reported_dead() {
     assert_eq!(inbound[..2], [Inbound::LinkDown(member(1)), Inbound::PeerDead(member(1))]);
     assert_eq!(
         inbound[2],
-        Inbound::LinkUp(member(1), BootNumber(2), address(1).to_string(), MEMBER_VERSIONS)
+        Inbound::LinkUp(member(1), BootNumber(2), address(1).to_string(), VersionRange::SUPPORTED)
     );
+}
+
+#[test]
+fn outdated_node_that_dials_is_told_which_release_to_install() {
+    let mut world = World::bootstrapped(2);
+    let hello = PeerHello { versions: OUTDATED_VERSIONS, ..forged::hello_of(2, 2, 7) };
+    let mut outdated = world.client(1);
+    outdated.send(FrameKind::PeerHello, |out| hello.encode(out));
+    world.settle();
+    let rejection = outdated.receive_reject();
+    assert_eq!(rejection.reason, RejectReason::ClusterVersion);
+    assert_eq!(rejection.message, "node 2 cannot take part: install kvstore 0.4 or later");
+    world.pass(3_000);
+    assert_eq!(world.inbound(1), []);
+}
+
+#[test]
+fn member_that_restarts_with_an_outdated_build_is_neither_linked_nor_reported_dead() {
+    let mut world = World::bootstrapped(2);
+    world.nodes.retain(|node| node.id != 2);
+    let mut configuration = cluster_of(&[1, 2]);
+    configuration.cluster_version = OUTDATED_VERSIONS.highest;
+    world.versions = OUTDATED_VERSIONS;
+    world.start(2, 2, &[1, 2], Some(configuration));
+    // Each node dials the other several times.
+    world.pass(5_000);
+    assert_eq!(world.inbound(1), [Inbound::LinkDown(member(2))]);
 }
 
 #[test]

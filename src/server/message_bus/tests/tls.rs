@@ -178,7 +178,7 @@ fn cluster_gets_its_links_back_after_all_nodes_restart_with_tls() {
 fn all_requests_in_one_tls_record_are_delivered() {
     let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     (1..=40).for_each(|id| client.send(FrameKind::Request, |out| request(id).encode(out)));
     world.talk(&mut client);
     let inbound = world.inbound(1);
@@ -190,7 +190,7 @@ fn all_requests_in_one_tls_record_are_delivered() {
 fn incomplete_tls_record_is_counted_and_times_out_like_a_frame() {
     let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     world.talk(&mut client);
     let Some(Inbound::ClientHello(name, _)) = world.inbound(1).pop() else {
         panic!("expected a client hello")
@@ -213,7 +213,7 @@ fn incomplete_tls_record_is_counted_and_times_out_like_a_frame() {
 fn request_sent_just_before_closing_tls_is_delivered_before_the_disconnect() {
     let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     world.talk(&mut client);
     world.inbound(1);
     client.send(FrameKind::Request, |out| request(1).encode(out));
@@ -227,7 +227,7 @@ fn request_sent_just_before_closing_tls_is_delivered_before_the_disconnect() {
 fn plain_text_client_is_rejected() {
     let mut world = secured().bootstrap(1);
     let mut client = world.client(1);
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     world.settle();
     assert!(!world.inbound(1).iter().any(|inbound| matches!(inbound, Inbound::ClientHello(..))));
     assert_eq!(client.rejection(), RejectReason::Certificate);
@@ -375,7 +375,7 @@ fn revocation_closes_only_connections_with_that_certificate() {
     let holders = [ALICE, "bob"].map(|name| world.credential(name));
     let mut clients = holders.each_ref().map(|holder| world.begin_tls(1, holder));
     for client in &mut clients {
-        client.send(FrameKind::ClientHello, |_| {});
+        client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
         world.talk(client);
     }
     world.inbound(1);
@@ -409,7 +409,7 @@ fn revocation_of_a_node_closes_its_link_and_prevents_another() {
 fn removing_a_ca_closes_existing_tls_connections() {
     let (mut world, files) = with_files(1);
     let mut connected = world.tls_client(1, ALICE);
-    connected.send(FrameKind::ClientHello, |_| {});
+    connected.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     world.talk(&mut connected);
     let mut shaking_hands = world.tls_client(1, ALICE);
     world.settle(); // The node responds to the TLS hello while it still trusts both CAs.
@@ -436,7 +436,7 @@ fn evictions_after_removing_a_ca_are_spread_over_several_turns() {
     let (mut world, files) = with_files(1);
     let mut crowd: Vec<TlsClient> = (0..90).map(|_| world.tls_client(1, ALICE)).collect();
     for client in &mut crowd {
-        client.send(FrameKind::ClientHello, |_| {});
+        client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
         world.talk(client);
     }
     assert_eq!(world.inbound(1).len(), 90);
@@ -533,7 +533,7 @@ fn idle_connections_do_not_evict_a_tls_handshake_in_progress() {
     world.settle();
     let crowd: Vec<_> = (0..300).map(|_| world.network.connect(address(1)).unwrap()).collect();
     world.settle();
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     world.talk(&mut client);
     assert!(matches!(world.inbound(1)[..], [Inbound::ClientHello(..)]), "{:?}", client.end);
     drop(crowd);
@@ -604,7 +604,7 @@ fn unauthenticated_peers_sending_one_byte_records_share_one_read_budget() {
 fn one_byte_tls_record_costs_more_than_one_byte_of_read_budget() {
     let mut world = secured().bootstrap(1);
     let mut client = world.tls_client(1, ALICE);
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     world.talk(&mut client);
     client.drip(&frame::MAGIC[..1]);
     let (events, _) = world.network.take_events(address(1));
@@ -618,7 +618,7 @@ fn one_byte_tls_record_costs_more_than_one_byte_of_read_budget() {
 /// step reads the hello while the connection is in the nodes' read queue.
 fn identified_by_a_handshake_step(world: &mut World) -> (TlsClient, ClientConnection) {
     let mut client = world.tls_client(1, ALICE);
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     client.send(FrameKind::Request, |out| request(7).encode(out));
     world.settle();
     client.turn();

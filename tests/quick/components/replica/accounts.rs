@@ -43,14 +43,14 @@ fn assert_shared(
     let request = Request {
         id: OTHER_REQUEST,
         time_left_ms: 5_000,
-        unresponsive_leader: None,
+        options: Default::default(),
         body: body(count + 1),
     };
     let now = world.now;
     world.node(node).on_request(now, OTHER, request);
     world.turn(node);
     let last = world.response(count).expect("the last request is rejected").1.body;
-    assert!(matches!(last, ResponseBody::Error(RequestError::Busy(_))), "{last:?}");
+    assert!(matches!(last, ResponseBody::Error(RequestError::Busy { .. })), "{last:?}");
     assert_eq!(
         world.response(count * 3 / 4),
         None,

@@ -14,7 +14,7 @@ const CHUNK: u64 = TINY.slice_bytes as u64;
 /// Sends a step of an export with the request id `client` on the connection `client`.
 fn send(world: &mut World, client: u64, step: ExportStep) {
     let body = RequestBody::Export(step);
-    let request = Request { id: client, time_left_ms: 5_000, unresponsive_leader: None, body };
+    let request = Request { id: client, time_left_ms: 5_000, options: Default::default(), body };
     let now = world.now;
     world.node(0).on_request(now, ClientConnection(client), request);
 }
@@ -44,11 +44,11 @@ fn continues(world: &mut World, client: u64, export: ExportId, offset: u64) -> b
 }
 
 fn is_busy(body: &ResponseBody) -> bool {
-    matches!(body, ResponseBody::Error(RequestError::Busy(_)))
+    matches!(body, ResponseBody::Error(RequestError::Busy { .. }))
 }
 
 fn running(world: &mut World) -> u64 {
-    let resources = world.node(0).status().resources;
+    let resources = world.peek_status(0).resources;
     resources.iter().find(|resource| resource.name == "exports").expect("exports have a limit").used
 }
 

@@ -66,7 +66,7 @@ fn follower_that_missed_a_snapshot_is_sent_entries_even_by_a_restarted_leader() 
 fn entries_that_a_snapshot_covers_are_released_before_the_disk_is_low() {
     let (mut world, missed) = one_missed_a_snapshot();
     assert!(world.node(0).raft().log().first_index() <= missed);
-    let reserve_bytes = world.node(0).status().disk.reserve_bytes;
+    let reserve_bytes = world.peek_status(0).disk.reserve_bytes;
     world.free[0].set(reserve_bytes * 3 / 2);
     world.pass(150);
     assert_eq!(world.node(0).raft().log().base().index, world.snapshot_index(0));
@@ -163,7 +163,7 @@ fn node_with_a_leader_rejects_a_local_export() {
         world.settle();
         assert!(matches!(
             world.response(99).unwrap().1.body,
-            ResponseBody::Error(RequestError::Busy(_))
+            ResponseBody::Error(RequestError::Busy { .. })
         ));
     }
 }

@@ -27,10 +27,9 @@ fn result(world: &mut World) -> Option<ResponseBody> {
 fn follower_relays_without_being_asked() {
     let mut world = cluster();
     assert_eq!(call(&mut world, put(1, "key", "value")), Some(written(false)));
-    assert_eq!(
-        call(&mut world, RequestBody::LeaderWarnings),
-        Some(ResponseBody::Warnings(Vec::new()))
-    );
+    let body = call(&mut world, RequestBody::Members);
+    let Some(ResponseBody::Members(list)) = body else { panic!("{body:?}") };
+    assert_eq!(list.warnings, []);
 }
 
 #[test]

@@ -276,5 +276,5 @@ fn waiting_transfer_requests_are_limited() {
     world.turn(0);
     let rejected =
         world.response(1_999).expect("the request over the limit gets a response").1.body;
-    assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
+    assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy { .. })), "{rejected:?}");
 }

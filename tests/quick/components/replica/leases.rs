@@ -1,6 +1,7 @@
 //! Tests that leases end neither early nor never, through elections, pauses, outages and full logs.
 
 use kvstore_core::types::LeaseId;
+use kvstore_core::types::account::Caller;
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_protocol::client::{LeaseInfo, Put, StoreError, Txn};
 
@@ -348,7 +349,7 @@ fn renewal_is_accepted_while_the_uncommitted_log_is_full() {
     assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
     assert!(matches!(
         world.response(20).unwrap().1.body,
-        ResponseBody::Error(RequestError::Busy(_))
+        ResponseBody::Error(RequestError::Busy { .. })
     ));
 }
 
@@ -361,7 +362,7 @@ fn waiting_renewals_are_limited() {
     world.settle();
     assert!(matches!(
         world.response(1 << 16).unwrap().1.body,
-        ResponseBody::Error(RequestError::Busy(_))
+        ResponseBody::Error(RequestError::Busy { .. })
     ));
     assert_eq!(world.response((1 << 16) - 1).unwrap().1.body, renewed(500));
     assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
@@ -494,4 +495,25 @@ fn former_leader_does_not_exit_while_a_renewal_waits() {
     let now = world.now;
     world.node(0).begin_leadership_transfer(now);
     assert_eq!((world.usage(0, "waiting_renewals"), world.node(0).may_exit(now)), (1, false));
+}
+
+#[test]
+fn ipv6_address_of_a_caller_is_reported_after_a_restart_from_a_snapshot() {
+    let mut world = World::bootstrapped(1);
+    let address = "[2001:db8::7]:51234".parse().unwrap();
+    let (caller, caller_address) = (Caller::new(None, address, 1), Some(address));
+    world.commit(Operation::GrantLease { id: LEASE, ttl_ms: 60_000, caller, caller_address });
+    world.commit(attach(LEASE, ["app/key".to_owned()]));
+    let attached = world.node(0).raft().log().last_index();
+    world.ask(0, 1, RequestBody::Snapshot);
+    world.pass(100);
+    world.kill(0);
+    world.restart(0);
+    world.pass(600);
+    assert!(world.node(0).snapshot_index() >= attached, "the lease is read from the snapshot");
+
+    let body = world.exchange(0, RequestBody::LeasedKeys { prefix: "".into(), from: "".into() });
+    let ResponseBody::LeasedKeys(page) = body else { panic!("{body:?}") };
+    let callers = page.keys.iter().map(|key| (key.lease, key.caller_address, key.is_proxied));
+    assert_eq!(Vec::from_iter(callers), [(LEASE, caller_address, true)]);
 }

@@ -173,7 +173,7 @@ fn removed_node_responds_to_all_waiting_requests() {
 /// The next leader may have a different configuration at the same index.
 #[test]
 fn change_based_on_a_deposed_leaders_configuration_is_rejected() {
-    let add = |id| MemberChange::Add { id: NodeId(id), read_only: false };
+    let add = |id| MemberChange::add(NodeId(id), false);
     let mut world = World::bootstrapped(3);
     world.cut_off.insert(0);
     world.ask(0, 1, put(1, "key", "value"));

@@ -5,8 +5,8 @@ use kvstore_protocol::peer::RelayResponse;
 
 use super::*;
 
-fn local(after: LogIndex, body: RequestBody) -> RequestBody {
-    RequestBody::Local { after, body: Box::new(body) }
+fn local(after: LogIndex, body: RequestBody) -> Call {
+    Call { options: RequestOptions { local_after: Some(after), ..RequestOptions::default() }, body }
 }
 
 fn stale_get() -> RequestBody {
@@ -24,8 +24,8 @@ fn value(text: &'static str) -> ResponseBody {
 
 impl World {
     /// Returns the response that node 1 gives in one turn, in which it receives no message.
-    fn immediate_response(&mut self, id: u64, body: RequestBody) -> Option<Response> {
-        self.ask(1, id, body);
+    fn immediate_response(&mut self, id: u64, call: Call) -> Option<Response> {
+        self.ask(1, id, call);
         self.turn(1);
         self.response(id).map(|(_, response)| response)
     }

@@ -17,8 +17,8 @@ use kvstore_core::types::{
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, RollbackEvidence};
 use kvstore_protocol::client::{
-    KeyRange, Operation, Outcome, Put, Range, Request, RequestBody, RequestError, ResourceUsage,
-    Response, ResponseBody, Txn, UnresponsiveLeader, Write,
+    KeyRange, NodeStatus, Operation, Outcome, Put, Range, Request, RequestBody, RequestError,
+    RequestOptions, ResourceUsage, Response, ResponseBody, Txn, UnresponsiveLeader, Write,
 };
 use kvstore_protocol::peer::{JoinAccept, PeerMessage};
 use kvstore_storage::{self as storage, Recovered, Storage};
@@ -69,6 +69,19 @@ struct World {
     now: Instant,
     snapshots: SnapshotOptions,
     directory: TempDir,
+}
+
+/// A request without its id and its time limit.
+#[derive(Clone)]
+struct Call {
+    options: RequestOptions,
+    body: RequestBody,
+}
+
+impl From<RequestBody> for Call {
+    fn from(body: RequestBody) -> Self {
+        Self { options: RequestOptions::default(), body }
+    }
 }
 
 #[derive(Default)]
@@ -225,6 +238,12 @@ impl World {
         self.nodes[node].as_mut().expect("the node runs")
     }
 
+    /// Returns the status of `node` without sending it a request.
+    fn peek_status(&mut self, node: usize) -> NodeStatus {
+        let now = self.now;
+        self.node(node).status(now)
+    }
+
     fn running(&self) -> Vec<usize> {
         (0..self.nodes.len()).filter(|node| self.nodes[*node].is_some()).collect()
     }
@@ -327,8 +346,9 @@ impl World {
         self.settle();
     }
 
-    fn ask(&mut self, node: usize, id: u64, body: RequestBody) {
-        let request = Request { id, time_left_ms: 5_000, unresponsive_leader: None, body };
+    fn ask(&mut self, node: usize, id: u64, call: impl Into<Call>) {
+        let Call { options, body } = call.into();
+        let request = Request { id, time_left_ms: 5_000, options, body };
         let now = self.now;
         self.node(node).on_request(now, CLIENT, request);
     }
@@ -392,6 +412,11 @@ fn put_by(client: ClientId, sequence: u64, key: &str, value: &str) -> RequestBod
 
 fn get(key: &str) -> RequestBody {
     RequestBody::Get { key: Bytes::copy_from_slice(key.as_bytes()), stale: false }
+}
+
+/// Returns the options of a request that reports `unresponsive_leader`.
+fn reporting(unresponsive_leader: Option<UnresponsiveLeader>) -> RequestOptions {
+    RequestOptions { unresponsive_leader, ..RequestOptions::default() }
 }
 
 fn written(cached: bool) -> ResponseBody {
@@ -539,8 +564,12 @@ fn request_that_reports_the_leader_as_unresponsive_is_parked() {
     let mut world = World::bootstrapped(3);
     let unresponsive_leader =
         Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
-    let request =
-        Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
+    let request = Request {
+        id: 1,
+        time_left_ms: 5_000,
+        options: reporting(unresponsive_leader),
+        body: put(1, "key", "value"),
+    };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
     world.settle();
@@ -785,7 +814,7 @@ fn retries_of_a_pending_write_count_against_the_limit() {
     world.turn(0);
     let rejected =
         world.response(1 << 16).expect("the request over the limit gets a response").1.body;
-    assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
+    assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy { .. })), "{rejected:?}");
 }
 
 #[test]
@@ -800,7 +829,7 @@ fn parked_requests_are_limited_by_their_bytes_too() {
     }
     world.turn(2);
     let rejected = world.response(100).expect("the request over the limit gets a response").1.body;
-    assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
+    assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy { .. })), "{rejected:?}");
     assert!(world.response(1).is_none());
     world.ask(2, 102, put(102, "key", "small"));
     world.turn(2);
@@ -819,8 +848,12 @@ fn request_that_reports_an_unresponsive_leader_of_a_later_term_is_parked() {
     let mut world = World::bootstrapped(3);
     let unresponsive_leader =
         Some(UnresponsiveLeader { id: NodeId(3), term: Term(7), relay: false });
-    let request =
-        Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: put(1, "key", "value") };
+    let request = Request {
+        id: 1,
+        time_left_ms: 5_000,
+        options: reporting(unresponsive_leader),
+        body: put(1, "key", "value"),
+    };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
     world.settle();

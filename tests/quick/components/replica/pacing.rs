@@ -56,7 +56,7 @@ fn write_by(nonce: u64, operation: Operation) -> RequestBody {
 }
 
 fn is_busy(response: &Response) -> bool {
-    matches!(response.body, ResponseBody::Error(RequestError::Busy(_)))
+    matches!(response.body, ResponseBody::Error(RequestError::Busy { .. }))
 }
 
 impl World {
@@ -135,7 +135,7 @@ fn connections_with_expensive_writes_take_turns() {
     world.flood(10, &expensive());
     let now = world.now;
     let body = write_by(8, expensive());
-    let request = Request { id: OTHER, time_left_ms: 5_000, unresponsive_leader: None, body };
+    let request = Request { id: OTHER, time_left_ms: 5_000, options: Default::default(), body };
     world.node(0).on_request(now, ClientConnection(2), request);
     assert_eq!(world.responses_before_other(), 2);
 }

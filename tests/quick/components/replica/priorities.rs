@@ -1,6 +1,5 @@
 //! Tests the rule that moves leadership to a better voter.
 
-use kvstore_core::wire::cluster_version::MEMBER_KEYS;
 use kvstore_core::wire::entry::LeaderPriority;
 use kvstore_protocol::client::MemberChange;
 
@@ -246,15 +245,17 @@ fn manual_transfer_accepts_a_disk_that_is_slow_but_not_one_that_becomes_slow() {
 fn replacement_takes_over_the_priority() {
     let mut world = World::with_priorities(&[1, 1, 0]);
     world.change_members(MemberChange::Replace { old: NodeId(3), new: Some(NodeId(4)) });
-    let expected = [3, 4].map(|id| (NodeId(id), LeaderPriority(0))).to_vec();
-    assert_eq!(world.call_within(0, RequestBody::Priorities), ResponseBody::Priorities(expected));
+    let response = world.call_within(1_000, RequestBody::Members);
+    let ResponseBody::Members(list) = response else { panic!("{response:?}") };
+    let priorities = list.members.iter().map(|it| (it.record.id.0, it.record.priority.0));
+    assert_eq!(Vec::from_iter(priorities), [(1, 1), (2, 1), (3, 0), (4, 0)]);
 }
 
 #[test]
-fn roster_has_only_what_release_0_2_can_decode() {
+fn roster_has_the_priorities() {
     let mut world = World::with_priorities(&[2, 1, 0]);
     let response = world.call_within(0, RequestBody::Roster { stale: true });
     let ResponseBody::Roster(roster) = response else { panic!("{response:?}") };
-    let expected = Configuration::new(ClusterId(77), MEMBER_KEYS, cluster_of(3).records().to_vec());
-    assert_eq!(Some(roster.configuration), expected);
+    let priorities = roster.configuration.records().iter().map(|record| record.priority.0);
+    assert_eq!(Vec::from_iter(priorities), [2, 1, 0]);
 }

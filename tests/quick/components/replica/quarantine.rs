@@ -212,7 +212,7 @@ fn wrong_snapshot_is_replaced_despite_a_crash_at_any_step_of_the_repair() {
         world.diverge(&[2]);
         // Only a node that is short of space saves a snapshot that no majority has confirmed.
         world.cut_off.insert(2);
-        let reserve_bytes = world.node(2).status().disk.reserve_bytes;
+        let reserve_bytes = world.peek_status(2).disk.reserve_bytes;
         world.free[2].set(reserve_bytes / 2);
         world.ask(2, 3, RequestBody::Snapshot);
         world.idle(120);
@@ -378,8 +378,12 @@ fn quarantined_follower_relays_no_write() {
     world.until_quarantined(1);
     let unresponsive_leader =
         Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: true });
-    let request =
-        Request { id: 3, time_left_ms: 5_000, unresponsive_leader, body: put(2, "key", "relayed") };
+    let request = Request {
+        id: 3,
+        time_left_ms: 5_000,
+        options: reporting(unresponsive_leader),
+        body: put(2, "key", "relayed"),
+    };
     let now = world.now;
     world.node(1).on_request(now, CLIENT, request);
     world.settle();

@@ -69,7 +69,7 @@ fn learner_that_is_too_small_for_the_data_gets_no_vote_and_does_not_lower_the_qu
     world.pass(200);
     assert_eq!(world.put_kib(1, "key", 1_500), written(false));
     let seen = world.node(0).seen_members();
-    let change = MemberChange::Add { id: NodeId(2), read_only: false };
+    let change = MemberChange::add(NodeId(2), false);
     world.ask(0, 2, RequestBody::ChangeMembers { seen, change });
     world.pass(150);
     let now = world.now;

@@ -85,8 +85,8 @@ impl World {
     }
 
     /// Sends a request, runs all nodes until they are idle, and returns the response.
-    fn call(&mut self, node: usize, body: RequestBody) -> Response {
-        self.ask(node, 7_777, body);
+    fn call(&mut self, node: usize, call: impl Into<Call>) -> Response {
+        self.ask(node, 7_777, call);
         self.settle();
         self.response(7_777).expect("the request gets a response").1
     }
@@ -415,7 +415,7 @@ fn turn_serves_one_very_expensive_read_and_connections_take_turns() {
     world.turn(0);
     assert_eq!(world.network.responses.len(), 1);
     let request =
-        Request { id: 9, time_left_ms: 5_000, unresponsive_leader: None, body: count(true) };
+        Request { id: 9, time_left_ms: 5_000, options: Default::default(), body: count(true) };
     let now = world.now;
     world.node(0).on_request(now, ClientConnection(2), request);
     world.turn(0);
@@ -575,9 +575,9 @@ fn limited_read_fails_instead_of_returning_a_larger_result() {
             write(sequence, Operation::Put { key: key.into(), value: vec![0; 600 << 10].into() }),
         );
     }
-    let limited = |max_bytes, body: &RequestBody| RequestBody::Limited {
-        max_bytes,
-        body: Box::new(body.clone()),
+    let limited = |max_bytes, body: &RequestBody| Call {
+        options: RequestOptions { max_result_bytes: Some(max_bytes), ..RequestOptions::default() },
+        body: body.clone(),
     };
     let txn =
         RequestBody::Read { txn: Txn::default().then(Range::new(KeyRange::key("a"))), stale: true };

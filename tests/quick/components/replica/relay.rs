@@ -2,6 +2,7 @@
 
 use kvstore_core::raft::{AppendEntriesResponse, AppendResult};
 use kvstore_core::types::{BootNumber, LeaseId};
+use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::{KeyRange, LeaseBatch, LeaseGroup, Put, Range, RenewalResult, Txn};
 use kvstore_protocol::peer::{RelayRequest, RelayResponse};
 
@@ -17,7 +18,7 @@ impl World {
         self.node(1).on_request(
             now,
             client,
-            Request { id, time_left_ms: 5_000, unresponsive_leader, body },
+            Request { id, time_left_ms: 5_000, options: reporting(unresponsive_leader), body },
         );
     }
 
@@ -161,7 +162,7 @@ fn large_requests_wait_for_the_link_within_a_share_and_small_ones_pass() {
     }
     world.relay(other, 17, put(1, "key", &large[..2_000]));
     assert!(matches!(world.relayed(RequestBody::Members), ResponseBody::Members(_)));
-    assert!(matches!(world.body_from_follower(16), ResponseBody::Error(RequestError::Busy(_))));
+    assert!(matches!(world.body_from_follower(16), ResponseBody::Error(RequestError::Busy { .. })));
     assert_eq!((world.response(1), world.response(17)), (None, None));
 
     world.network.congested.clear();
@@ -193,10 +194,11 @@ fn relayed_write_does_not_overtake_clients_that_wait_for_the_log() {
     let request = Request {
         id: 1,
         time_left_ms: 5_000,
-        unresponsive_leader: None,
+        options: Default::default(),
         body: ephemeral_put(1, "k", "v"),
     };
-    let relayed = RelayRequest { boot: BootNumber(1), account: Account::ANONYMOUS, request };
+    let relayed =
+        RelayRequest { boot: BootNumber(1), account: Account::ANONYMOUS, request: Ok(request) };
     world.node(0).on_message(now, member(2), PeerMessage::RelayRequest(Box::new(relayed)));
     assert_eq!(world.node(0).raft().log().last_index(), last);
 }
@@ -230,7 +232,7 @@ fn large_responses_wait_for_the_link_and_the_excess_is_in_doubt() {
 }
 
 #[test]
-fn request_for_the_warnings_of_the_leader_is_relayed() {
+fn request_for_the_members_and_the_warnings_of_the_leader_is_relayed() {
     let mut world = World::bootstrapped(3);
     let now = world.now;
     let term = world.node(0).raft().term();
@@ -239,14 +241,16 @@ fn request_for_the_warnings_of_the_leader_is_relayed() {
         let request = Request {
             id: node as u64,
             time_left_ms: 40,
-            unresponsive_leader,
-            body: RequestBody::LeaderWarnings,
+            options: reporting(unresponsive_leader),
+            body: RequestBody::Members,
         };
         world.node(node).on_request(now, CLIENT, request);
     }
     world.pass(40);
     for id in [0, 1] {
-        assert_eq!(world.response(id).unwrap().1.body, ResponseBody::Warnings(Vec::new()));
+        let body = world.response(id).unwrap().1.body;
+        let ResponseBody::Members(list) = body else { panic!("{body:?}") };
+        assert_eq!(list.warnings, []);
     }
 }
 
@@ -270,20 +274,30 @@ fn batches_of_renewals_are_relayed_although_the_link_is_busy() {
 }
 
 #[test]
-fn new_requests_are_not_relayed_to_a_leader_of_release_0_2() {
+fn leader_rejects_a_relayed_request_with_an_unknown_field_or_type_and_does_not_propose_it() {
     let mut world = World::bootstrapped(3);
-    world.link(0, 1);
-    world.turn(0);
-    for (.., message) in &mut world.network.queue {
-        if let PeerMessage::PeerStatus(status) = message {
-            status.version = "0.2.0".to_owned();
-        }
+    let body = put(1, "key", "value");
+    let known = to_bytes(&body);
+    let last = world.node(0).raft().log().last_index();
+    for unknown in [[&known[..], b"new field"].concat(), vec![u8::MAX]] {
+        world.relay(CLIENT, 1, body.clone());
+        world.turn(1);
+        let (from, to, message) = world.network.queue.pop_back().unwrap();
+        // Replace the body with one that a follower of a later release could send.
+        let sent = to_bytes(&message);
+        let later = Bytes::from([sent.strip_suffix(&known[..]).unwrap(), &unknown].concat());
+        let message = PeerMessage::decode(later.clone()).expect("the link stays open");
+        assert_eq!(to_bytes(&message), later);
+        world.network.queue.push_back((from, to, message));
+        world.settle();
+        let response = world.body_from_follower(1);
+        assert!(
+            matches!(response, ResponseBody::Error(RequestError::Unsupported(_))),
+            "{response:?}"
+        );
+        assert_eq!(world.node(0).raft().log().last_index(), last);
     }
-    world.settle();
-    let response = world.relayed(full_batch(LeaseId(7)));
-    assert!(matches!(response, ResponseBody::Error(RequestError::Malformed(_))), "{response:?}");
-    let response = world.relayed(RequestBody::LeasedKeys { prefix: "".into(), from: "".into() });
-    assert!(format!("{response:?}").contains("to run release 0.3"), "{response:?}");
+    assert_eq!(world.relayed(body), written(false));
 }
 
 /// On a slow link, results delay the leader's heartbeats, and a read can end between any two of

@@ -321,7 +321,7 @@ fn only_voter_leads_as_soon_as_it_starts() {
 fn only_voter_gives_its_other_members_time_to_reject_a_rolled_back_directory() {
     let mut world = World::with_syncs(&[0]);
     let seen = world.node(0).seen_members();
-    let change = MemberChange::Add { id: NodeId(2), read_only: true };
+    let change = MemberChange::add(NodeId(2), true);
     world.call_within(1_000, RequestBody::ChangeMembers { seen, change });
     let now = world.now;
     let request = JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() };
@@ -411,7 +411,7 @@ fn with_new_member(sync_ms: u64, read_only: bool) -> World {
     world.node(0).bootstrap(now, cluster_of(1));
     world.wait(200);
     let seen = world.node(0).seen_members();
-    let change = MemberChange::Add { id: NodeId(2), read_only };
+    let change = MemberChange::add(NodeId(2), read_only);
     world.call_within(0, RequestBody::ChangeMembers { seen, change });
     let now = world.now;
     let request = JoinRequest { member: member(2), address: "127.0.0.1:9002".to_owned() };

@@ -149,7 +149,7 @@ fn burst_that_could_overrun_the_reserve_is_slowed_down() {
     world.pass(250);
     assert_eq!(world.response(3).unwrap().1.body, written(false));
     let response = world.response(6).unwrap().1.body;
-    assert!(matches!(response, ResponseBody::Error(RequestError::Busy(_))), "{response:?}");
+    assert!(matches!(response, ResponseBody::Error(RequestError::Busy { .. })), "{response:?}");
     assert_eq!(world.write_at_leader(6, put(6, "key", &value)), written(false));
 }
 
@@ -164,7 +164,7 @@ fn writes_that_wait_for_a_slow_disk_count_against_the_free_space() {
         world.pass(300);
     }
     let response = world.response(6).expect("the put is rejected").1.body;
-    assert!(matches!(response, ResponseBody::Error(RequestError::Busy(_))), "{response:?}");
+    assert!(matches!(response, ResponseBody::Error(RequestError::Busy { .. })), "{response:?}");
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn learner_that_is_low_on_space_gets_no_vote_until_it_has_space() {
     world.node(0).bootstrap(now, cluster_of(1));
     world.pass(200);
     let seen = world.node(0).seen_members();
-    let change = MemberChange::Add { id: NodeId(2), read_only: false };
+    let change = MemberChange::add(NodeId(2), false);
     world.ask(0, 1, RequestBody::ChangeMembers { seen, change });
     world.pass(50);
     let now = world.now;

@@ -38,15 +38,19 @@ fn failed(error: AuthError) -> ResponseBody {
 }
 
 fn is_busy(body: &ResponseBody) -> bool {
-    matches!(body, ResponseBody::Error(RequestError::Busy(_)))
+    matches!(body, ResponseBody::Error(RequestError::Busy { .. }))
 }
 
-fn with_token(token: &str, body: RequestBody) -> RequestBody {
-    Requester::user(Proof::Token(Secret::new(token))).wrap(body)
+fn by(requester: Requester, body: RequestBody) -> Call {
+    Call { options: RequestOptions { requester, ..RequestOptions::default() }, body }
 }
 
-fn as_root(body: RequestBody) -> RequestBody {
-    Requester::user(Proof::Certificate(ROOT.into())).wrap(body)
+fn with_token(token: &str, body: RequestBody) -> Call {
+    by(Requester::user(Proof::Token(Secret::new(token))), body)
+}
+
+fn as_root(body: RequestBody) -> Call {
+    by(Requester::user(Proof::Certificate(ROOT.into())), body)
 }
 
 fn login(name: &str, password: &str, token: &str) -> RequestBody {
@@ -98,8 +102,8 @@ fn revoke_role(role: &str) -> Operation {
 
 /// Sends a request, and returns its response, which must arrive without time passing.
 #[track_caller]
-fn call(world: &mut World, node: usize, body: RequestBody) -> ResponseBody {
-    world.ask(node, CALL, body);
+fn call(world: &mut World, node: usize, request: impl Into<Call>) -> ResponseBody {
+    world.ask(node, CALL, request);
     world.settle();
     body_of(world, CALL).expect("the request gets an immediate response")
 }
@@ -417,7 +421,7 @@ fn token_reaches_a_follower_in_a_snapshot_and_survives_a_restart_of_all_nodes() 
         commit(&mut world, Operation::Put { key: "k".into(), value: vec![0; 1_000].into() });
         world.step(10);
     }
-    assert!(world.node(0).status().first_index > behind.next(), "the login has left the log");
+    assert!(world.peek_status(0).first_index > behind.next(), "the login has left the log");
     world.restart(2);
     world.pass(300);
     for node in 0..3 {
@@ -503,7 +507,7 @@ fn waiting_logins_are_limited_and_do_not_delay_callers_with_tokens() {
         for _ in 0..256 {
             let now = world.now;
             let body = login_of(name, host, connection, "guess");
-            let request = Request { id: 2, time_left_ms: 5_000, unresponsive_leader: None, body };
+            let request = Request { id: 2, time_left_ms: 5_000, options: Default::default(), body };
             world.node(0).on_request(now, ClientConnection(1), request);
         }
         world.settle();
@@ -545,7 +549,7 @@ fn node_that_restarts_without_a_leader_exports_only_to_root() {
     let first = call(&mut world, 2, with_token(ROOT, begin()));
     let ResponseBody::ExportChunk { export, .. } = first else { panic!("{first:?}") };
     let read = || RequestBody::Export(ExportStep::Read { export, offset: 0 });
-    for body in [read(), with_token(APP, read())] {
+    for body in [read().into(), with_token(APP, read())] {
         assert!(matches!(call(&mut world, 2, body), ResponseBody::Error(_)));
     }
     assert_eq!(call(&mut world, 2, with_token(ROOT, read())), first);
@@ -574,7 +578,7 @@ fn assert_closed_only_in_log(world: &mut World, node: usize) {
         assert_eq!(call(world, node, body.clone()), failed(NoUser));
         assert_eq!(call(world, node, with_token("forged", body)), no_leader);
     }
-    for body in [RequestBody::Status, as_root(RequestBody::Status)] {
+    for body in [RequestBody::Status.into(), as_root(RequestBody::Status)] {
         assert!(matches!(call(world, node, body), ResponseBody::Status(_)));
     }
 }
@@ -620,7 +624,7 @@ fn node_that_awaits_its_root_password_without_a_leader_serves_no_call_that_needs
     world.restart(2);
     // The gateway sends etcd's `Defragment` as a request for the status that needs `root`.
     for needs_root in [false, true] {
-        let body = Requester { proof: Some(Proof::Missing), needs_root }.wrap(RequestBody::Status);
+        let body = by(Requester { proof: Some(Proof::Missing), needs_root }, RequestBody::Status);
         assert_eq!(is_busy(&call(&mut world, 2, body)), needs_root);
     }
 }

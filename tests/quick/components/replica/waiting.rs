@@ -28,8 +28,12 @@ impl World {
         time_left_ms: u32,
         unresponsive_leader: Option<UnresponsiveLeader>,
     ) {
-        let request =
-            Request { id, time_left_ms, unresponsive_leader, body: put(1, "key", "value") };
+        let request = Request {
+            id,
+            time_left_ms,
+            options: reporting(unresponsive_leader),
+            body: put(1, "key", "value"),
+        };
         let now = self.now;
         self.node(node).on_request(now, CLIENT, request);
     }
@@ -549,7 +553,7 @@ fn number_of_parked_requests_follows_the_memory() {
         world.turn(2);
         let rejected =
             world.response(limit + 1).expect("the request over the limit gets a response").1.body;
-        assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy(_))), "{rejected:?}");
+        assert!(matches!(rejected, ResponseBody::Error(RequestError::Busy { .. })), "{rejected:?}");
         assert_eq!(world.used(2, "parked_requests"), limit);
         world.pass(151);
         let no_leader = ResponseBody::Error(RequestError::NoLeader);
@@ -568,7 +572,7 @@ fn request_in_a_reused_slot_gets_a_new_timer() {
     let request = Request {
         id: 2,
         time_left_ms: 5_000,
-        unresponsive_leader: None,
+        options: Default::default(),
         body: put(2, "key", "value"),
     };
     world.node(2).on_request(now, ClientConnection(2), request);
@@ -632,7 +636,7 @@ fn read_of_one_key_waits_for_no_scans_and_scans_die_with_their_connection() {
     let waiting = world.used(0, "waiting_reads");
     assert!(waiting > 900, "{waiting}");
     let request =
-        Request { id: 5_000, time_left_ms: 5_000, unresponsive_leader: None, body: get("key1") };
+        Request { id: 5_000, time_left_ms: 5_000, options: Default::default(), body: get("key1") };
     let now = world.now;
     world.node(0).on_request(now, ClientConnection(2), request);
     world.turn(0);
@@ -754,7 +758,12 @@ fn read_that_reports_an_unresponsive_leader_is_not_parked() {
     world.node(1).on_request(
         now,
         CLIENT,
-        Request { id: 1, time_left_ms: 5_000, unresponsive_leader, body: get("key") },
+        Request {
+            id: 1,
+            time_left_ms: 5_000,
+            options: reporting(unresponsive_leader),
+            body: get("key"),
+        },
     );
     world.settle();
     assert_eq!(

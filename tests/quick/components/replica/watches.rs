@@ -103,7 +103,7 @@ impl World {
         self.node(0).on_request(
             now,
             client,
-            Request { id, time_left_ms: 5_000, unresponsive_leader: None, body },
+            Request { id, time_left_ms: 5_000, options: Default::default(), body },
         );
     }
 
@@ -146,13 +146,7 @@ impl World {
     }
 
     pub(super) fn usage(&mut self, node: usize, name: &str) -> u64 {
-        self.node(node)
-            .status()
-            .resources
-            .iter()
-            .find(|resource| resource.name == name)
-            .unwrap()
-            .used
+        self.peek_status(node).resources.iter().find(|resource| resource.name == name).unwrap().used
     }
 }
 
@@ -848,7 +842,7 @@ fn one_identity_cannot_use_up_the_limit_and_a_closed_connection_releases_its_sha
     world.settle();
     assert!(matches!(
         world.response(8_000).unwrap().1.body,
-        ResponseBody::Error(RequestError::Busy(_))
+        ResponseBody::Error(RequestError::Busy { .. })
     ));
     world.send_as(OTHER, 9_000, watch(&prefix, 0));
     world.settle();

@@ -8,24 +8,26 @@ use kvstore_core::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, InstallResult, InstallSnapshot,
     InstallSnapshotResponse, Message, RequestVote,
 };
-use kvstore_core::types::account::Account;
+use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{
-    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId,
-    Revision, Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex,
+    NodeId, Revision, Sequence, Term,
 };
 use kvstore_core::wire::Writer;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
-    Configuration, Entry, HardState, HighWaterMark, LeaderPriority, Member, Payload, SnapshotId,
+    Configuration, Entry, HardState, HighWaterMark, LeaderPriority, Member, Payload, PublicKey,
+    SnapshotId,
 };
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
 use kvstore_core::wire::layout::to_bytes;
+use kvstore_protocol::client::users::{Author, Proof, Requester};
 use kvstore_protocol::client::*;
 use kvstore_protocol::hello::{
     Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Reject, ServerHello,
 };
 use kvstore_protocol::peer::*;
-use kvstore_protocol::survey::SurveyResponse;
+use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest, SurveyResponse};
 
 use super::Format;
 
@@ -58,15 +60,16 @@ fn assert_frame<F: Format>(kind: FrameKind, value: &F, listing: &str) {
 }
 
 #[test]
-fn frame_of_a_client_hello_is_a_bare_header() {
+fn frame_of_a_client_hello() {
     assert_frame(
         FrameKind::ClientHello,
-        &kvstore_protocol::hello::ClientHello,
+        &kvstore_protocol::hello::ClientHello::CURRENT,
         "4B 56  magic
          01  version
          02  kind: client hello
-         00 00 00 00  length
-         D7 2F 4F 03  checksum",
+         04 00 00 00  length: 4
+         88 62 86 1B  checksum
+         01 00 00 00  protocol version: 1",
     );
 }
 
@@ -75,18 +78,45 @@ fn frame_of_a_get() {
     let body = RequestBody::Get { key: Bytes::from_static(b"a"), stale: false };
     assert_frame(
         FrameKind::Request,
-        &Request { id: 7, time_left_ms: 5000, unresponsive_leader: None, body },
+        &Request { id: 7, time_left_ms: 5000, options: Default::default(), body },
         "4B 56  magic
          01  version
          06  kind: request
-         14 00 00 00  length: 20
-         23 36 05 D9  checksum
+         17 00 00 00  length: 23
+         D7 10 A3 4A  checksum
          07 00 00 00 00 00 00 00  request id: 7
          88 13 00 00  time left: 5000 ms
-         00  no unresponsive leader
+         00 00 00 00  no options
          02  type: get
          01 00 00 00 61  key: a
          00  not stale",
+    );
+}
+
+#[test]
+fn request_with_every_option() {
+    let options = RequestOptions {
+        unresponsive_leader: Some(UnresponsiveLeader { id: NodeId(2), term: Term(3), relay: true }),
+        requester: Requester::user(Proof::Missing),
+        max_result_bytes: Some(258),
+        local_after: Some(LogIndex(9)),
+    };
+    let body = RequestBody::Get { key: Bytes::from_static(b"a"), stale: true };
+    assert_bytes(
+        &Request { id: 7, time_left_ms: 5000, options, body },
+        "07 00 00 00 00 00 00 00  request id: 7
+         88 13 00 00  time left: 5000 ms
+         23 00 00 00  length of the options: 35
+         01 02 00 00 00 00 00 00 00  unresponsive leader: 2
+         03 00 00 00 00 00 00 00  its term: 3
+         01  relay
+         01 00  proof: missing
+         00  does not need root
+         01 02 01 00 00  largest result: 258 bytes
+         01 09 00 00 00 00 00 00 00  local after index: 9
+         02  type: get
+         01 00 00 00 61  key: a
+         01  stale",
     );
 }
 
@@ -176,11 +206,11 @@ fn snapshot_chunk_and_its_response() {
 #[test]
 fn relayed_request_and_its_response() {
     let relayed = |body| {
-        let request = Request { id: 7, time_left_ms: 5000, unresponsive_leader: None, body };
+        let request = Request { id: 7, time_left_ms: 5000, options: Default::default(), body };
         PeerMessage::RelayRequest(Box::new(RelayRequest {
             boot: BootNumber(2),
             account: Account(4),
-            request,
+            request: Ok(request),
         }))
     };
     assert_bytes(
@@ -190,7 +220,7 @@ fn relayed_request_and_its_response() {
          04 00 00 00 00 00 00 00  account: 4
          07 00 00 00 00 00 00 00  request id: 7
          88 13 00 00  time left: 5000 ms
-         00  no unresponsive leader
+         00 00 00 00  no options
          0A  type: members",
     );
     assert!(
@@ -247,7 +277,7 @@ fn peer_status_with_a_high_water_mark() {
             disk_space: space,
             high_water_mark: vec![(member(2, 0xA1B2), high_water_mark)],
             links: vec![member(1, 10)],
-            version: "0.1.0".to_owned(),
+            version: "0.4.0".to_owned(),
             is_lagging: true,
             capacity: Capacity {
                 max_data_bytes: 0x0304,
@@ -268,7 +298,7 @@ fn peer_status_with_a_high_water_mark() {
          01 00 00 00  links: one
          01 00 00 00 00 00 00 00  node: 1
          0A 00 00 00 00 00 00 00  its directory: 10
-         05 00 00 00 30 2E 31 2E 30  version: 0.1.0
+         05 00 00 00 30 2E 34 2E 30  version: 0.4.0
          01  lagging
          04 03 00 00 00 00 00 00  most bytes of data
          05 03 00 00 00 00 00 00  most bytes of history
@@ -307,7 +337,7 @@ fn peer_hello_before_the_bootstrap() {
         joined: LogIndex(300),
         has_moved: false,
         committed_voters: None,
-        versions: VersionRange { lowest: 2, highest: 0x1_0000 },
+        versions: VersionRange { lowest: 4, highest: 0x1_0000 },
         key: None,
         is_endorsed: false,
     };
@@ -326,7 +356,7 @@ fn peer_hello_before_the_bootstrap() {
          2C 01 00 00 00 00 00 00  joined at entry 300
          00  it has not moved
          00  no committed voters
-         02 00 00 00  lowest cluster version: 0.2
+         04 00 00 00  lowest cluster version: 0.4
          00 00 01 00  highest cluster version: 1.0",
     );
 }
@@ -360,20 +390,42 @@ fn dial_back_with_two_dials_and_its_confirmation() {
 }
 
 #[test]
+fn survey_request() {
+    let mut request = SurveyRequest::new("h:1".to_owned(), 258);
+    request.versions = VersionRange { lowest: 4, highest: 5 };
+    assert_bytes(
+        &request,
+        "03 00 00 00 68 3A 31  sender: h:1
+         02 01 00 00 00 00 00 00 00 00 00 00 00 00 00 00  nonce: 258
+         04 00 00 00  lowest cluster version: 0.4
+         05 00 00 00  highest cluster version: 0.5
+         0D 0A  line end",
+    );
+}
+
+#[test]
 fn survey_response_of_a_node_without_a_cluster() {
     let response = SurveyResponse {
         last_entry: (Term(2), LogIndex(3)),
         note: "hi".into(),
         ..Default::default()
     };
+    let key = PublicKey([0xAB; 32]);
     assert_bytes(
-        &response,
+        &SignedSurveyResponse { response, key, signature: [0xEF; 64], endorsement: None },
         "00  no configuration
          02 00 00 00 00 00 00 00  last term: 2
          03 00 00 00 00 00 00 00  last index: 3
          00  not the leader
          00 00 00 00  no high-water marks
-         02 00 00 00 68 69  note: hi",
+         02 00 00 00 68 69  note: hi
+         AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  key
+         AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB
+         EF EF EF EF EF EF EF EF EF EF EF EF EF EF EF EF  signature
+         EF EF EF EF EF EF EF EF EF EF EF EF EF EF EF EF
+         EF EF EF EF EF EF EF EF EF EF EF EF EF EF EF EF
+         EF EF EF EF EF EF EF EF EF EF EF EF EF EF EF EF
+         00  no endorsement",
     );
 }
 
@@ -388,7 +440,8 @@ fn server_hello_of_a_leader() {
         term: Term(3),
         leader: Some(NodeId(1)),
         members: vec![MemberAddress { id: NodeId(1), address: String::from("h:1") }],
-        cluster_version: 1,
+        cluster_version: 4,
+        protocol_version: 1,
     };
     assert_bytes(
         &server_hello,
@@ -402,7 +455,8 @@ fn server_hello_of_a_leader() {
          01 00 00 00  members: one
          01 00 00 00 00 00 00 00  node: 1
          03 00 00 00 68 3A 31  h:1
-         01 00 00 00  cluster version: 1",
+         04 00 00 00  cluster version: 0.4
+         01 00 00 00  protocol version: 1",
     );
 }
 
@@ -474,25 +528,26 @@ fn request_vote_of_a_transfer() {
 #[test]
 fn configuration_with_a_secret() {
     let bootstrap =
-        Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+        Configuration::bootstrap(ClusterId(0xFF), 4, [(member(1, 10), "a:1".to_owned())]);
     let mut configuration = bootstrap.expect("one member");
     configuration.secret = Some(kvstore_core::wire::entry::ClusterSecret([0xCD; 32]));
     assert_bytes(
         &configuration,
         "FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
-         02 00 00 00  cluster version: 2
-         00 00 00 00  an empty list announces keys
-         00 00 00 00  a second one announces the secret
+         04 00 00 00  cluster version: 0.4
+         51 00 00 00  length of the members and the secret: 81
          01 00 00 00  members: one
-         01 00 00 00 00 00 00 00  id: 1
-         01 0A 00 00 00 00 00 00 00  incarnation: 10
+         28 00 00 00  length of the member: 40
+         01 00 00 00 00 00 00 00  node: 1
+         01 0A 00 00 00 00 00 00 00  its directory: 10
          03 00 00 00 61 3A 31  address: a:1
          03 00  voter, no goal
-         02 00 00 00  its cluster version: 2
+         04 00 00 00  its cluster version: 0.4
          00 00 00 00  no next address
          00 00 00 00  no metadata
          00  no key
-         CD CD CD CD CD CD CD CD CD CD CD CD CD CD CD CD  secret
+         01  priority: 1
+         01 CD CD CD CD CD CD CD CD CD CD CD CD CD CD CD CD  secret
          CD CD CD CD CD CD CD CD CD CD CD CD CD CD CD CD  the rest of the secret",
     );
 }
@@ -500,51 +555,55 @@ fn configuration_with_a_secret() {
 #[test]
 fn configuration_with_a_key() {
     let bootstrap =
-        Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+        Configuration::bootstrap(ClusterId(0xFF), 4, [(member(1, 10), "a:1".to_owned())]);
     let mut records = bootstrap.expect("one member").records().to_vec();
-    records[0].key = Some(kvstore_core::wire::entry::PublicKey([0xAB; 32]));
+    records[0].key = Some(PublicKey([0xAB; 32]));
     assert_bytes(
-        &Configuration::new(ClusterId(0xFF), 2, records).expect("one member"),
+        &Configuration::new(ClusterId(0xFF), 4, records).expect("one member"),
         "FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
-         02 00 00 00  cluster version: 2
-         00 00 00 00  an empty list announces keys
+         04 00 00 00  cluster version: 0.4
+         51 00 00 00  length of the members and the secret: 81
          01 00 00 00  members: one
-         01 00 00 00 00 00 00 00  id: 1
-         01 0A 00 00 00 00 00 00 00  incarnation: 10
+         48 00 00 00  length of the member: 72
+         01 00 00 00 00 00 00 00  node: 1
+         01 0A 00 00 00 00 00 00 00  its directory: 10
          03 00 00 00 61 3A 31  address: a:1
          03 00  voter, no goal
-         02 00 00 00  its cluster version: 2
+         04 00 00 00  its cluster version: 0.4
          00 00 00 00  no next address
          00 00 00 00  no metadata
          01 AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  key
-         AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  the rest of the key",
+         AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  the rest of the key
+         01  priority: 1
+         00  no secret",
     );
 }
 
 #[test]
 fn configuration_with_a_priority_and_a_key() {
     let bootstrap =
-        Configuration::bootstrap(ClusterId(0xFF), 3, [(member(1, 10), "a:1".to_owned())]);
+        Configuration::bootstrap(ClusterId(0xFF), 4, [(member(1, 10), "a:1".to_owned())]);
     let mut records = bootstrap.expect("one member").records().to_vec();
     records[0].priority = LeaderPriority(7);
-    records[0].key = Some(kvstore_core::wire::entry::PublicKey([0xAB; 32]));
-    assert_eq!(Configuration::new(ClusterId(0xFF), 2, records.clone()), None);
+    records[0].key = Some(PublicKey([0xAB; 32]));
     assert_bytes(
-        &Configuration::new(ClusterId(0xFF), 3, records).expect("one member"),
+        &Configuration::new(ClusterId(0xFF), 4, records).expect("one member"),
         "FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
-         03 00 00 00  cluster version: 3
-         00 00 00 00  an empty list announces keys
+         04 00 00 00  cluster version: 0.4
+         51 00 00 00  length of the members and the secret: 81
          01 00 00 00  members: one
-         01 00 00 00 00 00 00 00  id: 1
-         01 0A 00 00 00 00 00 00 00  incarnation: 10
+         48 00 00 00  length of the member: 72
+         01 00 00 00 00 00 00 00  node: 1
+         01 0A 00 00 00 00 00 00 00  its directory: 10
          03 00 00 00 61 3A 31  address: a:1
          03 00  voter, no goal
-         03 00 00 00  its cluster version: 3
+         04 00 00 00  its cluster version: 0.4
          00 00 00 00  no next address
          00 00 00 00  no metadata
-         07  priority: 7
          01 AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  key
-         AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  the rest of the key",
+         AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB AB  the rest of the key
+         07  priority: 7
+         00  no secret",
     );
 }
 
@@ -553,19 +612,16 @@ fn messages_about_priorities() {
     assert_bytes(&PeerMessage::ManualTransfer, "16  type: manual transfer");
     let change = MemberChange::SetPriority { id: NodeId(3), priority: LeaderPriority(2) };
     assert_eq!(to_bytes(&change)[..], [8, 3, 0, 0, 0, 0, 0, 0, 0, 2]);
-    assert_eq!(to_bytes(&RequestBody::Priorities)[..], [45]);
-    let response = ResponseBody::Priorities(vec![(NodeId(3), LeaderPriority(2))]);
-    assert_eq!(to_bytes(&response)[..], [37, 1, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 2]);
 }
 
 #[test]
 fn roster_with_metadata_and_a_next_address() {
     let bootstrap =
-        Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+        Configuration::bootstrap(ClusterId(0xFF), 4, [(member(1, 10), "a:1".to_owned())]);
     let mut records = bootstrap.expect("one member").records().to_vec();
     (records[0].next_address, records[0].metadata) = ("b:2".to_owned(), "m".into());
     let roster = Roster {
-        configuration: Configuration::new(ClusterId(0xFF), 2, records).expect("one member"),
+        configuration: Configuration::new(ClusterId(0xFF), 4, records).expect("one member"),
         seen: SeenMembers { term: Term(3), index: LogIndex(4) },
         leader: Some(NodeId(1)),
         in_sync: vec![NodeId(1)],
@@ -579,17 +635,22 @@ fn roster_with_metadata_and_a_next_address() {
          05 00 00 00 00 00 00 00  applied index: 5
          03 00 00 00 00 00 00 00  term: 3
          1D  type: roster
+         7A 00 00 00  length of the roster: 122
          FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
-         02 00 00 00  cluster version: 2
+         04 00 00 00  cluster version: 0.4
+         35 00 00 00  length of the members and the secret: 53
          01 00 00 00  members: one
+         2C 00 00 00  length of the member: 44
          01 00 00 00 00 00 00 00  node: 1
          01 0A 00 00 00 00 00 00 00  its directory: 10
-         03 00 00 00 61 3A 31  address
-         03  role: voter
-         00  goal: none
-         02 00 00 00  cluster version: 2
-         03 00 00 00 62 3A 32  next address of node 1
-         01 00 00 00 6D  metadata of node 1
+         03 00 00 00 61 3A 31  address: a:1
+         03 00  voter, no goal
+         04 00 00 00  its cluster version: 0.4
+         03 00 00 00 62 3A 32  next address: b:2
+         01 00 00 00 6D  metadata: m
+         00  no key
+         01  priority: 1
+         00  no secret
          03 00 00 00 00 00 00 00  seen in term: 3
          04 00 00 00 00 00 00 00  at index: 4
          01 01 00 00 00 00 00 00 00  leader: 1
@@ -600,26 +661,32 @@ fn roster_with_metadata_and_a_next_address() {
 
 #[test]
 fn introduction() {
-    let latest = Configuration::bootstrap(ClusterId(0xFF), 2, [(member(1, 10), "a:1".to_owned())]);
+    let latest = Configuration::bootstrap(ClusterId(0xFF), 4, [(member(1, 10), "a:1".to_owned())]);
     assert_bytes(
         &PeerMessage::Introduction(latest.expect("one member")),
         "14  type: introduction
          FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
-         02 00 00 00  cluster version: 2
+         04 00 00 00  cluster version: 0.4
+         31 00 00 00  length of the members and the secret: 49
          01 00 00 00  members: one
+         28 00 00 00  length of the member: 40
          01 00 00 00 00 00 00 00  node: 1
          01 0A 00 00 00 00 00 00 00  its directory: 10
-         03 00 00 00 61 3A 31  address
-         03 00  role: voter, goal: none
-         02 00 00 00  cluster version: 2
-         00 00 00 00 00 00 00 00  no next address, no metadata",
+         03 00 00 00 61 3A 31  address: a:1
+         03 00  voter, no goal
+         04 00 00 00  its cluster version: 0.4
+         00 00 00 00  no next address
+         00 00 00 00  no metadata
+         00  no key
+         01  priority: 1
+         00  no secret",
     );
 }
 
 #[test]
 fn entry_with_the_bootstrap_configuration() {
     let voters = [(member(2, 20), "b:2".to_owned()), (member(1, 10), "a:1".to_owned())];
-    let configuration = Configuration::bootstrap(ClusterId(0xFF), 1, voters);
+    let configuration = Configuration::bootstrap(ClusterId(0xFF), 4, voters);
     let payload = Payload::Configuration(configuration.expect("two distinct members"));
     assert_bytes(
         &Entry::new(LogIndex(1), Term(1), ClusterTime::ZERO, payload),
@@ -628,20 +695,30 @@ fn entry_with_the_bootstrap_configuration() {
          00 00 00 00 00 00 00 00  timestamp: 0 ms
          01  type: configuration
          FF 00 00 00 00 00 00 00 00 00 00 00 00 00 00 00  cluster
-         01 00 00 00  cluster version: 1
+         04 00 00 00  cluster version: 0.4
+         5D 00 00 00  length of the members and the secret: 93
          02 00 00 00  members: two, ids ascending
+         28 00 00 00  length of the member: 40
          01 00 00 00 00 00 00 00  node: 1
          01 0A 00 00 00 00 00 00 00  its directory: 10
-         03 00 00 00 61 3A 31  address
-         03  role: voter
-         00  goal: none
-         01 00 00 00  cluster version: 1
+         03 00 00 00 61 3A 31  address: a:1
+         03 00  voter, no goal
+         04 00 00 00  its cluster version: 0.4
+         00 00 00 00  no next address
+         00 00 00 00  no metadata
+         00  no key
+         01  priority: 1
+         28 00 00 00  length of the member: 40
          02 00 00 00 00 00 00 00  node: 2
          01 14 00 00 00 00 00 00 00  its directory: 20
-         03 00 00 00 62 3A 32  address
-         03  role: voter
-         00  goal: none
-         01 00 00 00  cluster version: 1",
+         03 00 00 00 62 3A 32  address: b:2
+         03 00  voter, no goal
+         04 00 00 00  its cluster version: 0.4
+         00 00 00 00  no next address
+         00 00 00 00  no metadata
+         00  no key
+         01  priority: 1
+         00  no secret",
     );
 }
 
@@ -654,9 +731,9 @@ fn command_of_a_named_compare_and_set() {
     };
     let (write, head) = named_write(operation);
     assert_bytes(
-        &Command::Write(write),
+        &Command::anonymous(write),
         &format!(
-            "01  type: write
+            "{ANONYMOUS_WRITE}
              {head}
              03  operation: compare and set
              01 00 00 00 6B  key: k
@@ -672,8 +749,10 @@ fn command_that_closes_an_ephemeral_session() {
     let operation = Operation::CloseSession { client: client.clone() };
     let write = Write { client, sequence: Sequence(2), acknowledged: Sequence(2), operation };
     assert_bytes(
-        &Command::Write(write),
+        &Command::anonymous(write),
         "01  type: write
+         00 00 00 00 00 00 00 00  anonymous account
+         00  anonymous author
          00  client: ephemeral
          E8 03 00 00 00 00 00 00  born: 1000 ms
          AB 00 00 00 00 00 00 00  nonce
@@ -685,6 +764,11 @@ fn command_that_closes_an_ephemeral_session() {
          AB 00 00 00 00 00 00 00  nonce",
     );
 }
+
+/// The listing of [`Command::anonymous`] up to its write.
+pub(super) const ANONYMOUS_WRITE: &str = "01  type: write
+                                          00 00 00 00 00 00 00 00  anonymous account
+                                          00  anonymous author";
 
 /// Returns a write of the client `me`, and its listing up to the operation.
 pub(super) fn named_write(operation: Operation) -> (Write, &'static str) {
@@ -710,27 +794,48 @@ fn commands_of_a_client_with_a_certificate() {
     let (write, head) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
     let rest = format!("{head}\n0A 09 00 00 00 00 00 00 00  operation: set the lease limit to 9");
     assert_bytes(
-        &Command::AuthenticatedWrite(Account(0xAB), write),
+        &Command::Write { account: Account(0xAB), author: Author::Anonymous, write },
         &format!(
-            "05  type: authenticated write
+            "01  type: write
              AB 00 00 00 00 00 00 00  account
+             00  anonymous author
              {rest}"
         ),
     );
 }
 
 #[test]
-fn only_the_dropped_commands_are_attributed_to_release_0_1() {
-    let (write, _) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
-    let whole = Command::Write(write).to_bytes();
-    let is_old_with = |at: usize, tag: u8| {
-        let mut bytes = whole.to_vec();
-        bytes[at] = tag;
-        Command::is_of_release_0_1(&Command::decode(bytes.into()).unwrap_err())
-    };
-    let operation = whole.len() - 9;
-    assert!(is_old_with(0, 8) && is_old_with(operation, 12));
-    assert!(!is_old_with(0, 99) && !is_old_with(operation, 99));
+fn commands_that_grant_a_lease_omit_the_unused_optional_fields() {
+    let proxied = Caller { client: Account(1), connection: Account(2) };
+    let accounts = "01 00 00 00 00 00 00 00  caller's client
+                    02 00 00 00 00 00 00 00  caller's connection";
+    let v4 = "01 04 0A 00 00 07 02 01  address: 10.0.0.7:258";
+    let v6 = "01 06 20 01 0D B8 00 00 00 00 00 00 00 00 00 00 00 01 02 01  [2001:db8::1]:258";
+    for (caller, address, optional) in [
+        (Caller::NONE, None, String::new()),
+        (proxied, None, accounts.to_owned()),
+        (proxied, Some("10.0.0.7:258"), format!("{accounts}\n{v4}")),
+        (proxied, Some("[2001:db8::1]:258"), format!("{accounts}\n{v6}")),
+    ] {
+        let caller_address = address.map(|address| address.parse().unwrap());
+        let (write, head) = named_write(Operation::GrantLease {
+            id: LeaseId(7),
+            ttl_ms: 9,
+            caller,
+            caller_address,
+        });
+        assert_bytes(
+            &Command::anonymous(write),
+            &format!(
+                "{ANONYMOUS_WRITE}
+                 {head}
+                 06  operation: grant a lease
+                 07 00 00 00 00 00 00 00  id: 7
+                 09 00 00 00 00 00 00 00  TTL: 9 ms
+                 {optional}"
+            ),
+        );
+    }
 }
 
 #[test]
@@ -761,6 +866,14 @@ fn not_leader_response() {
          02 00 00 00 00 00 00 00  node: 2
          03 00 00 00 68 3A 32  h:2",
     );
+}
+
+#[test]
+fn busy_and_unsupported_errors() {
+    assert_eq!(to_bytes(&RequestError::busy("m")), listed("03 01 00 00 00 6D 00"));
+    let at_limit = RequestError::at_limit("l", "m");
+    assert_eq!(to_bytes(&at_limit), listed("03 01 00 00 00 6D 01 01 00 00 00 6C"));
+    assert_eq!(to_bytes(&RequestError::Unsupported("m".into())), listed("0F 01 00 00 00 6D"));
 }
 
 #[test]

@@ -1,13 +1,12 @@
 //! Proptest strategies for the requests and responses of `kv_client du` and `kv_client locks`.
 
-use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::*;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
-use super::values::{key, text, value};
+use super::values::{key, socket_address, text, value};
 
 pub(super) fn request() -> impl Strategy<Value = RequestBody> {
     prop_oneof![
@@ -46,9 +45,10 @@ fn leased_key() -> impl Strategy<Value = LeasedKey> {
         text().prop_map(LeaseOrigin::Address),
         text().prop_map(LeaseOrigin::Member),
     ];
-    (key(), any::<([u64; 7], i64, bool)>(), option::of(text()), origin).prop_map(
-        |(key, (numbers, lease, is_age_exact), user, origin)| {
-            let [created, value_bytes, age_ms, ttl_ms, remaining_ms, client, connection] = numbers;
+    let caller = (option::of(socket_address()), any::<bool>());
+    (key(), any::<([u64; 5], i64, bool)>(), caller, option::of(text()), origin).prop_map(
+        |(key, (numbers, lease, is_age_exact), (caller_address, is_proxied), user, origin)| {
+            let [created, value_bytes, age_ms, ttl_ms, remaining_ms] = numbers;
             LeasedKey {
                 key,
                 create_revision: Revision(created),
@@ -58,7 +58,8 @@ fn leased_key() -> impl Strategy<Value = LeasedKey> {
                 lease: LeaseId(lease),
                 ttl_ms,
                 remaining_ms,
-                caller: Caller { client: Account(client), connection: Account(connection) },
+                caller_address,
+                is_proxied,
                 user,
                 origin,
             }

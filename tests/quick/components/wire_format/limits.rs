@@ -27,12 +27,13 @@ pub(super) fn write_of(operation: Operation) -> Request {
     let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
     let unresponsive_leader =
         Some(UnresponsiveLeader { id: NodeId(1), term: Term(1), relay: false });
-    Request { id: 7, time_left_ms: 5000, unresponsive_leader, body: RequestBody::Write(write) }
+    let options = RequestOptions { unresponsive_leader, ..RequestOptions::default() };
+    Request { id: 7, time_left_ms: 5000, options, body: RequestBody::Write(write) }
 }
 
 fn get(key_bytes: usize) -> Request {
     let body = RequestBody::Get { key: vec![b'k'; key_bytes].into(), stale: false };
-    Request { id: 7, time_left_ms: 5000, unresponsive_leader: None, body }
+    Request { id: 7, time_left_ms: 5000, options: Default::default(), body }
 }
 
 #[test]
@@ -65,12 +66,13 @@ fn oversized_key_or_value_is_rejected_with_the_request_id() {
 
 #[test]
 fn client_name_of_no_or_too_many_bytes_is_rejected() {
-    for length in [0, ClientName::MAX_BYTES + 1] {
+    for length in [0, 1, ClientName::MAX_BYTES, ClientName::MAX_BYTES + 1] {
         let mut out = Writer::new();
-        out.u8(2); // command: close a session
         out.u8(1); // client: named
         out.byte_string(&vec![b'n'; length]);
-        assert!(Command::decode(out.into_bytes()).is_err(), "a name of {length} bytes");
+        let is_valid = (1..=ClientName::MAX_BYTES).contains(&length);
+        let client = wire::layout::take_whole::<ClientId>(out.into_bytes());
+        assert_eq!(client.is_ok(), is_valid, "a name of {length} bytes");
     }
 }
 
@@ -89,11 +91,12 @@ fn status_without_members() -> NodeStatus {
         cluster_time: ClusterTime(1),
         disk: DiskStatus { fsync: true, free_bytes: 1, reserve_bytes: 1 },
         quota: QuotaStatus::default(),
-        move_record: None,
         security: SecurityStatus::default(),
         version: String::new(),
         members: vec![],
         resources: vec![],
+        names: MemberNames::default(),
+        warnings: vec![],
     }
 }
 
@@ -110,7 +113,8 @@ fn server_hello(members: usize) -> ServerHello {
         term: Term(1),
         leader: Some(NodeId(1)),
         members: (0..members as u64).map(member).collect(),
-        cluster_version: 1,
+        cluster_version: 4,
+        protocol_version: 1,
     }
 }
 
@@ -138,9 +142,19 @@ fn hello(met: usize) -> PeerHello {
 /// Sets the count of an empty list, which ends `after` bytes before the end of `value`, to
 /// 2^32 - 1. Asserts that decoding reports truncation.
 fn assert_count_is_not_trusted<F: Format>(value: &F, after: usize) {
+    assert_sized_count_is_not_trusted(value, after, None);
+}
+
+/// Like [`assert_count_is_not_trusted`], but also corrects the length at the offset `length_at`,
+/// which belongs to the struct that contains the list.
+fn assert_sized_count_is_not_trusted<F: Format>(value: &F, after: usize, length_at: Option<usize>) {
     let bytes = value.encoded();
     let mut claiming = bytes[..bytes.len() - after - 4].to_vec();
     claiming.extend(u32::MAX.to_le_bytes());
+    if let Some(at) = length_at {
+        let length = (claiming.len() - at - 4) as u32;
+        claiming[at..at + 4].copy_from_slice(&length.to_le_bytes());
+    }
     // Preallocating for this count would need at least 64 GiB and abort the test.
     let read = F::read(claiming.into());
     assert!(matches!(read, Err(DecodeError::Truncated { left: 0, .. })), "{value:?}: {read:?}");
@@ -161,13 +175,16 @@ fn list_with_a_count_far_beyond_its_bytes_is_cut_short_and_allocates_nothing_for
     assert_count_is_not_trusted(&append, 0);
     assert_count_is_not_trusted(&response(ResponseBody::Range(RangeResult::default())), 9);
     assert_count_is_not_trusted(&response(ResponseBody::Sessions(vec![])), 0);
-    assert_count_is_not_trusted(&status, 4); // members
-    assert_count_is_not_trusted(&status, 0); // resources
-    assert_count_is_not_trusted(&server_hello(0), 4); // cluster version
+    let status_at = response(ResponseBody::Transferred).encoded().len();
+    // The status ends with the lists of members, resources, names and warnings.
+    for after in [12, 8, 4, 0] {
+        assert_sized_count_is_not_trusted(&status, after, Some(status_at));
+    }
+    assert_count_is_not_trusted(&server_hello(0), 8); // cluster version, protocol version
     assert_count_is_not_trusted(&hello(0), 18); // joined, has_moved, committed_voters, versions
     assert_count_is_not_trusted(&dial_back_about(0), 0);
-    let before_members = [0; 20];
-    let claiming = [&before_members[..], &u32::MAX.to_le_bytes()].concat();
+    let before_length = [0; 20];
+    let claiming = [&before_length[..], &4_u32.to_le_bytes(), &u32::MAX.to_le_bytes()].concat();
     let read = Configuration::read(claiming.into());
     assert!(matches!(read, Err(DecodeError::Truncated { left: 0, .. })), "{read:?}");
 }
@@ -184,7 +201,7 @@ fn largest_values_fit_into_their_frames() {
     assert!(compare.encoded().len() <= wire::MAX_CLIENT_FRAME_BYTES as usize);
 
     let RequestBody::Write(write) = compare.body else { unreachable!("it is a write") };
-    let command = Payload::Command(Command::Write(write).encoded());
+    let command = Payload::Command(Command::anonymous(write).encoded());
     let entry = Entry::new(LogIndex(1), Term(1), ClusterTime(1), command);
     let append = PeerMessage::Raft(Message::AppendEntries(AppendEntries {
         term: Term(1),
@@ -226,7 +243,8 @@ fn largest_greetings_fit_into_their_frames() {
 fn hellos_ignore_fields_from_a_later_release() {
     let extended = [&server_hello(1).encoded()[..], b"new field"].concat();
     assert_eq!(ServerHello::read(extended.into()), Ok(server_hello(1)));
-    assert_eq!(ClientHello::read(Bytes::from_static(b"new field")), Ok(ClientHello));
+    let extended = [&ClientHello::CURRENT.encoded()[..], b"new field"].concat();
+    assert_eq!(ClientHello::read(extended.into()), Ok(ClientHello::CURRENT));
 }
 
 #[test]

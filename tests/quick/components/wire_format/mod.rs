@@ -1,6 +1,6 @@
 //! Tests the guarantees of `kvstore_core::wire`: each value round-trips, any other input is
 //! rejected or is the only encoding of another value, decoding never panics, and the bytes match
-//! the golden listings.
+//! the golden listings. A value with optional or ignored fields also has longer encodings.
 
 mod golden;
 mod inspection;
@@ -8,6 +8,7 @@ mod limits;
 mod store_values;
 mod stream;
 mod transactions;
+mod unknown_fields;
 mod users;
 mod values;
 
@@ -15,12 +16,14 @@ use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
 use kvstore_core::wire::{DecodeError, Reader, Writer};
-use kvstore_protocol::client::{Command, Outcome, Request, Response};
+use kvstore_protocol::client::{
+    Command, Operation, Outcome, Request, RequestBody, Response, ResponseBody, Write,
+};
 use kvstore_protocol::hello::{
     ClientHello, Confirmation, DialBack, PeerHello, Proof, Reject, ServerHello,
 };
 use kvstore_protocol::peer::PeerMessage;
-use kvstore_protocol::survey::SurveyResponse;
+use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -41,6 +44,17 @@ trait Format: PartialEq + std::fmt::Debug + Sized {
 
     /// Whether the decoder ignores bytes after the fields that it knows.
     const IS_EXTENSIBLE: bool = false;
+
+    /// Returns whether the value has longer encodings, which spell out the default of an optional
+    /// field or have a field that the decoder ignores.
+    fn has_longer_encodings(&self) -> bool {
+        false
+    }
+
+    /// Returns whether the encoding ends with optional fields, and so can be cut between them.
+    fn ends_with_optional_fields(&self) -> bool {
+        Self::IS_EXTENSIBLE
+    }
 
     fn encoded(&self) -> Bytes {
         let mut out = Writer::new();
@@ -84,8 +98,8 @@ macro_rules! part {
     )*};
 }
 
-whole!(SurveyResponse, PeerMessage, Response, Command);
-part!(PeerHello, Proof, DialBack, Confirmation, ServerHello: true);
+whole!(SurveyRequest, SignedSurveyResponse);
+part!(PeerHello, Proof, DialBack, Confirmation, ClientHello: true, ServerHello: true);
 part!(Reject, Configuration, HardState, Outcome);
 
 impl Format for Request {
@@ -96,18 +110,90 @@ impl Format for Request {
     fn read(bytes: Bytes) -> Result<Self, DecodeError> {
         Self::decode(bytes).map_err(|rejected| rejected.error)
     }
+
+    fn has_longer_encodings(&self) -> bool {
+        true
+    }
+
+    fn ends_with_optional_fields(&self) -> bool {
+        matches!(&self.body, RequestBody::Write(write) if grants_a_lease(write))
+    }
 }
 
-impl Format for ClientHello {
-    const IS_EXTENSIBLE: bool = true;
+fn grants_a_lease(write: &Write) -> bool {
+    matches!(write.operation, Operation::GrantLease { .. })
+}
 
-    fn write(&self, _: &mut Writer) {}
+impl Format for Command {
+    fn write(&self, out: &mut Writer) {
+        self.encode(out);
+    }
 
     fn read(bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut bytes = Reader::new(bytes);
-        let hello = Self::decode(&mut bytes)?;
-        bytes.finish()?;
-        Ok(hello)
+        Self::decode(bytes)
+    }
+
+    fn has_longer_encodings(&self) -> bool {
+        self.ends_with_optional_fields()
+    }
+
+    fn ends_with_optional_fields(&self) -> bool {
+        self.as_write().is_some_and(grants_a_lease)
+    }
+}
+
+impl Format for Response {
+    fn write(&self, out: &mut Writer) {
+        self.encode(out);
+    }
+
+    fn read(bytes: Bytes) -> Result<Self, DecodeError> {
+        Self::decode(bytes)
+    }
+
+    fn has_longer_encodings(&self) -> bool {
+        use ResponseBody as R;
+        matches!(
+            self.body,
+            R::Status(_)
+                | R::Sessions(_)
+                | R::Members(_)
+                | R::History(..)
+                | R::Roster(_)
+                | R::Top(_)
+                | R::Usage(_)
+                | R::LeasedKeys(_)
+                | R::Journal(_)
+        )
+    }
+}
+
+impl Format for PeerMessage {
+    fn write(&self, out: &mut Writer) {
+        self.encode(out);
+    }
+
+    /// Counts a message as rejected if the leader would reject the request that it relays.
+    fn read(bytes: Bytes) -> Result<Self, DecodeError> {
+        match Self::decode(bytes)? {
+            Self::RelayRequest(relayed) if relayed.request.is_err() => {
+                Err(DecodeError::Invalid("relayed request"))
+            }
+            message => Ok(message),
+        }
+    }
+
+    fn has_longer_encodings(&self) -> bool {
+        match self {
+            Self::RelayRequest(_) => true,
+            Self::RelayResponse(relayed) => relayed.response.has_longer_encodings(),
+            _ => false,
+        }
+    }
+
+    fn ends_with_optional_fields(&self) -> bool {
+        let Self::RelayRequest(relayed) = self else { return false };
+        relayed.request.as_ref().is_ok_and(Request::ends_with_optional_fields)
     }
 }
 
@@ -132,21 +218,29 @@ fn assert_decodes_to_itself<F: Format>(value: &F) {
     assert_eq!(F::read(value.encoded()).as_ref(), Ok(value));
 }
 
+/// Asserts that a cut encoding is rejected, unless it lacks only optional fields.
 fn assert_cut_anywhere_is_rejected<F: Format>(value: &F) {
     let bytes = value.encoded();
     for length in 0..F::indivisible(bytes.len()) {
-        let read = F::read(bytes.slice(..length));
-        assert!(read.is_err(), "{value:?} cut to {length} of {} bytes is {read:?}", bytes.len());
+        let Ok(read) = F::read(bytes.slice(..length)) else { continue };
+        assert!(
+            value.ends_with_optional_fields() && bytes[..length].starts_with(&read.encoded()),
+            "{value:?} cut to {length} of {} bytes is {read:?}",
+            bytes.len()
+        );
     }
 }
 
-/// Asserts that `bytes` either fail to decode or encode back to the same bytes.
+/// Asserts that `bytes` either fail to decode or encode back to the same bytes. If the value has
+/// longer encodings, it may also encode to fewer bytes.
 fn assert_rejected_or_canonical<F: Format>(bytes: Bytes) {
-    if let Ok(value) = F::read(bytes.clone()) {
-        let known =
-            if F::IS_EXTENSIBLE { bytes.len().min(value.encoded().len()) } else { bytes.len() };
-        assert_eq!(value.encoded(), bytes[..known], "{value:?} has two encodings");
+    let Ok(value) = F::read(bytes.clone()) else { return };
+    let encoded = value.encoded();
+    if value.has_longer_encodings() && encoded.len() < bytes.len() {
+        return assert_decodes_to_itself(&value);
     }
+    let known = if F::IS_EXTENSIBLE { bytes.len().min(encoded.len()) } else { bytes.len() };
+    assert_eq!(encoded, bytes[..known], "{value:?} has two encodings");
 }
 
 fn assert_flips_are_rejected_or_canonical<F: Format>(value: &F) {
@@ -221,8 +315,11 @@ promises! {
     proof: Proof = values::proof();
     dial_back: DialBack = values::dial_back();
     confirmation: Confirmation = values::confirmation();
-    client_hello: ClientHello = Just(ClientHello);
+    client_hello: ClientHello = any::<u32>()
+        .prop_map(|protocol_version| ClientHello { protocol_version });
     server_hello: ServerHello = values::server_hello();
+    survey_request: SurveyRequest = values::survey_request();
+    survey_response: SignedSurveyResponse = values::survey_response();
     rejection: Reject = values::rejection();
     entry: Entry = (any::<u64>(), any::<u64>(), any::<u64>(), values::payload())
         .prop_map(|(index, term, timestamp, payload)| {

@@ -1,9 +1,7 @@
-//! Proptest strategies for ranges, transactions, leases, watches and the record of a live move.
+//! Proptest strategies for ranges, transactions, leases and watches.
 
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_core::types::{LeaseId, LogIndex, Revision};
-use kvstore_core::wire::Writer;
-use kvstore_core::wire::layout::{self, take_whole};
+use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::users::Proof;
 use kvstore_protocol::client::*;
 use proptest::collection::vec;
@@ -12,7 +10,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 
 use super::users;
-use super::values::{bytes, key, text, value};
+use super::values::{bytes, key, socket_address, value};
 
 pub(super) fn lease() -> impl Strategy<Value = LeaseId> {
     any::<i64>().prop_map(LeaseId)
@@ -147,42 +145,37 @@ pub(super) fn store_error() -> impl Strategy<Value = StoreError> {
             StoreError::TooManyOperations,
             StoreError::TooDeep,
             StoreError::TtlOutOfRange,
-            StoreError::LeaseForbidden(lease),
             StoreError::TooExpensive,
             StoreError::TooManyLeases { limit: revision.0 },
             StoreError::TooManyWatches { limit: revision.0 },
             StoreError::ResultTooLarge,
             StoreError::QuotaExceeded { quota_bytes: revision.0 },
-            StoreError::Following,
-            StoreError::OutOfStep,
             StoreError::Auth(auth),
         ])
     })
 }
 
-/// Decodes each record from its fields, most of which are private.
-pub(super) fn move_record() -> BoxedStrategy<MoveRecord> {
-    (any::<[u64; 4]>(), vec(text(), 0..3), 1..=5_u8)
-        .prop_map(|([source, owner, lag, time], addresses, stage)| {
-            let mut out = Writer::new();
-            out.u64(source);
-            layout::put(&addresses, &mut out);
-            out.u64(owner);
-            out.u8(stage);
-            out.u64(lag);
-            out.u64(time);
-            take_whole(out.into_bytes()).unwrap()
-        })
-        .boxed()
+fn lease_grant() -> impl Strategy<Value = Operation> {
+    let caller = option::of(any::<[u64; 2]>()).prop_map(|accounts| match accounts {
+        Some([client, connection]) => {
+            Caller { client: Account(client), connection: Account(connection) }
+        }
+        None => Caller::NONE,
+    });
+    (lease(), any::<u64>(), caller, option::of(socket_address())).prop_map(
+        |(id, ttl_ms, caller, caller_address)| Operation::GrantLease {
+            id,
+            ttl_ms,
+            caller,
+            caller_address,
+        },
+    )
 }
 
 pub(super) fn store_operation() -> BoxedStrategy<Operation> {
     prop_oneof![
         4 => txn(3).prop_map(Operation::Txn),
-        1 => (lease(), any::<[u64; 3]>()).prop_map(|(id, [ttl_ms, client, connection])| {
-            let caller = Caller { client: Account(client), connection: Account(connection) };
-            Operation::GrantLease { id, ttl_ms, caller }
-        }),
+        2 => lease_grant(),
         1 => any::<u64>().prop_map(|max_leases| Operation::SetLeaseLimit { max_leases }),
         1 => lease().prop_map(|id| Operation::RevokeLease { id }),
         1 => revision().prop_map(|revision| Operation::Compact { revision }),
@@ -206,16 +199,6 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
     prop_oneof![
         (range(), any::<bool>()).prop_map(|(range, stale)| RequestBody::Range { range, stale }),
         (txn(3), any::<bool>()).prop_map(|(txn, stale)| RequestBody::Read { txn, stale }),
-        (any::<u32>(), range()).prop_map(|(max_bytes, range)| {
-            RequestBody::Limited {
-                max_bytes,
-                body: Box::new(RequestBody::Range { range, stale: false }),
-            }
-        }),
-        (any::<u64>(), range()).prop_map(|(after, range)| RequestBody::Local {
-            after: LogIndex(after),
-            body: Box::new(RequestBody::Range { range, stale: true }),
-        }),
         select(vec![RequestBody::History, RequestBody::ListLeases, RequestBody::WatchProgress]),
         lease().prop_map(|id| RequestBody::RenewLease { id }),
         vec(lease_group(), 0..3).prop_map(|groups| RequestBody::RenewLeases(LeaseBatch { groups })),
@@ -238,6 +221,15 @@ pub(super) fn store_request() -> BoxedStrategy<RequestBody> {
     .boxed()
 }
 
+pub(super) fn history() -> impl Strategy<Value = ResponseBody> {
+    (revision(), any::<[u64; 4]>()).prop_map(|(oldest, [bytes, max_bytes, age_ms, max_age_ms])| {
+        let mut history = HistoryInfo::default();
+        (history.oldest, history.bytes, history.max_bytes) = (oldest, bytes, max_bytes);
+        (history.age_ms, history.max_age_ms) = (age_ms, max_age_ms);
+        ResponseBody::History(history, QuotaStatus::default())
+    })
+}
+
 pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
     let event = (select(vec![EventKind::Put, EventKind::Delete]), pair(), option::of(pair()))
         .prop_map(|(kind, pair, previous)| Event::new(kind, pair, previous));
@@ -246,21 +238,11 @@ pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
             LeaseInfo::new(id, ttl_ms, remaining_ms).with_keys(keys).with_more(more)
         },
     );
-    let history = (revision(), any::<[u64; 4]>()).prop_map(
-        |(oldest, [bytes, max_bytes, age_ms, max_age_ms])| {
-            let mut history = HistoryInfo::default();
-            (history.oldest, history.bytes, history.max_bytes) = (oldest, bytes, max_bytes);
-            (history.age_ms, history.max_age_ms) = (age_ms, max_age_ms);
-            history
-        },
-    );
     prop_oneof![
         range_result().prop_map(ResponseBody::Range),
         txn_result(3).prop_map(ResponseBody::Txn),
         txn_result(3).prop_map(ResponseBody::Outline),
-        (history, option::of(move_record())).prop_map(|(history, record)| {
-            ResponseBody::History(history, QuotaStatus::default(), record.map(Box::new))
-        }),
+        history(),
         any::<u64>().prop_map(|ttl_ms| ResponseBody::LeaseRenewed { ttl_ms }),
         vec(renewal_result(), 0..3).prop_map(ResponseBody::LeasesRenewed),
         option::of(info).prop_map(ResponseBody::Lease),
@@ -268,8 +250,7 @@ pub(super) fn store_response() -> BoxedStrategy<ResponseBody> {
         any::<u64>().prop_map(|oldest| ResponseBody::WatchCreated { oldest: Revision(oldest) }),
         (vec(event, 0..3), revision())
             .prop_map(|(events, complete)| ResponseBody::Events { events, complete }),
-        (revision(), revision())
-            .prop_map(|(complete, horizon)| ResponseBody::WatchProgress { complete, horizon }),
+        revision().prop_map(|complete| ResponseBody::WatchProgress { complete }),
     ]
     .boxed()
 }

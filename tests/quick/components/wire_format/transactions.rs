@@ -109,7 +109,7 @@ proptest! {
     #[test]
     fn detached_request_releases_its_buffer(body in store_values::store_request()) {
         let request =
-            Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body: body.clone() };
+            Request { id: 1, time_left_ms: 1, options: Default::default(), body: body.clone() };
         let buffer = request.encoded();
         let mut decoded = Request::read(buffer.clone()).unwrap();
         decoded.body.detach();

@@ -1,19 +1,17 @@
-//! Handwritten encodings of every format for users, and the rules for nesting the requests that
-//! wrap others.
+//! Handwritten encodings of every format for users.
 //!
 //! The property tests draw from the same samples, so they too cover every variant.
 
-use bytes::Bytes;
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{LogIndex, Revision, Term};
-use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
+use kvstore_core::wire::layout::to_bytes;
 use kvstore_protocol::client::users::*;
 use kvstore_protocol::client::*;
 use kvstore_protocol::peer::PeerMessage;
 use proptest::prelude::*;
 
 use super::Format;
-use super::golden::{assert_bytes, named_write};
+use super::golden::{ANONYMOUS_WRITE, assert_bytes, named_write};
 
 const USER: &str = "01 00 00 00 75  user: u";
 const ROLE: &str = "01 00 00 00 72  role: r";
@@ -142,7 +140,7 @@ pub(super) fn reports() -> Samples<UserReport> {
 }
 
 fn request(body: RequestBody) -> Request {
-    Request { id: 9, time_left_ms: 1, unresponsive_leader: None, body }
+    Request { id: 9, time_left_ms: 1, options: Default::default(), body }
 }
 
 fn assert_lines(value: &impl Format, parts: &[&[&str]]) {
@@ -151,17 +149,16 @@ fn assert_lines(value: &impl Format, parts: &[&[&str]]) {
 
 #[test]
 fn requests_and_responses_match_their_listings() {
-    let head = &[NINE, "01 00 00 00  time left", "00  no unresponsive leader"];
+    let head = &[NINE, "01 00 00 00  time left"];
     for (body, lines) in requests() {
-        assert_lines(&request(body), &[head, lines]);
+        assert_lines(&request(body), &[head, &["00 00 00 00  no options"], lines]);
     }
     for (proof, lines) in proofs() {
-        let body =
-            RequestBody::AsUser { proof, needs_root: true, body: Box::new(RequestBody::Status) };
-        assert_lines(
-            &request(body),
-            &[head, &["22  type: as user"], lines, &["01  needs root", "04  status"]],
-        );
+        let length = format!("{:02X} 00 00 00  length of the options", 3 + to_bytes(&proof).len());
+        let mut request = request(RequestBody::Status);
+        request.options.requester = Requester { proof: Some(proof), needs_root: true };
+        let before_proof = &[&length, "00  no unresponsive leader", "01  there is a proof"];
+        assert_lines(&request, &[head, before_proof, lines, &["01  needs root", "04  status"]]);
     }
     for (report, lines) in reports() {
         let body = ResponseBody::Users(report);
@@ -179,56 +176,20 @@ fn commands_match_their_listings() {
     for (change, lines) in changes() {
         let (write, head) = named_write(Operation::ChangeUsers(Box::new(change)));
         assert_lines(
-            &Command::Write(write),
-            &[&["01  type: write", head, "0D  change users"], lines],
+            &Command::anonymous(write),
+            &[&[ANONYMOUS_WRITE, head, "0D  change users"], lines],
         );
     }
     let (write, head) = named_write(Operation::SetLeaseLimit { max_leases: 9 });
     for (author, lines) in authors() {
         assert_lines(
-            &Command::UserWrite(Account(9), author, write.clone()),
-            &[&["0B  type: user's write", NINE], lines, &["00  unused", head, "0A", NINE]],
+            &Command::Write { account: Account(9), author, write: write.clone() },
+            &[&["01  type: write", NINE], lines, &[head, "0A", NINE]],
         );
     }
     for (command, lines) in commands() {
         assert_lines(&Command::Users(command.clone()), &[&["0C  type: users"], lines]);
         assert_lines(&PeerMessage::Users(command), &[&["15  type: users"], lines]);
-    }
-}
-
-/// The requests that wrap another one, from the outermost to the innermost.
-const WRAPPERS: [fn(Box<RequestBody>) -> RequestBody; 3] = [
-    |body| RequestBody::AsUser { proof: Proof::Missing, needs_root: false, body },
-    |body| RequestBody::Local { after: LogIndex(1), body },
-    |body| RequestBody::Limited { max_bytes: 1, body },
-];
-
-/// Encodes `body` inside the [`WRAPPERS`] with these indexes.
-fn wrapped(order: &[usize], body: RequestBody) -> Bytes {
-    request(order.iter().rfold(body, |body, index| WRAPPERS[*index](Box::new(body)))).encoded()
-}
-
-#[test]
-fn wrappers_nest_only_once_each_and_in_one_order() {
-    for number in 0..27 {
-        for length in 1..=3 {
-            let order = &[number % 3, number / 3 % 3, number / 9][..length];
-            let get = RequestBody::Get { key: "key".into(), stale: true };
-            let is_valid = order.is_sorted_by(|outer, inner| outer < inner);
-            assert_eq!(Request::read(wrapped(order, get)).is_ok(), is_valid, "{order:?}");
-        }
-    }
-}
-
-#[test]
-fn frame_full_of_wrappers_does_not_overflow_the_stack() {
-    // The innermost request has one byte.
-    let head_bytes = wrapped(&[], RequestBody::ListLeases).len() - 1;
-    for number in 0..9 {
-        let bytes = wrapped(&[number % 3, number / 3], RequestBody::ListLeases);
-        let (head, pair) = bytes[..bytes.len() - 1].split_at(head_bytes);
-        let nested = [head, &pair.repeat(MAX_CLIENT_FRAME_BYTES as usize / pair.len())].concat();
-        assert!(Request::read(nested.into()).is_err());
     }
 }
 

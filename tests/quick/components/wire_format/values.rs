@@ -1,5 +1,7 @@
 //! Proptest strategies for each wire type. The values are small enough to flip every bit.
 
+use std::net::{IpAddr, SocketAddr};
+
 use bytes::Bytes;
 use kvstore_core::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse,
@@ -13,24 +15,27 @@ use kvstore_core::types::{
 };
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
-    Configuration, Entry, HighWaterMark, LeaderPriority, Member, Payload, PublicKey, SnapshotId,
+    ClusterSecret, Configuration, Entry, HighWaterMark, LeaderPriority, Member, Payload, PublicKey,
+    SnapshotId,
 };
 use kvstore_protocol::client::journal::{
     Action, Fact, Journal, JournalRequest, Record, VacancyCause,
 };
+use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::*;
 use kvstore_protocol::hello::{
     Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Proof, Reject, RejectReason,
     ServerHello,
 };
 use kvstore_protocol::peer::*;
+use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest, SurveyResponse};
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 
 use super::inspection;
 use super::store_values::{
-    lease, move_record, store_error, store_operation, store_outcome, store_request, store_response,
+    history, lease, store_error, store_operation, store_outcome, store_request, store_response,
 };
 use super::users::{self, one_of};
 
@@ -50,6 +55,22 @@ pub(super) fn text() -> impl Strategy<Value = String> {
     "\\PC{0,12}"
 }
 
+pub(super) fn socket_address() -> impl Strategy<Value = SocketAddr> {
+    let ip = prop_oneof![
+        any::<[u8; 4]>().prop_map(IpAddr::from),
+        any::<[u8; 16]>().prop_map(IpAddr::from),
+    ];
+    (ip, any::<u16>()).prop_map(SocketAddr::from)
+}
+
+fn names() -> impl Strategy<Value = MemberNames> {
+    vec((any::<u64>(), text()), 0..3).prop_map(|pairs| {
+        let mut names = MemberNames::default();
+        pairs.iter().for_each(|(id, name)| names.insert(NodeId(*id), name));
+        names
+    })
+}
+
 fn member_address() -> impl Strategy<Value = MemberAddress> {
     (any::<u64>(), text()).prop_map(|(id, address)| MemberAddress { id: NodeId(id), address })
 }
@@ -62,12 +83,26 @@ pub(super) fn member() -> impl Strategy<Value = Member> {
 }
 
 pub(super) fn configuration() -> impl Strategy<Value = Configuration> {
-    (any::<u128>(), vec(member(), 1..6)).prop_map(|(cluster, mut members)| {
+    (public_configuration(), any::<Option<[u8; 32]>>()).prop_map(|(mut configuration, secret)| {
+        configuration.secret = secret.map(ClusterSecret);
+        configuration
+    })
+}
+
+/// Returns configurations without a secret. Only the first member uses all of its fields.
+fn public_configuration() -> impl Strategy<Value = Configuration> {
+    let first = ("[a-z]{0,3}", bytes(0..4), any::<(Option<[u8; 32]>, u8)>());
+    (any::<u128>(), vec(member(), 1..6), first).prop_map(|(cluster, mut members, first)| {
         members.sort_unstable();
         members.dedup_by_key(|member| member.id);
+        let (cluster, version) = (ClusterId(cluster), VersionRange::SUPPORTED.highest);
         let voters = members.into_iter().map(|member| (member, format!("db{}:1", member.id)));
-        Configuration::bootstrap(ClusterId(cluster), VersionRange::SUPPORTED.highest, voters)
-            .expect("distinct members")
+        let bootstrap = Configuration::bootstrap(cluster, version, voters);
+        let mut records = bootstrap.expect("distinct members").records().to_vec();
+        let (next_address, metadata, (key, priority)) = first;
+        (records[0].next_address, records[0].metadata) = (next_address, metadata);
+        (records[0].key, records[0].priority) = (key.map(PublicKey), LeaderPriority(priority));
+        Configuration::new(cluster, version, records).expect("distinct members")
     })
 }
 
@@ -104,12 +139,10 @@ fn write() -> impl Strategy<Value = Write> {
 
 pub(super) fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
-        3 => write().prop_map(Command::Write),
-        3 => (any::<u64>(), write())
-            .prop_map(|(account, write)| Command::write(Account(account), write)),
-        3 => (any::<u64>(), one_of(users::authors()), write())
+        3 => write().prop_map(Command::anonymous),
+        6 => (any::<u64>(), one_of(users::authors()), write())
             .prop_map(|(account, author, write)| {
-                Command::UserWrite(Account(account), author, write)
+                Command::Write { account: Account(account), author, write }
             }),
         2 => one_of(users::commands()).prop_map(Command::Users),
         1 => Just(Command::ExpireSessions),
@@ -330,7 +363,7 @@ fn relay_request() -> impl Strategy<Value = RelayRequest> {
     (any::<u64>(), any::<u64>(), request).prop_map(|(boot, account, request)| RelayRequest {
         boot: BootNumber(boot),
         account: Account(account),
-        request,
+        request: Ok(request),
     })
 }
 
@@ -341,16 +374,6 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         5 => store_request(),
         1 => inspection::request(),
         3 => one_of(users::requests()),
-        2 => (
-            one_of(users::proofs()),
-            any::<bool>(),
-            prop_oneof![store_request(), write().prop_map(RequestBody::Write)],
-        )
-            .prop_map(|(proof, needs_root, body)| RequestBody::AsUser {
-                proof,
-                needs_root,
-                body: Box::new(body),
-            }),
         1 => Just(RequestBody::Status),
         1 => any::<u64>().prop_map(|to| RequestBody::Transfer { to: NodeId(to) }),
         1 => Just(RequestBody::ListSessions),
@@ -363,9 +386,13 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         ]
         .prop_map(RequestBody::Gateway),
         1 => journal_request().prop_map(RequestBody::Journal),
-        1 => Just(RequestBody::Priorities),
-        1 => Just(RequestBody::Warnings),
-        1 => Just(RequestBody::LeaderWarnings),
+        1 => Just(RequestBody::Members),
+        1 => (seen_members(), any::<(u64, bool)>(), option::of(text()), value()).prop_map(
+            |(seen, (id, read_only), address, metadata)| {
+                let change = MemberChange::Add { id: NodeId(id), read_only, address, metadata };
+                RequestBody::ChangeMembers { seen, change }
+            }
+        ),
         1 => any::<bool>().prop_map(|stale| RequestBody::Roster { stale }),
         1 => any::<(u64, bool)>()
             .prop_map(|(at, stale)| RequestBody::Hash { revision: Revision(at), stale }),
@@ -402,7 +429,6 @@ fn action() -> impl Strategy<Value = Action> {
 fn journal_request() -> impl Strategy<Value = JournalRequest> {
     prop_oneof![
         Just(JournalRequest::Read),
-        Just(JournalRequest::Names),
         (action(), text())
             .prop_map(|(action, address)| JournalRequest::ReportCaller { action, address }),
     ]
@@ -420,11 +446,9 @@ fn journal() -> impl Strategy<Value = Journal> {
             .prop_map(|(id, term)| Fact::Elected { leader: NodeId(id), previous: Term(term) }),
         (option::of(any::<u64>().prop_map(NodeId)), cause)
             .prop_map(|(leader, cause)| Fact::Vacancy { leader, cause }),
-        (action(), text(), option::of(text())).prop_map(|(action, message, user)| Fact::Done {
-            action,
-            message,
-            user
-        }),
+        (action(), text(), option::of(text()), option::of(any::<u64>().prop_map(NodeId))).prop_map(
+            |(action, message, user, member)| Fact::Done { action, message, user, member }
+        ),
         (action(), option::of(text()), option::of(text()), any::<bool>()).prop_map(
             |(action, user, address, is_reported)| Fact::Requested {
                 action,
@@ -439,22 +463,33 @@ fn journal() -> impl Strategy<Value = Journal> {
         term: Term(term),
         fact,
     });
-    (any::<u64>(), text(), vec(record, 0..3)).prop_map(|(id, name, records)| {
-        let mut names = MemberNames::default();
-        names.insert(NodeId(id), &name);
-        Journal { names, records }
-    })
+    (names(), vec(record, 0..3)).prop_map(|(names, records)| Journal { names, records })
+}
+
+fn request_options() -> impl Strategy<Value = RequestOptions> {
+    let leader = any::<(u64, u64, bool)>().prop_map(|(id, term, relay)| UnresponsiveLeader {
+        id: NodeId(id),
+        term: Term(term),
+        relay,
+    });
+    let requester = (option::of(one_of(users::proofs())), any::<bool>())
+        .prop_map(|(proof, needs_root)| Requester { proof, needs_root });
+    (option::of(leader), requester, any::<(Option<u32>, Option<u64>)>()).prop_map(
+        |(unresponsive_leader, requester, (max_result_bytes, after))| RequestOptions {
+            unresponsive_leader,
+            requester,
+            max_result_bytes,
+            local_after: after.map(LogIndex),
+        },
+    )
 }
 
 pub(super) fn request() -> impl Strategy<Value = Request> {
-    (any::<(u64, u32)>(), option::of(any::<(u64, u64, bool)>()), request_body()).prop_map(
-        |((id, time_left_ms), unresponsive, body)| {
-            let unresponsive_leader = unresponsive.map(|(id, term, relay)| UnresponsiveLeader {
-                id: NodeId(id),
-                term: Term(term),
-                relay,
-            });
-            Request { id, time_left_ms, unresponsive_leader, body }
+    (any::<(u64, u32)>(), request_options(), request_body()).prop_map(
+        |((id, time_left_ms), mut options, body)| {
+            options.max_result_bytes.take_if(|_| !body.can_be_limited());
+            options.local_after.take_if(|_| !body.can_be_local());
+            Request { id, time_left_ms, options, body }
         },
     )
 }
@@ -464,7 +499,9 @@ fn rejected() -> impl Strategy<Value = RequestError> {
         (any::<u64>(), option::of(member_address()))
             .prop_map(|(term, leader)| RequestError::NotLeader { term: Term(term), leader }),
         Just(RequestError::NoLeader),
-        text().prop_map(RequestError::Busy),
+        (text(), option::of(text()))
+            .prop_map(|(message, limit)| RequestError::Busy { message, limit }),
+        text().prop_map(RequestError::Unsupported),
         text().prop_map(RequestError::TooLarge),
         text().prop_map(RequestError::Malformed),
         Just(RequestError::SequenceReused),
@@ -493,9 +530,9 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
         used,
         limit,
     });
-    let lists = (vec(member_address(), 0..4), vec(resource, 0..3), option::of(move_record()));
+    let lists = (vec(member_address(), 0..4), vec(resource, 0..3), names(), vec(warning(), 0..3));
     (numbers, role_name(), text(), lists).prop_map(|(numbers, role, version, lists)| {
-        let (members, resources, move_record) = lists;
+        let (members, resources, names, warnings) = lists;
         let (id, term, leader, indexes, fsync, [free_bytes, reserve_bytes]) = numbers;
         let [commit, applied, first_index, last_index] = indexes.map(LogIndex);
         NodeStatus {
@@ -510,7 +547,6 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
             last_index,
             cluster_time: ClusterTime(!applied.0),
             disk: DiskStatus { fsync, free_bytes, reserve_bytes },
-            move_record,
             quota: QuotaStatus {
                 live_bytes: id,
                 stored_bytes: term,
@@ -526,6 +562,8 @@ fn node_status() -> impl Strategy<Value = NodeStatus> {
             version,
             members,
             resources,
+            names,
+            warnings,
         }
     })
 }
@@ -548,41 +586,86 @@ fn load_reports() -> impl Strategy<Value = load::LoadReports> {
         .prop_map(|((last, has_gap), reports)| load::LoadReports { last, has_gap, reports })
 }
 
+fn seen_members() -> impl Strategy<Value = SeenMembers> {
+    any::<(u64, u64)>()
+        .prop_map(|(term, index)| SeenMembers { term: Term(term), index: LogIndex(index) })
+}
+
+fn member_list() -> impl Strategy<Value = MemberList> {
+    let member = (public_configuration(), text(), any::<Option<u64>>(), text()).prop_map(
+        |(configuration, state, lag, version)| MemberInfo {
+            record: configuration.records()[0].clone(),
+            state,
+            lag,
+            version,
+        },
+    );
+    let lines = (text(), any::<u32>(), text());
+    (seen_members(), vec(member, 0..3), lines, names(), vec(warning(), 0..3)).prop_map(
+        |(seen, members, (summary, cluster_version, upgrade), names, warnings)| MemberList {
+            seen,
+            members,
+            summary,
+            cluster_version,
+            upgrade,
+            names,
+            warnings,
+        },
+    )
+}
+
+pub(super) fn roster() -> impl Strategy<Value = Roster> {
+    let id = || any::<u64>().prop_map(NodeId);
+    (public_configuration(), seen_members(), option::of(id()), vec(id(), 0..3), any::<u64>())
+        .prop_map(|(configuration, seen, leader, in_sync, last)| Roster {
+            configuration,
+            seen,
+            leader,
+            in_sync,
+            last_index: LogIndex(last),
+        })
+}
+
+/// Returns the responses that are only displayed or counted.
+pub(super) fn displayed_response() -> impl Strategy<Value = ResponseBody> {
+    prop_oneof![
+        node_status().prop_map(|status| ResponseBody::Status(Box::new(status))),
+        member_list().prop_map(ResponseBody::Members),
+        roster().prop_map(|roster| ResponseBody::Roster(Box::new(roster))),
+        load_reports().prop_map(ResponseBody::Top),
+        journal().prop_map(ResponseBody::Journal),
+        vec(session_info(), 0..4).prop_map(ResponseBody::Sessions),
+        history(),
+        inspection::response(),
+    ]
+}
+
 pub(super) fn response() -> impl Strategy<Value = Response> {
     let body = prop_oneof![
         (outcome(), any::<bool>())
             .prop_map(|(outcome, cached)| ResponseBody::Written { outcome, cached }),
         option::of(value()).prop_map(ResponseBody::Value),
-        node_status().prop_map(|status| ResponseBody::Status(Box::new(status))),
         Just(ResponseBody::Transferred),
         Just(ResponseBody::BackupRecorded),
         Just(ResponseBody::ReportWanted),
-        load_reports().prop_map(ResponseBody::Top),
-        journal().prop_map(ResponseBody::Journal),
-        vec(any::<(u64, u8)>().prop_map(|(id, it)| (NodeId(id), LeaderPriority(it))), 0..4)
-            .prop_map(ResponseBody::Priorities),
         any::<(u64, u64)>()
             .prop_map(|(hash, at)| ResponseBody::Hash { hash, compacted: Revision(at) }),
-        vec(warning(), 0..3).prop_map(ResponseBody::Warnings),
-        vec(session_info(), 0..4).prop_map(ResponseBody::Sessions),
         rejected().prop_map(ResponseBody::Error),
         snapshot_id().prop_map(ResponseBody::SnapshotSaved),
         (export_id(), any::<u64>(), bytes(0..30)).prop_map(|(export, remaining_bytes, chunk)| {
             ResponseBody::ExportChunk { export, remaining_bytes, chunk }
         }),
         Just(ResponseBody::ExportEnded),
-        inspection::response(),
         one_of(users::reports()).prop_map(ResponseBody::Users),
     ];
-    (any::<[u64; 4]>(), prop_oneof![body, store_response()]).prop_map(
-        |([id, revision, index, term], body)| Response {
-            id,
-            revision: Revision(revision),
-            index: LogIndex(index),
-            term: Term(term),
-            body,
-        },
-    )
+    let body = prop_oneof![2 => body, 1 => displayed_response(), 2 => store_response()];
+    (any::<[u64; 4]>(), body).prop_map(|([id, revision, index, term], body)| Response {
+        id,
+        revision: Revision(revision),
+        index: LogIndex(index),
+        term: Term(term),
+        body,
+    })
 }
 
 pub(super) fn peer_hello() -> impl Strategy<Value = PeerHello> {
@@ -654,9 +737,10 @@ pub(super) fn confirmation() -> impl Strategy<Value = Confirmation> {
 }
 
 pub(super) fn server_hello() -> impl Strategy<Value = ServerHello> {
-    let numbers = any::<(Option<u128>, [u64; 5], Option<u64>, u32)>();
+    let numbers = any::<(Option<u128>, [u64; 5], Option<u64>, [u32; 2])>();
     (numbers, vec(member_address(), 0..5)).prop_map(
-        |((cluster, [node, time, revision, index, term], leader, cluster_version), members)| {
+        |((cluster, [node, time, revision, index, term], leader, versions), members)| {
+            let [cluster_version, protocol_version] = versions;
             ServerHello {
                 cluster: cluster.map(ClusterId),
                 node: NodeId(node),
@@ -667,7 +751,33 @@ pub(super) fn server_hello() -> impl Strategy<Value = ServerHello> {
                 leader: leader.map(NodeId),
                 members,
                 cluster_version,
+                protocol_version,
             }
+        },
+    )
+}
+
+pub(super) fn survey_request() -> impl Strategy<Value = SurveyRequest> {
+    (text(), any::<(u128, u32, u32)>()).prop_map(|(sender, (nonce, lowest, highest))| {
+        let mut request = SurveyRequest::new(sender, nonce);
+        request.versions = VersionRange { lowest, highest };
+        request
+    })
+}
+
+pub(super) fn survey_response() -> impl Strategy<Value = SignedSurveyResponse> {
+    let marks = vec((member(), high_water_mark()), 0..3);
+    let response = (option::of(public_configuration()), any::<(u64, u64, bool)>(), marks, value())
+        .prop_map(|(configuration, (term, index, is_leader), high_water_marks, note)| {
+            let last_entry = (Term(term), LogIndex(index));
+            SurveyResponse { configuration, last_entry, is_leader, high_water_marks, note }
+        });
+    (response, any::<([u8; 32], u8, Option<[u8; 32]>)>()).prop_map(
+        |(response, (key, byte, endorsement))| SignedSurveyResponse {
+            response,
+            key: PublicKey(key),
+            signature: [byte; 64],
+            endorsement,
         },
     )
 }

@@ -132,10 +132,7 @@ impl World {
 
     pub(super) fn send_request(&mut self, client: usize, link: LinkId, request: &Request) {
         let site = self.site_of(client);
-        let (proof, body) = match &request.body {
-            RequestBody::AsUser { proof, body, .. } => (Some(proof), body.as_ref()),
-            body => (None, body),
-        };
+        let (proof, body) = (request.options.requester.proof.as_ref(), &request.body);
         self.follow_token(client, proof, body);
         self.count_resumed_watch(client, body);
         let this = &self.clients.all[client];
@@ -191,7 +188,7 @@ impl World {
         let Some(process) = self.process_number(node) else { return };
         let mut request = request.clone();
         if self.plan.clients.has_users {
-            request.body = Requester::user(Proof::Certificate(ROOT.into())).wrap(request.body);
+            request.options.requester = Requester::user(Proof::Certificate(ROOT.into()));
         }
         let connection = Connection(0);
         let bytes = encoded(|out| request.encode(out));
@@ -281,7 +278,7 @@ impl World {
     /// Passes a response that has arrived on `link` to a client's dispatcher.
     pub(super) fn deliver_response(&mut self, client: usize, link: LinkId, response: Response) {
         let this = &mut self.clients.all[client];
-        if let ResponseBody::Error(error @ RequestError::Busy(_)) = &response.body
+        if let ResponseBody::Error(error @ RequestError::Busy { .. }) = &response.body
             && this.attempts.contains(&response.id)
         {
             self.trace.line(self.now, || format!("client {client} is rejected: {error:?}"));

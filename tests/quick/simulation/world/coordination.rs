@@ -230,11 +230,7 @@ impl World {
     pub(super) fn withhold_credit(&mut self, client: usize, link: LinkId, request: &mut Request) {
         let streams = &mut self.clients.all[client].coordinator.slow_streams;
         let rng = &mut self.clients.requests.rng;
-        let body = match &mut request.body {
-            RequestBody::AsUser { body, .. } => body.as_mut(),
-            body => body,
-        };
-        match body {
+        match &mut request.body {
             RequestBody::Watch { credit, .. }
                 if self.phase == Phase::Faults && rng.chance(300_000) =>
             {
@@ -260,7 +256,7 @@ impl World {
         streams.rotate_left(1);
         let bytes = if self.phase == Phase::Calm { 1 << 24 } else { rng.below(500) as u32 };
         let body = RequestBody::WatchCredit { watch, bytes };
-        let request = Request { id: u64::MAX, time_left_ms: 1, unresponsive_leader: None, body };
+        let request = Request { id: u64::MAX, time_left_ms: 1, options: Default::default(), body };
         self.send_request(client, link, &request);
     }
 

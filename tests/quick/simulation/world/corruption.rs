@@ -170,7 +170,7 @@ impl World {
         if let Some(leader) = self.leader() {
             self.on_operator(
                 leader,
-                &Request { id: 1, time_left_ms: 1_000, unresponsive_leader: None, body },
+                &Request { id: 1, time_left_ms: 1_000, options: Default::default(), body },
             );
         }
     }

@@ -272,7 +272,7 @@ impl World {
         self.block(&ways);
         self.queue.add(until, SimEvent::Unblock(ways));
         let body = RequestBody::Transfer { to: id_of(leader) };
-        let request = Request { id: 1, time_left_ms: 1, unresponsive_leader: None, body };
+        let request = Request { id: 1, time_left_ms: 1, options: Default::default(), body };
         let end = Instant::ZERO + self.plan.turmoil;
         for at in (1..8).map(|step| until + timeout / 2 * step).filter(|at| *at < end) {
             for node in others.iter() {

@@ -340,7 +340,7 @@ impl World {
         let Some(configuration) = replica.configuration().filter(|_| leads) else { return };
         let id = id_of(rng.index(self.plan.nodes + 1));
         let change = match configuration.record(id) {
-            None => MemberChange::Add { id, read_only: false },
+            None => MemberChange::add(id, false),
             Some(_) => MemberChange::Remove { ids: vec![id], force: true },
         };
         let next = replica.raft().log().last_index().0 + 1;
@@ -348,7 +348,7 @@ impl World {
         let bodies =
             writes.chain([RequestBody::ChangeMembers { seen: replica.seen_members(), change }]);
         let request =
-            |(id, body)| Request { id, time_left_ms: 500, unresponsive_leader: None, body };
+            |(id, body)| Request { id, time_left_ms: 500, options: Default::default(), body };
         self.operate_impostor(site, (1..).zip(bodies).map(request).collect());
     }
 

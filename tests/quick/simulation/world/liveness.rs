@@ -147,7 +147,7 @@ impl World {
         let request = Request {
             id: 1,
             time_left_ms: 1,
-            unresponsive_leader: None,
+            options: Default::default(),
             body: RequestBody::Transfer { to },
         };
         for step in 1..SETTLING_TIMEOUTS / 2 {
@@ -449,7 +449,7 @@ impl World {
         let request = Request {
             id: 1,
             time_left_ms: 1,
-            unresponsive_leader: None,
+            options: Default::default(),
             body: RequestBody::Status,
         };
         let process = self.nodes[node].process.as_mut().expect("the process is running");

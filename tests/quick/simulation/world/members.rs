@@ -93,7 +93,7 @@ impl World {
                 format!("an operator, who saw {}, wants {change:?}", seen.index)
             });
             let body = RequestBody::ChangeMembers { seen, change };
-            let request = Request { id: 1, time_left_ms: 500, unresponsive_leader: None, body };
+            let request = Request { id: 1, time_left_ms: 500, options: Default::default(), body };
             self.queue.add(self.now, SimEvent::Operator { node: leader, request: request.clone() });
             if self.streams.faults.chance(300_000) {
                 let node = self.streams.faults.index(self.plan.nodes);
@@ -117,9 +117,7 @@ impl World {
         let readers = of(&|record| record.role == MemberRole::Reader);
         let id = rng.pick(&all);
         match rng.weighted(&[30, 10, 10, 20, 5, 25]) {
-            0 if !outside.is_empty() => {
-                MemberChange::Add { id: rng.pick(&outside), read_only: rng.chance(300_000) }
-            }
+            0 if !outside.is_empty() => MemberChange::add(rng.pick(&outside), rng.chance(300_000)),
             1 if !readers.is_empty() => MemberChange::Promote { id: rng.pick(&readers) },
             2 => MemberChange::Replace { old: id, new: None },
             3 => {
@@ -267,7 +265,7 @@ impl World {
             .replica()
             .seen_members();
         let body = RequestBody::ChangeMembers { seen, change };
-        let request = Request { id: 1, time_left_ms: 500, unresponsive_leader: None, body };
+        let request = Request { id: 1, time_left_ms: 500, options: Default::default(), body };
         self.queue.add(self.now, SimEvent::Operator { node: leader, request });
     }
 

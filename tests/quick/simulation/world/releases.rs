@@ -1,18 +1,20 @@
 //! Byte mode: nodes are upgraded and downgraded in any order.
 //!
-//! The releases are this program with other ranges: the old one supports only cluster version 0.1,
-//! whose configurations the program can still read, and the new one supports all versions. A run
-//! therefore raises the version step by step. This tests when it is raised and which nodes are
-//! rejected. `tests/slow/faults/upgrades.rs` runs the real previous release.
+//! The releases are this program with other ranges of cluster versions. The old one supports only
+//! an imaginary version below the lowest real one, with the same formats. The new one supports all
+//! versions. A run therefore raises the version step by step. This tests when it is raised and which
+//! nodes are rejected. `tests/slow/faults/upgrades.rs` runs two builds whose formats differ.
 
-use kvstore_core::wire::cluster_version::{FIRST, VersionRange};
+use kvstore_core::wire::cluster_version::VersionRange;
 
 use super::{SimEvent, World};
 use crate::checker::violated;
 use crate::plan::Fault;
 
-const OLD: VersionRange = VersionRange { lowest: FIRST, highest: FIRST };
-pub(crate) const NEW: VersionRange = VersionRange { lowest: FIRST, ..VersionRange::SUPPORTED };
+const OLD_VERSION: u32 = VersionRange::SUPPORTED.lowest - 1;
+const OLD: VersionRange = VersionRange { lowest: OLD_VERSION, highest: OLD_VERSION };
+pub(crate) const NEW: VersionRange =
+    VersionRange { lowest: OLD_VERSION, ..VersionRange::SUPPORTED };
 
 impl World {
     /// In a run with upgrades, installs the old release on the first machine and a random release

@@ -30,7 +30,7 @@ fn pipelined_gets_of_a_large_value_all_succeed() -> Result<()> {
             let response = raw.response().with_context(|| format!("after {answered} answers"))?;
             match response.body {
                 ResponseBody::Value(Some(value)) if value.len() == 1 << 20 => answered += 1,
-                ResponseBody::Error(RequestError::Busy(_)) => {
+                ResponseBody::Error(RequestError::Busy { .. }) => {
                     raw.send(&get(response.id, "large"))?
                 }
                 other => anyhow::bail!("{other:?}"),
@@ -62,8 +62,8 @@ fn sessions_over_the_limit_are_rejected_as_busy() -> Result<()> {
             for _ in numbers {
                 match raw.response()?.body {
                     ResponseBody::Written { .. } => written += 1,
-                    ResponseBody::Error(RequestError::Busy(hint))
-                        if hint.contains("close some sessions") =>
+                    ResponseBody::Error(RequestError::Busy { message, .. })
+                        if message.contains("close some sessions") =>
                     {
                         busy += 1
                     }
@@ -117,7 +117,7 @@ fn uncommitted_writes_over_the_limit_are_rejected_as_busy() -> Result<()> {
     for _ in 0..49 {
         match raw.response()?.body {
             ResponseBody::Written { .. } => written += 1,
-            ResponseBody::Error(RequestError::Busy(_)) => busy += 1,
+            ResponseBody::Error(RequestError::Busy { .. }) => busy += 1,
             ResponseBody::Status(_) => {}
             other => anyhow::bail!("{other:?}"),
         }

@@ -230,7 +230,7 @@ fn missing_certificate_or_unusable_volume_stops_the_start() -> Result<()> {
     chown(project.path("kvstore_data-1"), Some(0), Some(0))?;
     check_failure(&mut project, "m1", "Permission denied")?;
 
-    // The volumes of release 0.1 have the same names, and a node's files at their top.
+    // Unlike a member, a node of `kvstore` keeps its files at the top of the volume.
     let node = ["kvstore", "--id=2", "--port=9001", "--data-dir=/var/lib/kvstore"];
     let mut old = project.start("m2", &project.spec("m2", &node)?)?;
     old.container.wait_for_log("elected leader")?;

@@ -307,8 +307,8 @@ fn damage_error_has_file_offset_and_hint() {
 
 #[test]
 fn unknown_segment_version_is_rejected_and_the_directory_is_left_untouched() {
-    // Replaying a log of version 6 would generate other lease ids.
-    for version in [6, 8] {
+    // The current version is 8.
+    for (version, is_older) in [(7, true), (9, false)] {
         let node = marked();
         let mut content = node.disk.content(SEGMENTS[0]);
         content[8] = version;
@@ -324,13 +324,14 @@ fn unknown_segment_version_is_rejected_and_the_directory_is_left_untouched() {
         };
         let before = files();
         let error = Storage::open(node.disk.clone(), NODE, SMALL, Incarnation(9)).unwrap_err();
-        assert!(
-            matches!(
-                error,
-                OpenError::UnknownVersion { version: found, .. } if found == u32::from(version)
-            ),
-            "{error}"
-        );
+        let is_expected = match error {
+            OpenError::OldFormat { .. } => is_older,
+            OpenError::UnknownVersion { version: found, .. } => {
+                !is_older && found == u32::from(version)
+            }
+            _ => false,
+        };
+        assert!(is_expected, "{error}");
         assert!(files() == before, "the directory was changed");
     }
 }
@@ -364,9 +365,8 @@ fn entry_of_an_unknown_type_is_rejected_and_not_skipped() {
 fn unsupported_cluster_version_is_rejected_with_a_hint_and_no_writes() {
     let VersionRange { lowest, highest } = VersionRange::SUPPORTED;
     let newer = format!("install kvstore {} or later", Release(highest + 1));
-    for (cluster_version, hint) in
-        [(lowest - 1, "Run kvstore 0.2 on this node"), (highest + 1, newer.as_str())]
-    {
+    let older = format!("install kvstore {} on every node first", Release(lowest));
+    for (cluster_version, hint) in [(lowest - 1, &older), (highest + 1, &newer)] {
         let disk = SimDisk::new(1);
         let (mut storage, _) = Storage::open(disk.clone(), NODE, SMALL, Incarnation(1)).unwrap();
         let voter = (peer(2), "db2:9001".to_owned());
@@ -385,8 +385,7 @@ fn unsupported_cluster_version_is_rejected_with_a_hint_and_no_writes() {
         let before = files();
         let error = Storage::open(disk.clone(), NODE, SMALL, Incarnation(2)).unwrap_err();
         assert!(
-            matches!(error, OpenError::ClusterVersion { .. } | OpenError::OldFormats { .. })
-                && error.to_string().contains(hint),
+            matches!(error, OpenError::ClusterVersion { .. }) && error.to_string().contains(hint),
             "{error}"
         );
         assert!(files() == before, "the directory was modified");

@@ -4,6 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use bytes::Bytes;
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, Term};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, HardState, Member, Snapshot};
 use kvstore_storage::{
     BackupError, BackupWriter, FileDisk, OpenError, RestoreError, Storage, restore,
@@ -167,8 +168,12 @@ fn backup_is_private_and_removes_what_killed_ones_left_and_nothing_else() {
 /// Restores a snapshot into `disk` as the only member of a cluster.
 fn make(disk: SimDisk) -> Result<(), RestoreError> {
     let member = Member { id: NODE, incarnation: Incarnation(7) };
-    let configuration =
-        Configuration::bootstrap(ClusterId(9), 2, [(member, "db2:9001".to_owned())]).unwrap();
+    let configuration = Configuration::bootstrap(
+        ClusterId(9),
+        VersionRange::SUPPORTED.highest,
+        [(member, "db2:9001".to_owned())],
+    )
+    .unwrap();
     let index = LogIndex(INDEX);
     let term = Term(3);
     let timestamp = ClusterTime(5);

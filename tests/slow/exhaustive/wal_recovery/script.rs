@@ -76,7 +76,8 @@ impl Model {
 /// Returns the turn that writes the bootstrap entry.
 pub(crate) fn bootstrap() -> Turn {
     let voters = (1..=3).map(|id| (peer(id), format!("db{id}:9001")));
-    let configuration = Configuration::bootstrap(ClusterId(77), 2, voters).unwrap();
+    let configuration =
+        Configuration::bootstrap(ClusterId(77), VersionRange::SUPPORTED.highest, voters).unwrap();
     let entry =
         Entry::new(LogIndex(1), Term(0), ClusterTime(0), Payload::Configuration(configuration));
     Turn { entries: vec![entry], ..Turn::default() }

@@ -88,6 +88,8 @@ pub(super) struct Pending {
     pub(super) payload_bytes: u64,
     /// The party for which every attempt is sent.
     pub(super) requester: Requester,
+    /// The size above which the result of a read is replaced with an error, in bytes.
+    pub(super) max_result_bytes: Option<u32>,
     pub(super) named_by: NamedBy,
     /// A write's client id and sequence number. If the caller gave none, they are assigned with the
     /// first attempt.
@@ -141,6 +143,7 @@ impl Pending {
             route: asked.route(),
             asked,
             requester: Requester::default(),
+            max_result_bytes: None,
             named_by,
             identity,
             slot: None,
@@ -335,8 +338,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limited_read_counts_its_keys_towards_the_send_window() {
-        let body = Box::new(RequestBody::Get { key: "key".into(), stale: false });
-        assert_eq!(Call::Other(RequestBody::Limited { max_bytes: 1, body }).payload_bytes(), 3);
+    fn read_counts_its_keys_towards_the_send_window() {
+        let body = RequestBody::Get { key: "key".into(), stale: false };
+        assert_eq!(Call::Other(body).payload_bytes(), 3);
     }
 }

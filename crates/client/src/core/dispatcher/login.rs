@@ -49,15 +49,15 @@ pub(super) struct Login {
 }
 
 impl Login {
-    /// Returns the request that makes `body` for `requester` or, if that names no user, for the
+    /// Returns the requester with which to send `body`: `requester` or, if that names no user, the
     /// client's user.
-    pub(super) fn wrap(&self, mut requester: Requester, body: RequestBody) -> RequestBody {
+    pub(super) fn requester_for(&self, mut requester: Requester, body: &RequestBody) -> Requester {
         if self.proof.is_some() && !matches!(body.properties().subject, Subject::Status) {
             // The status needs no user, and must stay available while there is no leader to log in
             // with.
             requester.proof = requester.proof.or_else(|| self.proof.clone());
         }
-        requester.wrap(body)
+        requester
     }
 
     pub(super) fn is_running(&self, call: CallId) -> bool {

@@ -353,7 +353,7 @@ impl Dispatcher {
     /// Starts a request other than a write.
     ///
     /// # Panics
-    /// Panics if `body` is [`RequestBody::Write`] or [`RequestBody::AsUser`].
+    /// Panics if `body` is [`RequestBody::Write`].
     pub fn begin(&mut self, now: Instant, deadline: Instant, body: RequestBody) -> CallId {
         assert!(
             !matches!(body, RequestBody::Write(_)),
@@ -375,6 +375,15 @@ impl Dispatcher {
         if let Some(pending) = self.calls.get_mut(call) {
             assert!(pending.attempts.sent == 0, "an attempt was sent without its caller");
             pending.requester = caller;
+        }
+    }
+
+    /// Makes a read of keys or leases that has just begun fail with
+    /// [`ResultTooLarge`](crate::StoreError::ResultTooLarge) if its result exceeds `max_bytes`. Any
+    /// other call is not affected.
+    pub fn limit_result(&mut self, call: CallId, max_bytes: u32) {
+        if let Some(pending) = self.calls.get_mut(call) {
+            pending.max_result_bytes = Some(max_bytes);
         }
     }
 
@@ -426,7 +435,9 @@ impl Dispatcher {
         let operation = Operation::CloseSession { client: client.clone() };
         let body =
             RequestBody::Write(Write { client, sequence, acknowledged: sequence, operation });
-        Some((link, Request { unresponsive_leader, ..self.tracked_request(link, body) }))
+        let mut request = self.tracked_request(link, body);
+        request.options.unresponsive_leader = unresponsive_leader;
+        Some((link, request))
     }
 
     /// Builds a request that is never retried, but whose response on `link` counts as a sign of
@@ -440,7 +451,12 @@ impl Dispatcher {
 
     /// Builds a request that belongs to no call, and is therefore never retried.
     fn untracked_request(&mut self, body: RequestBody) -> Request {
-        Request { id: self.take_request_id(), time_left_ms: 1_000, unresponsive_leader: None, body }
+        Request {
+            id: self.take_request_id(),
+            time_left_ms: 1_000,
+            options: Default::default(),
+            body,
+        }
     }
 
     /// Reports that a dial succeeded and the node sent its server hello.

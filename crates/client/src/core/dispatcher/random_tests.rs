@@ -145,6 +145,7 @@ impl Cluster {
             leader: self.rng.random_bool(0.7).then(|| NodeId(self.rng.random_range(1..=NODES))),
             members: (1..=NODES).map(member).collect(),
             cluster_version: 1,
+            protocol_version: kvstore_protocol::hello::PROTOCOL_VERSION,
         };
         dispatcher.on_connected(now, link, &server_hello);
     }
@@ -170,7 +171,7 @@ impl Cluster {
         let error = match self.rng.random_range(0..12) {
             0..4 => RequestError::NotLeader { term: Term(self.term), leader },
             4 => RequestError::NoLeader,
-            5 => RequestError::Busy("full".into()),
+            5 => RequestError::busy("full"),
             6 => {
                 self.loose.push(write.clone());
                 RequestError::LeadershipLost

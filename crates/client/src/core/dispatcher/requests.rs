@@ -3,7 +3,7 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Sequence;
-use kvstore_protocol::client::{Request, RequestBody, UnresponsiveLeader, Write};
+use kvstore_protocol::client::{Request, RequestBody, RequestOptions, UnresponsiveLeader, Write};
 use rand::RngExt;
 
 use super::call::{Call, Pending};
@@ -135,8 +135,7 @@ impl Dispatcher {
                 _ => self.wait(pending, now),
             };
         }
-        let is_status_request =
-            matches!(pending.asked, Call::Other(RequestBody::Status | RequestBody::Warnings));
+        let is_status_request = matches!(pending.asked, Call::Other(RequestBody::Status));
         let is_worth_a_round =
             |node: &KnownNode| pending.can_use(node) && !node.is_blocked(now, true);
         match self.known.lost(pending.route, is_status_request) {
@@ -253,7 +252,6 @@ impl Dispatcher {
     fn send_attempt(&mut self, pending: &mut Pending, index: usize, link: LinkId, now: Instant) {
         let id = self.take_request_id();
         let body = self.next_body(pending, now);
-        let body = self.login.wrap(pending.requester.clone(), body);
         let leads = self.known.is_leader(index);
         if pending.attempts.sent == 0 {
             pending.revision_before = self.revision;
@@ -291,7 +289,13 @@ impl Dispatcher {
         self.in_flight.insert((link, id), InFlight { call: pending.id, session });
         let time_left = pending.deadline.since(now).as_millis().max(1);
         let time_left_ms = u32::try_from(time_left).unwrap_or(u32::MAX);
-        let request = Request { id, time_left_ms, unresponsive_leader: reported, body };
+        let options = RequestOptions {
+            unresponsive_leader: reported,
+            requester: self.login.requester_for(pending.requester.clone(), &body),
+            max_result_bytes: pending.max_result_bytes.filter(|_| body.can_be_limited()),
+            local_after: self.local_after.filter(|_| body.can_be_local()),
+        };
+        let request = Request { id, time_left_ms, options, body };
         let unblocked = if self.skips_windows {
             Some(request)
         } else {
@@ -320,12 +324,7 @@ impl Dispatcher {
 
     fn next_body(&mut self, pending: &mut Pending, now: Instant) -> RequestBody {
         let operation = match &pending.asked {
-            Call::Other(body) => {
-                return match self.local_after.filter(|_| body.can_be_local()) {
-                    Some(after) => RequestBody::Local { after, body: Box::new(body.clone()) },
-                    None => body.clone(),
-                };
-            }
+            Call::Other(body) => return body.clone(),
             Call::MemberRefresh => return RequestBody::Status,
             Call::Write(operation) => operation.clone(),
         };

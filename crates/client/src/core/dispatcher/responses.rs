@@ -202,7 +202,7 @@ impl Dispatcher {
             self.known.on_leader_alive(now);
         }
         pending.rejection = Some(match (rejection, pending.rejection.take()) {
-            (RequestError::Busy(message), _) => Rejection::Busy.error(message),
+            (RequestError::Busy { message, .. }, _) => Rejection::Busy.error(message),
             // Keep an earlier error from a node that is in a cluster, because it is more
             // informative than `NoCluster`.
             (RequestError::NoCluster(message), earlier) => match earlier {

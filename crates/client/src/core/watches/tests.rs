@@ -54,8 +54,7 @@ impl Script {
     }
 
     fn progress(&mut self, request: u64, complete: u64) {
-        let body =
-            ResponseBody::WatchProgress { complete: Revision(complete), horizon: Revision::FIRST };
+        let body = ResponseBody::WatchProgress { complete: Revision(complete) };
         self.watches.on_frame(StreamId { request, ..A }, body);
     }
 

@@ -15,7 +15,7 @@ mod tally;
 
 use bytes::Bytes;
 use kvstore_core::time::Duration;
-use kvstore_core::wire::layout::{UpTo, layout};
+use kvstore_core::wire::layout::{KnownItems, UpTo, layout};
 pub use tally::{Census, Labels, MAX_ROWS, Name, Tally, prefix_of};
 
 /// A node or gateway stops counting once it has not been asked for this long.
@@ -137,10 +137,10 @@ pub enum GatewayMessage {
 
 layout! { struct Load { calls, bytes_in, bytes_out, watches } }
 layout! { enum Dimension "dimension" { 0 => User, 1 => Address, 2 => Prefix, 3 => Gateway } }
-layout! { struct Row { dimension, name: Option<UpTo<{ Name::MAX_BYTES }>>, load } }
-layout! { struct LoadReport { gateway, traffic, watches } }
-layout! { struct StoredReport { sender, encoded: UpTo<MAX_REPORT_BYTES> } }
-layout! { struct LoadReports { last, has_gap, reports } }
+layout! { sized struct Row { dimension, name: Option<UpTo<{ Name::MAX_BYTES }>>, load } }
+layout! { sized struct LoadReport { gateway, traffic: KnownItems, watches: KnownItems } }
+layout! { sized struct StoredReport { sender, encoded: UpTo<MAX_REPORT_BYTES> } }
+layout! { sized struct LoadReports { last, has_gap, reports } }
 layout! {
     enum GatewayMessage "message of a gateway" {
         0 => Hello { sends_reports },

@@ -246,7 +246,7 @@ impl Change {
                 }
                 let metadata = Attributes { peer_urls: urls.urls.clone(), ..Attributes::default() }
                     .to_metadata();
-                Step::Propose(MemberChange::Invite { id, read_only, address, metadata })
+                Step::Propose(MemberChange::Add { id, read_only, address: Some(address), metadata })
             }
             (Action::Remove, None) if self.effect != Effect::None => Step::Finish,
             (_, None) => return Err(Status::MEMBER_NOT_FOUND),

@@ -3,7 +3,7 @@
 use kvstore_client::nonblocking::{Instant, RequestBody, ResponseBody};
 use kvstore_client::{Error, LogIndex, NodeId, Rejection, Term};
 use kvstore_core::types::{ClusterId, Incarnation};
-use kvstore_core::wire::cluster_version::MEMBER_METADATA;
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Goal};
 use kvstore_protocol::client::{MemberChange, SeenMembers};
 
@@ -38,7 +38,8 @@ fn record(id: u64, role: MemberRole) -> MemberRecord {
 fn roster(others: &[MemberRecord]) -> Roster {
     let records = [&[record(1, MemberRole::Voter)], others].concat();
     Roster {
-        configuration: Configuration::new(ClusterId(1), MEMBER_METADATA, records).unwrap(),
+        configuration: Configuration::new(ClusterId(1), VersionRange::SUPPORTED.highest, records)
+            .unwrap(),
         seen: SeenMembers { term: Term(1), index: LogIndex(1) },
         leader: Some(NodeId(1)),
         in_sync: vec![NodeId(1), NodeId(2)],
@@ -99,7 +100,7 @@ fn addition_whose_response_is_lost_adds_one_member() {
     let mut change = Change::add(urls(2), false).unwrap();
     let first = propose(&mut change, &[], lost());
     assert_eq!(propose(&mut change, &[], lost()), first);
-    let MemberChange::Invite { id, address, .. } = first else { panic!("{first:?}") };
+    let MemberChange::Add { id, address: Some(address), .. } = first else { panic!("{first:?}") };
     assert_eq!(
         read(&mut change, &[MemberRecord::invited(id, MemberRole::Joining, address)]),
         Ok(true)

@@ -59,7 +59,7 @@ fn wrong_options_get_one_line_that_says_what_to_do() -> Result<()> {
         ("--port 1", &[("KVSTORE_GATEWAY_CLIENT_CERT_AUTH", "true")], "requires --trusted-ca-file"),
         ("--port 1 --http 2381", &[], "--http \"2381\" is not ADDR:PORT"),
         ("--port 1 --http 0.0.0.0:2379", &[], "is the port of --listen"),
-        // If these settings of release 0.1 were ignored, the gateway would serve every caller.
+        // If an unknown security setting were ignored, the gateway would serve every caller.
         ("--port 1", &[("KVSTORE_GATEWAY_ACCESS", "users.toml")], "ACCESS is not a setting"),
         ("--port 1", &[("KVSTORE_GATEWAY_LISTEN_TLS", "x")], "LISTEN_TLS is not a setting"),
         ("--nothing", &[], "unexpected argument '--nothing'"),

@@ -293,7 +293,7 @@ impl Request {
     /// Translates a valid change of keys or leases.
     fn to_operation(&self) -> Option<Operation> {
         Some(if let Some(grant) = decode(&self.grant) {
-            lease::grant(&grant, Caller::NONE).ok()?
+            lease::grant(&grant, Caller::NONE, None).ok()?
         } else if let Some(LeaseRevokeRequest { id }) = decode(&self.revoke) {
             Operation::RevokeLease { id: LeaseId(id) }
         } else if let Some(put) = decode(&self.put) {

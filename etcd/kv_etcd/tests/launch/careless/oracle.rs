@@ -263,8 +263,8 @@ impl Oracle {
         self.directories[machine].was_forced = true;
     }
 
-    /// Records that `machine` has exited instead of obeying `--force-new-cluster`, as release 0.2.0
-    /// does. That alone harms no other member.
+    /// Records that `machine` has exited instead of obeying `--force-new-cluster`. That alone harms
+    /// no other member.
     pub(super) fn on_exit_after_force(&mut self, machine: usize) {
         if self.is_intact(machine) {
             self.directories[machine].role = Role::Dormant;

@@ -1,6 +1,7 @@
 //! Tests of first starts, of imports of etcd's data, and of the directories that a member must
 //! reject.
 
+use kvstore_core::wire::Writer;
 use kvstore_protocol::hello::{Reject, RejectReason};
 use kvstore_protocol::survey::SurveyRequest;
 
@@ -133,32 +134,45 @@ fn wiped_or_restored_first_member_forms_no_second_cluster() -> Result<()> {
     Ok(())
 }
 
-/// The caller may be a member of a cluster that has grown beyond these flags.
 #[test]
 fn new_cluster_does_not_form_while_an_earlier_caller_rejects_its_surveys() -> Result<()> {
+    let rejection = Reject::new(RejectReason::Certificate, "");
+    check_that_caller_prevents_a_new_cluster(FrameKind::Reject, |out| rejection.encode(out))
+}
+
+#[test]
+fn new_cluster_does_not_form_while_an_earlier_caller_responds_in_another_format() -> Result<()> {
+    check_that_caller_prevents_a_new_cluster(FrameKind::SurveyResponse, |out| out.put(&[0xff; 9]))
+}
+
+/// Checks that a first start fails if a caller responds to its surveys with this frame. The caller
+/// may be a member of a cluster that has grown beyond the flags.
+fn check_that_caller_prevents_a_new_cluster(
+    kind: FrameKind,
+    payload: impl Fn(&mut Writer),
+) -> Result<()> {
     let mut members = new_cluster(2, |_| Ok(()))?;
     let caller = Member::new("caller")?;
     let sender = format!("127.0.0.1:{}", caller.peer_port.number());
     let listener = TcpListener::bind(&sender)?;
     listener.set_nonblocking(true)?;
-    // Rejects the next survey, if one has arrived.
-    let reject = || {
+    // Responds to the next survey, if one has arrived.
+    let respond = || {
         let (mut stream, _) = listener.accept().ok()?;
         stream.set_nonblocking(false).ok()?;
         receive(&mut stream).ok()?;
-        let rejection = Reject::new(RejectReason::Certificate, "");
-        send(&mut stream, FrameKind::Reject, |out| rejection.encode(out)).ok()
+        send(&mut stream, kind, &payload).ok()
     };
     members[0].spawn()?;
     // A member notes the sender of a survey only once it can respond to it.
     eventually("a response to a survey", || survey(&members[0]).ok())?;
-    ask(&members[0], FrameKind::Survey, |out| SurveyRequest { sender }.encode(out))?;
+    ask(&members[0], FrameKind::Survey, |out| SurveyRequest::new(sender, 1).encode(out))?;
     // The first survey gets no response, as if the caller were restarting.
     eventually("a survey of the caller", || listener.accept().ok().map(drop))?;
-    eventually("another survey of the caller", reject)?;
+    eventually("another survey of the caller", respond)?;
     members[1].spawn()?;
     eventually("the first member's error", || {
-        reject();
+        respond();
         members[0].log().contains(MAY_BE_RUNNING).then_some(())
     })?;
     assert_eq!(members[0].wait_for_exit()?.code(), Some(1));

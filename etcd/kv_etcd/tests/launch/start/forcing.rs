@@ -1,6 +1,7 @@
 //! Tests of `--force-new-cluster`.
 
 use super::*;
+use crate::peer_port::signed_survey;
 
 #[test]
 fn force_new_cluster_acts_only_once() -> Result<()> {
@@ -122,7 +123,7 @@ fn replayed_response_of_a_forced_member_stops_no_member() -> Result<()> {
     all_have(&members, "key", "kept")?;
     members.iter_mut().try_for_each(Member::kill)?;
     members[0].add_options(&["--force-new-cluster"]).start()?;
-    let recorded = survey(&members[0])?;
+    let recorded = signed_survey(&members[0])?;
     members[0].kill()?;
     let listener = TcpListener::bind(("127.0.0.1", members[0].peer_port.number()))?;
     listener.set_nonblocking(true)?;

@@ -4,6 +4,7 @@ mod copies;
 mod first_starts;
 mod forcing;
 mod interruptions;
+mod older_builds;
 
 use std::fs;
 use std::net::TcpListener;

@@ -1,7 +1,5 @@
 //! Tests the addresses that an administrator gives to members, and the keys that a leader records.
 
-use kvstore_core::wire::cluster_version::MEMBER_METADATA;
-
 use super::*;
 
 fn describe(id: u64, address: &str) -> MemberChange {
@@ -13,17 +11,16 @@ fn describe(id: u64, address: &str) -> MemberChange {
 }
 
 fn invite(id: u64, address: &str) -> MemberChange {
-    MemberChange::Invite {
+    MemberChange::Add {
         id: NodeId(id),
         read_only: false,
-        address: address.to_owned(),
+        address: Some(address.to_owned()),
         metadata: "m".into(),
     }
 }
 
 fn three() -> Configuration {
-    Configuration::new(ClusterId(1), MEMBER_METADATA, cluster(&[1, 2, 3]).records().to_vec())
-        .unwrap()
+    cluster(&[1, 2, 3])
 }
 
 fn addresses(now: &Configuration, id: u64) -> Vec<&str> {
@@ -67,7 +64,7 @@ fn invitation_is_filled_only_from_its_address() {
 }
 
 #[test]
-fn taken_address_or_id_and_old_cluster_version_are_rejected() {
+fn taken_address_or_id_is_rejected() {
     let now = wish(&three(), &[2, 3], &describe(2, "next:1")).unwrap();
     for change in [
         invite(4, "db2:9001"),
@@ -79,7 +76,6 @@ fn taken_address_or_id_and_old_cluster_version_are_rejected() {
         assert!(wish(&now, &[2, 3], &change).is_err(), "{change:?}");
     }
     assert!(wish(&now, &[2, 3], &invite(4, "free:1")).is_ok());
-    assert!(wish(&cluster(&[1, 2, 3]), &[2, 3], &invite(4, "free:1")).is_err());
 }
 
 #[test]

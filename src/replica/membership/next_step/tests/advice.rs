@@ -33,7 +33,7 @@ fn advised(text: &str) -> Option<MemberChange> {
     let ids: Vec<NodeId> = words.map_while(|id| id.parse().ok()).map(NodeId).collect();
     let id = *ids.first()?;
     Some(match what {
-        "add" => MemberChange::Add { id, read_only: false },
+        "add" => MemberChange::add(id, false),
         "promote" => MemberChange::Promote { id },
         "replace" => MemberChange::Replace { old: id, new: ids.get(1).copied() },
         "remove" => MemberChange::Remove { ids, force: true },
@@ -46,7 +46,7 @@ fn advised(text: &str) -> Option<MemberChange> {
 #[test]
 fn suggested_command_is_accepted() {
     let of = |id| {
-        let add = |read_only| MemberChange::Add { id: NodeId(id), read_only };
+        let add = |read_only| MemberChange::add(NodeId(id), read_only);
         let others = (2..=5).filter(move |new| *new != id).map(move |new| replace(id, Some(new)));
         let promote = MemberChange::Promote { id: NodeId(id) };
         [add(false), add(true), promote, remove(&[id], true), replace(id, None)]
@@ -54,7 +54,7 @@ fn suggested_command_is_accepted() {
             .chain(others)
     };
     let changes: Vec<MemberChange> = (2..=5).flat_map(of).collect();
-    let reader = MemberChange::Add { id: NodeId(4), read_only: true };
+    let reader = MemberChange::add(NodeId(4), true);
     let mut advice = 0;
     for answering in [&[2, 3, 4, 5][..], &[2, 4, 5]] {
         // Assume that every invited node joins.
@@ -99,7 +99,7 @@ fn removing_the_last_voter_suggests_a_replacement() {
     };
     assert!(rejected(&one).starts_with("the last voter cannot be removed"));
     for read_only in [false, true] {
-        let invited = wish(&one, &[], &MemberChange::Add { id: NodeId(2), read_only }).unwrap();
+        let invited = wish(&one, &[], &MemberChange::add(NodeId(2), read_only)).unwrap();
         let reported =
             "no voter would be left. To replace node 1 with node 2, run: member replace 1 2";
         assert_eq!(rejected(&invited), reported);
@@ -133,8 +133,7 @@ fn removal_and_replacement_of_one_member_never_undo_each_other() {
 fn replacement_by_an_invited_node_does_not_invite_it_again() {
     let three = cluster(&[1, 2, 3]);
     for read_only in [false, true] {
-        let invited =
-            wish(&three, &[2, 3], &MemberChange::Add { id: NodeId(4), read_only }).unwrap();
+        let invited = wish(&three, &[2, 3], &MemberChange::add(NodeId(4), read_only)).unwrap();
         let known = facts(&invited, &[2, 3]);
         assert_eq!(plan(&invited, &known, &replace(4, None)), Ok(ChangePlan::Nothing));
         let change = replace(2, Some(4));

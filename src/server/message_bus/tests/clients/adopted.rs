@@ -10,7 +10,7 @@ use crate::server::conn::Adopted;
 fn adopt(world: &mut World, adopted: Adopted, more: &[u8]) -> (TestClient, ClientConnection) {
     let mut listener = world.network.listen(address(9));
     let mut client = world.client(9);
-    client.send(FrameKind::ClientHello, |_| {});
+    client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     if !more.is_empty() {
         client.send_bytes(more);
     }
@@ -93,7 +93,7 @@ fn pipe_is_read_however_many_of_its_requests_are_in_flight() {
     }
     let mut listener = world.network.listen(address(9));
     let mut pipe = world.client(9);
-    pipe.send(FrameKind::ClientHello, |_| {});
+    pipe.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     pipe.send_bytes(gets.as_slice());
     let accept = |id| listener.accept(ListenerKind::Main, id).map(Stream::connected);
     world.node(1).bus.connections.adopt(Adopted::Pipe, accept);

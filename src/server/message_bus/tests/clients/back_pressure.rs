@@ -48,7 +48,7 @@ fn large_responses_over_the_output_limit_become_busy_errors_and_close_no_connect
     clients.iter().for_each(|(_, name)| world.node(1).bus.reply(*name, &response(1, 1 << 20)));
     let bodies = clients.iter_mut().flat_map(|(client, _)| read_responses(&mut world, client, 1));
     let is_busy: Vec<bool> =
-        bodies.map(|body| matches!(body, ResponseBody::Error(RequestError::Busy(_)))).collect();
+        bodies.map(|body| matches!(body, ResponseBody::Error(RequestError::Busy { .. }))).collect();
     assert_eq!(is_busy, [false, false, false, false, true, true, true, true]);
     assert_eq!(
         world.node(1).bus.connections.reached_limits.get("all_clients_output_bytes"),
@@ -182,5 +182,5 @@ fn unread_response_above_the_usual_size_holds_back_only_another_of_that_size() {
         [0, 1, 2].map(|at| read_responses(&mut world, &mut clients[at].0, 1).remove(0));
     assert!(matches!(unread, ResponseBody::Value(_)));
     assert!(matches!(usual, ResponseBody::Value(_)));
-    assert!(matches!(second, ResponseBody::Error(RequestError::Busy(_))));
+    assert!(matches!(second, ResponseBody::Error(RequestError::Busy { .. })));
 }

@@ -8,7 +8,7 @@ fn client_over_the_limit_is_rejected_until_another_disconnects() {
     let first = world.connected(1);
     let _second = world.connected(1);
     let mut third = world.client(1);
-    third.send(FrameKind::ClientHello, |_| {});
+    third.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
     world.settle();
     assert_eq!(third.rejection(), RejectReason::Busy);
     drop(first);
@@ -71,7 +71,7 @@ fn one_identity_cannot_take_the_last_client_connection() {
     let mut clients = Vec::new();
     for (name, is_accepted) in [("mallory", true), ("mallory", false), ("alice", true)] {
         let mut client = world.tls_client(1, name);
-        client.send(FrameKind::ClientHello, |_| {});
+        client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
         world.talk(&mut client);
         assert_eq!(
             matches!(world.inbound(1)[..], [Inbound::ClientHello(..)]),

@@ -1,6 +1,44 @@
 //! Tests for the hello, requests, and frames that are rejected.
 
+use kvstore_core::wire::layout::to_bytes;
+use kvstore_protocol::peer::RelayRequest;
+
 use super::*;
+
+/// Returns two encodings of [`request`] by a later release: one with an unknown option, and one with
+/// an unknown field at the end of its body.
+fn requests_with_an_unknown_field(id: u64) -> [Vec<u8>; 2] {
+    /// The offset of the options' length, after the id and the time left.
+    const OPTIONS_AT: usize = 12;
+    let mut out = Writer::new();
+    request(id).encode(&mut out);
+    let (head, rest) = out.as_slice().split_at(OPTIONS_AT);
+    let body = rest.strip_prefix(&0_u32.to_le_bytes()).expect("the request has no options");
+    // The known options come first, and their defaults take five zero bytes.
+    let options = [0, 0, 0, 0, 0, 1];
+    [[head, &6_u32.to_le_bytes(), &options, body].concat(), [out.as_slice(), &[1]].concat()]
+}
+
+#[test]
+fn hello_without_the_current_protocol_version_is_rejected() {
+    // A client from before the first release sends an empty hello.
+    for (payload, version) in [(&[][..], 0), (&2_u32.to_le_bytes(), 2)] {
+        let mut world = World::bootstrapped(1);
+        let mut client = world.client(1);
+        client.send(FrameKind::ClientHello, |out| out.put(payload));
+        client.send_get(1);
+        world.settle();
+        let rejection = client.receive_reject();
+        assert_eq!(rejection.reason, RejectReason::ClusterVersion);
+        let expected = format!(
+            "the client has protocol version {version}, but this node serves version 1: use a \
+             client for kvstore {}",
+            env!("CARGO_PKG_VERSION")
+        );
+        assert_eq!(rejection.message, expected);
+        assert_eq!(world.inbound(1), []);
+    }
+}
 
 #[test]
 fn client_connects_sends_a_request_and_receives_the_response() {
@@ -25,9 +63,9 @@ fn large_request_directly_after_the_hello_is_accepted() {
     let mut world = World::bootstrapped(1);
     let mut client = world.client(1);
     let mut out = Writer::new();
-    frame::encode(FrameKind::ClientHello, &mut out, |_| {});
+    frame::encode(FrameKind::ClientHello, &mut out, |out| ClientHello::CURRENT.encode(out));
     let body = RequestBody::Get { key: Bytes::from(vec![7; 4096]), stale: true };
-    let request = Request { id: 1, time_left_ms: 0, unresponsive_leader: None, body };
+    let request = Request { id: 1, time_left_ms: 0, options: Default::default(), body };
     frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
     client.send_bytes(&out.into_bytes());
     world.settle();
@@ -43,7 +81,7 @@ fn malformed_request_gets_an_error_and_the_connection_stays_open() {
         out.put(b"nonsense");
     });
     let body = RequestBody::Get { key: Bytes::from(vec![7; 4097]), stale: true };
-    let request = Request { id: 8, time_left_ms: 0, unresponsive_leader: None, body };
+    let request = Request { id: 8, time_left_ms: 0, options: Default::default(), body };
     client.send(FrameKind::Request, |out| request.encode(out));
     client.send_get(9);
     world.settle();
@@ -123,32 +161,51 @@ fn malformed_message_closes_the_link_without_a_panic() {
 }
 
 #[test]
-fn relayed_step_of_a_live_move_is_dropped_and_keeps_the_link() {
-    use kvstore_core::types::account::Account;
-    use kvstore_core::types::{ClientId, Sequence};
-    use kvstore_protocol::client::{Operation, Write};
-    use kvstore_protocol::peer::RelayRequest;
+fn request_with_an_unknown_field_is_unsupported_and_the_connection_stays_open() {
+    let mut world = World::bootstrapped(1);
+    let (mut client, name) = world.connected(1);
+    for payload in requests_with_an_unknown_field(7) {
+        client.send(FrameKind::Request, |out| out.put(&payload));
+        client.send_get(8);
+        world.settle();
+        assert_eq!(world.inbound(1), [Inbound::Request(name, request(8))]);
+        world.node(1).bus.reply(name, &response(8, 3));
+        world.node(1).bus.flush();
+        let frames = client.receive().into_iter();
+        let responses = Vec::from_iter(frames.map(|it| Response::decode(it.payload).unwrap()));
+        let [Response { id: 7, body: ResponseBody::Error(error), .. }, served] = &responses[..]
+        else {
+            panic!("{responses:?}")
+        };
+        assert!(matches!(error, RequestError::Unsupported(_)), "{error:?}");
+        assert_eq!(*served, response(8, 3));
+    }
+}
 
-    let write = Write {
-        client: ClientId::Ephemeral { born: ClusterTime::ZERO, nonce: 1 },
-        sequence: Sequence(1),
-        acknowledged: Sequence(1),
-        operation: Operation::SetHistoryAge { max_age_ms: 0 },
-    };
-    let request = Request { body: RequestBody::Write(write), ..request(1) };
-    let relayed = RelayRequest { boot: BootNumber(1), account: Account::ANONYMOUS, request };
-    let mut out = Writer::new();
-    PeerMessage::RelayRequest(Box::new(relayed)).encode(&mut out);
-    // This build cannot encode a step, so replace the type of the operation, 11, by that of a step.
-    let mut bytes = out.into_bytes().to_vec();
-    *bytes.iter_mut().rfind(|byte| **byte == 11).unwrap() = 12;
-
+#[test]
+fn relayed_request_with_an_unknown_field_is_unsupported_and_keeps_the_link() {
+    let relayed =
+        RelayRequest { boot: BootNumber(1), account: Account::ANONYMOUS, request: Ok(request(7)) };
+    let known = to_bytes(&PeerMessage::RelayRequest(Box::new(relayed)));
+    let head = known.strip_suffix(&to_bytes(&request(7))[..]).expect("the request comes last");
     let mut world = World::bootstrapped(2);
     let link = world.node(2).bus.link(member(1)).unwrap();
-    world.node(2).bus.connections.queue(link, FrameKind::Message, |out| out.put(&bytes));
-    world.node(2).bus.flush();
-    world.settle();
-    assert_eq!(world.inbound(1), []);
+    for payload in requests_with_an_unknown_field(7) {
+        let message = [head, &payload].concat();
+        world.node(2).bus.connections.queue(link, FrameKind::Message, |out| out.put(&message));
+        world.node(2).bus.send(member(1), &heartbeat(1));
+        world.node(2).bus.flush();
+        world.settle();
+        let inbound = world.inbound(1);
+        let [Inbound::Message(_, PeerMessage::RelayRequest(relayed)), next] = &inbound[..] else {
+            panic!("{inbound:?}")
+        };
+        let undecoded = relayed.request.as_ref().unwrap_err();
+        assert_eq!(undecoded.id, 7);
+        assert!(matches!(undecoded.rejection, RequestError::Unsupported(_)), "{undecoded:?}");
+        assert_eq!(*next, Inbound::Message(member(2), heartbeat(1)));
+    }
+    assert_eq!(world.node(2).bus.link(member(1)), Some(link));
 }
 
 #[test]
@@ -157,7 +214,7 @@ fn entry_from_a_newer_version_stops_the_node_and_is_not_delivered() {
     newer.cluster_version = VersionRange::SUPPORTED.highest + 1;
     let unknown = Payload::Command(Bytes::from_static(b"\xff"));
     for (payload, hint) in
-        [(Payload::Configuration(newer), "install kvstore 0.4"), (unknown, "use the kvstore")]
+        [(Payload::Configuration(newer), "install kvstore 0.5"), (unknown, "use the kvstore")]
     {
         let entries = vec![Entry::new(LogIndex(2), Term(1), ClusterTime::ZERO, payload)];
         let prev_log_index = LogIndex(1);

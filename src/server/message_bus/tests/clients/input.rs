@@ -91,7 +91,7 @@ fn identity_that_holds_most_input_loses_a_connection_although_another_is_slower(
     let mut world = World { ca: Some(TestCa::new()), ..World::new() }.bootstrap(1);
     let mut connect = |name: &str, partial_frame: &[u8]| {
         let mut client = world.tls_client(1, name);
-        client.send(FrameKind::ClientHello, |_| {});
+        client.send(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out));
         client.stream.output().put(partial_frame);
         world.talk(&mut client);
         world.pass(1);

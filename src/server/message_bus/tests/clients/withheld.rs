@@ -53,8 +53,10 @@ fn responses_over_the_withheld_limit_become_busy_errors() {
         for frame in client.receive() {
             let response = Response::decode(frame.payload).unwrap();
             ids.push(response.id);
-            busy +=
-                usize::from(matches!(response.body, ResponseBody::Error(RequestError::Busy(_))));
+            busy += usize::from(matches!(
+                response.body,
+                ResponseBody::Error(RequestError::Busy { .. })
+            ));
         }
     }
     assert!(ids.into_iter().eq(0..100));
@@ -121,7 +123,7 @@ fn withheld_responses_of_all_clients_share_a_limit() {
         );
     }
     let is_busy =
-        |reply: &Response| matches!(reply.body, ResponseBody::Error(RequestError::Busy(_)));
+        |reply: &Response| matches!(reply.body, ResponseBody::Error(RequestError::Busy { .. }));
     let busy: Vec<bool> = responses.iter().map(is_busy).collect();
     assert_eq!(
         busy,

@@ -19,7 +19,9 @@ use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_HELLO_BYTES, Reader, Writer};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver};
 use kvstore_protocol::client::{Request, RequestBody};
-use kvstore_protocol::hello::{Confirmation, DialNumber, PeerHello, Process, Proof, ServerHello};
+use kvstore_protocol::hello::{
+    ClientHello, Confirmation, DialNumber, PROTOCOL_VERSION, PeerHello, Process, Proof, ServerHello,
+};
 
 use super::source::Source;
 
@@ -216,6 +218,7 @@ fn server_hello() -> ServerHello {
         leader: None,
         members: Vec::new(),
         cluster_version: VersionRange::SUPPORTED.highest,
+        protocol_version: PROTOCOL_VERSION,
     }
 }
 
@@ -229,7 +232,9 @@ fn next_move(source: &mut Source<'_>) -> Move {
             let bytes = usize::from(source.byte());
             out.put(source.bytes(bytes));
         }
-        3 => frame::encode(FrameKind::ClientHello, &mut out, |_| ()),
+        3 => {
+            frame::encode(FrameKind::ClientHello, &mut out, |out| ClientHello::CURRENT.encode(out))
+        }
         4 | 5 => {
             let hello = hello(source);
             frame::encode(FrameKind::PeerHello, &mut out, |out| hello.encode(out));
@@ -254,7 +259,7 @@ fn next_move(source: &mut Source<'_>) -> Move {
         _ => {
             let id = source.u64();
             let body = RequestBody::Status;
-            let request = Request { id, time_left_ms: 100, unresponsive_leader: None, body };
+            let request = Request { id, time_left_ms: 100, options: Default::default(), body };
             frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
         }
     }

@@ -9,15 +9,14 @@ use bytes::Bytes;
 use kvstore_core::types::{
     BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term,
 };
-use kvstore_core::wire::cluster_version::{FIRST, VersionRange};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload};
 use kvstore_storage::{Batch, Disk, OpenError, Recovered, Storage, StorageOptions};
 use testkit::memory_disk::Memory;
 
 use super::source::Source;
 
-/// The corpus was recorded at the first cluster version, and must still get past that check.
-const VERSIONS: VersionRange = VersionRange { lowest: FIRST, ..VersionRange::SUPPORTED };
+const VERSIONS: VersionRange = VersionRange::SUPPORTED;
 /// The peer that the test node votes for and records progress of.
 const VOTE: Member = Member { id: NodeId(2), incarnation: Incarnation(2) };
 const NODE: NodeId = NodeId(2);
@@ -61,7 +60,7 @@ pub fn log_scanner(data: &[u8]) {
         Err(
             OpenError::Damaged { .. }
             | OpenError::NotUnderstood { .. }
-            | OpenError::OldFormats { .. }
+            | OpenError::OldFormat { .. }
             | OpenError::UnknownVersion { .. }
             | OpenError::OtherNode { .. },
         ) => assert!(!disk.is_touched(), "a rejected directory is not modified"),
@@ -75,7 +74,8 @@ fn write_log() -> Log {
         Storage::open(disk.clone(), NODE, OPTIONS, INCARNATION).expect("an empty directory");
     let voter = |id| (Member { id: NodeId(id), incarnation: Incarnation(id) }, String::new());
     let configuration =
-        Configuration::bootstrap(ClusterId(7), 1, (1..=3).map(voter)).expect("distinct members");
+        Configuration::bootstrap(ClusterId(7), VERSIONS.highest, (1..=3).map(voter))
+            .expect("distinct members");
     let mut entries = vec![Entry::new(
         LogIndex(1),
         Term::ZERO,

@@ -13,6 +13,7 @@ use kvstore_core::raft::{
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 use kvstore_core::wire::Writer;
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, Member, Payload, SnapshotId};
 use kvstore_protocol::client::RoleName;
 
@@ -37,7 +38,8 @@ pub fn roles_taken(data: &[u8]) -> Vec<RoleName> {
     let mut source = Source::new(data);
     let voters = (1..=5).map(|id| (node(id), String::new()));
     let configuration =
-        Configuration::bootstrap(ClusterId(7), 1, voters).expect("distinct members");
+        Configuration::bootstrap(ClusterId(7), VersionRange::SUPPORTED.highest, voters)
+            .expect("distinct members");
     let bootstrap = Entry::new(
         LogIndex(1),
         Term::ZERO,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Sequence, Term,
 };
-use kvstore_core::wire::cluster_version::{FIRST, VersionRange};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
     Configuration, Entry, HardState, Member, Payload, Snapshot, SnapshotId,
 };
@@ -21,8 +21,7 @@ use testkit::memory_disk::Memory;
 
 use super::source::Source;
 
-/// The corpus was recorded at the first cluster version, and must still get past that check.
-const VERSIONS: VersionRange = VersionRange { lowest: FIRST, ..VersionRange::SUPPORTED };
+const VERSIONS: VersionRange = VersionRange::SUPPORTED;
 const OPTIONS: StorageOptions =
     StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VERSIONS };
 const INDEX: u64 = 9;
@@ -61,7 +60,7 @@ fn write_state() -> Vec<u8> {
         };
         let write =
             Write { client, sequence: Sequence(number), acknowledged: Sequence(0), operation };
-        state.apply(LogIndex(number), ClusterTime(number), Command::Write(write));
+        state.apply(LogIndex(number), ClusterTime(number), Command::anonymous(write));
     }
     let mut writer = SnapshotWriter::new(with_users(state));
     std::iter::from_fn(|| writer.next_slice(1 << 20)).collect::<Vec<_>>().concat()
@@ -94,7 +93,8 @@ fn write_file(state: &[u8]) -> Vec<u8> {
     let opened = Storage::open(disk.clone(), NodeId(2), OPTIONS, Incarnation(5));
     let (mut storage, _) = opened.expect("an empty directory");
     let voter = (Member { id: NodeId(2), incarnation: Incarnation(5) }, String::new());
-    let configuration = Configuration::bootstrap(ClusterId(7), 1, [voter]).expect("one member");
+    let configuration =
+        Configuration::bootstrap(ClusterId(7), VERSIONS.highest, [voter]).expect("one member");
     let bootstrap = Payload::Configuration(configuration.clone());
     let mut entries = vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, bootstrap)];
     let command = |index| {

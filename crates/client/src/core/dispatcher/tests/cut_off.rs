@@ -50,11 +50,7 @@ fn reads_avoid_an_endpoint_without_a_leader_until_it_has_one_again() {
     }
     script.advance(5_000);
     script.get_from(B, false);
-    script.respond(
-        A,
-        10,
-        ResponseBody::History(HistoryInfo::default(), QuotaStatus::default(), None),
-    );
+    script.respond(A, 10, ResponseBody::History(HistoryInfo::default(), QuotaStatus::default()));
     assert_eq!(script.get_from(A, false), "ask a");
 }
 
@@ -95,11 +91,7 @@ fn no_read_waits_for_the_checks_of_an_unresponsive_endpoint() {
         "ask b, ask a",
         "a server hello does not show that reads work"
     );
-    script.respond(
-        A,
-        10,
-        ResponseBody::History(HistoryInfo::default(), QuotaStatus::default(), None),
-    );
+    script.respond(A, 10, ResponseBody::History(HistoryInfo::default(), QuotaStatus::default()));
     assert_eq!(script.get_from(A, false), "ask a");
 }
 

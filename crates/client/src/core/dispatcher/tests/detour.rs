@@ -64,7 +64,7 @@ fn leader_that_ignores_a_status_request_is_reached_through_one_follower() {
 fn busy_leader_gets_no_relayed_attempts() {
     let mut script = with_put_redirected_to_unresponsive_leader();
     // Any response to the status request counts.
-    script.rejected(A, RequestError::Busy(String::new()));
+    script.rejected(A, RequestError::busy(String::new()));
     script.advance(100);
     assert_eq!(
         script.pull(),

@@ -125,7 +125,7 @@ fn unknown_outcome_is_never_acknowledged_and_disturbs_no_other_write() {
     ));
     assert!(batch.closes.is_empty() && batch.sent.is_empty());
 
-    script.respond_to(&sent[1], ResponseBody::Error(RequestError::Busy("full".into())));
+    script.respond_to(&sent[1], ResponseBody::Error(RequestError::busy("full")));
     script.advance(100);
     let [retry] = script.batch().sent.try_into().unwrap();
     assert_eq!((write_id(&retry), write(&retry).acknowledged), (write_id(&sent[1]), Sequence(1)));
@@ -145,7 +145,9 @@ fn thousand_writes_survive_the_death_of_the_leader_with_their_ids() {
     let retries = script.batch().sent;
     assert!(retries.iter().map(write_id).eq(sent.iter().map(write_id)));
     assert!(
-        retries.iter().all(|(node, request)| *node == B && request.unresponsive_leader.is_some())
+        retries
+            .iter()
+            .all(|(node, request)| *node == B && request.options.unresponsive_leader.is_some())
     );
     retries.iter().for_each(|attempt| script.apply(attempt));
     let results = script.batch().results;
@@ -220,7 +222,7 @@ fn overdue_call_does_not_divert_others_from_a_responsive_leader() {
     assert_eq!(script.batch().dials, [B, C]);
     script.server_hello(B);
     assert!(
-        matches!(&script.batch().sent[..], [(B, request)] if request.unresponsive_leader.is_some())
+        matches!(&script.batch().sent[..], [(B, request)] if request.options.unresponsive_leader.is_some())
     );
     assert_eq!(script.next_put().0, A);
 }
@@ -244,7 +246,7 @@ fn many_calls_do_not_multiply_the_dials_to_a_dead_node() {
 fn pauses_of_many_calls_are_extended_until_one_succeeds() {
     let (mut script, sent) = Script::with_puts_at_leader(1_000);
     for attempt in &sent {
-        script.respond_to(attempt, ResponseBody::Error(RequestError::Busy("full".into())));
+        script.respond_to(attempt, ResponseBody::Error(RequestError::busy("full")));
     }
     assert!(script.batch().sent.is_empty());
     script.now += PAUSE_MAX * BUSY_FACTOR;

@@ -6,7 +6,7 @@ use kvstore_core::types::{
     ClientId, ClientName, ClusterId, ClusterTime, LogIndex, NodeId, Sequence, Term,
 };
 use kvstore_protocol::client::Outcome;
-use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_protocol::hello::{PROTOCOL_VERSION, Reject, RejectReason};
 
 use super::*;
 use crate::core::error::UnknownReason;
@@ -169,7 +169,7 @@ impl Script {
             }
             _ => format!("ask {}", &NAMES[node][..1]),
         };
-        let unresponsive = request.unresponsive_leader.map(|leader| {
+        let unresponsive = request.options.unresponsive_leader.map(|leader| {
             format!(
                 " {} {}@{}",
                 if leader.relay { "relay" } else { "silent" },
@@ -209,6 +209,7 @@ impl Script {
             leader: self.leader.map(NodeId),
             members: self.members.iter().copied().map(member).collect(),
             cluster_version: 1,
+            protocol_version: PROTOCOL_VERSION,
         };
         self.dispatcher.on_connected(self.now, self.links[node], &server_hello);
     }

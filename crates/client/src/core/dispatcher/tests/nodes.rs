@@ -149,7 +149,7 @@ fn snapshot_in_progress_is_awaited_until_the_deadline() {
     assert_eq!(script.pull(), "ask a, wait 5000");
     script.advance(5_000);
     assert_eq!(script.pull(), "wait 60000");
-    script.rejected(A, RequestError::Busy("4 backups are in progress".into()));
+    script.rejected(A, RequestError::busy("4 backups are in progress"));
     script.pull();
     script.advance(10_000);
     assert!(script.pull().starts_with("ask a, "), "the node may have capacity by now");
@@ -169,7 +169,7 @@ fn with_export_begun() -> Script {
 #[test]
 fn export_begins_on_the_next_node_if_one_is_busy() {
     let mut script = with_export_begun();
-    script.rejected(A, RequestError::Busy("4 exports".into()));
+    script.rejected(A, RequestError::busy("4 exports"));
     assert!(script.pull().starts_with("dial b, "));
     script.server_hello(B);
     assert!(script.pull().starts_with("ask b, "));

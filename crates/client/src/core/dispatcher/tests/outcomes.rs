@@ -25,7 +25,7 @@ fn write_on_a_broken_connection_stays_unknown_after_rejections() {
     let key = "key".to_owned();
     let later = [
         RequestError::NoLeader,
-        RequestError::Busy(full.clone()),
+        RequestError::busy(&full),
         RequestError::TooLarge(key),
         RequestError::NoSpace(full),
     ];
@@ -215,13 +215,13 @@ fn leadership_lost_is_retried_and_makes_the_outcome_unknown() {
 #[test]
 fn busy_leader_is_retried_after_a_longer_pause_without_fan_out() {
     let mut script = Script::with_put_at_leader();
-    script.rejected(A, RequestError::Busy("4 MiB wait to be committed".into()));
+    script.rejected(A, RequestError::busy("4 MiB wait to be committed"));
     let words = script.pull();
     let pause: u64 = words.strip_prefix("wait ").unwrap().parse().unwrap();
     assert!((10..=100).contains(&pause), "{words}");
     script.advance(100);
     assert_eq!(script.pull(), "put a seq 1 ack 1, wait 200");
-    script.rejected(A, RequestError::Busy("4 MiB wait to be committed".into()));
+    script.rejected(A, RequestError::busy("4 MiB wait to be committed"));
     assert_eq!(script.error_at_deadline(), Rejection::Busy.error("4 MiB wait to be committed"));
 }
 
@@ -233,7 +233,7 @@ fn redirect_to_a_busy_leader_does_not_report_a_missing_leader() {
         script.pull();
         script.server_hello(B);
         assert!(script.pull().starts_with("put b"));
-        script.rejected(A, RequestError::Busy("full".into()));
+        script.rejected(A, RequestError::busy("full"));
         script.redirect(B, term, Some(leader));
         script.error_at_deadline()
     };

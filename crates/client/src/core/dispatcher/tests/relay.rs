@@ -52,7 +52,7 @@ fn read_keeps_its_connection_while_a_lagging_node_responds_to_checks() {
         script.advance(500);
         assert!(script.pull().starts_with("ask b, wait "));
         assert_eq!(script.sent[B].as_ref().unwrap().body, RequestBody::Status);
-        script.rejected(B, RequestError::Busy(String::new()));
+        script.rejected(B, RequestError::busy(String::new()));
     }
 }
 

@@ -16,7 +16,7 @@ fn connect_and_wait(script: &mut Script) {
 /// of life.
 fn respond_to_check(script: &mut Script) {
     assert_eq!(script.sent[A].as_ref().unwrap().body, RequestBody::Status);
-    script.rejected(A, RequestError::Busy(String::new()));
+    script.rejected(A, RequestError::busy(String::new()));
 }
 
 #[test]

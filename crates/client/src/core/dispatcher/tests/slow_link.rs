@@ -129,8 +129,8 @@ impl SlowLink {
             let leader =
                 if node == A { Some(A).filter(|_| !self.is_frozen) } else { self.leader_of_others };
             let Some(leader) = leader else { continue };
-            let is_relayed =
-                leader == A && request.unresponsive_leader.is_some_and(|leader| leader.relay);
+            let is_relayed = leader == A
+                && request.options.unresponsive_leader.is_some_and(|leader| leader.relay);
             let body = match request.body {
                 RequestBody::Get { .. } => ResponseBody::Value(None),
                 _ if node != leader && !is_relayed => {
@@ -148,6 +148,8 @@ impl SlowLink {
                     summary: String::new(),
                     cluster_version: 1,
                     upgrade: String::new(),
+                    names: Default::default(),
+                    warnings: Vec::new(),
                 }),
                 RequestBody::Write(_) if !self.commit_time.is_zero() => {
                     self.committing.push_back((now + self.commit_time, request));
