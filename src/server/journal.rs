@@ -27,8 +27,8 @@ impl JournalUpkeep {
     /// Schedules a write if the journal has changed, and starts a write that is due. Call it after
     /// each turn.
     pub(super) fn step(&mut self, now: Instant, replica: &mut Replica) {
-        if self.version != replica.journal_version() {
-            self.version = replica.journal_version();
+        if self.version != replica.journal().version() {
+            self.version = replica.journal().version();
             self.save_at.get_or_insert(now + SAVE_DELAY);
         }
         if self.save_at.take_if(|at| *at <= now).is_none() {
@@ -37,14 +37,14 @@ impl JournalUpkeep {
         if self.write.as_ref().is_some_and(|write| write.try_recv() == Err(TryRecvError::Empty)) {
             self.save_at = Some(now + SAVE_DELAY);
         } else {
-            self.write = Some(replica.save_journal());
+            self.write = Some(replica.journal().save());
         }
     }
 
     /// Saves the remaining changes before the process exits.
     pub(super) fn finish(&mut self, replica: &mut Replica) {
         if self.save_at.is_some() {
-            self.write = Some(replica.save_journal());
+            self.write = Some(replica.journal().save());
         }
         if let Some(write) = &self.write {
             _ = write.recv_timeout(EXIT_TIMEOUT);

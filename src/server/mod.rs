@@ -22,7 +22,7 @@
 //! | this file | the poll, the clock and the signals |
 //! | `startup` | the configuration, and everything else that precedes the loop |
 //! | `housekeeping` | DNS lookups, measurements of memory, and the requests of other threads |
-//! | `journal` | saving the journal of events, and the members' names in the log |
+//! | `journal` | saving the journal of events |
 //! | [`node`], `turns` | the order of the steps in a turn, and its duration |
 //! | `monitoring` | what the node shows to browsers and probes |
 //! | [`message_bus`] | reading within budgets, and passing input to `clients`, `peers` or `http` |
@@ -134,7 +134,7 @@ impl Server {
     /// Reads the input, fires the timers and carries out the effects, and then starts any
     /// background work.
     fn turn(&mut self, now: Instant) -> Result<(), RunError> {
-        self.node.replica.set_wall_clock(now, Clock::unix_time());
+        self.node.replica.journal().set_wall_clock(now, Clock::unix_time());
         self.measure_memory(now);
         let Self { clock, reactor, node, .. } = self;
         let poll_again = |node: &mut _| reactor.poll(node, clock, Some(Duration::ZERO)).map(drop);

@@ -91,13 +91,13 @@ impl Node {
     pub(super) fn report(&self, now: Instant) -> Report {
         let metrics =
             Some(prometheus::collect(&view(&self.replica, &self.bus, &self.turns)).into());
-        Report { metrics, restart_reason: self.replica.restart_reason(now) }
+        Report { metrics, restart_reason: self.replica.reports().restart_reason(now) }
     }
 }
 
 /// Returns whether `visitor` may see the live view.
 fn is_admitted(replica: &Replica, visitor: &Visitor) -> bool {
-    replica.admits_viewer(visitor.certified.as_deref(), visitor.ticket.as_deref())
+    replica.authorizer().admits_viewer(visitor.certified.as_deref(), visitor.ticket.as_deref())
 }
 
 /// Borrows the parts of a node that the HTTP status pages report on.

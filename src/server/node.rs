@@ -161,7 +161,7 @@ impl Node {
     fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
         let (sampler, id) = (&mut self.bus.clients.sampler, ConnectionId::from_u64(client.0));
         self.replica.on_observed_request(now, client, request, |replica, request, author| {
-            sampler.on_request(id, request, || replica.user_name(author));
+            sampler.on_request(id, request, || replica.reports().user_name(author));
         });
     }
 
@@ -247,9 +247,9 @@ impl Node {
     /// Responds to the requests of `kv_client top`, and asks the gateways for their next reports.
     fn serve_top(&mut self, now: Instant) {
         let Self { bus, replica, .. } = self;
-        bus.clients.sampler.end_turn(now, replica);
+        bus.clients.sampler.end_turn(now, replica.reports());
         for TopRequest { client, id, after } in replica.take_top_requests() {
-            let (reports, gateways) = bus.clients.sampler.on_top(now, after, replica);
+            let (reports, gateways) = bus.clients.sampler.on_top(now, after, replica.reports());
             bus.reply(client, &replica.response(id, ResponseBody::Top(reports)));
             for gateway in gateways {
                 let question = replica.response(0, ResponseBody::ReportWanted);
@@ -275,7 +275,7 @@ impl Node {
             self.replica.on_stalled(began, now);
         }
         self.replica.on_turn_end(now);
-        self.bus.trace.end_turn(now, self.bus.has_viewers(), self.replica.member_names());
+        self.bus.trace.end_turn(now, self.bus.has_viewers(), self.replica.reports().names());
         wake
     }
 
@@ -369,6 +369,6 @@ pub fn membership(replica: &Replica) -> MembershipView {
             .collect(),
         vouched: replica.vouched(),
         removed: replica.removed_members().clone(),
-        names: replica.member_names().clone(),
+        names: replica.reports().names().clone(),
     }
 }

@@ -24,7 +24,7 @@ use kvstore_protocol::client::{
 };
 
 use super::conn::ConnectionMap;
-use crate::replica::{ClientConnection, OpenWatch, Replica, WatchId, kind_and_key};
+use crate::replica::{ClientConnection, OpenWatch, Reports, WatchId, kind_and_key};
 
 /// The most bytes in one [`ReportQueue`].
 const MAX_QUEUE_BYTES: usize = 1 << 20;
@@ -197,7 +197,7 @@ impl Sampler {
         }
     }
 
-    /// Notes a request whose body wraps no other. `user` returns its verified user, if it has one.
+    /// Notes a request. `user` returns its verified user, if it has one.
     pub(super) fn on_request<'a>(
         &mut self,
         id: ConnectionId,
@@ -296,7 +296,7 @@ impl Sampler {
     }
 
     /// Counts the events of this turn, and stops counting if `top` has stopped asking.
-    pub(super) fn end_turn(&mut self, now: Instant, replica: &Replica) {
+    pub(super) fn end_turn(&mut self, now: Instant, replica: Reports) {
         self.sampling.take_if(|sampling| now.since(sampling.reported_at) > SAMPLING_TIMEOUT);
         let Some(sampling) = &mut self.sampling else { return };
         for (watch, bytes) in sampling.frames.drain(..) {
@@ -320,7 +320,7 @@ impl Sampler {
         &mut self,
         now: Instant,
         after: Option<u64>,
-        replica: &Replica,
+        replica: Reports,
     ) -> (LoadReports, Vec<ConnectionId>) {
         let is_due = (self.sampling.as_ref())
             .is_none_or(|sampling| now.since(sampling.reported_at) >= MIN_REPORT_INTERVAL);
@@ -350,7 +350,7 @@ impl Sampler {
 }
 
 impl Sampling {
-    fn count_watches(&mut self, clients: &ConnectionMap<Client>, replica: &Replica) {
+    fn count_watches(&mut self, clients: &ConnectionMap<Client>, replica: Reports) {
         self.census.step(
             |last| replica.watches_after(last),
             |tally, id, watch, load| {

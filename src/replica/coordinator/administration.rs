@@ -1,9 +1,9 @@
-//! Executes the requests that inspect or administer the cluster: its status, its members, transfers
-//! of leadership and backups. `dispatch.rs` has already routed them and checked their users.
+//! Executes the requests that administer the cluster: its members, transfers of leadership and
+//! backups. `dispatch.rs` has already routed them and checked their users.
 
 use kvstore_core::time::Instant;
+use kvstore_core::types::NodeId;
 use kvstore_core::types::account::Account;
-use kvstore_core::types::{NodeId, Revision};
 use kvstore_core::wire::layout::{cluster_version_of, to_bytes};
 use kvstore_protocol::client::journal::{Action, VacancyCause};
 use kvstore_protocol::client::users::{AuthError, Author};
@@ -14,14 +14,15 @@ use kvstore_protocol::client::{
 use kvstore_store::StateMachine;
 
 use super::Replica;
-use super::membership::{Membership, is_joining, seen_members};
-use super::requests::{PendingRequest, digest_of};
-use super::transport::{Waiter, busy};
-use super::users::audit;
+use crate::replica::membership::{Membership, is_joining, seen_members};
+use crate::replica::reports::TopRequest;
+use crate::replica::requests::{PendingRequest, digest_of};
+use crate::replica::transport::{ClientConnection, Waiter, busy};
+use crate::replica::users::audit;
 
 impl Replica {
-    /// Executes a request that inspects or administers the cluster, for `Replica::execute`.
-    pub(super) fn execute_for_operator(
+    /// Executes a request that administers the cluster, for `Replica::execute`.
+    pub(super) fn administer(
         &mut self,
         now: Instant,
         waiter: Waiter,
@@ -29,60 +30,47 @@ impl Replica {
         work_bytes: &mut u64,
     ) -> RequestResult {
         use RequestBody as R;
-        let max_bytes = pending.max_result_bytes();
         let body = match pending.request.body {
-            R::LeasedKeys { prefix, from } => self.leased_keys(now, &prefix, &from, work_bytes),
-            R::Usage { prefix, from } => {
-                ResponseBody::Usage(self.state.usage(&prefix, &from, work_bytes))
-            }
-            R::Status => ResponseBody::Status(Box::new(self.status(now))),
-            R::History => self.history_response(),
-            R::Hash { revision, .. } => self.hash_response(revision, work_bytes)?,
             R::Members => return self.on_members(now, waiter),
-            R::Roster { stale } => {
-                ResponseBody::Roster(self.membership.roster(now, stale, &self.raft, &self.space)?)
-            }
             R::ChangeMembers { seen, change } => {
                 return self.on_member_change(now, waiter, &pending.author, seen, &change);
             }
             R::Transfer { to } => return self.on_transfer(now, waiter, &pending.author, to),
-            R::ListSessions => ResponseBody::Sessions(self.state.sessions()),
             R::Snapshot => {
                 return self.snapshots.request_snapshot(waiter, self.raft.log().applied());
             }
             R::Export(step) => return self.on_export_step(now, pending, step),
             R::RecordBackup => {
-                self.counters.last_backup = Some(now);
+                self.observations.counters.last_backup = Some(now);
                 ResponseBody::BackupRecorded
             }
-            R::Top { after } => return self.on_top(waiter, after),
+            R::Top { after } => {
+                let request = TopRequest { client: waiter.client, id: waiter.request, after };
+                self.observations.top_requests.push(request);
+                return Ok(());
+            }
             R::Journal(request) => {
-                ResponseBody::Journal(self.serve_journal(now, request, &pending.author)?)
+                let user = audit::user_of(&pending.author, self.state.users());
+                let recorder = &mut self.observations.event_log.recorder;
+                ResponseBody::Journal(recorder.serve(now, self.raft.term(), request, user)?)
             }
             _ => unreachable!("`execute` serves the other requests"),
         };
-        self.respond_within(waiter, body, max_bytes, work_bytes)
+        self.respond_within(waiter, body, usize::MAX, work_bytes)
     }
 
-    fn hash_response(
-        &self,
-        revision: Revision,
-        work_bytes: &mut u64,
-    ) -> RequestResult<ResponseBody> {
-        let hash = self.state.hash_at(revision, work_bytes).map_err(RequestError::Store)?;
-        Ok(ResponseBody::Hash { hash, compacted: self.state.changes().compacted() })
-    }
-
-    fn history_response(&self) -> ResponseBody {
-        let quota = self.space.quota_status(&self.raft, &self.state, self.member_names());
-        ResponseBody::History(self.state.history(), quota)
+    /// Records in the journal that `by` has requested `action` on the connection `client`.
+    pub(super) fn record_request(&mut self, action: Action, client: ClientConnection, by: &Author) {
+        let user = audit::user_of(by, self.state.users());
+        self.observations.event_log.recorder.on_request(action, self.raft.term(), client, user);
     }
 
     /// Responds with the leader's view of the members.
     fn on_members(&mut self, now: Instant, waiter: Waiter) -> RequestResult {
         let progress = |member| self.snapshots.sender.progress(member);
         if let Some(list) = self.membership.list(now, &self.raft, &self.space, progress) {
-            let (names, warnings) = (self.membership.names(&self.raft), self.warnings(now));
+            let (names, warnings) =
+                (self.membership.names(&self.raft), self.reports().warnings(now));
             self.respond(waiter, ResponseBody::Members(MemberList { names, warnings, ..list }));
         }
         Ok(())
@@ -126,7 +114,7 @@ impl Replica {
         }
         self.leadership_transfer.request(now, waiter, to, &mut self.raft, &self.membership)?;
         self.leader_choice.on_manual_transfer(self.raft.status().transferring_to());
-        self.event_log.recorder.explain_transfer(&self.raft, VacancyCause::Requested);
+        self.observations.event_log.recorder.explain_transfer(&self.raft, VacancyCause::Requested);
         self.record_request(Action::Transfer(to), waiter.client, author);
         Ok(())
     }
@@ -147,7 +135,7 @@ impl Replica {
         };
         let waiter = Waiter { account, ..pending.waiter() };
         let user = audit::user_of(&pending.author, self.state.users());
-        let awaits_root = self.awaits_root();
+        let awaits_root = self.authorizer().awaits_root();
         let authorize = move |state: &StateMachine| {
             if awaits_root && !state.users().is_enabled() {
                 return Err(AuthError::Denied);
@@ -186,7 +174,7 @@ impl Replica {
     fn can_export_log(&self) -> bool {
         let is_disputed = self
             .integrity
-            .warnings(&self.raft, self.member_names())
+            .warnings(&self.raft, &self.membership.members.names)
             .any(|warning| warning.member == self.raft.member().id);
         self.has_state()
             && !(self.state.is_busy()

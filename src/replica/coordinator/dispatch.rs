@@ -7,26 +7,29 @@
 use kvstore_core::raft::ProposeError;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
-use kvstore_core::types::{ClientId, ClusterTime, LogIndex, Revision};
+use kvstore_core::types::{ClientId, ClusterTime, LeaseId, LogIndex, Revision};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::journal::Action;
 use kvstore_protocol::client::properties::{Flag, Route, Timing};
-use kvstore_protocol::client::users::AuthError;
+use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
-    Command, ExportStep, ITEM_BYTES, Operation, Range, RangeResult, RenewalResult, RequestBody,
-    RequestError, RequestResult, ResponseBody, StoreError, StoreResult, Txn, UnresponsiveLeader,
-    Write,
+    Command, ExportStep, ITEM_BYTES, LeaseBatch, Operation, Range, RangeResult, RenewalResult,
+    RequestBody, RequestError, RequestResult, ResponseBody, StoreError, StoreResult, Txn,
+    UnresponsiveLeader, Write,
 };
 use kvstore_protocol::peer::RelayRequest;
 use kvstore_store::Recorded;
 
-use super::leases::Renewal;
-use super::membership::is_joining;
-use super::requests::{Pacer, PendingRequest};
-use super::transport::{ClientConnection, Header, Progress, Transport, Waiter, at_limit, busy};
-use super::watches::NewWatch;
-use super::{Replica, leases};
+use super::Replica;
+use crate::replica::leases::{self, Renewal, Sender};
+use crate::replica::membership::is_joining;
+use crate::replica::requests::{Pacer, PendingRequest, author_of};
+use crate::replica::transport::{
+    ClientConnection, Header, Progress, Transport, Waiter, at_limit, busy,
+};
+use crate::replica::users::is_checked_only_by_leader;
+use crate::replica::watches::NewWatch;
 
 /// The maximum number of reads that one call to `respond_to_reads` serves. The rest wait for the
 /// next call, which keeps each turn of the event loop short.
@@ -59,8 +62,8 @@ impl Replica {
         }
         if let Some(leader) = self.relay_target(&pending) {
             // The leader checks the user, but it may have been started without the root password.
-            if self.awaits_root() {
-                self.authorize(&pending)?;
+            if self.authorizer().awaits_root() {
+                self.authorizer().authorize(&pending)?;
             }
             pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
@@ -90,7 +93,7 @@ impl Replica {
         }
         // ANCHOR_END: redirect
         pending.awaits_authorization =
-            timing != Timing::Read && self.authorize_on_arrival(&pending)?;
+            timing != Timing::Read && self.needs_read_index_for_user(&pending)?;
         match timing {
             _ if pending.awaits_authorization => self.on_read(now, pending)?,
             Timing::Now => self.execute(now, waiter, pending, &mut 0)?,
@@ -99,6 +102,13 @@ impl Replica {
             Timing::Clock => self.leases.arrived.push(pending),
         }
         Ok(())
+    }
+
+    /// Checks the user of a request on its arrival. Returns whether that check needs a read index.
+    fn needs_read_index_for_user(&mut self, pending: &PendingRequest) -> RequestResult<bool> {
+        Ok(self.authorizer().authorize_on_arrival(pending)?
+            || is_checked_only_by_leader(&pending.request.body)
+                && !self.authentication.upkeep.is_leader_current(self.raft.term(), self.raft.log()))
     }
 
     /// Returns what a request waits for on this node. A read that would miss something in the local
@@ -165,27 +175,29 @@ impl Replica {
                 *work_bytes += pending.work_bytes;
                 leases::list_leases(self.state.leases())
             }
-            R::LeasedKeys { .. }
+            ref request @ (R::Status
             | R::Usage { .. }
-            | R::Status
+            | R::LeasedKeys { .. }
             | R::History
             | R::Hash { .. }
-            | R::Members
             | R::Roster { .. }
+            | R::ListSessions) => self.reports().respond(now, request, work_bytes)?,
+            R::Members
             | R::ChangeMembers { .. }
             | R::Transfer { .. }
-            | R::ListSessions
             | R::Snapshot
             | R::Export(_)
             | R::RecordBackup
             | R::Top { .. }
-            | R::Journal(_) => return self.execute_for_operator(now, waiter, pending, work_bytes),
+            | R::Journal(_) => return self.administer(now, waiter, pending, work_bytes),
             // The server has handled it on arrival.
             R::Gateway(_) => return Ok(()),
             R::LogIn { .. } if !self.state.users().is_enabled() => {
                 return Err(AuthError::NotEnabled.into());
             }
-            R::LogIn { .. } | R::HashPassword { .. } => return self.passwords.push(pending),
+            R::LogIn { .. } | R::HashPassword { .. } => {
+                return self.authentication.passwords.push(pending);
+            }
             R::Users(query) => {
                 ResponseBody::Users(self.state.users().report(&pending.author, &query)?)
             }
@@ -194,7 +206,7 @@ impl Replica {
     }
 
     fn value_response(&mut self, key: &[u8]) -> ResponseBody {
-        self.counters.operations.ranges += 1;
+        self.observations.counters.operations.ranges += 1;
         ResponseBody::Value(self.state.get(key))
     }
 
@@ -207,7 +219,7 @@ impl Replica {
         work_bytes: &mut u64,
     ) -> ResponseBody {
         let page = self.state.range_counted(range, max_bytes, work_bytes);
-        self.counters.operations.ranges += u64::from(page.is_ok());
+        self.observations.counters.operations.ranges += u64::from(page.is_ok());
         self.page_response(now, range, page)
     }
 
@@ -295,7 +307,7 @@ impl Replica {
                 return self.responses.push(ClientConnection::RELAY, response);
             }
         };
-        self.identify(&mut pending);
+        self.authentication.identify(&mut pending, self.state.users());
         if !self.is_member(from) {
             self.reject(pending.waiter(), RequestError::NoLeader);
         } else if matches!(pending.request.body, RequestBody::Write(_)) && !self.takes_requests(now)
@@ -412,7 +424,7 @@ impl Replica {
             waiter.bytes,
             &self.raft,
             &self.state,
-            self.member_names(),
+            &self.membership.members.names,
         )?;
         self.requests.check_log_share(waiter, &self.raft)?;
         let work_bytes =
@@ -488,7 +500,7 @@ impl Replica {
         if self.raft.status().is_transferring() {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
-        self.space.check_renewal(&self.raft, &self.state, self.member_names())?;
+        self.space.check_renewal(&self.raft, &self.state, &self.membership.members.names)?;
         let mut waiter = pending.waiter();
         // The leases of a batch may have different users, so `authorize_renewals` records those.
         if let Renewal::Single(id) = renewal {
@@ -496,6 +508,49 @@ impl Replica {
         }
         waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
         self.leases.renewals.add(waiter, renewal)
+    }
+
+    /// Returns the leases of `batch`, with `None` for each that its user may not renew. Also notes
+    /// the tokens that are used, and the leases' holders. `sender` is the user of the request.
+    fn authorize_renewals(
+        &mut self,
+        sender: &Author,
+        waiter: Waiter,
+        batch: &LeaseBatch,
+    ) -> Vec<Option<LeaseId>> {
+        let mut permitted = Vec::new();
+        for group in &batch.groups {
+            let author = group.proof.as_ref().map_or_else(|| sender.clone(), author_of);
+            if let Author::Token(token) = author
+                && matches!(self.state.users().name_of(&author), Ok(Some(_)))
+            {
+                self.authentication.upkeep.on_token_used(token);
+            }
+            for &id in &group.ids {
+                let may_renew =
+                    self.state.authorize(&author, &RequestBody::RenewLease { id }).is_ok();
+                if may_renew {
+                    self.record_holder(id, &author, waiter);
+                }
+                permitted.push(may_renew.then_some(id));
+            }
+        }
+        permitted
+    }
+
+    /// Records that `author` grants or renews `lease` with the request of `waiter`.
+    pub(super) fn record_holder(&mut self, lease: LeaseId, author: &Author, waiter: Waiter) {
+        let sender = match waiter.client {
+            ClientConnection::RELAY => self.relay.follower_of(waiter).map(Sender::Member),
+            client => Some(Sender::Client(client)),
+        };
+        // Renewals of leases that do not exist need no permission, and must not displace others.
+        if let Some(sender) = sender
+            && self.state.leases().contains(lease)
+        {
+            let user = self.state.users().name_of(author).ok().flatten();
+            self.leases.holders.record(lease, user, sender);
+        }
     }
 
     /// Rejects a request that has waited too long for a usable leader.
@@ -569,13 +624,13 @@ impl Replica {
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.
     fn respond_to_read(&mut self, now: Instant, mut pending: PendingRequest) -> u64 {
         // The login may have been applied only while the read waited.
-        self.identify(&mut pending);
+        self.authentication.identify(&mut pending, self.state.users());
         let waiter = pending.waiter();
         let mut work_bytes = 0;
         let estimate = if pending.is_overdue(now) { 0 } else { pending.work_bytes };
         let error = if pending.is_abandoned_scan(now) {
             busy("the deadline passed while the read waited for other expensive reads")
-        } else if let Err(error) = self.authorize(&pending) {
+        } else if let Err(error) = self.authorizer().authorize(&pending) {
             // The users have changed since this stale read arrived, and its login may still be
             // unapplied. Routing it again gets it a read index.
             if self.timing_of(&pending) == Timing::Stale && !pending.awaits_authorization {
@@ -620,7 +675,8 @@ impl Replica {
                 .hold_for_page(now, kvstore_store::oldest_read(txn, self.state.revision()));
         }
         if let ResponseBody::Txn(result) | ResponseBody::Outline(result) = &body {
-            self.counters.operations += kvstore_store::OperationCounts::of_txn(txn, result);
+            self.observations.counters.operations +=
+                kvstore_store::OperationCounts::of_txn(txn, result);
         }
         Ok(body)
     }

@@ -1,20 +1,13 @@
 //! The effects of one turn of the event loop, in the order that makes them safe and fast.
 
-use kvstore_core::raft::{Envelope, Mark, Ready};
+use kvstore_core::raft::{Envelope, Ready};
 use kvstore_core::time::Instant;
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{Batch, WriteResult};
 
 use super::steps::{LONG_TURN_BYTES, MAX_APPLY_ENTRIES};
-use super::{Replica, Transport};
-
-/// A batch of Raft's state that has been passed to the storage, and that Raft does not yet know to
-/// be durable.
-pub(super) struct BatchInFlight {
-    mark: Mark,
-    /// When the write began, or `None` if the batch was empty.
-    began: Option<Instant>,
-}
+use super::{BatchInFlight, Replica};
+use crate::replica::transport::Transport;
 
 /// The values that the steps of one turn share.
 struct Turn {
@@ -65,7 +58,7 @@ impl Replica {
         self.serve_paced_writes(now);
         self.catch_up.request(&mut self.raft);
         self.requests.reads.request_read_index(&mut self.raft);
-        self.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
+        self.observations.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
         let mut ready = (!self.is_writing()).then(|| self.raft.ready(now));
         let messages = match &mut ready {
             Some(ready) => std::mem::take(&mut ready.messages),
@@ -161,11 +154,11 @@ impl Replica {
         let Some(batch) = self.batch.take() else { return };
         if let Some(began) = batch.began {
             turn.now = turn.now.max(clock());
-            self.counters.syncs.record(turn.now.since(began), 1);
+            self.observations.counters.syncs.record(turn.now.since(began), 1);
             transport.on_synced(turn.now, turn.now.since(began));
         }
         let promised = self.raft.advance(turn.now, batch.mark);
-        self.slow_calls.observe(turn.now, self.raft.log());
+        self.observations.slow_calls.observe(turn.now, self.raft.log());
         send(transport, promised);
         transport.flush();
     }
@@ -203,7 +196,7 @@ impl Replica {
         transport.begin_step("do_background_work", clock);
         self.membership.step(now, &mut self.raft, &self.space);
         self.manage_space(now);
-        self.slowness.check(now, &self.raft, self.event_log.recorder.names());
+        self.slowness.check(now, &self.raft, &self.membership.members.names);
         self.choose_leader(now, transport);
         self.report_to_peers(now, transport);
         self.check_integrity(now, transport);
@@ -233,7 +226,7 @@ impl Replica {
         let Self { leader_choice, raft, membership, space, slowness, .. } = self;
         leader_choice.notify_target(transport);
         if let Some(reason) = leader_choice.check(now, raft, membership, space, slowness) {
-            self.event_log.explain_transfer(&self.raft, reason);
+            self.observations.event_log.explain_transfer(&self.raft, reason);
         }
     }
 
@@ -265,20 +258,20 @@ impl Replica {
     /// Logs the turn's events, and decides when the next turn is due and whether it accepts
     /// requests. This step comes last, because the others can move a deadline or append an entry.
     fn end_turn(&mut self, now: Instant, transport: &dyn Transport) {
-        let timely_after = self.timely_after();
-        self.event_log.record(
+        let timely_after = self.catch_up.timely_after(&self.raft);
+        self.observations.event_log.record(
             now,
             &mut self.raft,
             &mut self.membership,
-            &mut self.counters,
+            &mut self.observations.counters,
             timely_after,
         );
         for download in self.snapshots.downloads.take_started() {
-            self.event_log.on_download(now, self.raft.term(), download);
+            self.observations.event_log.on_download(now, self.raft.term(), download);
         }
-        self.event_log.recorder.end_turn(now, transport);
-        for event in &self.event_log.events {
-            self.slowness.on_event(now, &self.raft, *event, self.event_log.recorder.names());
+        self.observations.event_log.recorder.end_turn(now, transport);
+        for event in &self.observations.event_log.events {
+            self.slowness.on_event(now, &self.raft, *event, &self.membership.members.names);
         }
         self.extend_clock(now);
         self.arm_timers(now);

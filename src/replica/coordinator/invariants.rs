@@ -4,7 +4,7 @@ use kvstore_core::wire::entry::{HighWaterMark, Member};
 use kvstore_protocol::client::SeenMembers;
 
 use super::Replica;
-use super::membership::seen_members;
+use crate::replica::membership::seen_members;
 
 impl Replica {
     /// Asserts the invariants of the replica and its parts. Call it after a successful turn. Its
@@ -32,7 +32,7 @@ impl Replica {
         self.requests.writes.check_invariants(is_leader);
         self.pacer.check_invariants(is_leader);
         self.relay.check_invariants();
-        self.passwords.check_invariants();
+        self.authentication.passwords.check_invariants();
         self.snapshots.sender.check_invariants();
 
         let (_, renewals, _) = self.leases.limit();

@@ -19,7 +19,8 @@ use kvstore_core::time::Instant;
 use kvstore_protocol::client::Command;
 use kvstore_protocol::peer::SpaceLevel;
 
-use super::{Replica, Transport};
+use super::Replica;
+use crate::replica::transport::Transport;
 
 impl Replica {
     /// Checks the local state, advances the repair of any member, and reports to the other members.
@@ -38,7 +39,9 @@ impl Replica {
         if !self.raft.status().is_quarantined() {
             self.prepare_repairs(now);
         } else if !self.raft.status().is_transferring() && self.raft.resign(now).is_some() {
-            self.event_log.explain_transfer(&self.raft, "its data was corrupt".to_owned());
+            self.observations
+                .event_log
+                .explain_transfer(&self.raft, "its data was corrupt".to_owned());
         }
         self.integrity.evict_old_entries(now, &mut self.raft);
         self.integrity.report(now, &self.raft, transport);
@@ -48,7 +51,7 @@ impl Replica {
         log::error!(
             "this node is quarantined, because {fault}: it serves no clients until it is repaired"
         );
-        self.counters.quarantines += 1;
+        self.observations.counters.quarantines += 1;
         self.raft.set_quarantined(self.raft.member(), Some(self.raft.log().applied()));
         // A leader without a running clock proposes no expiries or limits, which it would derive
         // from the state.
@@ -58,20 +61,6 @@ impl Replica {
         self.snapshots.on_quarantined(&mut self.storage, responder);
         self.integrity.forget_state(now, &mut self.storage);
         self.storage.copy_for_inspection();
-    }
-
-    /// Returns whether this node is quarantined, and a restart would help without doing harm.
-    ///
-    /// A restart fixes only damaged memory. If a majority has outvoted the node, the cause may be
-    /// in its files, and it would forget that verdict. An intact leader either repairs the node, or
-    /// may need its vote to keep serving.
-    pub(super) fn should_restart_to_repair(&self) -> bool {
-        let has_intact_leader = self
-            .leader()
-            .is_some_and(|leader| !self.raft.status().quarantined().contains_key(&leader));
-        self.raft.status().is_quarantined()
-            && self.snapshots.verification.has_found_corruption()
-            && !has_intact_leader
     }
 
     /// Appends a harmless entry if a quarantined member has applied the leader's whole log. That

@@ -1,4 +1,4 @@
-//! Read-only views of a replica, for the server, for clients and for metrics.
+//! Read-only views of a replica, for the server and for the tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,13 +6,46 @@ use kvstore_core::raft::{Raft, RaftEvent};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Configuration, JoinRecord, Member};
-use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning};
+use kvstore_protocol::client::{Response, ResponseBody};
 use kvstore_protocol::hello::{PROTOCOL_VERSION, ServerHello};
 use kvstore_store::StateMachine;
 
-use super::{CatchUp, Counters, Replica, WatchCounters, resource_usage};
+use super::Replica;
+use crate::replica::reports::Reports;
+use crate::replica::users::Authorizer;
 
 impl Replica {
+    /// Returns the view from which the status, the metrics and the other reports are made.
+    pub fn reports(&self) -> Reports<'_> {
+        Reports {
+            raft: &self.raft,
+            state: &self.state,
+            observations: &self.observations,
+            clock: &self.clock,
+            integrity: &self.integrity,
+            leases: &self.leases,
+            membership: &self.membership,
+            pacer: &self.pacer,
+            relay: &self.relay,
+            requests: &self.requests,
+            slowness: &self.slowness,
+            snapshots: &self.snapshots,
+            space: &self.space,
+            watches: &self.watches,
+        }
+    }
+
+    /// Returns the view that checks users.
+    pub(crate) fn authorizer(&self) -> Authorizer<'_> {
+        let Self { authentication, raft, state, .. } = self;
+        Authorizer { authentication, raft, state, has_caught_up: self.has_caught_up() }
+    }
+
+    /// Returns a response to the request `id`, whose header reflects this node's current state.
+    pub(crate) fn response(&self, id: u64, body: ResponseBody) -> Response {
+        self.header().response(id, body)
+    }
+
     /// Returns the Raft state.
     pub fn raft(&self) -> &Raft {
         &self.raft
@@ -32,7 +65,7 @@ impl Replica {
     /// Returns whether this node is known to have applied every entry that was committed before it
     /// started.
     pub fn has_caught_up(&self) -> bool {
-        matches!(self.catch_up, CatchUp::Confirmed(index) if index <= self.raft.log().applied())
+        self.catch_up.is_complete(&self.raft)
     }
 
     /// Returns the leader of the current term, if known. It may be this node.
@@ -177,117 +210,13 @@ impl Replica {
         }
     }
 
-    /// Returns this node's status. The transport later adds its resource limits, its security
-    /// settings and, if this node is not in a cluster, what the node is waiting for.
-    pub fn status(&self, now: Instant) -> NodeStatus {
-        let log = self.raft.log();
-        NodeStatus {
-            id: self.raft.member().id,
-            // If this node is not in a cluster, the transport later replaces the empty string with
-            // the reason.
-            cluster: self
-                .join_record()
-                .map(|join_record| join_record.cluster)
-                .ok_or_else(String::new),
-            role: self.raft.status().role(),
-            term: self.raft.term(),
-            leader: self.raft.leader().map(|leader| leader.id),
-            commit: log.committed(),
-            applied: log.applied(),
-            first_index: log.first_index(),
-            last_index: log.last_index(),
-            cluster_time: self.state.cluster_time(),
-            disk: self.space.disk_status(),
-            quota: self.space.quota_status(&self.raft, &self.state, self.member_names()),
-            security: SecurityStatus::default(), // Filled in by the transport.
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            members: self.membership.members.all_addresses(&self.raft),
-            resources: self.resources(),
-            names: self.membership.names(&self.raft),
-            warnings: self.warnings(now),
-        }
-    }
-
-    /// Returns the problems that this node currently knows of, with itself or with other members.
-    pub fn warnings(&self, now: Instant) -> Vec<Warning> {
-        self.integrity
-            .warnings(&self.raft, self.member_names())
-            .chain(self.slowness.warnings(now))
-            .collect()
-    }
-
-    /// Returns whether this node knows of a member, possibly itself, that is quarantined or has
-    /// different data.
-    pub fn has_corruption_alarm(&self) -> bool {
-        self.integrity.has_alarm(&self.raft)
-    }
-
-    /// Returns why a liveness probe should fail, if this node has a problem that only a restart can
-    /// end.
-    pub fn restart_reason(&self, now: Instant) -> Option<&'static str> {
-        if self.raft.status().write_latency().is_hung(now) {
-            return Some("disk hangs");
-        }
-        self.should_restart_to_repair().then_some("quarantined")
-    }
-
-    /// Returns the current usage and maximum of each of the replica's limits.
-    fn resources(&self) -> Vec<ResourceUsage> {
-        let config = self.raft.config();
-        let raft = [
-            (
-                "uncommitted_bytes",
-                self.raft.log().uncommitted_bytes(),
-                config.max_uncommitted_bytes,
-            ),
-            ("in_flight_bytes", self.raft.status().in_flight_bytes(), config.window_bytes),
-        ];
-        let limits = raft
-            .into_iter()
-            .chain(self.requests.limits())
-            .chain(self.relay.limits())
-            .chain(self.pacer.limits())
-            .chain(self.watches.limits())
-            .chain([
-                self.leases.limit(),
-                self.snapshots.downloads.limit(),
-                super::retention::limit(&self.state),
-            ]);
-        limits.map(resource_usage).chain(self.state.resources()).collect()
-    }
-
-    /// Returns the memory that this node may use, in bytes.
-    pub fn memory_bytes(&self) -> u64 {
-        self.space.memory_bytes()
-    }
-
-    /// Returns the metrics accumulated since the process started.
-    pub fn counters(&self) -> &Counters {
-        &self.counters
-    }
-
-    /// Returns what this node has sent to watches since the process started.
-    pub fn watch_counters(&self) -> WatchCounters {
-        self.watches.counters
-    }
-
     /// Returns the Raft events from the last turn of the event loop.
     pub fn events(&self) -> &[RaftEvent] {
-        &self.event_log.events
-    }
-
-    /// Returns the approximate on-disk size of the entries applied since the last snapshot.
-    pub fn log_bytes(&self) -> u64 {
-        self.snapshots.log_bytes
+        &self.observations.event_log.events
     }
 
     /// Returns the last log index covered by the snapshot on disk, or 0 if there is no snapshot.
     pub fn snapshot_index(&self) -> LogIndex {
         self.storage.snapshot_id().map_or(LogIndex(0), |snapshot| snapshot.index)
-    }
-
-    /// Returns the size of the last snapshot in bytes, or 0 if there is none.
-    pub fn snapshot_bytes(&self) -> u64 {
-        self.snapshots.last_bytes
     }
 }

@@ -4,12 +4,16 @@
 use kvstore_core::time::Instant;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::{Entry, Payload};
-use kvstore_protocol::client::{Command, Outcome, ResponseBody};
+use kvstore_protocol::client::users::Author;
+use kvstore_protocol::client::{Command, Operation, Outcome, ResponseBody};
 use kvstore_storage::{StorageEvent, WriteResult};
 use kvstore_store::Applied;
 
-use super::users::audit;
-use super::{Header, Replica, ReplicaTimer, Transport, leases, snapshots};
+use super::Replica;
+use crate::replica::time::ReplicaTimer;
+use crate::replica::transport::{Header, Transport, Waiter};
+use crate::replica::users::audit;
+use crate::replica::{leases, snapshots};
 
 /// The maximum number of entries that one call to `apply_committed` applies, which keeps each turn
 /// of the event loop short. After a disk write, the limit rises to twice the number of entries
@@ -36,7 +40,7 @@ impl Replica {
         clock: &mut dyn FnMut() -> Instant,
         transport: &mut dyn Transport,
     ) {
-        self.slow_calls.report(
+        self.observations.slow_calls.report(
             &mut self.responses.finished,
             self.raft.log().applied(),
             clock,
@@ -95,7 +99,7 @@ impl Replica {
         if !self.has_state() {
             return;
         }
-        self.slow_calls.observe(now, self.raft.log());
+        self.observations.slow_calls.observe(now, self.raft.log());
         let start = self.state.work_bytes();
         let end = start + MAX_APPLY_BYTES.min(LONG_TURN_BYTES.saturating_sub(*turn_bytes));
         let was_busy = self.state.is_busy();
@@ -113,7 +117,7 @@ impl Replica {
         *turn_bytes += applied_bytes;
         let may_scan = *turn_bytes < LONG_TURN_BYTES;
         self.is_scan_due = !may_scan && applied_bytes > 0;
-        self.counters.on_applied(now, self.raft.log().applied());
+        self.observations.counters.on_applied(now, self.raft.log().applied());
         self.take_read_indexes(now);
         *turn_bytes += self.respond_to_reads(now, may_scan);
         // Reads and snapshots have waited for this entry, so no other large one may begin in this
@@ -164,7 +168,7 @@ impl Replica {
                 if let Some(revision) = self.state.take_revision_of_results() {
                     self.retention.hold_for_page(now, revision);
                 }
-                self.counters.operations += self.state.take_operations();
+                self.observations.counters.operations += self.state.take_operations();
                 self.on_command_applied(index, entry.term, applied);
             }
         }
@@ -198,10 +202,25 @@ impl Replica {
         if let Some(change) = change
             && let Applied::Written { outcome: Outcome::Done, cached: false, .. } = applied
         {
-            let timely_after = self.timely_after();
-            self.event_log.on_users_changed(now, index, change, timely_after, self.raft.log());
+            let timely_after = self.catch_up.timely_after(&self.raft);
+            self.observations.event_log.on_users_changed(
+                now,
+                index,
+                change,
+                timely_after,
+                self.raft.log(),
+            );
         }
         applied
+    }
+
+    /// Returns the author of `command` and the client that waits for it at `index`, if the command
+    /// is a grant that this leader has proposed.
+    fn requester_of_grant(&self, index: LogIndex, command: &Command) -> Option<(Author, Waiter)> {
+        let Command::Write { author, write, .. } = command else { return None };
+        let Operation::GrantLease { .. } = write.operation else { return None };
+        let waiter = self.requests.writes.newest_waiter(index, self.raft.term())?;
+        Some((author.clone(), waiter))
     }
 
     /// Responds to the clients that wait for a command that was just applied, and records its
@@ -210,10 +229,11 @@ impl Replica {
         match applied {
             Applied::Expired { .. } => self.session_expiry.on_applied(),
             Applied::LeaseExpired(lease) => {
-                self.counters.leases_expired += u64::from(lease.is_some())
+                self.observations.counters.leases_expired += u64::from(lease.is_some())
             }
             Applied::Renewed { ttls_ms } => {
-                self.counters.lease_renewals += ttls_ms.iter().flatten().count() as u64;
+                self.observations.counters.lease_renewals +=
+                    ttls_ms.iter().flatten().count() as u64;
                 let responder = &mut self.responses.at(self.header());
                 self.leases.renewals.on_applied(index, term, ttls_ms, responder);
             }
@@ -262,7 +282,7 @@ impl Replica {
         let responder = &mut self.responses.at(self.header());
         self.leadership_transfer.respond_to_transfers(
             &self.raft,
-            self.event_log.recorder.names(),
+            &self.membership.members.names,
             responder,
         );
         if was_transferring {
@@ -350,7 +370,7 @@ impl Replica {
             self.space.capacity().is_low_on_memory,
         );
         let responder = &mut self.responses.at(self.header());
-        let names = self.event_log.recorder.names();
+        let names = &self.membership.members.names;
         let turn = snapshots::Turn {
             now,
             raft: &mut self.raft,
@@ -414,7 +434,7 @@ impl Replica {
                 ReplicaTimer::Leases,
                 self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
             ),
-            (ReplicaTimer::Passwords, self.passwords.deadline()),
+            (ReplicaTimer::Passwords, self.authentication.passwords.deadline()),
             (ReplicaTimer::Users, self.upkeep_deadline()),
             (ReplicaTimer::Pacing, self.pacer.deadline(now)),
             (ReplicaTimer::Defragmentation, self.defragmentation.deadline()),

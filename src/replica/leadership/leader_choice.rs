@@ -41,10 +41,10 @@ use kvstore_core::wire::entry::{Configuration, LeaderPriority, Member};
 use kvstore_protocol::peer::PeerMessage;
 use litemap::LiteMap;
 
-use super::membership::Membership;
 use super::slowness::{SLOW_SYNC, Slowness};
-use super::space::Space;
-use super::transport::Transport;
+use crate::replica::membership::Membership;
+use crate::replica::space::Space;
+use crate::replica::transport::Transport;
 
 /// The minimum time between two checks, unless this node is low on space.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -100,7 +100,7 @@ struct Tenure {
 
 /// Applies the [rule](self) on this node.
 #[derive(Default)]
-pub(super) struct LeaderChoice {
+pub(crate) struct LeaderChoice {
     checked_at: Instant,
     tenure: Tenure,
     /// The priorities of all members, as of the last check as the leader.
@@ -115,23 +115,23 @@ pub(super) struct LeaderChoice {
 
 impl LeaderChoice {
     /// Records that this leader has started a transfer to `to` at a client's request.
-    pub(super) fn on_manual_transfer(&mut self, to: Option<Member>) {
+    pub(crate) fn on_manual_transfer(&mut self, to: Option<Member>) {
         self.to_notify = to;
     }
 
     /// Records that an operator has asked in `term` that this node lead.
-    pub(super) fn on_chosen(&mut self, now: Instant, term: Term) {
+    pub(crate) fn on_chosen(&mut self, now: Instant, term: Term) {
         self.chosen = Some((term, now + MANUAL_TRANSFER_TTL));
     }
 
     /// Restarts the wait for `member`, because it has reconnected or is slow to apply entries.
-    pub(super) fn on_unhealthy(&mut self, member: Member) {
+    pub(crate) fn on_unhealthy(&mut self, member: Member) {
         self.tenure.healthy_since.remove(&member);
     }
 
     /// Notifies the target of a manual transfer. Call this in every turn. The message then precedes
     /// the pre-vote response without which the target does not campaign.
-    pub(super) fn notify_target(&mut self, transport: &mut dyn Transport) {
+    pub(crate) fn notify_target(&mut self, transport: &mut dyn Transport) {
         if let Some(to) = self.to_notify.take() {
             transport.send(to, &PeerMessage::ManualTransfer);
         }
@@ -139,7 +139,7 @@ impl LeaderChoice {
 
     /// Starts a leadership transfer if this node leads and another voter is better. Call this in
     /// every turn. Returns the reason for a transfer that has started, in words for the journal.
-    pub(super) fn check(
+    pub(crate) fn check(
         &mut self,
         now: Instant,
         raft: &mut Raft,

@@ -7,13 +7,11 @@ use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{MemberNames, Warning, WarningKind};
 use litemap::LiteMap;
 
-use super::event_log::describe_contact;
-
 /// The minimum time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// A disk is slow if its syncs typically take this long. A follower is allowed twice as much,
 /// because an entry may have to wait for the previous sync.
-pub(super) const SLOW_SYNC: Duration = Duration::from_millis(50);
+pub(crate) const SLOW_SYNC: Duration = Duration::from_millis(50);
 /// A single write or pause is reported if it takes this long.
 const LONG_WAIT: Duration = Duration::from_millis(250);
 /// How long a warning is shown after its cause has ended, and how often a lasting one is logged.
@@ -51,7 +49,7 @@ struct Observation {
 
 /// What this node has recently observed about slow members.
 #[derive(Default)]
-pub(super) struct Slowness {
+pub(crate) struct Slowness {
     observations: LiteMap<(NodeId, Topic), Observation>,
     /// When this leader last found that a follower had sent nothing for an election timeout.
     unresponsive_at: LiteMap<NodeId, Instant>,
@@ -62,7 +60,7 @@ pub(super) struct Slowness {
 
 impl Slowness {
     /// Returns a warning for each observation of the last [`WARNING_TTL`].
-    pub(super) fn warnings(&self, now: Instant) -> impl Iterator<Item = Warning> {
+    pub(crate) fn warnings(&self, now: Instant) -> impl Iterator<Item = Warning> {
         self.observations.iter().map(move |(&(member, _), observation)| {
             let message = match now.since(observation.seen_at).as_secs() {
                 0 => observation.message.clone(),
@@ -98,7 +96,7 @@ impl Slowness {
     }
 
     /// Records that this process was paused or blocked for `length`.
-    pub(super) fn on_stalled(
+    pub(crate) fn on_stalled(
         &mut self,
         now: Instant,
         local: Member,
@@ -112,7 +110,7 @@ impl Slowness {
     }
 
     /// Records the member that is to blame for `event`, if there is one.
-    pub(super) fn on_event(
+    pub(crate) fn on_event(
         &mut self,
         now: Instant,
         raft: &Raft,
@@ -178,7 +176,7 @@ impl Slowness {
     }
 
     /// Records that this leader transfers leadership to `to` because its disk is slow.
-    pub(super) fn on_slow_leader(
+    pub(crate) fn on_slow_leader(
         &mut self,
         now: Instant,
         raft: &Raft,
@@ -194,7 +192,7 @@ impl Slowness {
     }
 
     /// Updates the warnings. Call this in every turn.
-    pub(super) fn check(&mut self, now: Instant, raft: &Raft, names: &MemberNames) {
+    pub(crate) fn check(&mut self, now: Instant, raft: &Raft, names: &MemberNames) {
         if now.since(self.checked_at) < CHECK_INTERVAL {
             return;
         }
@@ -274,5 +272,13 @@ impl Slowness {
                 names,
             );
         }
+    }
+}
+
+/// Says how many of the `others`, the other voters, a leader still heard when it lost its quorum.
+pub(crate) fn describe_contact(responding: usize, others: usize) -> String {
+    match responding {
+        0 => "it heard from no other voter".to_owned(),
+        _ => format!("it heard from only {responding} of the {others} other voters"),
     }
 }

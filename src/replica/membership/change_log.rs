@@ -123,7 +123,7 @@ mod tests {
     use kvstore_core::types::{ClusterId, Incarnation};
     use kvstore_core::wire::entry::Member;
 
-    use super::super::next_step::with_record;
+    use super::super::facts::with_record;
     use super::*;
 
     #[test]

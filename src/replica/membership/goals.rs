@@ -9,10 +9,9 @@ use kvstore_core::wire::entry::{Configuration, Goal, LeaderPriority, MemberRecor
 use kvstore_protocol::address::parse_reachable;
 use kvstore_protocol::client::MemberChange;
 
+use super::facts::{ClusterFacts, ids_of, with_record, with_records};
 use super::member_list::few;
-use super::next_step::{
-    ClusterFacts, ids_of, is_voter, stay, with_addresses, with_record, with_records,
-};
+use super::next_step::{is_voter, stay, with_addresses};
 
 /// The effect of a membership command.
 #[derive(Clone, Debug, PartialEq, Eq)]

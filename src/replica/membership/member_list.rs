@@ -8,8 +8,8 @@ use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, Membe
 use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList, MemberNames, SeenMembers};
 use kvstore_protocol::peer::{DiskSpace, SpaceLevel};
 
+use super::facts::{ClusterFacts, ids_of};
 use super::members::Members;
-use super::next_step::{ClusterFacts, ids_of};
 use super::upgrade::describe_cluster_version;
 use crate::replica::space::Space;
 

@@ -52,7 +52,7 @@ pub(crate) struct Members {
 impl Members {
     /// Creates the member table from the high-water marks (each peer's furthest known progress)
     /// that storage has recovered.
-    pub(super) fn new(
+    pub(crate) fn new(
         local: Member,
         local_address: String,
         contact_of: Option<ContactOf>,

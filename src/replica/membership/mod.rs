@@ -12,6 +12,7 @@
 
 mod change_log;
 mod contact;
+mod facts;
 mod goals;
 mod join;
 mod leadership_transfer;
@@ -27,8 +28,9 @@ pub use contact::{Contact, ContactOf};
 use join::JoinState;
 pub(super) use join::Removal;
 use kvstore_core::raft::Raft;
-use kvstore_core::time::Instant;
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, MemberRole};
 use kvstore_protocol::client::{
     MemberList, MemberNames, RequestError, RequestResult, Roster, SeenMembers,
@@ -38,11 +40,10 @@ use kvstore_storage::{Recovered, Storage};
 pub(super) use leadership_transfer::LeadershipTransfers;
 use member_list::member_list;
 pub(super) use member_list::seen_members;
-use members::Members;
+pub(super) use members::Members;
 use peer_status::Announcements;
 use reconfiguration::Reconfiguration;
 
-use super::ReplicaOptions;
 use super::space::Space;
 
 /// This node's view of the cluster's members. Its methods are those that involve several of its
@@ -62,20 +63,16 @@ impl Membership {
     /// each peer's furthest known progress.
     pub(super) fn new(
         now: Instant,
-        local: Member,
-        options: &ReplicaOptions,
+        members: Members,
+        versions: VersionRange,
+        upgrade_after: Duration,
         recovered: &Recovered,
     ) -> Self {
         Self {
             join: JoinState::new(recovered.join_record),
-            members: Members::new(
-                local,
-                options.address.clone(),
-                options.contact_of,
-                &recovered.peers,
-            ),
+            members,
             announcements: Announcements::new(recovered.boot),
-            reconfiguration: Reconfiguration::new(now, options.versions, options.upgrade_after),
+            reconfiguration: Reconfiguration::new(now, versions, upgrade_after),
             listed: None,
         }
     }

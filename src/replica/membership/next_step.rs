@@ -8,53 +8,14 @@
 //! A step adds or removes at most one voter, and only if a majority of the resulting voters is
 //! responsive and up to date. A change that cannot commit would stop the cluster.
 
-use std::sync::Arc;
-
 use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, Goal, Member, MemberRecord, MemberRole, PublicKey,
 };
-use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::peer::JoinRequest;
-use litemap::LiteMap;
 
-use super::upgrade::{Program, Upgrade, note_versions, raise_cluster_version};
-
-/// The leader's view of the cluster, apart from the configuration.
-#[derive(Clone)]
-pub(crate) struct ClusterFacts {
-    pub(super) local: Member,
-    /// This node's advertised address. It is `None` if there are responsive peers, but none of them
-    /// has confirmed that the address reaches this node.
-    pub(super) local_address: Option<String>,
-    pub(super) members: LiteMap<Member, MemberFacts>,
-    /// The pending join requests.
-    pub(super) join_requests: LiteMap<NodeId, JoinRequest>,
-    /// The inputs for deciding whether to raise the cluster version.
-    pub(super) upgrade: Upgrade,
-    /// The names for messages. No decision depends on them.
-    pub(super) names: Arc<MemberNames>,
-}
-
-/// The leader's view of one other member.
-#[derive(Clone, Default)]
-pub(super) struct MemberFacts {
-    /// Whether the member is connected and was heard from within the minimum election timeout.
-    pub(super) is_responsive: bool,
-    /// Whether the member has the latest configuration and lags by at most one second and a few of
-    /// its writes. This proves that the member was alive after the operator's command.
-    /// `is_responsive` does not, because it stays true briefly after a member freezes.
-    pub(super) is_current: bool,
-    /// Whether the member keeps up with commits and has enough disk space and memory.
-    pub(super) is_ready: bool,
-    /// The nodes to which the member reports having a connection.
-    pub(super) links: Vec<Member>,
-    /// The member's advertised address, or `None` unless the leader has reached the member there.
-    pub(super) address: Option<String>,
-    /// The member's supported cluster versions and connection time, or `None` while it is
-    /// disconnected.
-    pub(super) program: Option<Program>,
-}
+use super::facts::{ClusterFacts, with_record, with_records};
+use super::upgrade::{note_versions, raise_cluster_version};
 
 /// The leader's next action in carrying out a pending membership change.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,83 +24,6 @@ pub(super) enum MembershipStep {
     Change(Configuration),
     /// Transfer leadership, because the leader itself is being removed.
     LeadershipTransfer,
-}
-
-impl ClusterFacts {
-    /// Returns how a message refers to the member `id`.
-    pub(super) fn label(&self, id: NodeId) -> String {
-        self.names.label(id)
-    }
-
-    pub(super) fn is_responsive(&self, member: Option<Member>) -> bool {
-        let Some(member) = member else { return false };
-        member == self.local || self.members.get(&member).is_some_and(|fact| fact.is_responsive)
-    }
-
-    pub(super) fn is_ready(&self, member: Option<Member>) -> bool {
-        member
-            .and_then(|member| self.members.get(&member))
-            .is_some_and(|fact| fact.is_responsive && fact.is_ready)
-    }
-
-    /// Returns whether `member` is responsive and up to date.
-    pub(super) fn is_in_sync(&self, member: Member) -> bool {
-        member == self.local
-            || self.members.get(&member).is_some_and(|fact| fact.is_responsive && fact.is_current)
-    }
-
-    /// Returns whether a majority of the voters in `configuration` is responsive and up to date.
-    fn has_majority(&self, configuration: &Configuration) -> bool {
-        let is_well = |voter: &Member| self.is_in_sync(*voter);
-        configuration.voters().filter(is_well).count() > configuration.voters().count() / 2
-    }
-
-    /// Returns how many more voters may fail before the majority is lost. The result is negative if
-    /// it is already lost.
-    pub(super) fn may_fail(&self, configuration: &Configuration) -> i64 {
-        let all = configuration.voters().count();
-        let answering =
-            configuration.voters().filter(|voter| self.is_responsive(Some(*voter))).count();
-        answering as i64 - (all / 2 + 1) as i64
-    }
-
-    /// Returns the responsive voters that do not report a connection to `member`.
-    pub(super) fn cut_off(&self, configuration: &Configuration, member: Member) -> Vec<NodeId> {
-        let has_link = |voter: &Member| {
-            *voter == self.local
-                || self.members.get(voter).is_some_and(|fact| fact.links.contains(&member))
-        };
-        let answering = configuration.voters().filter(|voter| self.is_responsive(Some(*voter)));
-        answering
-            .filter(|voter| *voter != member && !has_link(voter))
-            .map(|voter| voter.id)
-            .collect()
-    }
-}
-
-/// Returns the configuration `now` with `change` applied to its members, or `None` if the result is
-/// not a valid configuration.
-pub(super) fn with_records(
-    now: &Configuration,
-    change: impl FnOnce(&mut Vec<MemberRecord>),
-) -> Option<Configuration> {
-    let mut records = now.records().to_vec();
-    change(&mut records);
-    let mut next = Configuration::new(now.cluster, now.cluster_version, records)?;
-    next.secret = now.secret;
-    Some(next)
-}
-
-pub(super) fn with_record(
-    now: &Configuration,
-    id: NodeId,
-    change: impl FnOnce(&mut MemberRecord),
-) -> Option<Configuration> {
-    with_records(now, |records| {
-        if let Some(record) = records.iter_mut().find(|record| record.id == id) {
-            change(record);
-        }
-    })
 }
 
 /// Returns the configuration `now` without member `id`. Any replacement in which `id` is the new
@@ -186,10 +70,6 @@ fn unresponsive_leavers(
         is_due && !facts.is_responsive(record.member())
     };
     now.records().iter().filter(may_leave).filter_map(|record| without(now, record.id))
-}
-
-pub(super) fn ids_of<'a>(records: impl IntoIterator<Item = &'a MemberRecord>) -> Vec<NodeId> {
-    records.into_iter().map(|record| record.id).collect()
 }
 
 pub(super) fn is_voter(now: &Configuration, id: NodeId) -> bool {

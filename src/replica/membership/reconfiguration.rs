@@ -15,13 +15,11 @@ use kvstore_protocol::client::{MemberChange, RequestError, RequestResult};
 use kvstore_protocol::peer::{JoinRequest, PeerMessage, SpaceLevel};
 use litemap::LiteMap;
 
+use super::facts::{ClusterFacts, MemberFacts, Program, Upgrade};
 use super::goals::{ChangePlan, is_finished_replacement, plan};
 use super::member_list::{describe_next_steps, describe_no_change};
 use super::members::Members;
-use super::next_step::{
-    ClusterFacts, MemberFacts, MembershipStep, cancel_removals, next_step, renew, with_keys,
-};
-use super::upgrade::{Program, Upgrade};
+use super::next_step::{MembershipStep, cancel_removals, next_step, renew, with_keys};
 use crate::replica::space::Space;
 use crate::replica::transport::{ClientConnection, Transport, Waiter};
 

@@ -4,31 +4,10 @@
 //! run the new release without interruption for a while, which gives the operator time to notice a
 //! problem and roll back.
 
-use kvstore_core::time::Duration;
-use kvstore_core::wire::cluster_version::{Release, VersionRange};
+use kvstore_core::wire::cluster_version::Release;
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
 
-use super::next_step::{ClusterFacts, ids_of, with_record};
-
-/// The cluster versions that a connected member supports, and how long it has been running.
-#[derive(Clone, Copy)]
-pub(super) struct Program {
-    pub(super) versions: VersionRange,
-    /// How long the member has been continuously connected.
-    pub(super) runs_for: Duration,
-}
-
-/// The leader's local inputs for deciding whether to raise the cluster version.
-#[derive(Clone, Copy)]
-pub(super) struct Upgrade {
-    /// The leader's supported versions and uptime.
-    pub(super) local: Program,
-    /// The cluster version after the current one, or `None` if the leader's release supports no
-    /// later version.
-    pub(super) next: Option<u32>,
-    /// How long every member must have run a release that supports the next version.
-    pub(super) after: Duration,
-}
+use super::facts::{ClusterFacts, Program, ids_of, with_record};
 
 impl ClusterFacts {
     fn program(&self, member: Member) -> Option<Program> {
@@ -113,11 +92,14 @@ pub(super) fn describe_cluster_version(now: &Configuration, facts: &ClusterFacts
 mod tests {
     use litemap::LiteMap;
 
+    use kvstore_core::time::Duration;
     use kvstore_core::types::{ClusterId, Incarnation, NodeId};
+    use kvstore_core::wire::cluster_version::VersionRange;
     use kvstore_core::wire::entry::MemberRole;
 
     use super::*;
-    use crate::replica::membership::next_step::{MemberFacts, MembershipStep, next_step};
+    use crate::replica::membership::facts::{MemberFacts, Upgrade};
+    use crate::replica::membership::next_step::{MembershipStep, next_step};
 
     const OLD: VersionRange = VersionRange { lowest: 1, highest: 1 };
     const NEW: VersionRange = VersionRange { lowest: 1, highest: 2 };

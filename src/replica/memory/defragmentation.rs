@@ -15,7 +15,7 @@ const DELAY: Duration = Duration::from_secs(10);
 
 /// The schedule and progress of the copying.
 #[derive(Default)]
-pub(super) struct Defragmentation {
+pub(crate) struct Defragmentation {
     /// The most that was stored since the last pass was scheduled, in bytes.
     peak_bytes: u64,
     /// When the current pass continues, and at which key.
@@ -24,13 +24,13 @@ pub(super) struct Defragmentation {
 
 impl Defragmentation {
     /// Returns when `step` has work.
-    pub(super) fn deadline(&self) -> Option<Instant> {
+    pub(crate) fn deadline(&self) -> Option<Instant> {
         self.next.as_ref().map(|(due, _)| *due)
     }
 
     /// Schedules a pass if one is needed, and copies one leaf of the store if a pass is due. The
     /// pass waits while the state `is_cloned`, because a clone keeps the old allocations.
-    pub(super) fn step(&mut self, now: Instant, is_cloned: bool, state: &mut StateMachine) {
+    pub(crate) fn step(&mut self, now: Instant, is_cloned: bool, state: &mut StateMachine) {
         let bytes = state.stored_bytes() + state.changes().retained_bytes();
         self.peak_bytes = self.peak_bytes.max(bytes);
         if self.peak_bytes - bytes > bytes.max(MIN_FREED_BYTES) {

@@ -61,7 +61,7 @@ impl Holds {
 
 /// The reasons for retaining compacted changes.
 #[derive(Default)]
-pub(super) struct Retention {
+pub(crate) struct Retention {
     pages: Holds,
     /// The changes that watches have read since they were compacted. Such a watch may be reopened
     /// to read them again.
@@ -74,18 +74,18 @@ pub(super) struct Retention {
 
 impl Retention {
     /// Keeps `revision` readable for the next page.
-    pub(super) fn hold_for_page(&mut self, now: Instant, revision: Revision) {
+    pub(crate) fn hold_for_page(&mut self, now: Instant, revision: Revision) {
         self.pages.add(revision.next(), now + PAGE_TIMEOUT);
     }
 
     /// Keeps the changes from `revision` onwards for a watch that is reading them.
-    pub(super) fn hold_for_watch(&mut self, now: Instant, revision: Revision) {
+    pub(crate) fn hold_for_watch(&mut self, now: Instant, revision: Revision) {
         self.reads.add(revision, now + WATCH_TIMEOUT);
     }
 
     /// Releases the changes that are no longer held, or that exceed the limit. `watched` is a
     /// revision below which no open watch reads, or `None` if there are no watches.
-    pub(super) fn end_turn(
+    pub(crate) fn end_turn(
         &mut self,
         now: Instant,
         watched: Option<Revision>,
@@ -138,7 +138,7 @@ fn max_bytes(state: &StateMachine) -> u64 {
 }
 
 /// Returns the name, current usage and maximum of the limit on retained changes.
-pub(super) fn limit(state: &StateMachine) -> (&'static str, usize, usize) {
+pub(crate) fn retention_limit(state: &StateMachine) -> (&'static str, usize, usize) {
     let limit = usize::try_from(max_bytes(state)).unwrap_or(usize::MAX);
     ("retained_history_bytes", state.changes().retained_bytes() as usize, limit)
 }

@@ -31,7 +31,7 @@ use kvstore_protocol::client::{RequestError, RequestResult, Response, ResponseBo
 use kvstore_protocol::peer::{PeerMessage, RelayRequest, RelayResponse};
 use outbox::Outbox;
 
-use super::QueueLimit;
+use super::memory::QueueLimit;
 use super::requests::PendingRequest;
 use super::transport::{ClientConnection, Responses, Transport, Waiter, at_limit};
 

@@ -10,7 +10,7 @@ use kvstore_protocol::client::properties::Subject;
 use kvstore_protocol::client::{RequestBody, ResponseBody};
 use kvstore_protocol::peer::PeerMessage;
 
-use crate::replica::QueueLimit;
+use crate::replica::memory::QueueLimit;
 use crate::replica::transport::Transport;
 
 /// A large message waits while its link has at least this many unsent bytes. Heartbeats share the

@@ -83,7 +83,7 @@ impl Default for Counters {
 impl Counters {
     /// Starts measuring the commit latency of the entries that this leader appended since the last
     /// call, up to index `last`.
-    pub(super) fn on_log(&mut self, now: Instant, leads: bool, last: LogIndex) {
+    pub(crate) fn on_log(&mut self, now: Instant, leads: bool, last: LogIndex) {
         let count = last.0.saturating_sub(std::mem::replace(&mut self.last, last).0);
         if !leads {
             return self.proposed.clear();
@@ -95,14 +95,14 @@ impl Counters {
 
     /// Records the commit latency of each group of entries that is now fully applied. A group is
     /// the entries proposed in one turn of the event loop.
-    pub(super) fn on_applied(&mut self, now: Instant, applied: LogIndex) {
+    pub(crate) fn on_applied(&mut self, now: Instant, applied: LogIndex) {
         while let Some(turn) = self.proposed.pop_front_if(|turn| turn.last <= applied) {
             self.commits.record(now.since(turn.at), turn.count);
         }
     }
 
     /// Records the phases of a failover that this node won.
-    pub(super) fn on_failover(&mut self, steps: [Duration; 3]) {
+    pub(crate) fn on_failover(&mut self, steps: [Duration; 3]) {
         for ((_, histogram), step) in self.failovers.iter_mut().zip(steps) {
             histogram.record(step, 1);
         }

@@ -9,39 +9,32 @@ use kvstore_protocol::client::journal::{Action, Fact, VacancyCause};
 
 use super::counters::Counters;
 use super::journal::Recorder;
-use super::membership::{ChangeLog, Membership};
-use super::snapshots::StartedDownload;
-use super::users::audit;
-
-/// Says how many of the `others`, the other voters, a leader still heard when it lost its quorum.
-pub(super) fn describe_contact(responding: usize, others: usize) -> String {
-    match responding {
-        0 => "it heard from no other voter".to_owned(),
-        _ => format!("it heard from only {responding} of the {others} other voters"),
-    }
-}
+use crate::replica::leadership::describe_contact;
+use crate::replica::membership::{ChangeLog, Membership};
+use crate::replica::snapshots::StartedDownload;
+use crate::replica::users::audit;
 
 /// Returns the term of the entry at `index`, unless this node has applied that entry only while it
-/// caught up. See `Replica::timely_after`.
+/// caught up. See `CatchUp::timely_after`.
 fn timely_term(index: LogIndex, timely_after: Option<LogIndex>, log: &Log) -> Option<Term> {
     log.term_at(index).filter(|_| timely_after.is_some_and(|after| after < index))
 }
 
 /// Logs and counts Raft's events.
-pub(super) struct EventLog {
+pub(crate) struct EventLog {
     /// When this process started.
     started: Instant,
     violation_lines: LineLimit,
     /// The Raft events from the last turn of the event loop.
-    pub(super) events: Vec<RaftEvent>,
+    pub(crate) events: Vec<RaftEvent>,
     members: ChangeLog,
-    pub(super) recorder: Recorder,
+    pub(crate) recorder: Recorder,
     /// The version of the configuration from which `recorder` has the members' names.
     named_version: Option<u64>,
 }
 
 impl EventLog {
-    pub(super) fn new(now: Instant, raft: &Raft) -> Self {
+    pub(crate) fn new(now: Instant, raft: &Raft) -> Self {
         Self {
             started: now,
             violation_lines: LineLimit::default(),
@@ -53,7 +46,7 @@ impl EventLog {
     }
 
     /// Logs a change of the users or roles that the entry at `index` has just made.
-    pub(super) fn on_users_changed(
+    pub(crate) fn on_users_changed(
         &mut self,
         now: Instant,
         index: LogIndex,
@@ -73,7 +66,7 @@ impl EventLog {
     }
 
     /// Logs that a client has begun to receive a snapshot in `term`.
-    pub(super) fn on_download(&mut self, now: Instant, term: Term, download: StartedDownload) {
+    pub(crate) fn on_download(&mut self, now: Instant, term: Term, download: StartedDownload) {
         let StartedDownload { export, client, user } = download;
         let message = "snapshot download started".to_owned();
         log::info!("{message} by={} index={}", audit::quote_user(user.as_deref()), export.index);
@@ -88,12 +81,12 @@ impl EventLog {
 
     /// States why this leader has decided to transfer its leadership. Call it once `raft` has begun
     /// the transfer. `reason` completes "node 1 transferred leadership because".
-    pub(super) fn explain_transfer(&mut self, raft: &Raft, reason: String) {
+    pub(crate) fn explain_transfer(&mut self, raft: &Raft, reason: String) {
         self.recorder.explain_transfer(raft, VacancyCause::SteppedAside(reason));
     }
 
     /// Takes this turn's events from Raft, logs them, and updates `counters`.
-    pub(super) fn record(
+    pub(crate) fn record(
         &mut self,
         now: Instant,
         raft: &mut Raft,

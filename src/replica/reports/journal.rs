@@ -12,13 +12,12 @@ use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::journal::{
     Action, Fact, Journal, JournalRequest, Record, Topic, VacancyCause,
 };
-use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{MemberNames, RequestResult};
+use kvstore_storage::Storage;
 
-use super::event_log::describe_contact;
-use super::transport::{ClientConnection, Transport, busy};
-use super::users::audit;
-use super::{CatchUp, Replica};
+use crate::replica::leadership::describe_contact;
+use crate::replica::membership::Membership;
+use crate::replica::transport::{ClientConnection, Transport, busy};
 
 /// The names of former members are forgotten when the journal has more names than this.
 const MAX_NAMES: usize = 64;
@@ -38,7 +37,7 @@ struct Leadership {
 ///
 /// Invariant: the journal has at most [`Topic::CAPACITY`] records of each topic.
 #[derive(Default)]
-pub(super) struct Recorder {
+pub(crate) struct Recorder {
     journal: Journal,
     /// A number that increases with each change of `journal`.
     version: u64,
@@ -63,18 +62,18 @@ pub(super) struct Recorder {
 }
 
 impl Recorder {
-    pub(super) fn new(raft: &Raft) -> Self {
+    pub(crate) fn new(raft: &Raft) -> Self {
         let has_log = raft.log().last_index() > LogIndex::ZERO;
         Self { recovered_term: has_log.then(|| raft.term()), ..Self::default() }
     }
 
     /// Returns the names of the current members and of recent former ones.
-    pub(super) fn names(&self) -> &MemberNames {
+    pub(crate) fn names(&self) -> &MemberNames {
         &self.journal.names
     }
 
     /// Records the names of the `current` members.
-    pub(super) fn set_names(&mut self, current: MemberNames) {
+    pub(crate) fn set_names(&mut self, current: MemberNames) {
         let mut names = self.journal.names.clone();
         names.extend(&current);
         if names != self.journal.names {
@@ -84,7 +83,7 @@ impl Recorder {
     }
 
     /// Adds a record about `term`, and drops the oldest of its topic if that is full.
-    pub(super) fn add(&mut self, now: Instant, term: Term, fact: Fact) {
+    pub(crate) fn add(&mut self, now: Instant, term: Term, fact: Fact) {
         let records = &mut self.journal.records;
         let is_same_topic = |record: &Record| record.fact.topic() == fact.topic();
         if records.iter().filter(|record| is_same_topic(record)).count() >= Topic::CAPACITY
@@ -98,7 +97,7 @@ impl Recorder {
     }
 
     /// Notes that `client` has requested `action` in `term`, as `user`.
-    pub(super) fn on_request(
+    pub(crate) fn on_request(
         &mut self,
         action: Action,
         term: Term,
@@ -108,8 +107,32 @@ impl Recorder {
         self.requests.push((action, term, client, user));
     }
 
+    /// Serves a request about the journal in `term`, which `user` is permitted to make.
+    pub(crate) fn serve(
+        &mut self,
+        now: Instant,
+        term: Term,
+        request: JournalRequest,
+        user: Option<String>,
+    ) -> RequestResult<Journal> {
+        match request {
+            JournalRequest::Read if self.reads == MAX_READS_PER_TURN => {
+                Err(busy("too many clients are reading the journal"))
+            }
+            JournalRequest::Read => {
+                self.reads += 1;
+                Ok(self.journal.clone())
+            }
+            JournalRequest::ReportCaller { action, address } => {
+                let address = Some(address);
+                self.add(now, term, Fact::Requested { action, user, address, is_reported: true });
+                Ok(Journal::default())
+            }
+        }
+    }
+
     /// Records this turn's requests, with the addresses of their clients, and allows further reads.
-    pub(super) fn end_turn(&mut self, now: Instant, transport: &dyn Transport) {
+    pub(crate) fn end_turn(&mut self, now: Instant, transport: &dyn Transport) {
         self.reads = 0;
         for (action, term, client, user) in std::mem::take(&mut self.requests) {
             let is_relayed = client == ClientConnection::RELAY;
@@ -120,19 +143,19 @@ impl Recorder {
 
     /// States why `raft` has just begun to transfer its leadership. The cause is recorded only if
     /// the transfer succeeds.
-    pub(super) fn explain_transfer(&mut self, raft: &Raft, cause: VacancyCause) {
+    pub(crate) fn explain_transfer(&mut self, raft: &Raft, cause: VacancyCause) {
         self.transfer = raft.status().transferring_to().map(|to| (raft.term(), to, cause));
     }
 
     /// Notes that this process was paused or blocked for `length`, until `now`.
-    pub(super) fn on_stalled(&mut self, now: Instant, length: Duration, raft: &Raft) {
+    pub(crate) fn on_stalled(&mut self, now: Instant, length: Duration, raft: &Raft) {
         if length >= raft.config().election_min {
             self.stall = Some((now, length));
         }
     }
 
     /// Records that a graceful shutdown begins.
-    pub(super) fn on_stopping(&mut self, now: Instant, raft: &Raft) {
+    pub(crate) fn on_stopping(&mut self, now: Instant, raft: &Raft) {
         self.is_stopping = true;
         self.add(now, raft.term(), Fact::Stopping);
         // A leader without a successor exits without stepping down.
@@ -144,7 +167,7 @@ impl Recorder {
 
     /// Records that the process of `peer` is gone, if that explains an election. Call it before
     /// Raft forgets that leader.
-    pub(super) fn on_peer_dead(&mut self, now: Instant, peer: Member, raft: &Raft) {
+    pub(crate) fn on_peer_dead(&mut self, now: Instant, peer: Member, raft: &Raft) {
         if raft.leader() == Some(peer) {
             let lost = Leadership { leader: peer.id, term: raft.term() };
             self.add_vacancy(now, lost, VacancyCause::Crashed);
@@ -156,7 +179,7 @@ impl Recorder {
     }
 
     /// Records what `event` shows about an election or its cause.
-    pub(super) fn on_raft_event(&mut self, now: Instant, event: RaftEvent, raft: &Raft) {
+    pub(crate) fn on_raft_event(&mut self, now: Instant, event: RaftEvent, raft: &Raft) {
         let local = raft.member();
         match event {
             RaftEvent::ElectionStarted { cause: Cause::LeadershipTransfer, .. } => {
@@ -246,79 +269,40 @@ impl Recorder {
     }
 }
 
-// Only the server loads and saves the journal, so the simulator's disks never see it.
-impl Replica {
+/// The journal together with its file. Only the server loads and saves the journal, so the
+/// simulator's disks never see it.
+pub(crate) struct JournalFile<'a> {
+    pub(crate) recorder: &'a mut Recorder,
+    pub(crate) storage: &'a mut Storage,
+    pub(in crate::replica) membership: &'a mut Membership,
+    pub(crate) raft: &'a Raft,
+}
+
+impl JournalFile<'_> {
     /// Loads the journal of earlier processes, and records that this one has started. Call it
-    /// before the first turn, after [`Replica::set_wall_clock`].
-    pub(crate) fn open_journal(&mut self, now: Instant) {
-        let recorder = &mut self.event_log.recorder;
-        recorder.journal =
-            self.storage.read_journal(self.raft.member().incarnation).unwrap_or_default();
-        recorder.set_names(self.membership.names(&self.raft));
-        self.membership.members.set_names(recorder.names());
+    /// before the first turn, after [`set_wall_clock`](Self::set_wall_clock).
+    pub(crate) fn open(self, now: Instant) {
+        let Self { recorder, storage, membership, raft } = self;
+        recorder.journal = storage.read_journal(raft.member().incarnation).unwrap_or_default();
+        recorder.set_names(membership.names(raft));
+        membership.members.set_names(recorder.names());
         let version = env!("CARGO_PKG_VERSION").to_owned();
-        recorder.add(now, self.raft.term(), Fact::Started { version });
+        recorder.add(now, raft.term(), Fact::Started { version });
     }
 
-    /// Reports the time since the Unix epoch at `now`. Only the journal uses it.
-    pub(crate) fn set_wall_clock(&mut self, now: Instant, unix_time: Duration) {
-        self.event_log.recorder.unix_origin = unix_time.saturating_sub(now.since(Instant::ZERO));
+    /// Reports the time since the Unix epoch at `now`.
+    pub(crate) fn set_wall_clock(self, now: Instant, unix_time: Duration) {
+        self.recorder.unix_origin = unix_time.saturating_sub(now.since(Instant::ZERO));
     }
 
     /// Returns a number that increases whenever the journal changes.
-    pub(crate) fn journal_version(&self) -> u64 {
-        self.event_log.recorder.version
+    pub(crate) fn version(self) -> u64 {
+        self.recorder.version
     }
 
     /// Begins to save the journal. The returned channel disconnects when the attempt has ended.
-    pub(crate) fn save_journal(&mut self) -> Receiver<()> {
-        let journal = self.event_log.recorder.journal.clone();
-        self.storage.save_journal(self.raft.member().incarnation, journal)
-    }
-
-    /// Returns the names of the current members and of recent former ones.
-    pub(crate) fn member_names(&self) -> &MemberNames {
-        self.event_log.recorder.names()
-    }
-
-    /// Returns the index after which this node applies entries at about the time of their commit,
-    /// or `None` while it catches up. The journal omits earlier entries, whose time is unknown.
-    pub(super) fn timely_after(&self) -> Option<LogIndex> {
-        match self.catch_up {
-            CatchUp::Confirmed(index) if !self.raft.is_leader() => Some(index),
-            _ => self.raft.is_leader().then_some(LogIndex::ZERO),
-        }
-    }
-
-    /// Records that `by` has requested `action` on the connection `client`.
-    pub(super) fn record_request(&mut self, action: Action, client: ClientConnection, by: &Author) {
-        let user = audit::user_of(by, self.state.users());
-        self.event_log.recorder.on_request(action, self.raft.term(), client, user);
-    }
-
-    /// Serves a request about the journal, which `author` is permitted to make.
-    pub(super) fn serve_journal(
-        &mut self,
-        now: Instant,
-        request: JournalRequest,
-        author: &Author,
-    ) -> RequestResult<Journal> {
-        Ok(match request {
-            JournalRequest::Read if self.event_log.recorder.reads == MAX_READS_PER_TURN => {
-                return Err(busy("too many clients are reading the journal"));
-            }
-            JournalRequest::Read => {
-                self.event_log.recorder.reads += 1;
-                self.event_log.recorder.journal.clone()
-            }
-            JournalRequest::ReportCaller { action, address } => {
-                let user = audit::user_of(author, self.state.users());
-                let fact =
-                    Fact::Requested { action, user, address: Some(address), is_reported: true };
-                self.event_log.recorder.add(now, self.raft.term(), fact);
-                Journal::default()
-            }
-        })
+    pub(crate) fn save(self) -> Receiver<()> {
+        self.storage.save_journal(self.raft.member().incarnation, self.recorder.journal.clone())
     }
 }
 

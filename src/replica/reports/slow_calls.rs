@@ -17,11 +17,11 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_process::slow_log::SlowLog;
 
-use super::transport::{ClientConnection, FinishedCall, Progress, Trace, Transport};
+use crate::replica::transport::{ClientConnection, FinishedCall, Progress, Trace, Transport};
 
 /// The log of slow calls. It times batches of entries instead of calls, so that a fast call costs
 /// no clock reading.
-pub(super) struct SlowCalls {
+pub(crate) struct SlowCalls {
     log: SlowLog,
     durable: Timeline,
     committed: Timeline,
@@ -50,7 +50,7 @@ impl Timeline {
 }
 
 impl SlowCalls {
-    pub(super) fn new(threshold: Duration) -> Self {
+    pub(crate) fn new(threshold: Duration) -> Self {
         Self {
             log: SlowLog::new(threshold),
             durable: Timeline::default(),
@@ -59,14 +59,14 @@ impl SlowCalls {
     }
 
     /// Records how far `log` is durable and committed at `now`.
-    pub(super) fn observe(&mut self, now: Instant, log: &Log) {
+    pub(crate) fn observe(&mut self, now: Instant, log: &Log) {
         self.durable.record(now, log.stable());
         self.committed.record(now, log.committed());
     }
 
     /// Logs the slow ones of `calls`, and empties the list. The calls of all entries up to
     /// `applied` must have finished.
-    pub(super) fn report(
+    pub(crate) fn report(
         &mut self,
         calls: &mut Vec<FinishedCall>,
         applied: LogIndex,

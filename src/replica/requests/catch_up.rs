@@ -13,7 +13,7 @@ const BATCH: u64 = 0;
 
 /// The state of the request for a read index.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum CatchUp {
+pub(crate) enum CatchUp {
     Due,
     Requested,
     Confirmed(LogIndex),
@@ -21,15 +21,30 @@ pub(super) enum CatchUp {
 
 impl CatchUp {
     /// Requests the read index if that is due and a leader is known.
-    pub(super) fn request(&mut self, raft: &mut Raft) {
+    pub(crate) fn request(&mut self, raft: &mut Raft) {
         if *self == Self::Due && raft.leader().is_some() {
             *self = Self::Requested;
             raft.read_index(BATCH);
         }
     }
 
+    /// Returns whether the node is known to have applied every entry that was committed before it
+    /// started.
+    pub(crate) fn is_complete(self, raft: &Raft) -> bool {
+        matches!(self, Self::Confirmed(index) if index <= raft.log().applied())
+    }
+
+    /// Returns the index after which the node applies entries at about the time of their commit, or
+    /// `None` while it catches up. The journal omits earlier entries, whose time is unknown.
+    pub(crate) fn timely_after(self, raft: &Raft) -> Option<LogIndex> {
+        match self {
+            Self::Confirmed(index) if !raft.is_leader() => Some(index),
+            _ => raft.is_leader().then_some(LogIndex::ZERO),
+        }
+    }
+
     /// Records the result of the request. Ignores the results of other batches.
-    pub(super) fn on_read_state(&mut self, state: &ReadState) {
+    pub(crate) fn on_read_state(&mut self, state: &ReadState) {
         if state.batch == BATCH {
             *self = state.read_index.map_or(Self::Due, Self::Confirmed);
         }

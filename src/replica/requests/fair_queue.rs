@@ -5,13 +5,11 @@ use std::ops::Bound::{Excluded, Unbounded};
 
 use kvstore_protocol::client::RequestResult;
 
-use super::pending::PendingRequest;
+use super::pending::{EXPENSIVE_BYTES, PendingRequest};
 use crate::replica::transport::{ClientConnection, at_limit};
 
 /// The estimated work at which each class after the first begins, in bytes.
 const CLASS_BOUNDARIES: [u64; 3] = [128 << 10, EXPENSIVE_BYTES, 16 << 20];
-/// A request is *expensive* from this much estimated work, which takes about half a millisecond.
-pub(super) const EXPENSIVE_BYTES: u64 = 1 << 20;
 /// The maximum number of requests that one connection may have in one class of expensive requests.
 /// The server stops reading from a connection at 1,024 unanswered requests, so this leaves space
 /// for its cheap ones.

@@ -9,6 +9,7 @@
 //!
 //! The replica's `dispatch.rs` decides where each request goes.
 
+mod catch_up;
 mod fair_queue;
 mod pacing;
 mod parking;
@@ -19,6 +20,7 @@ mod writes;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+pub(super) use catch_up::CatchUp;
 use kvstore_core::raft::{Priority, ProposeError, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
@@ -32,7 +34,7 @@ use reads::Reads;
 use writes::Writes;
 pub(super) use writes::command_of;
 
-use super::Budget;
+use super::memory::Budget;
 use super::time::Timers;
 use super::transport::{ClientConnection, Waiter, at_limit};
 

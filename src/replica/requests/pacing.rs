@@ -19,9 +19,9 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_protocol::client::{RequestError, RequestResult};
 
-use super::fair_queue::{EXPENSIVE_BYTES, FairQueue};
-use super::pending::{Backlog, PendingRequest};
-use crate::replica::QueueLimit;
+use super::fair_queue::FairQueue;
+use super::pending::{Backlog, EXPENSIVE_BYTES, PendingRequest};
+use crate::replica::memory::QueueLimit;
 use crate::replica::transport::{ClientConnection, at_limit};
 
 /// A write with at most this much estimated work is never paced. It costs as much as 16 puts.

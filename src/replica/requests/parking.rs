@@ -8,7 +8,7 @@ use kvstore_protocol::client::{RequestError, RequestResult};
 use slab::Slab;
 
 use super::pending::{Backlog, PendingRequest};
-use crate::replica::QueueLimit;
+use crate::replica::memory::QueueLimit;
 use crate::replica::time::Timers;
 use crate::replica::transport::ClientConnection;
 

@@ -8,9 +8,11 @@ use kvstore_protocol::client::users::{Author, Proof};
 use kvstore_protocol::client::{Operation, RangeEnd, Request, RequestBody, RequestResult};
 use ring::digest::{SHA256, digest};
 
-use super::fair_queue::EXPENSIVE_BYTES;
-use crate::replica::QueueLimit;
+use crate::replica::memory::QueueLimit;
 use crate::replica::transport::{ClientConnection, Trace, Waiter, at_limit};
+
+/// A request is *expensive* from this much estimated work, which takes about half a millisecond.
+pub(super) const EXPENSIVE_BYTES: u64 = 1 << 20;
 
 /// The maximum time that a request waits for a leader. After that, the client is better off trying
 /// another node.

@@ -9,7 +9,7 @@ use kvstore_protocol::client::RequestResult;
 
 use super::fair_queue::FairQueue;
 use super::pending::{Backlog, PendingRequest};
-use crate::replica::QueueLimit;
+use crate::replica::memory::QueueLimit;
 use crate::replica::transport::{ClientConnection, Progress};
 
 /// Reads, keyed by their read index. No queue is empty.

@@ -19,13 +19,20 @@ use std::sync::mpsc::{self, Receiver, TryRecvError};
 use kvstore_core::raft::{InstallResult, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
+use kvstore_core::wire::entry::{Member, SnapshotId};
 use kvstore_protocol::client::MemberNames;
 use kvstore_storage::{Storage, WriteResult};
 use kvstore_store::{SnapshotReader, StateMachine};
 
-use super::receiving::ReceivedSnapshot;
+use super::recovered::whole_state;
 use super::{SnapshotWork, Snapshots, Verification};
-use crate::replica::recovered::whole_state;
+
+/// A snapshot from the leader that has arrived completely.
+#[derive(Clone, Copy)]
+pub(crate) struct ReceivedSnapshot {
+    pub(super) id: SnapshotId,
+    pub(super) from: Member,
+}
 
 /// A received snapshot that is becoming the node's state.
 pub(super) struct Loading {

@@ -14,6 +14,7 @@ mod downloads;
 mod encoder;
 mod loading;
 mod receiving;
+mod recovered;
 mod sending;
 mod verification;
 
@@ -30,11 +31,13 @@ use kvstore_core::wire::entry::{Entry, Member, Snapshot, SnapshotId};
 use kvstore_protocol::client::{RequestError, RequestResult, ResponseBody};
 use kvstore_storage::{Storage, WriteResult};
 use loading::Loading;
-use receiving::ReceivedSnapshot;
+use loading::ReceivedSnapshot;
 pub(super) use receiving::Turn;
 use sending::Sender;
 pub(super) use verification::{Parts, Verification};
 
+pub(super) use self::recovered::state_and_snapshot;
+pub use self::recovered::{StateError, check_commands, state_of, whole_state};
 use super::space::{Space, timeout};
 use super::transport::{ClientConnection, Responder, Transport, Waiter, at_limit, busy};
 use kvstore_store::{SessionLimits, StateMachine};

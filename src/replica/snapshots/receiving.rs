@@ -16,7 +16,7 @@ use kvstore_protocol::client::MemberNames;
 use kvstore_storage::{SnapshotFileError, Storage};
 use kvstore_store::SnapshotReader;
 
-use super::loading::Loading;
+use super::loading::{Loading, ReceivedSnapshot};
 use super::{SnapshotWork, Snapshots};
 use crate::replica::transport::Responder;
 
@@ -34,13 +34,6 @@ const MAX_MEMORY_PERCENT: u64 = 75;
 /// The maximum number of queued chunks, equal to the number that a leader keeps in flight. Further
 /// chunks are dropped, and the leader resends them.
 const MAX_WAITING: usize = 64;
-
-/// A snapshot from the leader that has arrived completely.
-#[derive(Clone, Copy)]
-pub(crate) struct ReceivedSnapshot {
-    pub(super) id: SnapshotId,
-    pub(super) from: Member,
-}
 
 /// The current time and the parts of the replica that snapshot transfers need.
 pub(crate) struct Turn<'a, 'r> {

@@ -53,7 +53,7 @@ pub fn check_commands(entries: &[Entry]) -> Result<(), StateError> {
 
 /// Returns the state machine and metadata from the recovered snapshot, or an empty state machine if
 /// there is no snapshot.
-pub(super) fn state_and_snapshot(
+pub(crate) fn state_and_snapshot(
     recovered: Option<RecoveredSnapshot>,
     limits: SessionLimits,
 ) -> Result<(StateMachine, Option<Snapshot>), StateError> {

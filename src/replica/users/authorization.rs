@@ -1,4 +1,4 @@
-//! Checks the user of each request, and completes logins.
+//! Checks the user of each request.
 //!
 //! A node's table of users may lag behind the cluster's, so it matters *when* a request is checked:
 //!
@@ -18,60 +18,44 @@
 //! A node that cannot tell how much of its log is committed acts as if authentication were on as
 //! soon as its log has an entry that turns it on.
 
-use kvstore_core::raft::{Priority, ProposeError};
-use kvstore_core::time::Instant;
-use kvstore_core::types::LeaseId;
-use kvstore_core::types::account::Account;
+use kvstore_core::raft::Raft;
 use kvstore_protocol::client::properties::{Flag, Subject, Timing};
-use kvstore_protocol::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
-use kvstore_protocol::client::{
-    Command, LeaseBatch, RequestBody, RequestError, RequestResult, ResponseBody,
-};
-use kvstore_protocol::peer::PeerMessage;
+use kvstore_protocol::client::users::{AuthError, Author};
+use kvstore_protocol::client::{RequestBody, RequestError, RequestResult};
+use kvstore_store::StateMachine;
 
-use super::Replica;
-use super::requests::{PendingRequest, author_of, digest_of};
-use super::transport::{Transport, Waiter, busy};
+use super::Authentication;
+use crate::replica::requests::PendingRequest;
+use crate::replica::transport::busy;
 
-impl Replica {
-    /// Notes that a request has used its token. Unless its connection has a certificate, also
-    /// charges it to its user's share of each limit. A login is charged to its host, and all other
-    /// requests without a valid user share one account.
-    pub(super) fn identify(&mut self, pending: &mut PendingRequest) {
-        let name = match self.state.users().name_of(&pending.author) {
-            Ok(None) => return,
-            Ok(Some(name)) => {
-                if let Author::Token(token) = pending.author {
-                    self.user_upkeep.on_token_used(token);
-                }
-                name
-            }
-            Err(_) => "",
-        };
-        pending.account = match (pending.connection_account, &pending.request.body) {
-            (Account::ANONYMOUS, RequestBody::LogIn { caller, .. }) => caller.client,
-            (Account::ANONYMOUS, _) => Account::of_user(name),
-            (account, _) => account,
-        };
-    }
+/// What the check of a user depends on.
+#[derive(Clone, Copy)]
+pub(crate) struct Authorizer<'a> {
+    pub(in crate::replica) authentication: &'a Authentication,
+    pub(crate) raft: &'a Raft,
+    pub(crate) state: &'a StateMachine,
+    /// Whether this node has applied every entry that was committed before it started.
+    pub(crate) has_caught_up: bool,
+}
 
+impl Authorizer<'_> {
     /// Returns whether the store is open, although the operator has configured a root password to
     /// close it.
-    pub(super) fn awaits_root(&self) -> bool {
-        self.user_upkeep.has_root_password() && !self.state.users().is_enabled()
+    pub(crate) fn awaits_root(&self) -> bool {
+        self.authentication.upkeep.has_root_password() && !self.state.users().is_enabled()
     }
 
     /// Returns whether this node may have committed entries in its log without knowing it.
-    fn may_miss_commits(&self) -> bool {
-        self.leader().is_none() || !self.has_caught_up()
+    pub(crate) fn may_miss_commits(&self) -> bool {
+        self.raft.leader().is_none() || !self.has_caught_up
     }
 
     /// Returns whether the applied state is open, although an entry that closes it may have been
     /// acknowledged.
-    pub(super) fn is_closed_only_in_log(&self) -> bool {
+    pub(crate) fn is_closed_only_in_log(&self) -> bool {
         !self.state.users().is_enabled()
             && self.may_miss_commits()
-            && self.switch_search.is_unapplied(self.raft.log())
+            && self.authentication.switch_search.is_unapplied(self.raft.log())
     }
 
     /// Checks a request as if authentication were on, if only the log says so. The node then knows
@@ -94,7 +78,7 @@ impl Replica {
     }
 
     /// Checks a request against the users that this node has applied.
-    pub(super) fn authorize(&self, pending: &PendingRequest) -> RequestResult {
+    pub(crate) fn authorize(&self, pending: &PendingRequest) -> RequestResult {
         let PendingRequest { author, request, .. } = pending;
         let awaits_root = self.awaits_root();
         if !self.state.users().is_enabled() && !awaits_root {
@@ -108,11 +92,11 @@ impl Replica {
         // only that author can continue it.
         if matches!(body, RequestBody::Export(_))
             && body.properties().timing == Timing::Now
-            && !self.has_caught_up()
+            && !self.has_caught_up
         {
             return Ok(());
         }
-        if awaits_root && !(needs_no_role(pending) && self.leader().is_none()) {
+        if awaits_root && !(needs_no_role(pending) && self.raft.leader().is_none()) {
             return Err(busy(
                 "this node serves no data until the cluster has stored its root password",
             ));
@@ -121,153 +105,32 @@ impl Replica {
             self.state.require_root(author)?;
         }
         if matches!(body, RequestBody::RenewLeases(_)) {
-            // See `authorize_renewals`.
+            // Each lease of the batch is checked for its own user.
             return Ok(());
         }
         Ok(self.state.authorize(author, body)?)
     }
 
-    /// Returns the leases of `batch`, with `None` for each that its user may not renew. Also notes
-    /// the tokens that are used, and the leases' holders. `sender` is the user of the request.
-    pub(super) fn authorize_renewals(
-        &mut self,
-        sender: &Author,
-        waiter: Waiter,
-        batch: &LeaseBatch,
-    ) -> Vec<Option<LeaseId>> {
-        let mut permitted = Vec::new();
-        for group in &batch.groups {
-            let author = group.proof.as_ref().map_or_else(|| sender.clone(), author_of);
-            if let Author::Token(token) = author
-                && matches!(self.state.users().name_of(&author), Ok(Some(_)))
-            {
-                self.user_upkeep.on_token_used(token);
-            }
-            for &id in &group.ids {
-                let may_renew =
-                    self.state.authorize(&author, &RequestBody::RenewLease { id }).is_ok();
-                if may_renew {
-                    self.record_holder(id, &author, waiter);
-                }
-                permitted.push(may_renew.then_some(id));
-            }
-        }
-        permitted
-    }
-
     /// Checks a request that needs no read index for its result. Returns whether it needs one for
     /// this check.
-    pub(super) fn authorize_on_arrival(&mut self, pending: &PendingRequest) -> RequestResult<bool> {
-        let body = &pending.request.body;
+    pub(crate) fn authorize_on_arrival(&self, pending: &PendingRequest) -> RequestResult<bool> {
         match self.authorize(pending).and_then(|()| self.authorize_by_log(pending)) {
-            Err(_) if self.leader().is_some() && !self.raft.status().is_quarantined() => Ok(true),
+            Err(_) if self.raft.leader().is_some() && !self.raft.status().is_quarantined() => {
+                Ok(true)
+            }
             // The token may be from a login that this node has not applied, and a new login would
             // need a leader.
             Err(error) if error == AuthError::InvalidToken.into() => Err(RequestError::NoLeader),
             Err(error) => Err(error),
-            Ok(())
-                if matches!(body, RequestBody::Write(_))
-                    || is_status(body)
-                    || !body.is_for_leader() =>
-            {
-                Ok(false)
-            }
-            Ok(()) => Ok(!self.user_upkeep.is_leader_current(self.raft.term(), self.raft.log())),
+            Ok(()) => Ok(false),
         }
     }
+}
 
-    /// Completes the requests whose password has been checked, and sends the commands about users
-    /// that are due.
-    pub(super) fn work_on_users(&mut self, now: Instant, transport: &mut dyn Transport) {
-        while let Some((pending, verdict)) =
-            self.passwords.next_finished(now, self.state.users(), &mut self.storage)
-        {
-            let waiter = pending.waiter();
-            if pending.is_viewer {
-                self.on_viewer_checked(&pending, verdict);
-            } else if let Err(error) =
-                verdict.and_then(|hash| self.on_password_matched(now, pending, hash))
-            {
-                self.reject(waiter, error);
-            }
-        }
-        // A node that follows a leader applies such an entry within a round trip, so it is spared
-        // the work of decoding each entry twice.
-        if self.may_miss_commits() {
-            self.switch_search.advance(self.raft.log());
-        }
-        if self.has_caught_up() {
-            self.user_upkeep.observe(self.state.users());
-        }
-        if self.upkeep_deadline().is_none_or(|deadline| now < deadline) {
-            return;
-        }
-        let leader = match self.leader() {
-            Some(leader) if self.has_caught_up() => leader,
-            _ => return self.user_upkeep.postpone(now),
-        };
-        // A watch needs its token to resume on another node, however long it has been idle.
-        for token in self.watches.tokens() {
-            self.user_upkeep.on_token_used(token);
-        }
-        for command in self.user_upkeep.take_commands(now, self.state.users()) {
-            if self.raft.is_leader() {
-                self.propose_user_command(now, command);
-            } else {
-                transport.send(leader, &PeerMessage::Users(command));
-                transport.flush();
-            }
-        }
-    }
-
-    pub(super) fn upkeep_deadline(&self) -> Option<Instant> {
-        self.user_upkeep.deadline(self.state.users().is_enabled() && !self.watches.is_empty())
-    }
-
-    /// Proposes a command that no client waits for. If that fails, its sender repeats it for as
-    /// long as it matters.
-    pub(super) fn propose_user_command(&mut self, now: Instant, command: UserCommand) {
-        if self.space.check_renewal(&self.raft, &self.state, self.member_names()).is_ok() {
-            let timestamp = self.cluster_time(now);
-            let command = Command::Users(command).to_bytes();
-            self.space.on_lease_entries(command.len());
-            _ = self.raft.propose(timestamp, command, Priority::Normal);
-        }
-    }
-
-    /// Proposes the token of a login, or responds with the hash of a new password.
-    fn on_password_matched(
-        &mut self,
-        now: Instant,
-        pending: PendingRequest,
-        hash: Secret,
-    ) -> RequestResult {
-        let waiter = pending.waiter();
-        let RequestBody::LogIn { name, token, .. } = pending.request.body else {
-            self.respond(waiter, ResponseBody::Users(UserReport::Hash(hash)));
-            return Ok(());
-        };
-        // A login may use the disk's reserve, because the operator needs one to delete keys.
-        self.space.check_renewal(&self.raft, &self.state, self.member_names())?;
-        self.requests.writes.check_limit(waiter.account)?;
-        let login = UserCommand::LogIn {
-            name,
-            hash,
-            token: digest_of(token.expose()),
-            ttl_ms: self.user_upkeep.ttl_ms(),
-        };
-        let timestamp = self.cluster_time(now);
-        let command = Command::Users(login);
-        let encoded = command.encode_for(self.cluster_version())?;
-        self.space.on_lease_entries(encoded.len());
-        match self.requests.propose(waiter, &command, encoded, timestamp, &mut self.raft) {
-            Ok(_) => Ok(()),
-            Err(ProposeError::NotLeader) => Err(self.not_leader()),
-            Err(ProposeError::Transferring | ProposeError::Full) => {
-                Err(busy("the leader cannot store the login now"))
-            }
-        }
-    }
+/// Returns whether a request is checked only on its arrival at the leader, which must therefore
+/// have applied the changes of the users that it has inherited.
+pub(crate) fn is_checked_only_by_leader(body: &RequestBody) -> bool {
+    body.is_for_leader() && !matches!(body, RequestBody::Write(_)) && !is_status(body)
 }
 
 /// Returns whether a request is served without a user. Clients need the status to find the leader,

@@ -1,23 +1,30 @@
-//! The work on users that is not part of applying the log: checking passwords, renewing the tokens
+//! The work on users that is not part of applying the log: checking requests and passwords, renewing the tokens
 //! that are in use, and setting the root password that the operator has configured.
 
 pub(super) mod audit;
+mod authorization;
 mod passwords;
 mod switch;
+mod viewers;
 
 use std::collections::BTreeSet;
 
 use kvstore_core::raft::Log;
 use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::account::Account;
 use kvstore_core::types::{LogIndex, Term};
 use kvstore_core::wire::entry::Entry;
-use kvstore_protocol::client::users::{MAX_TOKENS_PER_ENTRY, ROOT, Secret, TokenId, UserCommand};
-use kvstore_protocol::client::{Command, Operation};
+use kvstore_protocol::client::users::{
+    Author, MAX_TOKENS_PER_ENTRY, ROOT, Secret, TokenId, UserCommand,
+};
+use kvstore_protocol::client::{Command, Operation, RequestBody};
 
-pub(super) use self::passwords::Passwords;
+pub(super) use self::authorization::{Authorizer, is_checked_only_by_leader};
+use self::passwords::Passwords;
 pub use self::passwords::hash_password;
-pub(super) use self::switch::SwitchSearch;
-use super::requests::command_of;
+use self::switch::SwitchSearch;
+pub(super) use self::viewers::ViewerLogin;
+use super::requests::{PendingRequest, command_of};
 use kvstore_store::{MAX_TOKENS, Users};
 
 /// etcd's default for the TTL of a token.
@@ -46,6 +53,48 @@ pub struct UserOptions {
 impl Default for UserOptions {
     fn default() -> Self {
         Self { token_ttl: DEFAULT_TOKEN_TTL, bcrypt_cost: 10, root_hash: None, resets_root: false }
+    }
+}
+
+/// A node's state about users, apart from the replicated table of them.
+pub(super) struct Authentication {
+    pub(super) passwords: Passwords,
+    pub(super) upkeep: UserUpkeep,
+    pub(super) switch_search: SwitchSearch,
+    /// The logins of browsers that have finished, until the server takes them.
+    pub(super) viewer_logins: Vec<ViewerLogin>,
+}
+
+impl Authentication {
+    /// Creates the state of a node that has recovered these log `entries`.
+    pub(super) fn new(options: UserOptions, entries: &[Entry]) -> Self {
+        Self {
+            passwords: Passwords::new(options.bcrypt_cost),
+            upkeep: UserUpkeep::new(options),
+            switch_search: SwitchSearch::new(entries),
+            viewer_logins: Vec::new(),
+        }
+    }
+
+    /// Notes that a request has used its token. Unless its connection has a certificate, also
+    /// charges it to its user's share of each limit. A login is charged to its host, and all other
+    /// requests without a valid user share one account.
+    pub(super) fn identify(&mut self, pending: &mut PendingRequest, users: &Users) {
+        let name = match users.name_of(&pending.author) {
+            Ok(None) => return,
+            Ok(Some(name)) => {
+                if let Author::Token(token) = pending.author {
+                    self.upkeep.on_token_used(token);
+                }
+                name
+            }
+            Err(_) => "",
+        };
+        pending.account = match (pending.connection_account, &pending.request.body) {
+            (Account::ANONYMOUS, RequestBody::LogIn { caller, .. }) => caller.client,
+            (Account::ANONYMOUS, _) => Account::of_user(name),
+            (account, _) => account,
+        };
     }
 }
 

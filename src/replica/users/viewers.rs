@@ -10,11 +10,13 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::users::Secret;
-use kvstore_protocol::client::{Request, RequestBody, RequestResult};
+use kvstore_protocol::client::{Request, RequestBody, RequestOptions, RequestResult};
 use ring::hmac;
 
-use super::requests::PendingRequest;
-use super::{ClientConnection, Replica};
+use super::Authentication;
+use super::authorization::Authorizer;
+use crate::replica::requests::{PendingRequest, Requests};
+use crate::replica::transport::ClientConnection;
 
 /// How long a browser's password may wait for its check, in milliseconds.
 const LOGIN_TIMEOUT_MS: u32 = 10_000;
@@ -26,7 +28,7 @@ const MIN_HASH_BYTES: usize = 53;
 /// A browser's connection, and its ticket or the reason why its login has failed.
 pub(crate) type ViewerLogin = (ClientConnection, RequestResult<String>);
 
-impl Replica {
+impl Authorizer<'_> {
     /// Returns whether a browser may see the live view. `certified` is the user that its
     /// certificate names.
     pub(crate) fn admits_viewer(&self, certified: Option<&str>, ticket: Option<&str>) -> bool {
@@ -41,7 +43,9 @@ impl Replica {
         let name = String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()?;
         verify_tag(self.state.users().hash_of(&name)?, &URL_SAFE_NO_PAD.decode(tag).ok()?)
     }
+}
 
+impl Authentication {
     /// Queues the check of a browser's password, under the same limits as any login.
     pub(crate) fn log_in_viewer(
         &mut self,
@@ -49,11 +53,16 @@ impl Replica {
         client: ClientConnection,
         caller: Caller,
         (name, password): (String, Secret),
+        requests: &mut Requests,
     ) {
         let body = RequestBody::LogIn { name, password, token: Secret::default(), caller };
-        let request =
-            Request { id: 0, time_left_ms: LOGIN_TIMEOUT_MS, options: Default::default(), body };
-        let mut pending = self.requests.accept(now, client, request);
+        let request = Request {
+            id: 0,
+            time_left_ms: LOGIN_TIMEOUT_MS,
+            options: RequestOptions::default(),
+            body,
+        };
+        let mut pending = requests.accept(now, client, request);
         pending.is_viewer = true;
         if let Err(error) = self.passwords.push(pending) {
             self.viewer_logins.push((client, Err(error)));
@@ -61,7 +70,7 @@ impl Replica {
     }
 
     /// Completes a browser's login. `verdict` has the user's hash if the password has matched it.
-    pub(super) fn on_viewer_checked(
+    pub(crate) fn on_viewer_checked(
         &mut self,
         pending: &PendingRequest,
         verdict: RequestResult<Secret>,
@@ -74,11 +83,6 @@ impl Replica {
             format!("{}.{}", URL_SAFE_NO_PAD.encode(name), URL_SAFE_NO_PAD.encode(tag))
         });
         self.viewer_logins.push((pending.client, ticket));
-    }
-
-    /// Takes the logins of browsers that have finished since the last call.
-    pub(crate) fn take_viewer_logins(&mut self) -> Vec<ViewerLogin> {
-        std::mem::take(&mut self.viewer_logins)
     }
 }
 
@@ -97,7 +101,7 @@ fn key_of(hash: &Secret) -> hmac::Key {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::replica::hash_password;
+    use crate::replica::users::hash_password;
 
     #[test]
     fn user_whose_password_is_cleared_has_no_valid_ticket() {

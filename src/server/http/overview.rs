@@ -27,8 +27,8 @@ pub(super) fn state(node: &NodeRef<'_>) -> Value {
     // The election timer is not shown if it resets faster than the view is updated.
     let is_timed = status.role != RoleName::Leader && raft.config().heartbeat >= STATE_CHECK_PERIOD;
     let deadline = Some(raft.next_deadline()).filter(|at| is_timed && *at < Instant::MAX);
-    let warnings = node.replica.warnings(node.now);
-    let commits = &node.replica.counters().commits;
+    let warnings = node.replica.reports().warnings(node.now);
+    let commits = &node.replica.reports().counters().commits;
     let classes =
         commits.cumulative_buckets().map(|(bound, count)| json!([bound.as_micros(), count]));
     json!({
@@ -64,7 +64,7 @@ fn members(node: &NodeRef<'_>, status: &NodeStatus) -> Vec<Value> {
         let acknowledged = acknowledged.iter().find(|(member, _)| member.id == known.id);
         json!({
             "id": status_json::id(known.id),
-            "name": node.replica.member_names().label(known.id),
+            "name": node.replica.reports().names().label(known.id),
             "address": known.address,
             "votes": record.is_none_or(|record| record.role == MemberRole::Voter),
             "link": known.id == status.id || has_link,

@@ -53,10 +53,10 @@ impl Pages {
     ) -> HttpResponse {
         match page {
             HttpRoute::View(_) => view_page(""),
-            HttpRoute::Alive => yes_or_no(node.replica.restart_reason(now)),
-            HttpRoute::Ready => {
-                yes_or_no(node.replica.restart_reason(now).or(Self::not_ready_reason(node.replica)))
-            }
+            HttpRoute::Alive => yes_or_no(node.replica.reports().restart_reason(now)),
+            HttpRoute::Ready => yes_or_no(
+                node.replica.reports().restart_reason(now).or(Self::not_ready_reason(node.replica)),
+            ),
             HttpRoute::Leading => {
                 // A leader that has not heard from a majority recently may already have been
                 // replaced.
@@ -70,7 +70,7 @@ impl Pages {
                 HttpResponse::ok(prometheus::CONTENT_TYPE, self.metrics(now, node))
             }
             HttpRoute::Events(Viewer { origin, seen, .. }) => {
-                let members = node.replica.status(now).members;
+                let members = node.replica.reports().status(now).members;
                 if origin.as_ref().is_some_and(|origin| !is_of_member(origin, &members)) {
                     return HttpResponse::line(
                         403,
@@ -117,7 +117,7 @@ impl Pages {
         // The browser uses the timestamp `at_us` to estimate this node's clock offset. The
         // timestamp is kept outside `state`, because `state` would otherwise differ at every check.
         let at_us = node.steps.micros_at(node.now);
-        let turns = serde_json::Value::from(node.trace.unsent(node.replica.member_names()));
+        let turns = serde_json::Value::from(node.trace.unsent(node.replica.reports().names()));
         Some(format!("{{\"at_us\":{at_us},\"state\":{state},\"turns\":{turns}}}"))
     }
 

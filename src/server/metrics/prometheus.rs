@@ -55,7 +55,7 @@ pub(crate) fn collect(node: &NodeRef<'_>) -> NodeMetrics {
     history(&mut out, node);
     clients(&mut out, node);
     process(&mut out, node, &status);
-    let (counters, state) = (node.replica.counters(), node.replica.state());
+    let (counters, state) = (node.replica.reports().counters(), node.replica.state());
     NodeMetrics {
         page: out,
         status,
@@ -111,12 +111,12 @@ fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     out.sample_of("version", &status.version, 1);
     let help =
         "Memory that this process may use: the machine's, its cgroup's limit, or a configured one.";
-    out.gauge("memory_limit_bytes", help, node.replica.memory_bytes());
+    out.gauge("memory_limit_bytes", help, node.replica.reports().memory_bytes());
 }
 
 fn consensus(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     let is_leader = status.role == RoleName::Leader;
-    let counters = node.replica.counters();
+    let counters = node.replica.reports().counters();
     out.gauge(
         "has_leader",
         "1 if this node knows the leader, else 0.",
@@ -135,7 +135,7 @@ fn consensus(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     out.gauge("applied_index", "Index of the last applied log entry.", status.applied);
     let help =
         "1 while this node knows of a member that is quarantined or has different data, else 0.";
-    out.gauge("corruption_alarm", help, u8::from(node.replica.has_corruption_alarm()));
+    out.gauge("corruption_alarm", help, u8::from(node.replica.reports().has_corruption_alarm()));
     out.counter(
         "quarantines_total",
         "Times this node found its data to be wrong.",
@@ -144,7 +144,7 @@ fn consensus(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
 }
 
 fn durations(out: &mut Exposition, node: &NodeRef<'_>) {
-    let counters = node.replica.counters();
+    let counters = node.replica.reports().counters();
     let help =
         "Time from the old leader's last message to each phase of a failover that this node won.";
     out.family("histogram", "failover_duration_seconds", help);
@@ -228,8 +228,12 @@ fn members(out: &mut Exposition, node: &NodeRef<'_>) -> BTreeMap<NodeId, PeerMet
 fn storage(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     let replica = node.replica;
     let state = replica.state();
-    out.gauge("log_bytes", "Size of the log since the latest snapshot.", replica.log_bytes());
-    out.gauge("snapshot_bytes", "Size of the latest snapshot.", replica.snapshot_bytes());
+    out.gauge(
+        "log_bytes",
+        "Size of the log since the latest snapshot.",
+        replica.reports().log_bytes(),
+    );
+    out.gauge("snapshot_bytes", "Size of the latest snapshot.", replica.reports().snapshot_bytes());
     out.gauge("keys", "Number of stored keys.", state.key_count());
     out.gauge("data_bytes", "Total size of the stored keys and values.", state.data_bytes());
     let quota = &status.quota;
@@ -251,7 +255,7 @@ fn storage(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     let help =
         "When a client last reported a complete backup to this process, in seconds since 1970.";
     out.family("gauge", "last_backup_timestamp_seconds", help);
-    if let Some(at) = replica.counters().last_backup {
+    if let Some(at) = replica.reports().counters().last_backup {
         // The system clock may have been set since the backup.
         out.sample("", unix_now() - node.now.since(at).as_secs().cast_signed());
     }
@@ -274,7 +278,7 @@ fn history(out: &mut Exposition, node: &NodeRef<'_>) {
 
 fn operations(out: &mut Exposition, node: &NodeRef<'_>) {
     let OperationCounts { compares, ranges, puts, deletes, batches } =
-        node.replica.counters().operations;
+        node.replica.reports().counters().operations;
     out.family("counter", "operations_total", "Operations on keys that this node performed.");
     for (kind, count) in
         [("compare", compares), ("range", ranges), ("put", puts), ("delete", deletes)]
@@ -286,7 +290,7 @@ fn operations(out: &mut Exposition, node: &NodeRef<'_>) {
 }
 
 fn leases(out: &mut Exposition, node: &NodeRef<'_>) {
-    let counters = node.replica.counters();
+    let counters = node.replica.reports().counters();
     out.gauge("leases", "Number of leases.", node.replica.state().leases().len());
     let help = "Successful lease renewals that this node applied.";
     out.counter("lease_renewals_total", help, counters.lease_renewals);
@@ -306,7 +310,7 @@ fn clients(out: &mut Exposition, node: &NodeRef<'_>) {
     for (result, count) in node.requests.responses() {
         out.sample_of("result", result, count);
     }
-    let watches = node.replica.watch_counters();
+    let watches = node.replica.reports().watch_counters();
     out.counter("watch_events_total", "Events sent to watches.", watches.events);
     let help = "Watches ended because they fell behind the history or this node was cut off.";
     out.counter("watches_ended_total", help, watches.ended);

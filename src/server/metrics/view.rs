@@ -35,7 +35,7 @@ pub(crate) struct NodeRef<'a> {
 impl NodeRef<'_> {
     /// Returns the node's status as shown by `kv_client status`.
     pub(crate) fn status(&self) -> NodeStatus {
-        let mut status = self.replica.status(self.now);
+        let mut status = self.replica.reports().status(self.now);
         status.resources.extend(self.network.resources());
         status.security = self.network.security();
         if let Err(waiting_for) = &mut status.cluster {

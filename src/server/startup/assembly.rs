@@ -120,9 +120,9 @@ fn create_node(
     check_key(config, &replica, &key)?;
     drop(ports.responder);
     let now = clock.now();
-    replica.set_wall_clock(now, Clock::unix_time());
-    replica.open_journal(now);
-    peers::warn_of_list(&config.peers, replica.configuration(), replica.member_names());
+    replica.journal().set_wall_clock(now, Clock::unix_time());
+    replica.journal().open(now);
+    peers::warn_of_list(&config.peers, replica.configuration(), replica.reports().names());
     warn_of_memory(config);
     let entries = config.peers.clone();
     let mut driver = TcpDriver::listen(registry.try_clone()?, ports.main)?;

@@ -105,7 +105,7 @@ const ETCD_CRATES: &[(&str, &str)] = &[
 
 /// The modules in which no siblings may form an import cycle at any depth, whether they are files
 /// or folders. Elsewhere, only cycles between folders are forbidden.
-const WITHOUT_FILE_CYCLES: &[&str] = &["kv_etcd_api", "kv_gateway", "kv_etcd"];
+const WITHOUT_FILE_CYCLES: &[&str] = &["kvstore::replica", "kv_etcd_api", "kv_gateway", "kv_etcd"];
 
 /// The folders of the programs, which the simulator never runs.
 const PROGRAMS: [&str; 3] = ["src/bin/", "crates/commands/", "crates/demo/"];

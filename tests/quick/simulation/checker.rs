@@ -557,7 +557,7 @@ impl Checker {
         }
         let mut quarantined = replica.raft().status().quarantined().keys();
         if self.damaged.map_or_else(
-            || replica.has_corruption_alarm(),
+            || replica.reports().has_corruption_alarm(),
             |damaged| quarantined.any(|other| *other != damaged),
         ) {
             violated!("no good member is accused", "node {node} raises a false alarm at {index}");

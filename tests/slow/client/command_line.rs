@@ -391,9 +391,8 @@ fn definite_errors_exit_4_with_one_line() {
     let (status, _, stderr) = line(&store.address, "--client-id c --seq 1 put a 2");
     assert!(status == 4 && stderr.contains("seq reused"), "{stderr}");
     assert_eq!(line(&store.address, "transfer 7").0, 4);
-    let busy = FakeNode::alone(Box::new(|_| {
-        reject(RequestError::busy("too many sessions: close some"))
-    }));
+    let busy =
+        FakeNode::alone(Box::new(|_| reject(RequestError::busy("too many sessions: close some"))));
     let (status, _, stderr) = line(&busy.address, "--timeout-ms 3000 put k v");
     assert_eq!((status, stderr.as_str()), (4, "kv_client: busy: too many sessions: close some\n"));
     let dead = unused_address();

@@ -41,8 +41,6 @@ pub(crate) struct ScenarioConfig {
     pub(crate) all_respond: bool,
     /// Extra command-line options for all nodes.
     pub(crate) options: &'static [&'static str],
-    /// Returns the command with which a node first starts.
-    pub(crate) first_command: fn(&Cluster, usize) -> Command,
 }
 
 impl ScenarioConfig {
@@ -56,7 +54,6 @@ impl ScenarioConfig {
             slow_disks: false,
             all_respond: false,
             options: &[],
-            first_command: Cluster::command,
         }
     }
 
@@ -96,10 +93,7 @@ impl Scenario {
         let disks = config.slow_disks.then(|| SlowDisks::new(cluster.directory())).transpose();
         let disks = disks.unwrap_or_else(|error| skip(&format!("{error:#}")));
         for node in 0..config.nodes {
-            cluster.start_as(
-                node,
-                on_disk(disks.as_ref(), node, (config.first_command)(&cluster, node)),
-            )?;
+            cluster.start_as(node, on_disk(disks.as_ref(), node, cluster.command(node)))?;
         }
         cluster.wait_until_whole()?;
         // Wait for the bootstrap election's log line, so that a scenario cannot mistake it for a

@@ -4,7 +4,7 @@ import json
 from contextlib import contextmanager
 
 from guide import adapted, blocks
-from lab import TIMEOUT_SECONDS, in_parallel, step, wait_until
+from lab import TIMEOUT_SECONDS, fetched, in_parallel, step, wait_until
 
 MEMBERS = 1, 2, 3
 CLIENT = 5

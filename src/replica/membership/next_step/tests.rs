@@ -1,3 +1,5 @@
+use std::sync::Arc;
+
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterId, Incarnation};
 use kvstore_core::wire::cluster_version::VersionRange;
@@ -5,6 +7,7 @@ use kvstore_protocol::client::MemberChange;
 use litemap::LiteMap;
 
 use super::*;
+use crate::replica::membership::facts::{MemberFacts, Program, Upgrade};
 use crate::replica::membership::goals::{ChangePlan, plan};
 
 mod addresses;

@@ -241,7 +241,7 @@ impl World {
     /// Returns the status of `node` without sending it a request.
     fn peek_status(&mut self, node: usize) -> NodeStatus {
         let now = self.now;
-        self.node(node).status(now)
+        self.node(node).reports().status(now)
     }
 
     fn running(&self) -> Vec<usize> {

@@ -78,13 +78,13 @@ impl World {
     }
 
     fn quarantines(&self) -> Vec<u64> {
-        self.nodes.iter().flatten().map(|node| node.counters().quarantines).collect()
+        self.nodes.iter().flatten().map(|node| node.reports().counters().quarantines).collect()
     }
 
     /// Returns the ids of the members that `node` reports as corrupt.
     fn corrupt_members(&mut self, node: usize) -> BTreeSet<u64> {
         let now = self.now;
-        let warnings = self.node(node).warnings(now).into_iter();
+        let warnings = self.node(node).reports().warnings(now).into_iter();
         warnings
             .filter(|warning| warning.kind == WarningKind::Corrupt)
             .map(|warning| warning.member.0)
@@ -101,7 +101,7 @@ impl World {
                 ResponseBody::Value(Some(value.to_owned().into()))
             );
             assert_eq!(self.node(node).state().digest(), self.node(0).state().digest());
-            assert!(!self.node(node).has_corruption_alarm(), "node {node}");
+            assert!(!self.node(node).reports().has_corruption_alarm(), "node {node}");
         }
     }
 
@@ -275,7 +275,7 @@ fn only_voter_does_not_outvote_its_learner() {
     let mut world = World::with_value(with_learner(2));
     world.diverge(&[0]);
     world.idle(1_000);
-    assert!(world.node(1).has_corruption_alarm());
+    assert!(world.node(1).reports().has_corruption_alarm());
     assert_eq!(world.quarantines(), [0, 0]);
 }
 
@@ -286,7 +286,7 @@ fn only_voter_with_a_flipped_bit_stops_serving_until_it_is_restarted() {
     world.idle(5_500);
     world.ask(0, 3, get("key"));
     world.settle();
-    assert!(world.has_failed(3) && world.node(0).has_corruption_alarm());
+    assert!(world.has_failed(3) && world.node(0).reports().has_corruption_alarm());
     world.kill(0);
     world.restart(0);
     world.idle(500);
@@ -406,7 +406,7 @@ fn node_with_damaged_memory_asks_for_a_restart_only_without_an_intact_leader() {
         let now = world.now;
         assert!(world.node(0).raft().status().is_quarantined());
         assert_eq!(
-            world.node(0).restart_reason(now).is_some(),
+            world.node(0).reports().restart_reason(now).is_some(),
             needs_restart,
             "{running} of {count}"
         );
@@ -425,7 +425,7 @@ fn outvoted_node_asks_for_no_restart() {
     world.idle(2_000);
     let now = world.now;
     assert!(world.node(2).raft().status().is_quarantined() && world.node(2).leader().is_none());
-    assert_eq!(world.node(2).restart_reason(now), None);
+    assert_eq!(world.node(2).reports().restart_reason(now), None);
 }
 
 #[test]

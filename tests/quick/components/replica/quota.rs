@@ -34,7 +34,7 @@ impl World {
     }
 
     pub(crate) fn set_memory_percent(&mut self, node: usize, percent: u64) {
-        let limit = self.node(node).memory_bytes();
+        let limit = self.node(node).reports().memory_bytes();
         self.node(node).on_memory_measured(limit / 100 * percent);
         self.pass(450);
     }

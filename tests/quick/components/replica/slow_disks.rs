@@ -87,7 +87,7 @@ impl World {
     #[track_caller]
     fn assert_warns(&mut self, node: usize, text: &str) {
         let now = self.now;
-        let warnings = self.node(node).warnings(now);
+        let warnings = self.node(node).reports().warnings(now);
         assert!(warnings.iter().any(|warning| warning.message.starts_with(text)), "{warnings:?}");
     }
 }
@@ -206,7 +206,7 @@ fn follower_with_a_hung_disk_is_called_slow_but_a_disconnected_one_is_not() {
     world.write_for(2_000);
     world.assert_warns(0, "node 2 is slow: acknowledging entries took more than ");
     let now = world.now;
-    let warnings = world.node(0).warnings(now);
+    let warnings = world.node(0).reports().warnings(now);
     assert_eq!(warnings.len(), 1, "{warnings:?}");
 }
 
@@ -223,7 +223,7 @@ fn no_member_is_called_slow_when_a_follower_reconnects() {
     }
     world.assert_warns(2, "node 1 was delayed: it was repeatedly ");
     let now = world.now;
-    assert_eq!(world.node(0).warnings(now), []);
+    assert_eq!(world.node(0).reports().warnings(now), []);
 }
 
 #[test]
@@ -232,7 +232,8 @@ fn neither_side_calls_the_other_slow_when_the_leader_is_disconnected() {
     world.cut_off.insert(0);
     world.write_for(2_000);
     let now = world.now;
-    let warnings: Vec<_> = (0..3).flat_map(|node| world.node(node).warnings(now)).collect();
+    let warnings: Vec<_> =
+        (0..3).flat_map(|node| world.node(node).reports().warnings(now)).collect();
     assert_eq!(warnings.len(), 2, "the old and the new leader each warn once: {warnings:?}");
     assert!(warnings.iter().all(|warning| warning.member == NodeId(1)), "{warnings:?}");
     assert!(warnings[1].message.starts_with("node 1 was unresponsive: "), "{warnings:?}");

@@ -495,10 +495,10 @@ fn snapshot_is_taken_when_most_of_the_state_is_deleted() {
     world.put_numbers(2..4);
     world.ask(0, 4, RequestBody::Snapshot);
     world.settle();
-    assert!(world.node(0).snapshot_bytes() > 200_000);
+    assert!(world.node(0).reports().snapshot_bytes() > 200_000);
     world.ask(0, 5, put(5, "large", ""));
     world.put_numbers(6..8);
-    assert!(world.node(0).snapshot_bytes() < 20_000);
+    assert!(world.node(0).reports().snapshot_bytes() < 20_000);
 }
 
 #[test]

@@ -696,7 +696,7 @@ fn change_that_wakes_more_watches_than_one_turn_looks_up_reaches_all_of_them() {
     assert_eq!(world.usage(0, "watches"), COUNT + 1);
     world.network.responses.clear();
     world.propose(put_of("a", ""));
-    while world.node(0).watch_counters().events == 0 {
+    while world.node(0).reports().watch_counters().events == 0 {
         world.turn(0);
     }
     // The node has not visited the last watches yet. One of them is replaced under its id.
@@ -706,7 +706,7 @@ fn change_that_wakes_more_watches_than_one_turn_looks_up_reaches_all_of_them() {
     for _ in 0..100 {
         world.turn(0);
     }
-    assert_eq!(world.node(0).watch_counters().events, COUNT - 1);
+    assert_eq!(world.node(0).reports().watch_counters().events, COUNT - 1);
     assert_eq!(world.received(last).revisions(), [2]);
     assert_eq!(world.request_progress(0), Some(2));
 }
@@ -729,7 +729,7 @@ fn progress_does_not_overtake_the_events_of_a_watch_that_is_woken_in_a_later_tur
     // The next turn applies the put while a notice is due for each connection.
     world.now += Duration::from_millis(100);
     world.turn(0);
-    assert!(world.node(0).watch_counters().events > 0);
+    assert!(world.node(0).reports().watch_counters().events > 0);
     assert_eq!(world.notices(), [1, 1]);
     world.settle();
     assert_eq!(world.received(OTHER_WATCH).revisions(), [2]);
@@ -755,7 +755,10 @@ fn node_that_is_cut_off_ends_its_watches() {
         world.cut_off.insert(node);
         world.pass(1_000);
         assert_eq!(world.received(WATCH).error, Some(RequestError::NoLeader), "node {node}");
-        assert_eq!((world.usage(node, "watches"), world.node(node).watch_counters().ended), (0, 1));
+        assert_eq!(
+            (world.usage(node, "watches"), world.node(node).reports().watch_counters().ended),
+            (0, 1)
+        );
     }
 }
 
@@ -887,7 +890,7 @@ fn many_changes_of_one_turn_are_each_sent_once() {
     }
     world.settle();
     assert_eq!(world.received(WATCH).revisions(), Vec::from_iter(2..202));
-    assert_eq!(world.node(0).watch_counters().events, 200);
+    assert_eq!(world.node(0).reports().watch_counters().events, 200);
 }
 
 #[test]
@@ -970,7 +973,7 @@ fn narrow_watches_that_start_far_back_do_not_read_the_changes_of_other_keys() {
     for _ in 0..20 {
         world.turn(0);
     }
-    assert_eq!(world.node(0).watch_counters().events, 500 * 20);
+    assert_eq!(world.node(0).reports().watch_counters().events, 500 * 20);
     assert!(world.response(509).is_some());
     world.notices();
     assert_eq!(world.received(509).revisions(), revisions);

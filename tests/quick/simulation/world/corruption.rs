@@ -136,7 +136,8 @@ impl World {
     fn await_repair(&mut self, node: usize) {
         let is_repaired = |world: &Self| {
             let mut replicas = (0..world.plan.nodes).filter_map(|node| world.replica_on(node));
-            world.intact_replica(node).is_some() && !replicas.any(Replica::has_corruption_alarm)
+            world.intact_replica(node).is_some()
+                && !replicas.any(|replica| replica.reports().has_corruption_alarm())
         };
         if !self.holds_within(REPAIR_LIMIT, is_repaired) {
             violated!(
@@ -180,7 +181,7 @@ impl World {
     }
 
     fn quarantines_of(&self, node: usize) -> Option<u64> {
-        Some(self.replica_on(node)?.counters().quarantines)
+        Some(self.replica_on(node)?.reports().counters().quarantines)
     }
 
     fn has_right_digest(&self, replica: &Replica) -> bool {

@@ -1,5 +1,7 @@
 //! Tests that the advice in membership messages is correct and can be followed.
 
+use kvstore_protocol::client::MemberNames;
+
 use super::*;
 use crate::replica::membership::member_list::describe_next_steps;
 

@@ -1,0 +1,128 @@
+//! Completes logins once their passwords have been checked, and proposes the commands about users
+//! that no client waits for.
+
+use kvstore_core::raft::{Priority, ProposeError};
+use kvstore_core::time::Instant;
+use kvstore_core::types::account::Caller;
+use kvstore_protocol::client::users::{Secret, UserCommand, UserReport};
+use kvstore_protocol::client::{Command, RequestBody, RequestResult, ResponseBody};
+use kvstore_protocol::peer::PeerMessage;
+
+use super::Replica;
+use crate::replica::requests::{PendingRequest, digest_of};
+use crate::replica::transport::{ClientConnection, Transport, busy};
+use crate::replica::users::ViewerLogin;
+
+impl Replica {
+    /// Queues the check of a browser's name and password.
+    pub(crate) fn log_in_viewer(
+        &mut self,
+        now: Instant,
+        client: ClientConnection,
+        caller: Caller,
+        login: (String, Secret),
+    ) {
+        self.authentication.log_in_viewer(now, client, caller, login, &mut self.requests);
+    }
+
+    /// Takes the logins of browsers that have finished since the last call.
+    pub(crate) fn take_viewer_logins(&mut self) -> Vec<ViewerLogin> {
+        std::mem::take(&mut self.authentication.viewer_logins)
+    }
+
+    /// Completes the requests whose password has been checked, and sends the commands about users
+    /// that are due.
+    pub(super) fn work_on_users(&mut self, now: Instant, transport: &mut dyn Transport) {
+        while let Some((pending, verdict)) =
+            self.authentication.passwords.next_finished(now, self.state.users(), &mut self.storage)
+        {
+            let waiter = pending.waiter();
+            if pending.is_viewer {
+                self.authentication.on_viewer_checked(&pending, verdict);
+            } else if let Err(error) =
+                verdict.and_then(|hash| self.on_password_matched(now, pending, hash))
+            {
+                self.reject(waiter, error);
+            }
+        }
+        // A node that follows a leader applies such an entry within a round trip, so it is spared
+        // the work of decoding each entry twice.
+        if self.authorizer().may_miss_commits() {
+            self.authentication.switch_search.advance(self.raft.log());
+        }
+        if self.has_caught_up() {
+            self.authentication.upkeep.observe(self.state.users());
+        }
+        if self.upkeep_deadline().is_none_or(|deadline| now < deadline) {
+            return;
+        }
+        let leader = match self.leader() {
+            Some(leader) if self.has_caught_up() => leader,
+            _ => return self.authentication.upkeep.postpone(now),
+        };
+        // A watch needs its token to resume on another node, however long it has been idle.
+        for token in self.watches.tokens() {
+            self.authentication.upkeep.on_token_used(token);
+        }
+        for command in self.authentication.upkeep.take_commands(now, self.state.users()) {
+            if self.raft.is_leader() {
+                self.propose_user_command(now, command);
+            } else {
+                transport.send(leader, &PeerMessage::Users(command));
+                transport.flush();
+            }
+        }
+    }
+
+    pub(super) fn upkeep_deadline(&self) -> Option<Instant> {
+        self.authentication
+            .upkeep
+            .deadline(self.state.users().is_enabled() && !self.watches.is_empty())
+    }
+
+    /// Proposes a command that no client waits for. If that fails, its sender repeats it for as
+    /// long as it matters.
+    pub(super) fn propose_user_command(&mut self, now: Instant, command: UserCommand) {
+        if self.space.check_renewal(&self.raft, &self.state, &self.membership.members.names).is_ok()
+        {
+            let timestamp = self.cluster_time(now);
+            let command = Command::Users(command).to_bytes();
+            self.space.on_lease_entries(command.len());
+            _ = self.raft.propose(timestamp, command, Priority::Normal);
+        }
+    }
+
+    /// Proposes the token of a login, or responds with the hash of a new password.
+    fn on_password_matched(
+        &mut self,
+        now: Instant,
+        pending: PendingRequest,
+        hash: Secret,
+    ) -> RequestResult {
+        let waiter = pending.waiter();
+        let RequestBody::LogIn { name, token, .. } = pending.request.body else {
+            self.respond(waiter, ResponseBody::Users(UserReport::Hash(hash)));
+            return Ok(());
+        };
+        // A login may use the disk's reserve, because the operator needs one to delete keys.
+        self.space.check_renewal(&self.raft, &self.state, &self.membership.members.names)?;
+        self.requests.writes.check_limit(waiter.account)?;
+        let login = UserCommand::LogIn {
+            name,
+            hash,
+            token: digest_of(token.expose()),
+            ttl_ms: self.authentication.upkeep.ttl_ms(),
+        };
+        let timestamp = self.cluster_time(now);
+        let command = Command::Users(login);
+        let encoded = command.encode_for(self.cluster_version())?;
+        self.space.on_lease_entries(encoded.len());
+        match self.requests.propose(waiter, &command, encoded, timestamp, &mut self.raft) {
+            Ok(_) => Ok(()),
+            Err(ProposeError::NotLeader) => Err(self.not_leader()),
+            Err(ProposeError::Transferring | ProposeError::Full) => {
+                Err(busy("the leader cannot store the login now"))
+            }
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The node's status, warnings and metrics.
+
+use kvstore_core::time::Instant;
+use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning};
+
+use super::Reports;
+use super::counters::Counters;
+use crate::replica::memory::retention_limit;
+use crate::replica::transport::resource_usage;
+use crate::replica::watches::WatchCounters;
+
+impl<'a> Reports<'a> {
+    /// Returns this node's status. The transport later adds its resource limits, its security
+    /// settings and, if this node is not in a cluster, what the node is waiting for.
+    pub fn status(&self, now: Instant) -> NodeStatus {
+        let log = self.raft.log();
+        NodeStatus {
+            id: self.raft.member().id,
+            // If this node is not in a cluster, the transport later replaces the empty string with
+            // the reason.
+            cluster: self
+                .membership
+                .join
+                .join_record()
+                .map(|join_record| join_record.cluster)
+                .ok_or_else(String::new),
+            role: self.raft.status().role(),
+            term: self.raft.term(),
+            leader: self.raft.leader().map(|leader| leader.id),
+            commit: log.committed(),
+            applied: log.applied(),
+            first_index: log.first_index(),
+            last_index: log.last_index(),
+            cluster_time: self.state.cluster_time(),
+            disk: self.space.disk_status(),
+            quota: self.space.quota_status(self.raft, self.state, self.names()),
+            security: SecurityStatus::default(), // Filled in by the transport.
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            members: self.membership.members.all_addresses(self.raft),
+            resources: self.resources(),
+            names: self.membership.names(self.raft),
+            warnings: self.warnings(now),
+        }
+    }
+
+    /// Returns the problems that this node currently knows of, with itself or with other members.
+    pub fn warnings(&self, now: Instant) -> Vec<Warning> {
+        self.integrity
+            .warnings(self.raft, self.names())
+            .chain(self.slowness.warnings(now))
+            .collect()
+    }
+
+    /// Returns whether this node knows of a member, possibly itself, that is quarantined or has
+    /// different data.
+    pub fn has_corruption_alarm(&self) -> bool {
+        self.integrity.has_alarm(self.raft)
+    }
+
+    /// Returns why a liveness probe should fail, if this node has a problem that only a restart can
+    /// end.
+    pub fn restart_reason(&self, now: Instant) -> Option<&'static str> {
+        if self.raft.status().write_latency().is_hung(now) {
+            return Some("disk hangs");
+        }
+        self.should_restart_to_repair().then_some("quarantined")
+    }
+
+    /// Returns whether this node is quarantined, and a restart would help without doing harm.
+    ///
+    /// A restart fixes only damaged memory. If a majority has outvoted the node, the cause may be
+    /// in its files, and it would forget that verdict. An intact leader either repairs the node, or
+    /// may need its vote to keep serving.
+    fn should_restart_to_repair(&self) -> bool {
+        let has_intact_leader = self
+            .raft
+            .leader()
+            .is_some_and(|leader| !self.raft.status().quarantined().contains_key(&leader));
+        self.raft.status().is_quarantined()
+            && self.snapshots.verification.has_found_corruption()
+            && !has_intact_leader
+    }
+
+    /// Returns the current usage and maximum of each of the replica's limits.
+    fn resources(&self) -> Vec<ResourceUsage> {
+        let config = self.raft.config();
+        let raft = [
+            (
+                "uncommitted_bytes",
+                self.raft.log().uncommitted_bytes(),
+                config.max_uncommitted_bytes,
+            ),
+            ("in_flight_bytes", self.raft.status().in_flight_bytes(), config.window_bytes),
+        ];
+        let limits = raft
+            .into_iter()
+            .chain(self.requests.limits())
+            .chain(self.relay.limits())
+            .chain(self.pacer.limits())
+            .chain(self.watches.limits())
+            .chain([
+                self.leases.limit(),
+                self.snapshots.downloads.limit(),
+                retention_limit(self.state),
+            ]);
+        limits.map(resource_usage).chain(self.state.resources()).collect()
+    }
+
+    /// Returns the memory that this node may use, in bytes.
+    pub fn memory_bytes(&self) -> u64 {
+        self.space.memory_bytes()
+    }
+
+    /// Returns the metrics accumulated since the process started.
+    pub fn counters(&self) -> &'a Counters {
+        &self.observations.counters
+    }
+
+    /// Returns what this node has sent to watches since the process started.
+    pub fn watch_counters(&self) -> WatchCounters {
+        self.watches.counters
+    }
+
+    /// Returns the approximate on-disk size of the entries applied since the last snapshot.
+    pub fn log_bytes(&self) -> u64 {
+        self.snapshots.log_bytes
+    }
+
+    /// Returns the size of the last snapshot in bytes, or 0 if there is none.
+    pub fn snapshot_bytes(&self) -> u64 {
+        self.snapshots.last_bytes
+    }
+}
