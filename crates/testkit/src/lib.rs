@@ -65,12 +65,12 @@ pub fn require_program(name: &str) {
     }
 }
 
-/// Returns the path of `program` as the previous release has it, which is "kvstore" or "kv_etcd".
-/// Skips the calling test if that has not been built.
-pub fn previous_release(program: &str) -> PathBuf {
-    find_program(&format!("{program}-previous")).unwrap_or_else(|| {
+/// Returns the path of `program` as the imaginary next release has it, which is "kvstore" or
+/// "kv_etcd". Skips the calling test if that has not been built.
+pub fn next_release(program: &str) -> PathBuf {
+    find_program(&format!("{program}-next")).unwrap_or_else(|| {
         skip(&format!(
-            "{program}-previous is not in PATH (run `PATH=$(.ci/fetch releases)/bin:$PATH`)"
+            "{program}-next is not in PATH (run `PATH=$(.ci/fetch next-release)/bin:$PATH`)"
         ))
     })
 }

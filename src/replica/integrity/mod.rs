@@ -2,7 +2,7 @@
 //!
 //! Two checks complement each other. The [comparison] with other members finds entries that were
 //! applied differently, and the [scan] finds data that has changed without a write.
-//! `replica/coordinator/quarantine.rs` acts on their results.
+//! `coordinator/quarantine.rs` acts on their results.
 //!
 //! Neither check covers the log entries in memory, and a checksum for each would slow down every
 //! write. Applied entries therefore leave memory after about half a second. A follower that needs

@@ -1,36 +1,43 @@
-//! Tests rolling upgrades from the previous release to this build and back, and the steps by which
-//! data of release 0.1 reaches this build. `.ci/fetch releases` builds the previous release.
+//! Tests rolling upgrades from this build to an imaginary next release, and back.
+//!
+//! `.ci/fetch next-release` builds that release from `tests/tools/next-release/next.patch`, which
+//! adds one field of each kind and a cluster version. These tests are compiled without the patch, so
+//! they append the new fields to requests by hand.
 
 use std::fs;
+use std::io::{Read, Write as _};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
+use bytes::{Bytes, BytesMut};
 use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Options};
+use kvstore_core::types::{ClientId, ClientName, LogIndex, NodeId, Sequence, Term};
+use kvstore_core::wire::frame::{self, FrameKind};
+use kvstore_core::wire::layout::{put, to_bytes};
+use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
-use kvstore_protocol::client::users::{ROOT, UserChange};
-use kvstore_protocol::client::{Operation, Put, Txn};
+use kvstore_protocol::client::users::{ROOT, Requester, UserChange};
+use kvstore_protocol::client::{
+    Operation, Put, RequestBody, RequestError, Response, ResponseBody, Txn, UnresponsiveLeader,
+    Write,
+};
+use kvstore_protocol::hello::ClientHello;
 use rustix::process::Signal;
-use testkit::golden::{assert_rejected, assert_transcript, copy_directory, golden};
-use testkit::setup::{CALM, eventually, kv, prepared_with, program, run, voters};
+use testkit::setup::{CALM, eventually, kv, prepared_with, program, run};
 
 use crate::deaths::leave;
 use crate::scenario::{Scenario, ScenarioConfig};
 
-/// The newest cluster version of the previous release, as `member list` shows it.
-const PREVIOUS_VERSION: &str = "Cluster version 0.2";
-/// The newest cluster version of this build.
-const NEW_VERSION: &str = "Cluster version 0.3\n";
 /// Makes a node compact its log early, so that a member that was down needs a snapshot.
 const SHORT_LOG: [&str; 2] = ["--snapshot-log-kib", "64"];
-/// A part of the error for a directory that needs the formats of release 0.1.
-const OLD_FORMATS: &str = "Run kvstore 0.2 on this node";
 
-/// Returns the node of the previous release. Skips the test if it has not been built.
-fn previous_release() -> PathBuf {
-    testkit::previous_release("kvstore")
+/// Returns the node of the next release. Skips the test if it has not been built.
+fn next_release() -> PathBuf {
+    testkit::next_release("kvstore")
 }
 
 /// Returns the command that starts `node` with the binary `program`.
@@ -73,21 +80,17 @@ fn check_no_quarantine(cluster: &mut Cluster, since: Instant) -> Result<()> {
     Ok(())
 }
 
-/// Returns a scenario that starts on the previous release, and in which no call may fail.
-fn on_previous_release(name: &'static str) -> ScenarioConfig {
-    ScenarioConfig {
-        first_command: |cluster, node| command_of(cluster, node, &previous_release()),
-        all_respond: true,
-        ..ScenarioConfig::new(name)
-    }
+/// Returns a scenario in which no call may fail.
+fn without_failures(name: &'static str) -> ScenarioConfig {
+    ScenarioConfig { all_respond: true, ..ScenarioConfig::new(name) }
 }
 
 #[test]
-fn cluster_of_the_previous_release_upgrades_and_goes_back_under_load_and_fails_no_request()
--> Result<()> {
+fn cluster_upgrades_to_the_next_release_and_goes_back_under_load_and_fails_no_request() -> Result<()>
+{
     let since = Instant::now();
-    on_previous_release("upgrade-from-previous").play(|scenario| {
-        for program in [program(), previous_release()] {
+    without_failures("upgrade-and-back").play(|scenario| {
+        for program in [next_release(), program()] {
             for node in 0..3 {
                 // The other release then has to read both a snapshot and a log.
                 ensure!(kv(&scenario.cluster, node, "snapshot")?.status == 0);
@@ -107,39 +110,152 @@ fn cluster_of_the_previous_release_upgrades_and_goes_back_under_load_and_fails_n
     })
 }
 
-#[test]
-fn priorities_need_the_raised_cluster_version_which_locks_out_the_previous_release() -> Result<()> {
-    let (old, new) = (previous_release(), program());
-    let options = &["--upgrade-after-secs", "0"];
-    ScenarioConfig { options, ..on_previous_release("upgrade-raise") }.play(|scenario| {
-        // Node 2 is rolled back once, and node 3 keeps the cluster version down meanwhile.
-        for (node, program) in [(0, &new), (1, &new), (1, &old), (1, &new)] {
-            change_program(scenario, node, program)?;
-            transfer_to(&scenario.cluster, node)?;
-            let early = kv(&scenario.cluster, 0, "member priority 3 2")?;
-            ensure!(early.status != 0 && early.stderr.contains("needs release 0.3"), "{early:?}");
+/// A connection on which a test writes requests field by field.
+struct RawClient {
+    stream: TcpStream,
+    input: BytesMut,
+}
+
+impl RawClient {
+    fn connect(cluster: &Cluster, node: usize) -> Result<Self> {
+        let stream = TcpStream::connect(cluster.endpoint(node))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        let mut client = Self { stream, input: BytesMut::new() };
+        client.exchange(FrameKind::ClientHello, |out| ClientHello::CURRENT.encode(out))?;
+        Ok(client)
+    }
+
+    /// Sends a frame, and returns the payload of the next one that arrives.
+    fn exchange(&mut self, kind: FrameKind, write: impl FnOnce(&mut Writer)) -> Result<Bytes> {
+        let mut out = Writer::new();
+        frame::encode(kind, &mut out, write);
+        self.stream.write_all(out.as_slice())?;
+        loop {
+            if let Some(frame) = frame::cut(&mut self.input, MAX_CLIENT_FRAME_BYTES)? {
+                return Ok(frame.payload);
+            }
+            let mut buffer = [0; 4096];
+            let count = self.stream.read(&mut buffer)?;
+            ensure!(count > 0, "the node has closed the connection");
+            self.input.extend_from_slice(&buffer[..count]);
         }
-        change_program(scenario, 2, &new)?;
-        wait_for_member_list(&scenario.cluster, NEW_VERSION)?;
+    }
 
-        let set = kv(&scenario.cluster, 0, "member priority 3 2")?;
-        ensure!(set.text() == "OK: node 3 has priority 2\n", "{set:?}");
-        eventually("node 3 as the leader", || (scenario.leader().ok()? == 2).then_some(()))?;
+    /// Sends a request with these encoded `options` and `body`, and returns the encoded response.
+    fn send(&mut self, options: &[u8], body: &[u8]) -> Result<Bytes> {
+        self.exchange(FrameKind::Request, |out| {
+            put(&(1_u64, TIMEOUT.as_millis() as u32), out);
+            out.byte_string(options);
+            out.put(body);
+        })
+    }
 
-        leave(scenario, 0)?;
-        let refused = run(command_of(&scenario.cluster, 0, &old), b"")?;
-        let hint = "the cluster version is 0.3, but this build supports at most 0.2";
-        ensure!(refused.status != 0 && refused.stderr.contains(hint), "{refused:?}");
-        scenario.cluster.start(0)?;
+    /// Lists the members with the next release's option `in_term`. A follower relays the request if
+    /// it is given its `leader`.
+    fn list_in_term(&mut self, term: Term, leader: Option<NodeId>) -> Result<ResponseBody> {
+        let mut options = Writer::new();
+        put(&leader.map(|id| UnresponsiveLeader { id, term, relay: true }), &mut options);
+        put(&Requester::default(), &mut options);
+        put(&(None::<u32>, None::<LogIndex>), &mut options);
+        put(&Some(term), &mut options);
+        let response = self.send(options.as_slice(), &to_bytes(&RequestBody::Members))?;
+        Ok(Response::decode(response)?.body)
+    }
+
+    /// Sets the limit on leases to 1, with the next release's field `only_raises`.
+    fn raise_lease_limit_to_one(&mut self) -> Result<ResponseBody> {
+        let write = Write {
+            client: ClientId::Named(ClientName::new(b"upgrade").expect("the name is short")),
+            sequence: Sequence(1),
+            acknowledged: Sequence(0),
+            operation: Operation::SetLeaseLimit { max_leases: 1 },
+        };
+        let response = self.send(&[], &to_bytes(&(RequestBody::Write(write), true)))?;
+        Ok(Response::decode(response)?.body)
+    }
+}
+
+fn ensure_unsupported(response: &ResponseBody, text: &str) -> Result<()> {
+    let is_expected = matches!(
+        response,
+        ResponseBody::Error(RequestError::Unsupported(message)) if message.contains(text)
+    );
+    ensure!(is_expected, "{response:?}");
+    Ok(())
+}
+
+#[test]
+fn older_node_ignores_a_displayed_field_and_rejects_a_new_option_without_closing_a_link()
+-> Result<()> {
+    ScenarioConfig { options: &CALM, ..without_failures("upgrade-fields") }.play(|scenario| {
+        change_program(scenario, 0, &next_release())?;
+        scenario.load.wait_for(20)?;
+        let cluster = &mut scenario.cluster;
+        let (mut new, mut old) = (RawClient::connect(cluster, 0)?, RawClient::connect(cluster, 1)?);
+        let status = new.send(&[], &to_bytes(&RequestBody::Status))?;
+        let known_bytes = to_bytes(&Response::decode(status.clone())?).len();
+        ensure!(status.len() == known_bytes + size_of::<u64>(), "the status has no new field");
+
+        transfer_to(cluster, 0)?;
+        let listed = new.list_in_term(cluster.status(0)?.term, None)?;
+        ensure!(matches!(listed, ResponseBody::Members(_)), "{listed:?}");
+
+        transfer_to(cluster, 1)?;
+        let term = eventually("the follower's new term", || {
+            cluster.status(0).ok().filter(|it| it.leader == Some(NodeId(2))).map(|it| it.term)
+        })?;
+        let since = Instant::now();
+        // The second round shows that the connections and the link are still open.
+        for _ in 0..2 {
+            ensure_unsupported(&old.list_in_term(term, None)?, "upgrade all nodes")?;
+            ensure_unsupported(&new.list_in_term(term, Some(NodeId(2)))?, "upgrade all nodes")?;
+        }
+        let lines = cluster.lines_since(since, |line| line.contains("closed its link"));
+        ensure!(lines.is_empty(), "{lines:?}");
         scenario.load.wait_for(50)
     })
 }
 
 #[test]
+fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_release()
+-> Result<()> {
+    let (old, new) = (program(), next_release());
+    const OPTIONS: [&str; 6] = ["--upgrade-after-secs", "0", CALM[0], CALM[1], CALM[2], CALM[3]];
+    let since = Instant::now();
+    ScenarioConfig { options: &OPTIONS, ..without_failures("upgrade-raise") }.play(|scenario| {
+        // Node 2 is rolled back once, and node 3 keeps the cluster version down meanwhile.
+        for (node, program) in [(0, &new), (1, &new), (1, &old), (1, &new)] {
+            change_program(scenario, node, program)?;
+            transfer_to(&scenario.cluster, node)?;
+            let early = RawClient::connect(&scenario.cluster, node)?.raise_lease_limit_to_one()?;
+            let hint = if *program == new { "needs cluster version 0.5" } else { "does not know" };
+            ensure_unsupported(&early, hint)?;
+        }
+        change_program(scenario, 2, &new)?;
+        wait_for_member_list(&scenario.cluster, "Cluster version 0.5\n")?;
+
+        let mut leader = RawClient::connect(&scenario.cluster, scenario.leader()?)?;
+        let written = leader.raise_lease_limit_to_one()?;
+        ensure!(matches!(written, ResponseBody::Written { .. }), "{written:?}");
+        // Without the new field, the limit would now allow only one lease.
+        for _ in 0..2 {
+            scenario.cluster.client()?.grant_lease(Duration::from_secs(3600))?;
+        }
+
+        leave(scenario, 0)?;
+        let refused = run(command_of(&scenario.cluster, 0, &old), b"")?;
+        let hint = "the cluster version is 0.5, but this build supports at most 0.4";
+        ensure!(refused.status != 0 && refused.stderr.contains(hint), "{refused:?}");
+        scenario.cluster.start_as(0, command_of(&scenario.cluster, 0, &new))?;
+        scenario.load.wait_for(50)?;
+        check_no_quarantine(&mut scenario.cluster, since)
+    })
+}
+
+#[test]
 fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<()> {
-    let old = previous_release();
-    let new = program();
-    let config = on_previous_release("upgrade");
+    let (old, new) = (program(), next_release());
+    let config = without_failures("upgrade");
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         config.play(|scenario| {
             let [first, second, last] = order;
@@ -152,7 +268,7 @@ fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<
             let again = if leader == last { &old } else { &new };
             scenario.cluster.start_as(leader, command_of(&scenario.cluster, leader, again))?;
             change_program(scenario, last, &new)?;
-            wait_for_member_list(&scenario.cluster, "Cluster version 0.2; upgrading to 0.3 in")?;
+            wait_for_member_list(&scenario.cluster, "Cluster version 0.4; upgrading to 0.5 in")?;
             scenario.load.wait_for(50)
         })?;
     }
@@ -164,9 +280,9 @@ fn each_release_catches_up_from_a_snapshot_of_the_other_under_load() -> Result<(
     // The chosen leader must send the snapshot, so a stall must not cause an election.
     const OPTIONS: [&str; 6] = [SHORT_LOG[0], SHORT_LOG[1], CALM[0], CALM[1], CALM[2], CALM[3]];
     let since = Instant::now();
-    let config = ScenarioConfig { options: &OPTIONS, ..on_previous_release("upgrade-snapshots") };
+    let config = ScenarioConfig { options: &OPTIONS, ..without_failures("upgrade-snapshots") };
     config.play(|scenario| {
-        for (leader, node, program) in [(0, 1, program()), (1, 2, previous_release())] {
+        for (leader, node, program) in [(0, 1, next_release()), (1, 2, program())] {
             transfer_to(&scenario.cluster, leader)?;
             leave(scenario, node)?;
             outrun_stopped_members(&scenario.cluster, leader, &scenario.cluster.client()?)?;
@@ -227,7 +343,7 @@ fn add_state(client: &Client, name: &'static str) -> Result<()> {
 
 #[test]
 fn both_releases_reach_the_same_state_with_users_and_leases() -> Result<()> {
-    let (old, new) = (previous_release(), program());
+    let (old, new) = (program(), next_release());
     for programs in [[&old, &old, &new], [&new, &new, &old]] {
         let since = Instant::now();
         let mut cluster = prepared_with(3, &[&CALM[..], &SHORT_LOG].concat())?;
@@ -258,159 +374,5 @@ fn both_releases_reach_the_same_state_with_users_and_leases() -> Result<()> {
         check_same_snapshots(&cluster, [(leader, &client), (2, &root_at(&cluster, 2)?)])?;
         check_no_quarantine(&mut cluster, since)?;
     }
-    Ok(())
-}
-
-/// Prepares a cluster of `nodes` nodes, of which the first has a copy of the golden directory
-/// `name`.
-fn with_golden_directory(nodes: usize, name: &str) -> Result<Cluster> {
-    let cluster = prepared_with(nodes, &["--join"])?;
-    copy_directory(&golden(name), &cluster.data(0))?;
-    Ok(cluster)
-}
-
-/// Starts `node` with the previous release, and waits until that has raised the cluster version,
-/// which it does immediately instead of after ten minutes.
-fn start_previous(cluster: &mut Cluster, node: usize) -> Result<()> {
-    let mut command = command_of(cluster, node, &previous_release());
-    command.args(["--upgrade-after-secs", "0"]);
-    cluster.start_as(node, command)?;
-    wait_for_member_list(cluster, PREVIOUS_VERSION)?;
-    cluster.wait_until_whole().map(drop)
-}
-
-/// Follows the steps in the error for a directory that needs the formats of release 0.1, up to the
-/// start of this build.
-fn follow_the_steps(cluster: &mut Cluster, node: usize) -> Result<()> {
-    start_previous(cluster, node)?;
-    let snapshot = kv(cluster, node, "snapshot")?;
-    ensure!(snapshot.status == 0, "{snapshot:?}");
-    end(cluster, node)
-}
-
-/// Replaces the data directory of the first node by what the previous release restores from it.
-fn restore_with_previous_release(cluster: &Cluster) -> Result<()> {
-    let source = cluster.directory().join("source");
-    fs::rename(cluster.data(0), &source)?;
-    let mut restore = Command::new(previous_release());
-    restore.arg("restore").arg(source).arg("--data-dir").arg(cluster.data(0));
-    restore.args(["--id", "1", "--port", &cluster.port(0).to_string(), "--revision", "1000000"]);
-    let output = run(restore, b"")?;
-    ensure!(output.status == 0, "{output:?}");
-    Ok(())
-}
-
-#[test]
-fn directory_of_release_0_1_starts_with_all_data_after_the_steps_in_its_error() -> Result<()> {
-    for (name, transcripts) in [
-        ("0.1.0/directory", &["0.1.0/keys.txt", "0.1.0/history.txt"][..]),
-        ("live-move/in-log", &["live-move/keys.txt"]),
-    ] {
-        let mut cluster = with_golden_directory(1, name)?;
-        assert_rejected(&cluster, 0, OLD_FORMATS).context(name)?;
-        follow_the_steps(&mut cluster, 0).context(name)?;
-        cluster.start(0)?;
-        cluster.wait_until_whole()?;
-        for transcript in transcripts {
-            assert_transcript(&cluster, &golden(transcript))?;
-        }
-    }
-    Ok(())
-}
-
-#[test]
-fn directory_that_the_previous_release_restores_from_release_0_1_starts() -> Result<()> {
-    for name in ["0.1.0/directory", "live-move/in-log"] {
-        let mut cluster = with_golden_directory(1, name)?;
-        assert_rejected(&cluster, 0, "use `kvstore restore` of release 0.2")?;
-        restore_with_previous_release(&cluster)?;
-        cluster.start(0)?;
-        assert_eq!(kv(&cluster, 0, "get colour")?.text(), "blue\n", "{name}");
-    }
-    Ok(())
-}
-
-#[test]
-fn unfinished_live_move_is_rejected_until_the_previous_release_restores_it() -> Result<()> {
-    let mut cluster = with_golden_directory(1, "live-move/unfinished")?;
-    assert_rejected(&cluster, 0, OLD_FORMATS)?;
-    follow_the_steps(&mut cluster, 0)?;
-    assert_rejected(&cluster, 0, "unfinished live move from etcd; nothing was changed")?;
-    restore_with_previous_release(&cluster)?;
-    cluster.start(0)?;
-    let read = kv(&cluster, 0, "get colour")?;
-    ensure!(read.status == 0, "{read:?}");
-    Ok(())
-}
-
-/// Invites `node`, and starts it with this build on an empty directory.
-fn add_member(cluster: &mut Cluster, node: usize) -> Result<()> {
-    let added = kv(cluster, 0, &format!("member add {}", node + 1))?;
-    ensure!(added.status == 0, "{added:?}");
-    cluster.start(node)
-}
-
-fn wait_for_voters(cluster: &Cluster, count: usize) -> Result<()> {
-    eventually("all voters", || (voters(cluster, 0).ok()?.len() == count).then_some(()))
-}
-
-/// The first node takes no snapshot before the upgrade. One of its two directories then still has
-/// configurations of version 0.1, and the other has the record of a live move.
-#[test]
-fn cluster_that_began_on_release_0_1_is_upgraded_without_further_steps() -> Result<()> {
-    for name in ["0.1.0/directory", "live-move/in-snapshot"] {
-        let since = Instant::now();
-        let mut cluster = with_golden_directory(3, name)?;
-        start_previous(&mut cluster, 0)?;
-        (1..3).try_for_each(|node| add_member(&mut cluster, node))?;
-        wait_for_voters(&cluster, 3)?;
-
-        // After its restart, the previous release checks its peers against those configurations.
-        end(&mut cluster, 0)?;
-        start_previous(&mut cluster, 0).context(name)?;
-        end(&mut cluster, 0)?;
-        cluster.start(0)?;
-        cluster.wait_until_whole()?;
-        end(&mut cluster, 0)?;
-        start_previous(&mut cluster, 0)?;
-
-        let clients = [cluster.client_of(0)?, cluster.client_of(1)?];
-        clients[1].put("colour", "white")?;
-        check_same_snapshots(&cluster, [(0, &clients[0]), (1, &clients[1])]).context(name)?;
-        check_no_quarantine(&mut cluster, since)?;
-    }
-    Ok(())
-}
-
-#[test]
-fn new_member_that_receives_a_live_move_exits_and_joins_after_the_steps() -> Result<()> {
-    let since = Instant::now();
-    let mut cluster = with_golden_directory(2, "live-move/in-log")?;
-    start_previous(&mut cluster, 0)?;
-    add_member(&mut cluster, 1)?;
-    cluster.wait_for_line(1, since, |line| line.contains(OLD_FORMATS))?;
-    ensure!(!cluster.wait_for_exit(1)?.success());
-    cluster.client_of(0)?.put("colour", "white")?;
-
-    follow_the_steps(&mut cluster, 1)?;
-    cluster.start(1)?;
-    wait_for_voters(&cluster, 2)?;
-    assert_eq!(kv(&cluster, 1, "get colour --stale")?.text(), "white\n");
-
-    // The raised cluster version alone does not make the steps of the move readable.
-    end(&mut cluster, 0)?;
-    assert_rejected(&cluster, 0, OLD_FORMATS)
-}
-
-#[test]
-fn cluster_of_version_0_1_rejects_a_new_member_of_this_build() -> Result<()> {
-    let since = Instant::now();
-    let mut cluster = prepared_with(2, &["--join"])?;
-    copy_directory(&golden("0.1.0/directory"), &cluster.data(0))?;
-    cluster.start_as(0, command_of(&cluster, 0, &previous_release()))?;
-    add_member(&mut cluster, 1)?;
-    cluster.wait_for_line(1, since, |line| line.contains("install kvstore 0.2 on every node"))?;
-    cluster.client_of(0)?.put("colour", "white")?;
-    assert_eq!(voters(&cluster, 0)?, [1]);
     Ok(())
 }

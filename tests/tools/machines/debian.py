@@ -253,4 +253,27 @@ def debian(lab):
     limit_memory(lab)
 
 
-PARTS = [debian]
+def debian_upgrade(lab):
+    """Upgrades to the package of an imaginary next release, one machine at a time, under writes."""
+    in_parallel(lab.boot, [*MEMBERS, CLIENT])
+    client = lab.machines[CLIENT]
+    [package] = fetched("next-package").glob("kvstore_*.deb")
+    lab.workstation.copy_in(package)
+    lab.workstation.run(f"mkdir new; mv {package.name} new")
+    install_cluster(lab)
+    install_local_gateway(lab, client)
+    old_version = client.run("kvstore --version")
+
+    for machine in [*members(lab), client]:
+        machine.run("rm kvstore_*.deb")
+        lab.workstation.run(f"scp new/kvstore_*.deb {machine.address}:")
+    upgrade_members(lab)
+    step("upgrading the gateway")
+    client.run(commands("Upgrading")[0])
+    wait_for_gateway(client)
+    for machine in [*members(lab), client]:
+        assert machine.run("kvstore --version") != old_version, f"{machine.name} still has {old_version}"
+    check_access(lab)
+
+
+PARTS = [debian, debian_upgrade]

@@ -68,15 +68,12 @@ fn rolling_restart_fails_no_call_and_a_kill_fails_only_calls_in_flight() -> Resu
 }
 
 #[test]
-fn members_upgrade_from_the_previous_release_and_go_back_one_at_a_time() -> Result<()> {
-    let previous = testkit::previous_release("kv_etcd");
-    let mut members = new_cluster(3, |member| {
-        member.program = previous.clone();
-        Ok(())
-    })?;
+fn members_upgrade_to_the_next_release_and_go_back_one_at_a_time() -> Result<()> {
+    let next = testkit::next_release("kv_etcd");
+    let mut members = new_cluster(3, |_| Ok(()))?;
     start_all(&mut members)?;
     let mut keys = Vec::new();
-    for program in [Path::new(KV_ETCD), &previous] {
+    for program in [&next, Path::new(KV_ETCD)] {
         for index in 0..3 {
             members[index].terminate()?;
             let key = format!("key{}", keys.len());
