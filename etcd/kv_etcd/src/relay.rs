@@ -19,7 +19,7 @@ use kvstore_core::wire::Reader;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_net::{PipeSocket, Socket, Stream, TcpSocket, readiness};
-use kvstore_protocol::hello::{DialNumber, PeerHello, Proof};
+use kvstore_protocol::hello::{ClientHello, DialNumber, PeerHello, Proof};
 use kvstore_tls::{Credential, Tls};
 use mio::{Events, Poll, Token};
 
@@ -112,6 +112,10 @@ impl Relay {
         });
         let accepts = |host: &&MemberRecord| {
             let greeting = self.dial(guest, host).and_then(|mut dial| {
+                // The host accepts a guest's proof silently, and responds only to a hello.
+                frame::encode(FrameKind::ClientHello, dial.stream.output(), |out| {
+                    ClientHello::CURRENT.encode(out)
+                });
                 receive(&mut dial.poll, &mut dial.stream, FrameKind::ServerHello, TIMEOUT)
             });
             greeting
