@@ -4,6 +4,7 @@
 use kv_gateway::service::short_id;
 use kvstore_core::layout;
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::DecodeResult;
 use kvstore_core::wire::entry::{Configuration, HighWaterMark, Member, MemberRecord, PublicKey};
 use kvstore_core::wire::layout::{take_whole, to_bytes};
 use kvstore_protocol::survey::SurveyResponse;
@@ -65,12 +66,21 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Decodes the response from `address`, which has proven `key`. Without a key, and in the
-    /// format of another release, the note counts as empty.
-    pub(super) fn new(address: String, key: Option<PublicKey>, response: SurveyResponse) -> Self {
+    /// Decodes the response from `address`, which has proven `key`. Without a key, the note
+    /// counts as empty.
+    ///
+    /// # Errors
+    /// Fails if the note has the format of another release. An empty note would hide that its
+    /// sender runs, or has discarded a cluster.
+    pub(super) fn new(
+        address: String,
+        key: Option<PublicKey>,
+        response: SurveyResponse,
+    ) -> DecodeResult<Self> {
         let SurveyResponse { configuration, last_entry, is_leader, high_water_marks, note } =
             response;
-        Self {
+        let has_note = key.is_some() && !note.is_empty();
+        Ok(Self {
             address,
             key,
             is_endorsed: key.is_some(),
@@ -78,8 +88,8 @@ impl Report {
             last_entry,
             is_leader,
             high_water_marks,
-            note: key.and_then(|_| take_whole(note).ok()).unwrap_or_default(),
-        }
+            note: if has_note { take_whole(note)? } else { Note::default() },
+        })
     }
 
     pub(super) fn to_response(&self) -> SurveyResponse {
@@ -229,4 +239,21 @@ impl<'a> Cluster<'a> {
 /// Returns the report whose log has the highest term and index. All members break a tie alike.
 pub(super) fn newest_of<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Option<&'a Report> {
     reports.into_iter().max_by_key(|report| (report.last_entry, report.is_leader, report.id()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn signed_note_with_an_unknown_field_is_not_taken_for_an_empty_one() {
+        let running = Note { is_running: true, ..Note::default() };
+        let decode = |suffix: &[u8]| {
+            let note = [&to_bytes(&running), suffix].concat().into();
+            let response = SurveyResponse { note, ..Report::default().to_response() };
+            Report::new(String::new(), Some(PublicKey([1; 32])), response)
+        };
+        assert!(decode(b"").unwrap().note.is_running);
+        assert!(decode(b"new field").is_err());
+    }
 }

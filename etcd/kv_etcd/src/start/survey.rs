@@ -179,13 +179,15 @@ fn ask(
     tls: Option<&Credential>,
     secret: Option<ClusterSecret>,
 ) -> Result<Report> {
+    const INCOMPATIBLE: &str = "it runs an incompatible release of kvstore";
     let signed = peer_port::dial(address, tls, |mut poll, mut stream| {
         frame::encode(FrameKind::Survey, stream.output(), |out| request.encode(out));
         let payload = receive(&mut poll, &mut stream, FrameKind::SurveyResponse, TIMEOUT)?;
-        SignedSurveyResponse::decode(payload).context("it runs an incompatible release of kvstore")
+        SignedSurveyResponse::decode(payload).context(INCOMPATIBLE)
     })?;
     let signer = SurveySigner::of(&signed, request);
-    let report = Report::new(address.to_owned(), signer.as_ref().map(|it| it.key), signed.response);
+    let report = Report::new(address.to_owned(), signer.as_ref().map(|it| it.key), signed.response)
+        .context(INCOMPATIBLE)?;
     let is_endorsed = signer.is_some_and(|it| secret.is_none_or(|ours| it.is_endorsed(ours)));
     Ok(Report { is_endorsed, ..report })
 }

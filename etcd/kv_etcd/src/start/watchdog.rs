@@ -108,7 +108,8 @@ impl Watchdog {
         let Local { report, linked, .. } = &mut self.local;
         let response;
         (response, *linked) = self.surveyor.node.observe();
-        let current = Report::new(report.address.clone(), report.key, response);
+        let current = Report::new(report.address.clone(), report.key, response)
+            .expect("this process wrote the note");
         mem::replace(report, current)
     }
 }
