@@ -52,13 +52,13 @@ def listed(items):
     return struct.pack("<I", len(items)) + b"".join(items)
 
 def range_of(keys, revision=0):
-    return keys + struct.pack("<Q", revision) + bytes(44)  # no limit, with values, by ascending key, no revision bounds
+    return blob(keys + struct.pack("<Q", revision) + bytes(44))  # no limit, with values, by ascending key, no revision bounds
 
 # The compares and operations of a transaction.
-def version_is(key, version): return single(key) + struct.pack("<BBQ", 0, 1, version)
+def version_is(key, version): return blob(single(key) + struct.pack("<BBQ", 0, 1, version))
 def get_op(key): return b"\x01" + range_of(single(key))
-def put_op(key, value, lease=0): return b"\x02" + blob(key) + b"\x01" + blob(value) + struct.pack("<BqB", 1, lease, 0)
-def delete_op(key): return b"\x03" + single(key) + b"\x00"
+def put_op(key, value, lease=0): return b"\x02" + blob(blob(key) + b"\x01" + blob(value) + struct.pack("<BqB", 1, lease, 0))
+def delete_op(key): return b"\x03" + blob(single(key) + b"\x00")
 
 class Fields:
     """Decodes the fields of a payload in order."""

@@ -13,7 +13,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 
 use bytes::Bytes;
 use kvstore_core::types::Incarnation;
-use kvstore_core::wire::layout::{take_whole, to_bytes};
+use kvstore_core::wire::layout::{take_displayed, to_bytes};
 use kvstore_protocol::client::journal::Journal;
 
 use super::jobs::JobWork;
@@ -38,7 +38,7 @@ impl Storage {
             return None;
         }
         let (owner, journal): (Incarnation, Journal) =
-            take_whole(Bytes::copy_from_slice(content)).ok()?;
+            take_displayed(Bytes::copy_from_slice(content)).ok()?;
         (owner == incarnation).then_some(journal)
     }
 

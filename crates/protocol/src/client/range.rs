@@ -238,7 +238,7 @@ impl Range {
 }
 
 layout! {
-    struct Range {
+    sized struct Range {
         keys, revision, limit, keys_only, count_only, sort, descending, create, modified
     }
 }

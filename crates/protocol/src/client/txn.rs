@@ -211,7 +211,7 @@ impl Compare {
     }
 }
 
-layout! { struct Compare { keys, relation, target } }
+layout! { sized struct Compare { keys, relation, target } }
 
 /// The relation that a [`Compare`] requires between a stored field and its operand.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -349,7 +349,7 @@ impl Put {
 }
 
 // An empty key decodes, so that the store can reject it with `StoreError::EmptyKey`.
-layout! { struct Put { key: UpTo<MAX_KEY_BYTES>, value: Option<Value>, lease, previous } }
+layout! { sized struct Put { key: UpTo<MAX_KEY_BYTES>, value: Option<Value>, lease, previous } }
 
 /// An operation that deletes every key in a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -372,7 +372,7 @@ impl DeleteRange {
     }
 }
 
-layout! { struct DeleteRange { keys, previous } }
+layout! { sized struct DeleteRange { keys, previous } }
 
 /// The result of a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -454,7 +454,8 @@ impl OpResult {
     }
 }
 
-// The tags of operations and of their results.
+// The tags of operations and of their results. The encoder of a new operation must call
+// `Writer::require_cluster_version`, as `#[since]` does in a `layout!`.
 const RANGE: u8 = 1;
 const PUT: u8 = 2;
 const DELETE: u8 = 3;

@@ -133,6 +133,22 @@ fn request_with_an_unknown_field_in_its_body_is_unsupported() {
 }
 
 #[test]
+fn request_with_an_unknown_field_in_a_part_of_its_transaction_is_unsupported() {
+    let compare = Compare::lease("compared", Relation::Equal, LeaseId(1));
+    let range = Range::new(KeyRange::key("read"));
+    let put = Put::new("written", "value");
+    let delete = DeleteRange::new(KeyRange::key("deleted"));
+    let parts = [to_bytes(&compare), to_bytes(&range), to_bytes(&put), to_bytes(&delete)];
+    let then = vec![range.into(), put.into(), delete.into()];
+    let txn = Txn { compares: vec![compare], then, otherwise: Vec::new() };
+    let write = RequestBody::Write(named_write(Operation::Txn(txn)).0);
+    let request = request(RequestOptions::default(), write);
+    for part in parts {
+        assert_unsupported(with_new_field(&request, &[part]));
+    }
+}
+
+#[test]
 fn request_of_an_unknown_type_is_unsupported() {
     let mut bytes = request(RequestOptions::default(), RequestBody::Status).encoded().to_vec();
     *bytes.last_mut().unwrap() = u8::MAX;
