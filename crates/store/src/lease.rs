@@ -239,8 +239,9 @@ impl Leases {
         self.digest
     }
 
-    /// Returns the size of all leases in a snapshot, in bytes.
+    /// Returns the most bytes that all leases take in a snapshot.
     pub(super) fn snapshot_bytes(&self) -> u64 {
+        // A lease has this size if its caller's address is of IPv6.
         const ITEM_BYTES: u64 = 73;
         ITEM_BYTES * self.len() as u64
     }

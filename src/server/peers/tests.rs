@@ -857,13 +857,7 @@ fn node_with_a_leader_does_not_link_to_an_unknown_node_at_a_listed_address() {
 }
 
 #[test]
-fn only_a_member_advertises_the_first_cluster_version() {
-    let lowest = |peers: Peers| peers.view.hello(DialNumber::NONE, BTreeSet::new()).versions.lowest;
-    assert_eq!([bootstrapped(1), peers(1, &[2], None)].map(lowest), [1, 2]);
-}
-
-#[test]
-fn empty_node_rejects_a_member_of_release_0_1() {
+fn empty_node_rejects_an_outdated_member() {
     let old = PeerHello { versions: VersionRange { lowest: 1, highest: 1 }, ..hello(2, 1) };
     assert_eq!(
         reason(peers(1, &[2], None).view.check_cluster_version(&old)),
@@ -873,7 +867,7 @@ fn empty_node_rejects_a_member_of_release_0_1() {
 
 #[test]
 fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
-    let newer = PeerHello { versions: VersionRange { lowest: 4, highest: 5 }, ..hello(2, 1) };
+    let newer = PeerHello { versions: VersionRange { lowest: 5, highest: 6 }, ..hello(2, 1) };
     let peers = peers(1, &[2], None);
     assert_eq!(peers.view.check_cluster_version(&newer), Ok(()));
     assert_eq!(

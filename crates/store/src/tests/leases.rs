@@ -5,6 +5,7 @@ use kvstore_core::types::account::Caller;
 use kvstore_protocol::client::{DeleteRange, KeyRange, MAX_LEASE_TTL_MS, Put, StoreError, Txn};
 
 use super::*;
+use crate::lease::Payer;
 
 const LEASE: LeaseId = LeaseId(7);
 
@@ -238,9 +239,11 @@ fn lease_from_a_snapshot_needs_a_valid_and_unused_id() {
 }
 
 #[test]
-fn size_of_the_leases_in_a_snapshot_is_predicted() {
+fn size_of_the_largest_leases_in_a_snapshot_is_predicted() {
     let mut applier = Applier::new();
-    (1..=3).for_each(|id| drop(applier.grant(LeaseId(id), 500)));
+    let payer =
+        Payer { caller_address: Some("[2001:db8::1]:1".parse().unwrap()), ..Payer::default() };
+    (1..=3).for_each(|id| applier.machine.leases.grant(LeaseId(id), 500, payer, ClusterTime::ZERO));
     let bytes = |machine: &StateMachine| {
         SnapshotWriter::new(machine.clone()).next_slice(usize::MAX).unwrap().len()
     };

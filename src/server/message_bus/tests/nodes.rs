@@ -305,9 +305,8 @@ fn member_that_restarts_with_an_outdated_build_is_neither_linked_nor_reported_de
 #[test]
 fn nodes_of_different_clusters_reject_each_other() {
     let mut world = World::new();
-    let other =
-        Configuration::bootstrap(ClusterId(8), 1, [1, 2].map(|id| (member(id), String::new())))
-            .unwrap();
+    let mut other = cluster_of(&[1, 2]);
+    other.cluster = ClusterId(8);
     world.start(1, 1, &[1, 2], Some(cluster_of(&[1, 2])));
     world.start(2, 1, &[1, 2], Some(other));
     world.pass(3_000);
