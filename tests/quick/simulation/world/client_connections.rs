@@ -35,7 +35,7 @@ enum Owner {
     /// A client, and its dispatcher's id for the connection.
     Client(usize, LinkId),
     /// An operator that sends one request and disconnects after the response.
-    Operator(Request),
+    Operator(Box<Request>),
     /// Sends these requests to the impostor at this site, and disconnects after the last response.
     OperatorOfImpostor(usize, Vec<Request>),
 }
@@ -198,7 +198,7 @@ impl World {
             };
             match owner {
                 Owner::Client(client, link) => self.on_said(*client, *link, said),
-                Owner::Operator(request) => self.on_operator_response(pipe, request, said),
+                Owner::Operator(request) => self.on_operator_response(pipe, *request, said),
                 Owner::OperatorOfImpostor(_, requests) => {
                     self.on_impostor_said(pipe, requests, &said)
                 }
@@ -223,7 +223,7 @@ impl World {
 
     /// Connects to a node as an operator and sends `request`, without waiting for the response.
     pub(super) fn operate(&mut self, node: usize, request: &Request) {
-        self.dial_as_operator(node, Owner::Operator(request.clone()));
+        self.dial_as_operator(node, Owner::Operator(Box::new(request.clone())));
     }
 
     /// Sends requests to the impostor at `site`, and ignores the responses.
