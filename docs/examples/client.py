@@ -98,7 +98,8 @@ class Connection:
         self.node, self.cluster_time, _, _, self.term = (hello.u64() for _ in range(5))
         self.leader, self.members = hello.option(hello.u64), dict(hello.list(hello.member))
         _cluster_version, version = hello.u32(), hello.u32()
-        assert version == PROTOCOL_VERSION, f"the node has protocol version {version}"
+        if version != PROTOCOL_VERSION:
+            raise RuntimeError(f"{address} has protocol version {version}, not {PROTOCOL_VERSION}")
 
     def read(self, wanted, timeout):
         self.socket.settimeout(timeout)

@@ -35,7 +35,8 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
              build on all nodes, and run its `kv_client backup FILE`; (3) stop all nodes, and move \
              their data directories aside; (4) run `kvstore restore FILE` of this release with one \
              node's options, which raises the revision and prints how to add the other nodes. See \
-             \"Data of an older build\" in docs/operating/operations.md"
+             \"Data of an older build\" in docs/operating/operations.md, which also has the \
+             steps for `kv_etcd`"
         ),
         _ => error.to_string(),
     }

@@ -9,11 +9,14 @@ use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::Term;
+use kvstore_core::wire::cluster_version::OLDER_BUILD_ADVICE;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::{DecodeError, DecodeResult};
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{Confirmation, ConnectionResult, DialBack, PeerHello, Proof, Reject};
+use kvstore_protocol::hello::{
+    Confirmation, ConnectionResult, DialBack, PeerHello, Proof, Reject, RejectReason,
+};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_tls::Tls;
 use log::{debug, info};
@@ -482,7 +485,12 @@ impl Links {
                     let removal = self.peers.on_rejection(connections.now(), id, entry, &rejection);
                     inbox.extend(removal.map(Inbound::Removed));
                 }
-                (Some(rejection.reason), rejection.line())
+                let mut line = rejection.line();
+                // An older build advises a rolling upgrade, which is not possible.
+                if rejection.reason == RejectReason::ClusterVersion {
+                    line += &format!(". {OLDER_BUILD_ADVICE}");
+                }
+                (Some(rejection.reason), line)
             }
             Err(unread) => (None, format!("the reason cannot be decoded ({})", unread.message)),
         };

@@ -403,7 +403,7 @@ fn unsupported_cluster_version_is_rejected_with_an_upgrade_hint() {
         |lowest, highest| PeerHello { versions: VersionRange { lowest, highest }, ..hello(2, 1) };
     let mut rejected = |hello| connect_and_confirm(&mut peers, at(0), 1, hello).unwrap_err();
     for (hello, hint) in [
-        (with(1, 3), "install kvstore 0.4 or later"),
+        (with(1, 3), "Data of an older build"),
         (with(5, 6), "install kvstore 0.5 on every node first"),
     ] {
         let rejection = rejected(hello);
@@ -436,7 +436,7 @@ fn outdated_node_that_is_dialled_is_rejected_and_not_reported_dead() {
     peers.on_dial(0, connection(1));
     let rejection = peers.on_hello(at(101), connection(1), Some(0), outdated).unwrap_err();
     assert_eq!(rejection.reason, RejectReason::ClusterVersion);
-    assert_eq!(rejection.message, "node 2 cannot take part: install kvstore 0.4 or later");
+    assert!(rejection.message.starts_with("node 2 cannot take part: it needs kvstore 0.4"));
     peers.on_closed(at(102), connection(1));
     assert!(!peers.end_turn().contains(&Effect::Dead(member(2))));
 }
@@ -854,6 +854,14 @@ fn node_with_a_leader_does_not_link_to_an_unknown_node_at_a_listed_address() {
         reason(peers.on_hello(at(0), connection(1000), Some(0), claim)),
         RejectReason::Early
     );
+}
+
+#[test]
+fn outdated_node_of_another_cluster_is_rejected_for_its_release() {
+    let versions = VersionRange { lowest: 1, highest: 3 };
+    let old = PeerHello { versions, cluster: Some(ClusterId(1234)), ..hello(2, 1) };
+    let result = bootstrapped(1).on_hello(at(0), connection(1000), Some(0), old);
+    assert_eq!(reason(result), RejectReason::ClusterVersion);
 }
 
 #[test]

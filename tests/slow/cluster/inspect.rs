@@ -11,6 +11,7 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 use kvstore_local_cluster::Cluster;
 use kvstore_storage::{Batch, FileDisk, Storage, StorageEvent, StorageOptions};
@@ -239,9 +240,12 @@ fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()>
     let (mut storage, found) =
         Storage::open(disk, NodeId(1), StorageOptions::default(), Incarnation(5))?;
     let member = Member { id: NodeId(1), incarnation: found.incarnation };
-    let configuration =
-        Configuration::bootstrap(ClusterId(1), 2, [(member, "127.0.0.1:9001".to_owned())])
-            .context("a member")?;
+    let configuration = Configuration::bootstrap(
+        ClusterId(1),
+        VersionRange::SUPPORTED.lowest,
+        [(member, "127.0.0.1:9001".to_owned())],
+    )
+    .context("a member")?;
     let payloads = [Payload::Configuration(configuration.clone()), entry];
     let entry = |(index, payload)| Entry::new(LogIndex(index), Term(0), ClusterTime(0), payload);
     let entries: Vec<Entry> = (1..).zip(payloads).map(entry).collect();
@@ -264,11 +268,11 @@ fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()>
 #[test]
 fn inspect_and_startup_give_the_same_error_for_unknown_formats() -> Result<()> {
     let no_op = Payload::NoOp { leader: NodeId(1) };
-    let state = [21_u32.to_le_bytes().as_slice(), &[1], &9_u32.to_le_bytes(), &[0; 16]].concat();
+    let state = [21_u32.to_le_bytes().as_slice(), &[1], &99_u32.to_le_bytes(), &[0; 16]].concat();
     let unknown_command = Payload::Command(Bytes::from_static(&[99]));
     type Make<'a> = &'a dyn Fn(&Path) -> Result<()>;
     let cases: [(&str, Make<'_>); 2] = [
-        ("version 9", &|data| written(data, no_op.clone(), Some(&state))),
+        ("version 99", &|data| written(data, no_op.clone(), Some(&state))),
         ("the command in log entry 2", &|data| written(data, unknown_command.clone(), None)),
     ];
     for (words, make) in cases {

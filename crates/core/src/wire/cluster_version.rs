@@ -27,6 +27,10 @@ use super::layout::layout;
 /// of the previous release, whose files this one must read (`docs/stability.md`).
 const VERSIONS: &[u32] = &[4];
 
+/// The advice for a node that meets a build from before the first release.
+pub const OLDER_BUILD_ADVICE: &str = "A build from before 0.4.0 has no rolling upgrade: see \"Data of \
+     an older build\" in docs/operating/operations.md";
+
 /// The range of cluster versions that a build supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionRange {

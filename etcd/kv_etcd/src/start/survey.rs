@@ -14,6 +14,7 @@ use kvstore::server::NodeHandle;
 use kvstore::server::config::ServerConfig;
 use kvstore::server::peers::{NodeKey, SurveySigner};
 use kvstore_core::wire::MAX_MEMBERS;
+use kvstore_core::wire::cluster_version::OLDER_BUILD_ADVICE;
 use kvstore_core::wire::entry::ClusterSecret;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest};
@@ -179,15 +180,17 @@ fn ask(
     tls: Option<&Credential>,
     secret: Option<ClusterSecret>,
 ) -> Result<Report> {
-    const INCOMPATIBLE: &str = "it runs an incompatible release of kvstore";
+    let incompatible = || {
+        format!("it is running, but with an incompatible release of kvstore. {OLDER_BUILD_ADVICE}")
+    };
     let signed = peer_port::dial(address, tls, |mut poll, mut stream| {
         frame::encode(FrameKind::Survey, stream.output(), |out| request.encode(out));
         let payload = receive(&mut poll, &mut stream, FrameKind::SurveyResponse, TIMEOUT)?;
-        SignedSurveyResponse::decode(payload).context(INCOMPATIBLE)
+        SignedSurveyResponse::decode(payload).with_context(incompatible)
     })?;
     let signer = SurveySigner::of(&signed, request);
     let report = Report::new(address.to_owned(), signer.as_ref().map(|it| it.key), signed.response)
-        .context(INCOMPATIBLE)?;
+        .with_context(incompatible)?;
     let is_endorsed = signer.is_some_and(|it| secret.is_none_or(|ours| it.is_endorsed(ours)));
     Ok(Report { is_endorsed, ..report })
 }

@@ -194,7 +194,7 @@ impl Findings {
         writeln!(out)?;
         let segments = each(&reported["segments"]).map(|segment| match segment.get("error") {
             Some(error) => {
-                ["-", "damaged", "-", "-", "-", "-", &cell(error)].map(str::to_owned).into()
+                ["-", "unreadable", "-", "-", "-", "-", &cell(error)].map(str::to_owned).into()
             }
             None => vec![
                 cell(&segment["name"]),

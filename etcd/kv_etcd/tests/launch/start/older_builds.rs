@@ -18,7 +18,7 @@ fn survey_in_the_old_format_is_rejected_before_and_after_the_start() -> Result<(
         assert_eq!(response.kind, FrameKind::Reject);
         let rejection = Reject::decode(&mut Reader::new(response.payload))?;
         assert_eq!(rejection.reason, RejectReason::ClusterVersion);
-        assert_eq!(rejection.message, "this member needs kvstore 0.4 or later");
+        assert!(rejection.message.starts_with("the caller runs a build older than kvstore 0.4"));
         Ok(())
     };
     let mut members = new_cluster(2, |_| Ok(()))?;
