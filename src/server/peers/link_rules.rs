@@ -85,9 +85,10 @@ pub(super) fn belongs(
     book: &AddressBook,
     hello: &PeerHello,
 ) -> ConnectionResult {
-    if hello.cluster.is_none() || view.is_outdated(hello) {
-        // Check the version first, so that the operator is not advised to invite a node that cannot
-        // take part, or to correct its peer list.
+    let cluster = view.membership.join_record.map(|record| record.cluster);
+    if hello.cluster.is_none() || (hello.cluster != cluster && view.is_outdated(hello)) {
+        // Check an outsider's version first, so that the operator is not advised to invite a node
+        // that cannot take part, or to correct its peer list.
         view.check_cluster_version(hello)?;
     }
     is_member_of_cluster(view, book, hello)?;
