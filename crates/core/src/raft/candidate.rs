@@ -207,6 +207,10 @@ impl Candidate {
             }
             return Transition::Stay; // Ignore responses to earlier pre-vote rounds.
         }
+        if message.vote_granted {
+            // A voter that learns of the leader's death grants a pre-vote that it has rejected.
+            self.pre_votes.forget(from);
+        }
         self.pre_votes.record(from, message.vote_granted);
         self.count(core)
     }

@@ -45,6 +45,11 @@ pub(super) struct Follower {
     /// Pre-vote requests whose responses are delayed until a reconnection attempt shows whether the
     /// leader is dead.
     held: Vec<(Member, PreVote)>,
+    /// The last pre-vote that this node rejected because it still trusted its leader, and when.
+    rejected: Option<(Member, PreVote, Instant)>,
+    /// When this node may start its pre-vote if the voter before it cannot win. Set from evidence
+    /// of the leader's death until the node hears of another leader or election.
+    earlier_turn: Option<Instant>,
     /// The number of the pre-vote that this node sent to the leader after a TimeoutNow, to confirm
     /// that the leader still wants to transfer leadership.
     transfer_round: Option<u64>,
@@ -80,6 +85,8 @@ impl Follower {
             may_resume: false,
             undecided_until: None,
             held: Vec::new(),
+            rejected: None,
+            earlier_turn: None,
             transfer_round: None,
             reads: ForwardedReads::default(),
         }
@@ -132,6 +139,24 @@ impl Follower {
     pub(super) fn hold(&mut self, from: Member, message: PreVote) {
         self.held.retain(|(candidate, _)| *candidate != from);
         self.held.push((from, message));
+    }
+
+    /// Remembers a pre-vote that this node has rejected for the sake of its leader. The candidate
+    /// may only have been the first to notice that the leader is dead.
+    pub(super) fn on_rejected_for_leader(&mut self, now: Instant, from: Member, message: PreVote) {
+        self.rejected = Some((from, message, now));
+    }
+
+    /// Takes over the turn of a candidate that this node has rejected although the leader is dead,
+    /// if that candidate cannot win without this node. With five voters or more it still can, and a
+    /// second candidate could split the vote.
+    pub(super) fn on_rejected_as_outdated(&mut self, core: &Core, from: Member) {
+        let voters = core.voters();
+        // Neither the dead leader nor this node votes for the candidate.
+        let is_beaten = voters.contains(from) && voters.len() < voters.majority() + 2;
+        if let Some(turn) = self.earlier_turn.filter(|_| is_beaten) {
+            self.election_deadline = self.election_deadline.min(turn);
+        }
     }
 
     pub(super) fn next_deadline(&self, core: &Core) -> Instant {
@@ -263,14 +288,26 @@ impl Follower {
     /// Handles evidence that `peer`'s process has died. If `peer` was the leader, schedules a
     /// pre-vote without waiting for the election timeout. Each surviving voter waits a different
     /// time, to avoid a split vote.
+    ///
+    /// A pre-vote that this node has just rejected for that leader's sake gets a second response.
     pub(super) fn on_peer_dead(&mut self, core: &mut Core, now: Instant, peer: Member) {
         if self.leader != Some(peer) {
             return;
         }
         self.forget_leader(core);
         let rank = core.rank_without(peer);
-        self.election_deadline = self.election_deadline.min(now + core.config.stagger() * rank);
+        let turn = |rank| now + core.config.stagger() * rank;
+        self.election_deadline = self.election_deadline.min(turn(rank));
+        self.earlier_turn = rank.checked_sub(1).map(turn);
         self.cause = Cause::LostConnection;
+        // An older pre-vote may be from before the leader died, and show an outdated log. If its
+        // sender is still a candidate, it is about to ask again.
+        if let Some((from, message, at)) = self.rejected.take()
+            && now.since(at) < core.config.heartbeat
+            && self.held.iter().all(|(candidate, _)| *candidate != from)
+        {
+            self.hold(from, message);
+        }
     }
 
     /// Forgets the current leader and fails the reads that were waiting for it, so that the caller
@@ -280,6 +317,7 @@ impl Follower {
         self.leader = None;
         self.may_resume = false;
         self.undecided_until = None;
+        self.earlier_turn = None;
         self.transfer_round = None;
         let unread = self.reads.abandon();
         core.reads.extend(unread.into_iter().map(|batch| ReadState { batch, read_index: None }));
@@ -310,6 +348,7 @@ impl Follower {
         self.election_deadline = now + core.election_timeout();
         self.cause = Cause::Timeout;
         self.undecided_until = None;
+        self.earlier_turn = None;
         true
     }
 
@@ -402,6 +441,7 @@ impl Follower {
         }
         core.hard_state.voted_for = Some(from);
         self.election_deadline = now + core.election_timeout();
+        self.earlier_turn = None;
         self.cause = Cause::Timeout;
         let grant = RequestVoteResponse { term: core.term(), vote_granted: true };
         core.outbox.promise(from, Message::RequestVoteResponse(grant));

@@ -49,6 +49,11 @@ impl Tally {
         is_first
     }
 
+    /// Discards the response of `voter`, so that its next one counts.
+    pub(super) fn forget(&mut self, voter: Member) {
+        self.votes.remove(&voter);
+    }
+
     /// Returns whether `voter` has responded.
     pub(super) fn has(&self, voter: Member) -> bool {
         self.votes.contains_key(&voter)

@@ -6,6 +6,10 @@
 //! is refused, or the peer reports a higher boot number (it has restarted), the leader's process is
 //! dead. Its followers then forget it and start pre-votes one after another, without waiting for
 //! the election timeout. An early election is safe because no read relies on a clock lease.
+//!
+//! The first follower's pre-vote can fail in two ways, and neither should cost a whole turn. If it
+//! arrives before the voter has noticed anything, the voter rejects it, and responds again once it
+//! has the evidence too. If the voter has the longer log, the voter starts its own pre-vote early.
 
 use super::log::Position;
 use super::node::{Raft, Role};
@@ -134,7 +138,7 @@ impl Raft {
 
     /// Responds to a pre-vote with whether this node would vote for the sender (thesis 9.6). The
     /// response changes neither the term nor the vote, and the election timer only on a
-    /// [slow disk](super::rivals).
+    /// [slow disk](super::rivals) or after the leader's death.
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: Member, message: PreVote) {
         if self.ignores_pre_votes(now) {
             return;
@@ -160,6 +164,12 @@ impl Raft {
         self.core.send_in_term(from, Message::PreVoteResponse(response));
         if vote_granted {
             self.wait_for_rival(now);
+        } else if let Role::Follower(follower) = &mut self.role {
+            if is_sticky {
+                follower.on_rejected_for_leader(now, from, message);
+            } else {
+                follower.on_rejected_as_outdated(&self.core, from);
+            }
         }
     }
 }

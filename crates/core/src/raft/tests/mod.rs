@@ -58,6 +58,7 @@
 //! | a refused redial or a higher boot number proves a death, but a lost link does not | `evidence_requires_more_than_a_lost_link`, `refused_redial_reports_the_peer_dead_once`, `redial_that_reaches_a_later_boot_reports_the_peer_dead`, `restarted_node_is_linked_again_and_its_previous_boot_reported_dead` |
 //! | an exiting node may still accept a connection and then reset it | `exiting_node_is_reported_dead_once_its_listener_closes`, `redial_closed_early_is_retried_immediately_then_quickly_then_with_backoff` |
 //! | followers detect the leader's death at the same time | `evidence_of_a_dead_leader_starts_staggered_pre_votes` |
+//! | the first follower has the shorter log, or asks before the others have evidence | `evidence_and_a_longer_log_start_the_pre_vote_early`, `evidence_keeps_the_turns_if_the_rejected_candidate_can_win`, `evidence_turns_a_recent_rejection_into_a_grant`, `evidence_does_not_revive_an_old_pre_vote` |
 //! | a message from the leader cancels evidence of its death | `evidence_is_discarded_when_the_leader_sends_a_message` |
 //! | connection resets by a middlebox are mistaken for a death | `link_of_the_leader_reset_every_50_ms_causes_no_election`, `links_reset_all_the_time_cause_no_election`, `redial_that_reaches_the_same_boot_clears_the_suspicion` |
 //! | a higher boot number is trusted only from the node itself | `forged_boot_number_is_rejected_and_the_real_node_links_afterwards`, `unverified_claim_does_not_affect_the_existing_link` |
@@ -229,6 +230,10 @@ scripts! {
     evidence_once_discarded_is_not_the_cause_of_a_later_election
     evidence_of_a_dead_follower_starts_no_election
     evidence_makes_a_leaving_voter_campaign_last
+    evidence_and_a_longer_log_start_the_pre_vote_early
+    evidence_keeps_the_turns_if_the_rejected_candidate_can_win
+    evidence_turns_a_recent_rejection_into_a_grant
+    evidence_does_not_revive_an_old_pre_vote
     held_pre_vote_is_granted_on_evidence
     held_pre_vote_is_rejected_when_the_link_is_back
     held_pre_vote_waits_again_for_each_lost_link
