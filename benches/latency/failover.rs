@@ -2,15 +2,27 @@
 //!
 //! docs/internals/failover.md explains where that time goes.
 
+use std::sync::mpsc::{self, Sender};
+use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use criterion::Criterion;
+use kvstore_client::{Client, Term};
 use kvstore_local_cluster::{TIMEOUT, place_of};
 use rustix::process::Signal;
 
+use crate::VALUE_BYTES;
 use crate::nodes::{Nodes, Role};
 use crate::table::Table;
+
+/// The number of clients in the loaded case. Each sends its next put as soon as it has a response.
+const WRITERS: usize = 16;
+/// The number of keys in the loaded case. The writers only overwrite them, because a failover takes
+/// longer with a larger store, and the result must not depend on the number of trials.
+const KEYS: usize = 100_000;
+/// The leader is killed once every writer has completed this many puts.
+const PUTS_BEFORE_KILL: usize = 20;
 
 /// Runs the benchmarks, and adds their latencies to `table`.
 pub(crate) fn run(criterion: &mut Criterion, table: &mut Table) {
@@ -20,6 +32,7 @@ pub(crate) fn run(criterion: &mut Criterion, table: &mut Table) {
     {
         group.measure(name, Nodes::start, |nodes| fail_over(nodes, signal));
     }
+    group.measure("SIGKILL, 16 writers", start_with_keys, fail_over_under_load);
 }
 
 /// Sends `signal` to the leader, and returns how long the failover took. It then restarts the old
@@ -47,4 +60,64 @@ fn fail_over(nodes: &mut Nodes, signal: Signal) -> Result<Duration> {
     ensure!(signal != Signal::TERM || status.success(), "the old leader ended with {status}");
     nodes.cluster.start(leader)?;
     Ok(latency)
+}
+
+/// Starts a cluster that stores [`KEYS`] keys.
+fn start_with_keys() -> Result<Nodes> {
+    let nodes = Nodes::start()?;
+    let mut writers = Vec::new();
+    for first in 0..WRITERS {
+        let client = nodes.cluster.client()?;
+        let mut keys = (first..KEYS).step_by(WRITERS);
+        writers.push(thread::spawn(move || keys.try_for_each(|key| put(&client, key).map(drop))));
+    }
+    for writer in writers {
+        writer.join().expect("a writer has panicked")?;
+    }
+    Ok(nodes)
+}
+
+/// Kills the leader while [`WRITERS`] clients write, and returns how long it took until a new
+/// leader had acknowledged a write of any of them. It then restarts the old leader.
+fn fail_over_under_load(nodes: &mut Nodes) -> Result<Duration> {
+    let (leader, client) = nodes.connect(Role::Leader)?;
+    let term = put(&client, 0)?;
+    let (busy, is_busy) = mpsc::channel();
+    let mut writers = Vec::new();
+    for _ in 0..WRITERS {
+        let client = nodes.cluster.client_of(leader)?.with_timeout(TIMEOUT);
+        let busy = busy.clone();
+        writers.push(thread::spawn(move || write_during(term, &client, &busy)));
+    }
+    for _ in 0..WRITERS {
+        is_busy.recv_timeout(TIMEOUT).context("a writer has stopped before the kill")?;
+    }
+
+    let signalled = Instant::now();
+    nodes.cluster.signal(leader, Signal::KILL)?;
+    let ends = writers.into_iter().map(|writer| writer.join().expect("a writer has panicked"));
+    let first = ends.collect::<Result<Vec<_>>>()?.into_iter().min().expect("there are writers");
+    ensure!(first > signalled, "the leader changed before the kill: run this on an idle machine");
+
+    nodes.cluster.wait_for_exit(leader)?;
+    nodes.cluster.start(leader)?;
+    Ok(first - signalled)
+}
+
+/// Overwrites random keys until the leader of a term after `term` acknowledges a put, and returns
+/// that time. Sends a message to `busy` after [`PUTS_BEFORE_KILL`] puts.
+fn write_during(term: Term, client: &Client, busy: &Sender<()>) -> Result<Instant> {
+    let mut puts = 0;
+    while put(client, rand::random_range(0..KEYS))? == term {
+        puts += 1;
+        if puts == PUTS_BEFORE_KILL {
+            busy.send(())?;
+        }
+    }
+    Ok(Instant::now())
+}
+
+/// Puts the key with this `number`, and returns the term of the leader that acknowledged it.
+fn put(client: &Client, number: usize) -> Result<Term> {
+    Ok(client.put(format!("key{number:06}"), [b'v'; VALUE_BYTES])?.term)
 }

@@ -7,6 +7,7 @@
 //! cargo bench -- cluster                 runs those with "cluster" in their name
 //! cargo bench -- --save-baseline old     saves the results under a name
 //! cargo bench -- --baseline old          compares the results with the saved ones
+//! cargo bench -- --sample-size 1000 KILL measures at least 1,000 kills, idle and under load
 //! cargo bench -- --test                  runs each benchmark once, to check that it works
 //! ```
 //!
