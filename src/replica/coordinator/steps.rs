@@ -238,6 +238,10 @@ impl Replica {
                 self.leases.renewals.on_applied(index, term, ttls_ms, responder);
             }
             Applied::Written { revision, outcome, cached } => {
+                if self.raft.is_leader() && term == self.raft.term() {
+                    let trace = || Some(self.requests.writes.newest_waiter(index, term)?.trace);
+                    self.observations.event_log.on_written(index, term, trace);
+                }
                 // A write reports the revision at which it was first applied.
                 let responder = &mut self.responses.at(Header { revision, ..self.header() });
                 let body = ResponseBody::Written { outcome, cached };

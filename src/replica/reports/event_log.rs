@@ -1,5 +1,6 @@
-//! Logs one line for each change of Raft role, of a member or of the users. Scripts and tests
-//! depend on the wording of these lines. The same events go into the [journal](super::journal).
+//! Logs one line for each change of Raft role, of a member or of the users, and for a leader's
+//! first write. Scripts and tests depend on the wording of these lines. The changes also go into
+//! the [journal](super::journal).
 
 use kvstore_core::raft::{Cause, Log, Raft, RaftEvent, StepDown};
 use kvstore_core::time::Instant;
@@ -12,6 +13,7 @@ use super::journal::Recorder;
 use crate::replica::leadership::describe_contact;
 use crate::replica::membership::{ChangeLog, Membership};
 use crate::replica::snapshots::StartedDownload;
+use crate::replica::transport::Trace;
 use crate::replica::users::audit;
 
 /// Returns the term of the entry at `index`, unless this node has applied that entry only while it
@@ -31,6 +33,11 @@ pub(crate) struct EventLog {
     pub(crate) recorder: Recorder,
     /// The version of the configuration from which `recorder` has the members' names.
     named_version: Option<u64>,
+    /// The last term in which this node has committed a client's write as the leader.
+    written_term: Term,
+    /// The first write of that term, until the turn ends. Its line must follow `elected leader`,
+    /// which can be from the same turn.
+    first_write: Option<(LogIndex, Trace)>,
 }
 
 impl EventLog {
@@ -42,6 +49,24 @@ impl EventLog {
             members: ChangeLog::new(raft.log()),
             recorder: Recorder::new(raft),
             named_version: None,
+            written_term: Term::ZERO,
+            first_write: None,
+        }
+    }
+
+    /// Notes that this node has applied a write that it proposed in the current `term`. Until one
+    /// write of that term is logged, it calls `trace`, which describes the client's request.
+    pub(crate) fn on_written(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        trace: impl FnOnce() -> Option<Trace>,
+    ) {
+        if self.written_term < term
+            && let Some(trace) = trace().filter(|trace| trace.kind.is_some())
+        {
+            self.written_term = term;
+            self.first_write = Some((index, trace));
         }
     }
 
@@ -173,6 +198,10 @@ impl EventLog {
                     );
                 }
             }
+        }
+        if let Some((index, Trace { kind: Some(kind), key, .. })) = self.first_write.take() {
+            let term = self.written_term;
+            log::info!("first write committed term={term} index={index}: {kind} {key}");
         }
     }
 }
