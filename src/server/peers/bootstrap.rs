@@ -48,7 +48,7 @@ pub enum Veto {
     Join,
 }
 
-/// Why a node has no cluster yet. The node logs this once per second.
+/// Why a node has no cluster yet. The node logs this whenever it changes.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum WaitReason {
     /// These addresses in `--peers` have not responded yet.

@@ -22,6 +22,7 @@ use kvstore_tls::Tls;
 use log::{debug, info};
 use rand::RngExt;
 
+use super::bootstrap::WaitReason;
 use super::dialler::{DialFailure, MAX_PAUSE};
 use super::proof::{check_response, is_endorsed};
 use super::timeouts::LinkTimeouts;
@@ -34,7 +35,8 @@ use crate::server::conn::{
 use crate::server::inbound::{Inbound, Inbox};
 use crate::server::metrics::{Direction, ElectionSteps, PeerTraffic, StepKind};
 
-/// How often a node without a cluster logs what it is waiting for.
+/// The minimum time between two lines in which a node without a cluster logs what it is waiting
+/// for. The first line is delayed too, so that nodes that start together log none.
 const BOOTSTRAP_LOG_PERIOD: Duration = Duration::from_secs(1);
 
 /// The connections to other nodes.
@@ -49,6 +51,8 @@ pub(crate) struct Links {
     has_bootstrap_timer: bool,
     /// When this node last logged why it has no cluster yet.
     bootstrap_logged_at: Instant,
+    /// The reason in that line, for as long as it holds. It is not logged again.
+    logged_reason: Option<WaitReason>,
     pub(crate) peer_traffic: PeerTraffic,
 }
 
@@ -63,6 +67,7 @@ impl Links {
             redials: Vec::new(),
             has_bootstrap_timer: false,
             bootstrap_logged_at: now,
+            logged_reason: None,
             peer_traffic: PeerTraffic::default(),
         };
         links.drive_bootstrap(connections);
@@ -185,8 +190,7 @@ impl Links {
     }
 
     /// Logs a failed dial, with a rate limit, and passes it to [`Peers`]. I/O errors are not logged
-    /// before the bootstrap, because the periodic "no cluster yet" line already names the missing
-    /// nodes.
+    /// before the bootstrap, because the "no cluster yet" line already names the missing nodes.
     fn on_dial_failed(
         &mut self,
         connections: &mut Connections,
@@ -605,11 +609,14 @@ impl Links {
         self.has_bootstrap_timer = false;
         self.peers.on_redial_pause_elapsed();
         let waiting = self.peers.waiting();
+        self.logged_reason.take_if(|logged| Some(&*logged) != waiting.as_ref());
         if let Some(waiting) = &waiting
+            && self.logged_reason.is_none()
             && connections.now().since(self.bootstrap_logged_at) >= BOOTSTRAP_LOG_PERIOD
         {
             info!("no cluster yet: {waiting}");
             self.bootstrap_logged_at = connections.now();
+            self.logged_reason = Some(waiting.clone());
         }
         if self.peers.is_member() {
             self.peers.resend_join_accepts();

@@ -368,16 +368,24 @@ fn bootstrap_with_a_duplicate_id_is_logged_on_both_sides() -> Result<()> {
 }
 
 #[test]
-fn bootstrap_repeatedly_logs_the_missing_node() -> Result<()> {
+fn bootstrap_logs_the_missing_nodes_once_for_each_change() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;
-    let mut since = Instant::now();
+    let since = Instant::now();
+    let both = format!("no link yet to {}, {};", cluster.endpoint(1), cluster.endpoint(2));
+    let last = format!("no link yet to {};", cluster.endpoint(2));
     cluster.start(0)?;
-    cluster.start(1)?;
-    let missing = cluster.endpoint(2);
+    cluster.wait_for_line(0, since, |line| line.contains(&both))?;
+    // A node waits a second before its first line. Two lone nodes in turn therefore give the first
+    // one the time to repeat itself.
     for _ in 0..2 {
-        let said = |line: &str| line.contains("no cluster yet") && line.contains(&missing);
-        since = cluster.wait_for_line(0, since, said)?.at + std::time::Duration::from_nanos(1);
+        let mut lone = prepared_with(2, &CALM)?;
+        lone.start(0)?;
+        lone.wait_for_line(0, since, |line| line.contains("no cluster yet"))?;
     }
+    let lines = cluster.lines_since(since, |line| line.contains("no cluster yet"));
+    ensure!(lines.len() == 1, "{lines:?}");
+    cluster.start(1)?;
+    cluster.wait_for_line(0, since, |line| line.contains(&last))?;
     cluster.start(2)?;
     ensure!(cluster.wait_until_whole()? == 0);
     Ok(())
