@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
-    ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence,
+    ClientId, ClusterId, ClusterTime, LeaseId, LogIndex, Revision, Sequence, Term,
 };
 use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_protocol::client::users::{Author, UserCommand};
@@ -71,20 +71,23 @@ impl StateMachine {
                 self.other_work_bytes += count as u64 * SESSION_WORK_BYTES;
                 self.finish(Report::Known(Applied::Expired { count }))
             }
-            Command::RenewLeases(ids) => {
+            Command::RenewLeases(mut ids) => {
                 self.advance(index, timestamp);
                 self.other_work_bytes += ids.len() as u64 * LEASE_WORK_BYTES;
-                let ttls_ms = ids.iter().map(|id| self.leases.renew(*id, timestamp)).collect();
-                self.finish(Report::Known(Applied::Renewed { ttls_ms }))
+                ids.retain(|id| self.leases.renew(*id, index));
+                self.finish(Report::Known(Applied::Renewed(ids)))
             }
             Command::SetStorageLimits(limits) => {
                 self.advance(index, timestamp);
                 self.storage_limits = limits;
-                self.finish(Report::Known(Applied::LimitsSet))
+                self.finish(Report::Known(Applied::Done))
             }
-            Command::ExpireLeases => self.expire_lease(index, timestamp, timestamp),
-            Command::ExpireLeasesBefore(time) => {
-                self.expire_lease(index, timestamp, time.min(timestamp))
+            Command::ExpireLease { id, version } => {
+                self.expire_lease(index, timestamp, id, version)
+            }
+            Command::Timestamp => {
+                self.advance(index, timestamp);
+                self.finish(Report::Known(Applied::Done))
             }
         }
     }
@@ -109,14 +112,15 @@ impl StateMachine {
         }
     }
 
-    /// Ends the lease with the earliest deadline, if that is before `cutoff`.
+    /// Ends the lease `id`, if it still has `version`.
     fn expire_lease(
         &mut self,
         index: LogIndex,
         timestamp: ClusterTime,
-        cutoff: ClusterTime,
+        id: LeaseId,
+        version: LogIndex,
     ) -> Applied {
-        let expired = self.leases.expired(cutoff).next();
+        let expired = self.leases.get(id).filter(|lease| lease.version == version).map(|_| id);
         let plan = expired.map(|id| Plan::end_lease(&self.leases, id)).unwrap_or_default();
         self.execute(index, timestamp, plan, |_| Ok(Report::Known(Applied::LeaseExpired(expired))))
     }
@@ -148,7 +152,7 @@ impl StateMachine {
             Payload::Configuration(next) => {
                 self.apply_configuration(index, timestamp, next.cluster)
             }
-            Payload::NoOp { .. } => self.advance(index, timestamp),
+            Payload::NoOp { .. } => self.begin_term(index, timestamp, entry.term),
             Payload::Command(command) => {
                 let command =
                     Command::decode(command.clone()).expect("stored commands have been validated");
@@ -190,15 +194,22 @@ impl StateMachine {
         self.cluster = cluster;
     }
 
-    /// Advances the index and the cluster time past an entry that changes nothing else, such as a
-    /// no-op.
+    /// Applies the no-op with which a leader begins `term`. It gives a whole TTL to each lease that
+    /// the previous leader may have renewed in its memory.
     ///
     /// # Panics
     /// Under the same conditions as [`StateMachine::apply`].
-    pub fn advance(&mut self, index: LogIndex, timestamp: ClusterTime) {
+    pub fn begin_term(&mut self, index: LogIndex, timestamp: ClusterTime, term: Term) {
+        self.advance(index, timestamp);
+        self.leases.begin_term(term, self.cluster_time);
+    }
+
+    /// Advances the index and the cluster time to those of the next entry.
+    pub(super) fn advance(&mut self, index: LogIndex, timestamp: ClusterTime) {
         assert!(!self.is_busy(), "the previous entry is still in progress");
         assert_eq!(index, self.index.next(), "entries must be applied in order");
         self.index = index;
+        self.ended_lease = None;
         // Only a faulty leader sends a lower timestamp, but a follower cannot always check that
         // before it stores the entry.
         self.cluster_time = timestamp.max(self.cluster_time);
@@ -222,6 +233,11 @@ impl StateMachine {
         }
         self.unfinished = Some(entry);
         None
+    }
+
+    /// Takes the id of the lease that the last entry has revoked or expired, if it has.
+    pub fn take_ended_lease(&mut self) -> Option<LeaseId> {
+        self.ended_lease.take()
     }
 
     /// Takes the oldest revision from which the results of the last entry will be read, if its
@@ -426,10 +442,13 @@ impl StateMachine {
                 return self.delete_some(&first, self.leases.key_count(id), Some(id));
             }
             Step::GrantLease { id, ttl_ms, payer } => {
-                self.leases.grant(*id, *ttl_ms, *payer, self.cluster_time)
+                self.leases.grant(*id, *ttl_ms, *payer, self.index, self.cluster_time)
             }
             Step::SetUsers(table) => self.users.set_table(Arc::clone(table)),
-            Step::RemoveLease(id) => self.leases.remove(*id),
+            &Step::RemoveLease(id) => {
+                self.leases.remove(id);
+                self.ended_lease = Some(id);
+            }
             Step::SetLeaseLimit(max_leases) => self.leases.limit = *max_leases,
             Step::Compact(revision) => self.keyspace.history.compact(*revision),
             &Step::SetHistoryLimit(max_bytes) => self.keyspace.history.limits.max_bytes = max_bytes,

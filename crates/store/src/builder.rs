@@ -58,7 +58,7 @@ impl StateBuilder {
         if id == LeaseId::NONE || leases.contains(id) {
             return Err(BuildError::Contradiction("its id is 0 or is used twice"));
         }
-        leases.grant(id, ttl_ms, Payer::default(), self.0.cluster_time);
+        leases.grant(id, ttl_ms, Payer::default(), LogIndex::ZERO, self.0.cluster_time);
         Ok(())
     }
 

@@ -72,7 +72,8 @@ impl StateMachine {
     /// Returns one page of the keys with `prefix` that have a lease, starting at the key `from`, at
     /// the cluster time `now`. Adds the work that this takes to `work_bytes`.
     ///
-    /// The state does not record who renews a lease, so the keys have no user and no origin.
+    /// The state does not record who renews a lease, so the keys have no user and no origin. A
+    /// lease whose deadline is local to the leader is shown with its whole TTL.
     pub fn leased_keys(
         &self,
         prefix: &[u8],
@@ -91,6 +92,7 @@ impl StateMachine {
             page_bytes += EXAMINED_KEY_BYTES + pair.key.len() as u64;
             let Some(lease) = self.leases.get(pair.lease) else { continue };
             page_bytes += LeasedKey::OVERHEAD_BYTES as u64;
+            let deadline = self.leases.replicated_deadline(lease);
             let known = self.changes().first_timestamp_from(pair.create_revision);
             page.keys.push(LeasedKey {
                 key: Bytes::copy_from_slice(pair.key),
@@ -100,7 +102,7 @@ impl StateMachine {
                 is_age_exact: known.is_some_and(|(revision, _)| revision == pair.create_revision),
                 lease: lease.id,
                 ttl_ms: lease.ttl_ms,
-                remaining_ms: lease.deadline.0.saturating_sub(now.0),
+                remaining_ms: deadline.map_or(lease.ttl_ms, |time| time.0.saturating_sub(now.0)),
                 caller_address: lease.payer.caller_address,
                 is_proxied: lease.payer.caller != Caller::NONE,
                 user: None,

@@ -110,16 +110,12 @@ pub enum Applied {
         /// The number of open sessions, plus remembered ids of closed sessions, that were removed.
         count: usize,
     },
-    /// A `RenewLeases` entry was applied.
-    Renewed {
-        /// The TTL of each lease in the entry, in milliseconds, or `None` for a lease that does not
-        /// exist.
-        ttls_ms: Vec<Option<u64>>,
-    },
-    /// An `ExpireLeases` entry ended this lease, or none if no lease had expired.
+    /// A `RenewLeases` entry has renewed these leases. Its others do not exist.
+    Renewed(Vec<LeaseId>),
+    /// An `ExpireLease` entry has ended this lease, or none if the lease had another version.
     LeaseExpired(Option<LeaseId>),
-    /// A `SetStorageLimits` entry was applied.
-    LimitsSet,
+    /// A `SetStorageLimits` or a `Timestamp` entry was applied.
+    Done,
     /// The entry changes too many keys for one call. [`StateMachine::resume`] continues it.
     InProgress,
 }
@@ -158,6 +154,8 @@ pub struct StateMachine {
     unfinished: Option<Box<Unfinished>>,
     /// See [`StateMachine::take_revision_of_results`].
     revision_of_results: Option<Revision>,
+    /// See [`StateMachine::take_ended_lease`].
+    ended_lease: Option<LeaseId>,
     /// See [`StateMachine::take_operations`].
     operations: OperationCounts,
 }
@@ -180,6 +178,7 @@ impl StateMachine {
             other_work_bytes: 0,
             unfinished: None,
             revision_of_results: None,
+            ended_lease: None,
             operations: OperationCounts::default(),
         }
     }
@@ -191,7 +190,8 @@ impl StateMachine {
     }
 
     /// Returns the state with which the new cluster `cluster` starts when it is restored from this
-    /// one. It has no history and no tokens, and is at `revision`.
+    /// one. It has no history and no tokens, and is at `revision`. Every lease has its whole TTL,
+    /// because the renewals that this state lacks may have been acknowledged.
     ///
     /// # Panics
     /// If `revision` is below the current one.
@@ -200,6 +200,7 @@ impl StateMachine {
         assert!(revision >= self.revision(), "a restore must not lower the revision");
         self.keyspace.restart_history(revision);
         self.users.tokens = Default::default();
+        self.leases.restart(self.cluster_time);
         Self { cluster, ..self }
     }
 
@@ -211,7 +212,7 @@ impl StateMachine {
     }
 
     /// Returns the whole state, and leaves an empty one with the same cluster, index, revision,
-    /// time, quota, users and record of a live move.
+    /// time, quota and users.
     pub fn take_data(&mut self, limits: SessionLimits) -> Self {
         let mut empty = Self {
             cluster: self.cluster,

@@ -7,7 +7,7 @@
 //!   type 1   header   format version u32 | index u64 | cluster time u64 | forgotten u64
 //!                     | revision u64 | compacted revision u64 | first watchable revision u64
 //!                     | history size limit u64 | history age limit u64 | lease limit u64
-//!                     | cluster id u128
+//!                     | cluster id u128 | term u64
 //!   type 2   pair     stored pair
 //!   type 3   session  client id | holder | floor u64 | last sequence u64 | last revision u64
 //!                     | last timestamp u64 | list of (sequence u64, fingerprint u64, receipt)
@@ -15,7 +15,8 @@
 //!   type 5   closed   born u64 | nonce u64 | holder        (the id of a closed ephemeral session)
 //!   type 6   change   length of the previous pair u32 | previous stored pair, if any
 //!                     | new stored pair, if any
-//!   type 7   lease    id i64 | TTL u64 (ms) | deadline u64 | account u64 | client u64
+//!   type 7   lease    id i64 | TTL u64 (ms) | version u64 | is renewed u8
+//!                     | deadline, or term of the renewal u64 | account u64 | client u64
 //!                     | connection u64 | option caller's address
 //!   type 8   limits   quota u64 | limit that disks and memory put on the history u64
 //!   type 9   revision revision u64 | timestamp u64          (of the changes that follow)
@@ -23,6 +24,7 @@
 //!                     | list of (name, list of grants)
 //!                     (absent if the store has never had users)
 //!   type 13  token    id u128 | user | deadline u64
+//!   type 14  term     term u64 | time of its end u64        (in which a lease was last renewed)
 //! stored pair: is the value omitted u8 | pair (see `store/pair.rs`)
 //! holder:    account u64 | is owner u8 | postdated u8
 //! ```
@@ -33,8 +35,8 @@
 //! A shared value is written once. If a change in the history put it, the later pair that has it
 //! omits it, and the reader shares it again.
 //!
-//! The order is: header, limits, changes, key-value pairs, users, tokens, leases, ephemeral
-//! sessions, named sessions, closed ids, end. Each group is sorted, so two nodes at the same index
+//! The order is: header, limits, changes, key-value pairs, users, tokens, terms, leases,
+//! ephemeral sessions, named sessions, closed ids, end. Each group is sorted, so two nodes at the same index
 //! produce identical bytes. Checksums are left to the storage and network layers. The final digest
 //! verifies that the rebuilt state equals the original.
 //!
@@ -56,6 +58,7 @@ use kvstore_protocol::client::users::TokenId;
 use thiserror::Error;
 
 use super::keyspace::HistoryLimits;
+use super::lease::EndedTerm;
 use super::sessions::closed_ids::ClosedId;
 use super::sessions::{MAX_TRACE_BYTES, SessionLeaves, SessionLimits, SessionState, Sessions};
 use super::store::{KeyValues, Leaf, Leaves, Pair, SharedLeaf, SharedValue};
@@ -63,7 +66,7 @@ use super::users::{Table, Tokens};
 use super::{History, LeaseRecord, StateMachine};
 
 /// The version of the snapshot's state format.
-const VERSION: u32 = 7;
+const VERSION: u32 = 8;
 /// The maximum size of one item in a snapshot: a change with two of the largest key-value pairs.
 const MAX_ITEM_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (1 << 10);
 // A session that keeps the maximum number of the largest results is smaller.
@@ -80,6 +83,7 @@ const LIMITS: u8 = 8;
 const REVISION: u8 = 9;
 const USERS: u8 = 12;
 const TOKEN: u8 = 13;
+const TERM: u8 = 14;
 
 /// The writer encodes about this many bytes of changes or pairs at a time.
 const BATCH_BYTES: usize = 8 << 10;
@@ -100,6 +104,7 @@ pub struct SnapshotWriter {
     tokens: Arc<Tokens>,
     /// The lowest id that an unwritten token can have.
     next_token: Option<TokenId>,
+    terms: Leaves<Vec<EndedTerm>>,
     leases: Leaves<Vec<LeaseRecord>>,
     sessions: SessionLeaves,
     closed_ids: Leaves<Vec<ClosedId>>,
@@ -165,8 +170,10 @@ impl SnapshotWriter {
             out.u64(limits.max_age_ms);
             out.u64(state.leases.limit);
             put(&state.cluster, out);
+            put(&state.leases.term(), out);
         });
         put_item(&mut pending, LIMITS, |out| put(&state.storage_limits, out));
+        let (terms, leases) = state.leases.into_leaves();
         let (sessions, closed_ids) = state.sessions.into_leaves();
         Self {
             changes: Some((state.keyspace.history, first_change, 0)),
@@ -176,7 +183,8 @@ impl SnapshotWriter {
             users: Some(state.users.table).filter(|table| table.bytes > 0),
             tokens: state.users.tokens,
             next_token: Some(0),
-            leases: state.leases.into_leaves(),
+            terms,
+            leases,
             sessions,
             closed_ids,
             written,
@@ -261,6 +269,11 @@ impl SnapshotWriter {
             self.next_token = token.id.checked_add(1);
             put_item(&mut self.pending, TOKEN, |out| put(token, out));
             self.unwritten -= token.hash();
+        } else if let Some(leaf) = self.terms.next() {
+            for term in leaf.iter() {
+                put_item(&mut self.pending, TERM, |out| put(term, out));
+                self.unwritten -= term.hash();
+            }
         } else if let Some(leaf) = self.leases.next() {
             for lease in leaf.iter() {
                 put_item(&mut self.pending, LEASE, |out| put(lease, out));
@@ -436,10 +449,16 @@ impl SnapshotReader {
                     "it contains a duplicate closed session",
                 )?;
             }
+            TERM => {
+                require(
+                    self.state.leases.insert_term(take(item, "term")?),
+                    "it contains an invalid or duplicate term",
+                )?;
+            }
             LEASE => {
                 require(
                     self.state.leases.insert(take(item, "lease")?),
-                    "it contains an invalid or duplicate lease id",
+                    "it contains an invalid or duplicate lease",
                 )?;
             }
             USERS => self.state.users.table = Arc::new(Table::new(take(item, "users")?)),
@@ -544,6 +563,7 @@ impl SnapshotReader {
         self.first_change = revision.next();
         self.state.leases.limit = item.u64()?;
         self.state.cluster = take(item, "cluster id")?;
+        self.state.leases.begin_term(take(item, "term")?, ClusterTime::ZERO);
         self.is_begun = true;
         Ok(())
     }

@@ -169,7 +169,14 @@ impl Replica {
             }
             R::LeaseInfo { id, ref keys_from } => {
                 let time = self.cluster_time(now);
-                leases::lease_info(self.state.leases(), id, keys_from.clone(), time, work_bytes)
+                leases::lease_info(
+                    self.state.leases(),
+                    &self.leases.local,
+                    id,
+                    keys_from.clone(),
+                    time,
+                    work_bytes,
+                )
             }
             R::ListLeases => {
                 *work_bytes += pending.work_bytes;
@@ -490,7 +497,7 @@ impl Replica {
         }
     }
 
-    /// Adds a renewal to this turn's log entry.
+    /// Adds a renewal to those that this turn starts.
     fn on_renewal(
         &mut self,
         now: Instant,
@@ -500,14 +507,28 @@ impl Replica {
         if self.raft.status().is_transferring() {
             return self.requests.parking.park(now, pending, &mut self.timers);
         }
-        self.space.check_renewal(&self.raft, &self.state, &self.membership.members.names)?;
+        if let Err(error) =
+            self.space.check_renewal(&self.raft, &self.state, &self.membership.members.names)
+            && renewal.needing_entry(self.state.leases(), &self.leases.local).next().is_some()
+        {
+            return Err(error);
+        }
         let mut waiter = pending.waiter();
         // The leases of a batch may have different users, so `authorize_renewals` records those.
         if let Renewal::Single(id) = renewal {
             self.record_holder(id, &pending.author, waiter);
         }
-        waiter.trace.start(now, Progress::Proposed(self.raft.log().last_index().next()));
-        self.leases.renewals.add(waiter, renewal)
+        waiter.trace.start(now, Progress::Waiting);
+        self.leases.renewals.add(waiter, renewal, self.cluster_time(now))
+    }
+
+    /// Stops the cluster clock and forgets the local deadlines, when this node's term as the leader
+    /// has ended. A renewal can be repeated safely, so the waiting ones are redirected.
+    pub(super) fn stop_keeping_leases(&mut self) {
+        self.clock.stop();
+        for waiter in self.leases.step_down() {
+            self.reject(waiter, self.not_leader());
+        }
     }
 
     /// Returns the leases of `batch`, with `None` for each that its user may not renew. Also notes
@@ -578,6 +599,7 @@ impl Replica {
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
             self.catch_up.on_read_state(&state);
+            self.leases.renewals.on_read_state(now, &state);
             self.watches.leader_check.on_read_state(&state);
             for read in self.requests.reads.on_read_state(now, state) {
                 self.serve(now, read);
@@ -728,8 +750,7 @@ impl Replica {
     pub fn dismiss_clients(&mut self, transport: &mut dyn Transport) {
         let writes = self.requests.writes.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);
-        let renewals = self.leases.renewals.take_if(|_, _| true);
-        self.reject_lost(renewals);
+        self.stop_keeping_leases();
         self.reject_relayed(|_| true);
         let parked = self.requests.parking.take_all(&mut self.timers);
         let unproposed = parked

@@ -34,9 +34,8 @@ impl Replica {
         self.relay.check_invariants();
         self.authentication.passwords.check_invariants();
         self.snapshots.sender.check_invariants();
+        self.leases.check_invariants(&self.clock, self.state.leases());
 
-        let (_, renewals, _) = self.leases.limit();
-        assert_eq!(renewals, self.leases.renewals.count_proposed(), "a renewal has no log entry");
         let [(_, watches, _), (_, key_bytes, _)] = self.watches.limits();
         assert_eq!(watches, self.watches.count_open(), "the watches are miscounted");
         assert!(watches > 0 || key_bytes == 0, "bytes of watched keys have leaked");

@@ -53,9 +53,8 @@ impl Replica {
         );
         self.observations.counters.quarantines += 1;
         self.raft.set_quarantined(self.raft.member(), Some(self.raft.log().applied()));
-        // A leader without a running clock proposes no expiries or limits, which it would derive
-        // from the state.
-        self.clock.stop();
+        // This also stops the cluster clock. A leader then proposes no expiries or limits, which it
+        // would derive from the state.
         self.dismiss_clients(transport);
         let responder = &mut self.responses.at(self.header());
         self.snapshots.on_quarantined(&mut self.storage, responder);

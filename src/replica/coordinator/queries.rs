@@ -96,6 +96,7 @@ impl Replica {
         (has_work_on_state && self.has_state())
             || self.pacer.has_work(now)
             || !self.leases.arrived.is_empty()
+            || self.leases.renewals.can_start(&self.raft)
             || !self.responses.is_empty()
             || self.relay.has_work()
             || self.has_snapshot_work(now)

@@ -119,6 +119,9 @@ impl Replica {
         self.is_scan_due = !may_scan && applied_bytes > 0;
         self.observations.counters.on_applied(now, self.raft.log().applied());
         self.take_read_indexes(now);
+        let responder = &mut self.responses.at(self.header());
+        self.observations.counters.lease_renewals +=
+            self.leases.respond_to_renewals(&self.state, responder);
         *turn_bytes += self.respond_to_reads(now, may_scan);
         // Reads and snapshots have waited for this entry, so no other large one may begin in this
         // turn.
@@ -132,7 +135,7 @@ impl Replica {
         let index = entry.index;
         match entry.payload {
             Payload::NoOp { .. } => {
-                self.state.advance(index, entry.timestamp);
+                self.state.begin_term(index, entry.timestamp, entry.term);
                 // Start the cluster clock, unless this node has lost leadership since the no-op was
                 // committed.
                 if self.raft.is_leader() && entry.term == self.raft.term() {
@@ -167,6 +170,9 @@ impl Replica {
                 }
                 if let Some(revision) = self.state.take_revision_of_results() {
                     self.retention.hold_for_page(now, revision);
+                }
+                if let Some(id) = self.state.take_ended_lease() {
+                    self.leases.local.remove(id);
                 }
                 self.observations.counters.operations += self.state.take_operations();
                 self.on_command_applied(index, entry.term, applied);
@@ -231,11 +237,9 @@ impl Replica {
             Applied::LeaseExpired(lease) => {
                 self.observations.counters.leases_expired += u64::from(lease.is_some())
             }
-            Applied::Renewed { ttls_ms } => {
-                self.observations.counters.lease_renewals +=
-                    ttls_ms.iter().flatten().count() as u64;
-                let responder = &mut self.responses.at(self.header());
-                self.leases.renewals.on_applied(index, term, ttls_ms, responder);
+            // The clock runs only on the leader, and only after the entries of earlier terms.
+            Applied::Renewed(ids) if self.clock.started().is_some() => {
+                self.leases.on_renewed(&ids, self.state.cluster_time(), self.state.leases());
             }
             Applied::Written { revision, outcome, cached } => {
                 if self.raft.is_leader() && term == self.raft.term() {
@@ -251,7 +255,7 @@ impl Replica {
                 let responder = &mut self.responses.at(self.header());
                 self.requests.writes.respond(index, term, ResponseBody::Error(error), responder);
             }
-            Applied::InProgress | Applied::LimitsSet => {}
+            Applied::InProgress | Applied::Renewed(_) | Applied::Done => {}
         }
     }
 
@@ -264,17 +268,13 @@ impl Replica {
         // so reads parked afterwards would miss that retry.
         self.take_read_indexes(now);
         let is_new = self.requests.observe_leader(&self.raft);
+        if is_new {
+            self.stop_keeping_leases();
+        }
         if !self.raft.is_leader() {
-            if is_new {
-                self.clock.stop();
-                // Another leader may see these leases change hands.
-                self.leases.holders = Default::default();
-            }
             let truncated = self.requests.writes.take_lost(self.raft.log());
             self.reject_lost(truncated);
         }
-        let lost = self.leases.take_lost(&self.raft);
-        self.reject_lost(lost);
         if is_new {
             let current = self.leader();
             self.reject_relayed(|leader| Some(leader) != current);
@@ -436,7 +436,7 @@ impl Replica {
             (ReplicaTimer::Expiry, self.session_expiry.deadline(&self.clock, &self.state)),
             (
                 ReplicaTimer::Leases,
-                self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
+                self.leases.deadline(now, &self.clock, &self.raft, &self.state, &self.space),
             ),
             (ReplicaTimer::Passwords, self.authentication.passwords.deadline()),
             (ReplicaTimer::Users, self.upkeep_deadline()),

@@ -1,24 +1,33 @@
-//! The leader's part of leases: it timestamps grants and renewals, and decides when to propose an
-//! expiry.
+//! The leader's part of leases: it timestamps grants, serves renewals, and decides when to propose
+//! an expiry.
 //!
-//! The state machine applies all lease rules from log timestamps. This module makes those
-//! timestamps safe to rely on:
+//! The first renewal of a lease in a term goes through the log. Once that entry is applied, the
+//! lease's deadline is *local*: further renewals move it in this leader's memory, and write nothing.
+//! The next leader's first entry gives each such lease a whole TTL.
 //!
-//! - **A lease never ends early.** Cluster time never runs faster than a leader's monotonic clock.
-//!   So a lease lives for its TTL after a request was sent if the request's timestamp is taken
-//!   after it was read. The time at the start of a turn is too old for that, because the process
-//!   may be paused before it reads the socket. Grants and renewals therefore wait here until the
-//!   turn has read all its input and has read the clock again.
-//! - **Elections do not make a lease immortal.** A new leader resumes from the last timestamp in
-//!   the log, so an election loses the time since that entry. While leases exist, an idle leader
-//!   appends timestamps often enough to lose little.
-//! - **An outage expires nothing.** [`ClusterClock`] stops while the leader cannot renew leases.
-//! - **Slow commits expire nothing.** The clock's grace period covers a client that waits for its
-//!   last renewal.
+//! # Invariants
+//!
+//! 1. **A TTL starts after its request was read.** Cluster time never runs faster than a leader's
+//!    monotonic clock, so the lease then lives for its TTL after the request was sent. The time at
+//!    the start of a turn is too old, because the process may be paused before it reads the socket.
+//!    Grants and renewals therefore wait here until the turn has read the clock again.
+//! 2. **A renewal succeeds only if its deadline is local in the applied state.** Every later leader
+//!    then knows that the lease may have been renewed.
+//! 3. **A renewal succeeds only after a majority has followed this leader since its arrival.** The
+//!    next leader's clock, and with it the whole TTL, then starts after the request was sent.
+//! 4. **The log orders an expiry and a renewal.** An expiry names the version of its lease, so it
+//!    has no effect after a renewal's entry. After it is proposed, renewals use the log again.
+//! 5. **Only the first election after a renewal restarts a TTL.** A new leader resumes from the last
+//!    timestamp in the log, so an election also loses the time since that entry. While any deadline
+//!    is replicated, an idle leader appends timestamps often enough to lose little.
+//! 6. **An outage expires nothing.** [`ClusterClock`] stops while the leader cannot renew leases.
+//! 7. **Slow commits expire nothing.** The clock's grace period covers a client that waits for its
+//!    last renewal.
 
 mod ages;
 mod holders;
 mod limit;
+mod local_deadlines;
 mod reads;
 mod renewals;
 
@@ -27,8 +36,10 @@ use holders::Holders;
 pub(super) use holders::{Holder, Sender};
 use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::time::{Duration, Instant, millis};
-use kvstore_core::types::{ClusterTime, LogIndex, Term};
+use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Term};
 use kvstore_protocol::client::Command;
+use kvstore_store::{Leases, StateMachine};
+use local_deadlines::LocalDeadlines;
 pub(super) use reads::{lease_info, list_leases};
 pub(super) use renewals::Renewal;
 use renewals::Renewals;
@@ -36,17 +47,16 @@ use renewals::Renewals;
 use super::requests::{MAX_UNAPPLIED_BYTES, PendingRequest};
 use super::space::Space;
 use super::time::{ClusterClock, LeaseState};
-use super::transport::{Transport, Waiter};
-use kvstore_store::StateMachine;
+use super::transport::{Responder, Transport, Waiter};
 
-/// The shortest and longest time that a leader leaves the log without a new timestamp while leases
-/// exist.
+/// The shortest and longest time that a leader leaves the log without a new timestamp while any
+/// deadline is replicated.
 const MIN_TIMESTAMP_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_TIMESTAMP_INTERVAL: Duration = Duration::from_secs(1);
 /// Between those limits, the interval is the leader's time in office divided by this number. An
 /// election then loses at most that fraction of the previous leader's time.
 const TENURE_DIVISOR: u32 = 10;
-/// The `ExpireLeases` entries, one per lease, are proposed in batches that each wait for a commit.
+/// The `ExpireLease` entries, one per lease, are proposed in batches that each wait for a commit.
 /// A batch has this many for each millisecond that a commit takes. Applying it then delays other
 /// writes by about as much as their own commit, and slow disks do not keep abandoned leases alive.
 const EXPIRIES_PER_MILLISECOND: usize = 256;
@@ -60,11 +70,12 @@ pub(super) struct LeaseKeeper {
     /// budget limits their number. The clock must be read again before they are served.
     pub(super) arrived: Vec<PendingRequest>,
     pub(super) renewals: Renewals,
+    pub(super) local: LocalDeadlines,
     pub(super) holders: Holders,
     /// Followers keep this too, so that the ages of leased keys survive an election.
     pub(super) revision_times: RevisionTimes,
-    /// The index and term of the last `ExpireLeases` entry that this node proposed. It proposes no
-    /// more until that one is applied, which limits the log space that expiry uses.
+    /// The index and term of the last expiry or timestamp that this node proposed. It proposes no
+    /// more until that one is applied, which limits the log space that they use.
     last_expiry: Option<(LogIndex, Term)>,
     /// The last term in which this node has proposed to raise the limit on leases.
     limit_raised_in: Option<Term>,
@@ -75,13 +86,13 @@ impl LeaseKeeper {
         Self { renewals: Renewals::new(max_renewals), ..Self::default() }
     }
 
-    /// Returns whether any client waits for a renewal entry to be applied.
+    /// Returns whether any client waits for the response to a renewal.
     pub(super) fn has_waiters(&self) -> bool {
         self.renewals.len() > 0
     }
 
-    /// Proposes this turn's renewals, and then the `ExpireLeases` entries that are
-    /// due. In this order, a renewal that arrives at the deadline still succeeds.
+    /// Starts this turn's renewals, and then proposes the expiries that are due. In this order, a
+    /// renewal that arrives at the deadline still succeeds.
     pub(super) fn propose(
         &mut self,
         now: Instant,
@@ -92,7 +103,7 @@ impl LeaseKeeper {
     ) {
         let timestamp = clock.read(now, state.cluster_time());
         let before = raft.log().uncommitted_bytes();
-        self.renewals.propose(timestamp, raft);
+        self.renewals.start(timestamp, raft, state.leases(), &mut self.local);
         // A new leader first applies its inherited entries, which may set the operator's own limit.
         if raft.is_leader()
             && self.limit_raised_in != Some(raft.term())
@@ -103,14 +114,8 @@ impl LeaseKeeper {
         {
             self.limit_raised_in = Some(raft.term());
         }
-        if self.next_expiry_entry(clock, raft, state, space).is_some_and(|due| due <= timestamp) {
+        if self.next_entry(now, clock, raft, state, space).is_some_and(|due| due <= timestamp) {
             let grace = clock.grace(timestamp);
-            let cutoff = ClusterTime(timestamp.0.saturating_sub(millis(grace)));
-            let command = if cutoff < timestamp {
-                Command::ExpireLeasesBefore(cutoff)
-            } else {
-                Command::ExpireLeases
-            };
             // A disk that is low on space may hold only the smallest batch.
             let commit_ms = if space.has_space_for_all(raft) {
                 millis(slowest_write(now, raft).max(grace)) as usize
@@ -118,44 +123,73 @@ impl LeaseKeeper {
                 0
             };
             let limit = (EXPIRIES_PER_MILLISECOND * commit_ms.max(1)).min(MAX_EXPIRIES);
-            // Leases with many keys expire in small batches, so that other entries are applied in
-            // between.
-            let mut work_bytes = 0;
-            let expired = state.leases().expired(cutoff).take(limit).take_while(|id| {
-                work_bytes += state.estimate_lease_end(*id);
-                work_bytes <= MAX_UNAPPLIED_BYTES
-            });
-            for _ in 0..expired.count().max(1) {
-                let index = raft.propose(timestamp, command.to_bytes(), Priority::Reserved);
-                self.last_expiry = index.ok().map(|index| (index, raft.term()));
+            let cutoff = ClusterTime(timestamp.0.saturating_sub(millis(grace)));
+            let mut commands = self.take_expiries(cutoff, limit, state);
+            if commands.is_empty() {
+                commands.push(Command::Timestamp);
+            }
+            for command in commands {
+                let index = raft
+                    .propose(timestamp, command.to_bytes(), Priority::Reserved)
+                    .expect("an entry is due only on a leader that is not transferring leadership");
+                self.last_expiry = Some((index, raft.term()));
             }
         }
         space.on_lease_entries(raft.log().uncommitted_bytes() - before);
     }
 
-    /// Returns when the event loop must wake up to propose an `ExpireLeases` entry, if it must.
+    /// Returns the expiries of at most `limit` leases whose deadline is before `cutoff`. The caller
+    /// must propose them.
+    fn take_expiries(
+        &mut self,
+        cutoff: ClusterTime,
+        limit: usize,
+        state: &StateMachine,
+    ) -> Vec<Command> {
+        let leases = state.leases();
+        // Leases with many keys expire in small batches, so that other entries are applied in
+        // between.
+        let mut work_bytes = 0;
+        let fits = |id: &LeaseId| {
+            let is_first = work_bytes == 0;
+            work_bytes += state.estimate_lease_end(*id).max(1);
+            is_first || work_bytes <= MAX_UNAPPLIED_BYTES
+        };
+        let expired = leases.expired(cutoff).chain(self.local.expired(cutoff));
+        let ids = Vec::from_iter(expired.take(limit).take_while(fits));
+        let expiry = |id| {
+            self.local.on_expiry_proposed(id);
+            let version = leases.get(id).expect("a deadline has a lease").version;
+            Command::ExpireLease { id, version }
+        };
+        ids.into_iter().map(expiry).collect()
+    }
+
+    /// Returns when the event loop must wake up to propose an expiry or a timestamp, if it must.
     pub(super) fn deadline(
         &self,
+        now: Instant,
         clock: &ClusterClock,
         raft: &Raft,
         state: &StateMachine,
         space: &Space,
     ) -> Option<Instant> {
-        clock.moment_of(self.next_expiry_entry(clock, raft, state, space)?)
+        clock.moment_of(self.next_entry(now, clock, raft, state, space)?)
     }
 
-    /// Returns the cluster time at which the next `ExpireLeases` entry is due, either to expire a
-    /// lease or only to log a timestamp. Returns `None` if none is needed or this node cannot
-    /// propose one now.
-    fn next_expiry_entry(
+    /// Returns the cluster time at which the next expiry or timestamp is due. Returns `None` if
+    /// neither is needed, or this node cannot propose one now.
+    fn next_entry(
         &self,
+        now: Instant,
         clock: &ClusterClock,
         raft: &Raft,
         state: &StateMachine,
         space: &Space,
     ) -> Option<ClusterTime> {
-        let expiry = state.leases().next_expiry()?;
-        let started = clock.started()?;
+        let started = clock.started().filter(|_| raft.is_leader())?;
+        let replicated = state.leases().earliest_deadline();
+        let earliest = replicated.into_iter().chain(self.local.earliest()).min()?;
         let log = raft.log();
         let is_pending = self
             .last_expiry
@@ -163,10 +197,37 @@ impl LeaseKeeper {
         if is_pending || raft.status().is_transferring() || !space.has_space_for_leases(raft) {
             return None;
         }
+        let grace = clock.grace(earliest.max(log.last_timestamp()));
+        let expiry = earliest.plus(grace + Duration::from_millis(1));
+        // Local deadlines need no timestamps. But only an entry that does not commit stops the
+        // clock, so a leader that has lost touch with its majority appends one.
+        if replicated.is_none() && raft.status().is_sticky(now) {
+            return Some(expiry);
+        }
         let interval = log.last_timestamp().since(started) / TENURE_DIVISOR;
         let interval = interval.clamp(MIN_TIMESTAMP_INTERVAL, MAX_TIMESTAMP_INTERVAL);
-        let expiry = expiry.plus(clock.grace(log.last_timestamp()));
         Some(expiry.min(log.last_timestamp().plus(interval)))
+    }
+
+    /// Responds to the renewals whose wait has ended, and returns the number of leases that they
+    /// have renewed.
+    pub(super) fn respond_to_renewals(
+        &mut self,
+        state: &StateMachine,
+        responder: &mut Responder<'_>,
+    ) -> u64 {
+        // The leases must not be read while an entry is in progress.
+        if state.is_busy() {
+            return 0;
+        }
+        self.renewals.respond(state.index(), state.leases(), &self.local, responder)
+    }
+
+    /// Takes over the deadlines of the leases that this leader's entry has renewed at `timestamp`.
+    pub(super) fn on_renewed(&mut self, ids: &[LeaseId], timestamp: ClusterTime, leases: &Leases) {
+        for lease in ids.iter().filter_map(|id| leases.get(*id)) {
+            self.local.extend(lease, timestamp);
+        }
     }
 
     /// Completes what this turn has revealed about the holders of leases and the ages of keys.
@@ -175,12 +236,19 @@ impl LeaseKeeper {
         self.revision_times.observe(state.revision(), state.cluster_time());
     }
 
-    /// Takes the clients whose renewal entries another leader has truncated, or a snapshot has
-    /// replaced.
-    pub(super) fn take_lost(&mut self, raft: &Raft) -> Vec<Waiter> {
-        let log = raft.log();
-        self.renewals
-            .take_if(|index, term| index <= log.applied() || log.term_at(index) != Some(term))
+    /// Forgets what this node knew as the leader, and takes the clients whose renewals wait.
+    pub(super) fn step_down(&mut self) -> Vec<Waiter> {
+        self.local = LocalDeadlines::default();
+        // Another leader may see these leases change hands.
+        self.holders = Holders::default();
+        self.renewals.take_all()
+    }
+
+    /// Asserts the invariants that are cheap to check.
+    pub(super) fn check_invariants(&self, clock: &ClusterClock, leases: &Leases) {
+        self.renewals.check_invariants();
+        let expected = if clock.started().is_some() { leases.count_local() } else { 0 };
+        assert_eq!(self.local.len(), expected, "only the leader must know each local deadline");
     }
 
     /// Returns the name, current usage and maximum of the limit on waiting renewals.

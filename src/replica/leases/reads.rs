@@ -6,17 +6,22 @@ use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_protocol::client::{LeaseInfo, MAX_LISTED_LEASES, RequestError, ResponseBody};
 use kvstore_store::Leases;
 
+use super::LocalDeadlines;
+
 /// Describes a lease at the cluster time `now`, with one page of its keys if `keys_from` is set.
 /// Adds the size of the listed keys to `work_bytes`.
 pub(crate) fn lease_info(
     leases: &Leases,
+    local: &LocalDeadlines,
     id: LeaseId,
     keys_from: Option<Bytes>,
     now: ClusterTime,
     work_bytes: &mut u64,
 ) -> ResponseBody {
     let Some(lease) = leases.get(id) else { return ResponseBody::Lease(None) };
-    let remaining_ms = lease.deadline.0.saturating_sub(now.0);
+    // A node that has just lost leadership knows no local deadline. The next leader restarts the TTL.
+    let deadline = leases.replicated_deadline(lease).or_else(|| local.get(id));
+    let remaining_ms = deadline.map_or(lease.ttl_ms, |deadline| deadline.0.saturating_sub(now.0));
     let mut info =
         LeaseInfo { id, ttl_ms: lease.ttl_ms, remaining_ms, keys: Vec::new(), more: false };
     let Some(start) = keys_from else { return ResponseBody::Lease(Some(info)) };

@@ -1,15 +1,26 @@
-//! Lease renewals that wait for their log entry to be applied.
+//! Lease renewals that wait for their response.
+//!
+//! A renewal waits until this node has applied an index that proves that it was still the leader
+//! after the renewal arrived. That is the index of its log entry if it needs one, and a read index
+//! otherwise. The response then follows from the applied state and the local deadlines.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
-use kvstore_core::raft::{Priority, Raft};
+use kvstore_core::raft::{Priority, Raft, ReadState};
+use kvstore_core::time::Instant;
 use kvstore_core::types::account::Usage;
-use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Term};
+use kvstore_core::types::{ClusterTime, LeaseId, LogIndex};
 use kvstore_protocol::client::{
     Command, LeaseBatch, RenewalResult, RequestError, RequestResult, ResponseBody, StoreError,
 };
+use kvstore_store::Leases;
 
-use crate::replica::transport::{Responder, Waiter, at_limit};
+use super::LocalDeadlines;
+use crate::replica::transport::{Progress, Responder, Waiter, at_limit};
+
+/// The number of the first batch for which renewals request a read index. The batches of reads count
+/// up from 1, and never reach it.
+const FIRST_BATCH: u64 = 1 << 63;
 
 /// A request counts as one more for each this many leases in it, whose ids take as much memory in
 /// the log and here as a waiting request does.
@@ -39,15 +50,25 @@ impl Renewal {
         }
     }
 
-    /// Returns the response. Takes from `ttls_ms` the result for each of [`Self::ids`].
-    fn response(self, ttls_ms: &mut impl Iterator<Item = Option<u64>>) -> ResponseBody {
+    /// Returns the leases that only a log entry can renew.
+    pub(crate) fn needing_entry(
+        &self,
+        leases: &Leases,
+        local: &LocalDeadlines,
+    ) -> impl Iterator<Item = LeaseId> {
+        self.ids().filter(|id| !local.is_renewable(*id) && leases.contains(*id))
+    }
+
+    /// Returns the response, given that each of the leases that exists has been renewed.
+    fn response(self, leases: &Leases) -> ResponseBody {
+        let ttl_ms = |id| leases.get(id).map(|lease| lease.ttl_ms);
         match self {
-            Self::Single(id) => match ttls_ms.next().flatten() {
+            Self::Single(id) => match ttl_ms(id) {
                 Some(ttl_ms) => ResponseBody::LeaseRenewed { ttl_ms },
                 None => ResponseBody::Error(RequestError::Store(StoreError::LeaseNotFound(id))),
             },
             Self::Batch(ids) => {
-                let result = |id: Option<LeaseId>| match id.and_then(|_| ttls_ms.next()) {
+                let result = |id: Option<LeaseId>| match id.map(ttl_ms) {
                     Some(Some(ttl_ms)) => RenewalResult::Renewed { ttl_ms },
                     Some(None) => RenewalResult::NotFound,
                     None => RenewalResult::Skipped,
@@ -58,18 +79,28 @@ impl Renewal {
     }
 }
 
-/// The requests in one log entry, in the order of the entry's lease ids.
-type Requests = Vec<(Waiter, Renewal)>;
+/// A request to renew leases.
+struct Request {
+    waiter: Waiter,
+    renewal: Renewal,
+    /// The cluster time after the request was read, from which the TTLs count.
+    arrived: ClusterTime,
+}
 
-/// The waiting renewals. Their limit is separate from the limit on writes, so writes cannot crowd
-/// them out.
+/// The waiting renewals. Their limit is separate from the limits on writes and reads, so those
+/// cannot crowd them out.
 ///
-/// Invariants: `usage` sums the weights in `next` and `proposed`. `next` is empty between turns.
+/// Invariants: `usage` sums the weights of all requests. They have all arrived in this node's
+/// current term as the leader.
 #[derive(Default)]
 pub(crate) struct Renewals {
-    next: Requests,
-    /// The proposed entries with their index and term, oldest first.
-    proposed: VecDeque<(LogIndex, Term, Requests)>,
+    /// The requests that have neither an entry nor a round of heartbeats yet.
+    next: Vec<Request>,
+    /// The requests that wait for a read index, by batch number, oldest first.
+    asked: VecDeque<(u64, Vec<Request>)>,
+    /// The requests that wait until an index is applied.
+    by_index: BTreeMap<LogIndex, Vec<Request>>,
+    batches: u64,
     usage: Usage,
     /// The maximum number of waiting renewals. Renewals are proposed even if the uncommitted log is
     /// full, so this also limits how far they can overfill it.
@@ -85,74 +116,135 @@ impl Renewals {
         self.usage.total()
     }
 
-    /// Adds a renewal to the next entry, unless its identity has used its share of `max_waiting`.
-    pub(crate) fn add(&mut self, waiter: Waiter, renewal: Renewal) -> RequestResult {
+    /// Adds a renewal that was read before the cluster time `arrived`, unless its identity has used
+    /// its share of `max_waiting`.
+    pub(crate) fn add(
+        &mut self,
+        waiter: Waiter,
+        renewal: Renewal,
+        arrived: ClusterTime,
+    ) -> RequestResult {
         if !self.usage.allows(waiter.account, renewal.weight(), self.max_waiting) {
             return Err(at_limit("waiting_renewals", "too many lease renewals are in progress"));
         }
         self.usage.add(waiter.account, renewal.weight());
-        self.next.push((waiter, renewal));
+        self.next.push(Request { waiter, renewal, arrived });
         Ok(())
     }
 
-    /// Proposes the renewals that were added since the last call. They share one entry unless they
-    /// are more than a batch, because an entry is applied without a pause.
-    pub(super) fn propose(&mut self, timestamp: ClusterTime, raft: &mut Raft) {
-        let mut next = std::mem::take(&mut self.next).into_iter().peekable();
-        while next.peek().is_some() {
-            let mut requests = Requests::new();
-            let mut ids = Vec::new();
-            while ids.len() < LeaseBatch::MAX_LEASES
-                && let Some(request) = next.next()
-            {
-                ids.extend(request.1.ids());
-                requests.push(request);
-            }
-            let index = raft
-                .propose(timestamp, Command::RenewLeases(ids).to_bytes(), Priority::Reserved)
-                .expect("renewals are added only on a leader that is not transferring leadership");
-            self.proposed.push_back((index, raft.term(), requests));
-        }
+    /// Returns whether any renewal can be started now.
+    pub(crate) fn can_start(&self, raft: &Raft) -> bool {
+        !self.next.is_empty() && raft.is_leader() && !raft.status().is_transferring()
     }
 
-    /// Responds to the renewals in the entry that was just applied, if this node proposed it.
-    /// `ttls_ms` has the TTL of each lease in the entry, or `None` for one that does not exist.
-    pub(crate) fn on_applied(
+    /// Moves the local deadlines of the added renewals, and proposes an entry at `timestamp` for
+    /// their other leases. The requests that need no entry share one round of heartbeats.
+    pub(super) fn start(
         &mut self,
-        index: LogIndex,
-        term: Term,
-        ttls_ms: Vec<Option<u64>>,
-        responder: &mut Responder<'_>,
+        timestamp: ClusterTime,
+        raft: &mut Raft,
+        leases: &Leases,
+        local: &mut LocalDeadlines,
     ) {
-        let at = self.proposed.iter().position(|entry| (entry.0, entry.1) == (index, term));
-        let Some((_, _, requests)) = at.and_then(|at| self.proposed.remove(at)) else { return };
-        let mut ttls_ms = ttls_ms.into_iter();
-        for (waiter, renewal) in requests {
-            self.usage.remove(waiter.account, renewal.weight());
-            responder.respond(waiter, renewal.response(&mut ttls_ms));
+        if !self.can_start(raft) {
+            return;
+        }
+        let mut without_entry = Vec::new();
+        let mut ids = Vec::new();
+        for mut request in std::mem::take(&mut self.next) {
+            let before = ids.len();
+            for lease in request.renewal.ids().filter_map(|id| leases.get(id)) {
+                if local.is_renewable(lease.id) {
+                    local.extend(lease, request.arrived);
+                } else {
+                    ids.push(lease.id);
+                }
+            }
+            if ids.len() == before {
+                without_entry.push(request);
+                continue;
+            }
+            let index = raft.log().last_index().next();
+            request.waiter.trace.progress = Progress::Proposed(index);
+            self.by_index.entry(index).or_default().push(request);
+            // An entry is applied without a pause, so its size is limited.
+            if ids.len() >= LeaseBatch::MAX_LEASES {
+                propose(std::mem::take(&mut ids), timestamp, raft);
+            }
+        }
+        if !ids.is_empty() {
+            propose(ids, timestamp, raft);
+        }
+        if !without_entry.is_empty() {
+            let batch = FIRST_BATCH + self.batches;
+            self.batches += 1;
+            self.asked.push_back((batch, without_entry));
+            raft.read_index(batch);
         }
     }
 
-    /// Takes the clients of the entries whose index and term satisfy `is_lost`. Lost entries are
-    /// always the oldest or the newest, so only the two ends of the queue are checked.
-    pub(crate) fn take_if(&mut self, is_lost: impl Fn(LogIndex, Term) -> bool) -> Vec<Waiter> {
-        let is_lost = |entry: &mut (LogIndex, Term, Requests)| is_lost(entry.0, entry.1);
-        let mut waiters = Vec::new();
-        while let Some((_, _, requests)) =
-            self.proposed.pop_front_if(is_lost).or_else(|| self.proposed.pop_back_if(is_lost))
+    /// Records the read index of a batch of renewals, and ignores other batches. Raft confirms none
+    /// only if this node has lost leadership, and [`Self::take_all`] then follows.
+    pub(crate) fn on_read_state(&mut self, now: Instant, state: &ReadState) {
+        if let Some(index) = state.read_index
+            && let Some((_, mut requests)) =
+                self.asked.pop_front_if(|(batch, _)| *batch == state.batch)
         {
-            for (waiter, renewal) in requests {
-                self.usage.remove(waiter.account, renewal.weight());
-                waiters.push(waiter);
+            requests.iter_mut().for_each(|it| it.waiter.trace.progress = Progress::Confirmed(now));
+            self.by_index.entry(index).or_default().append(&mut requests);
+        }
+    }
+
+    /// Responds to the renewals that wait for no index above `applied`, and returns the number of
+    /// leases that they have renewed.
+    ///
+    /// A request starts again if the entries that it has waited for have granted one of its ids.
+    pub(super) fn respond(
+        &mut self,
+        applied: LogIndex,
+        leases: &Leases,
+        local: &LocalDeadlines,
+        responder: &mut Responder<'_>,
+    ) -> u64 {
+        let mut count = 0;
+        while let Some(first) = self.by_index.first_entry().filter(|it| *it.key() <= applied) {
+            for request in first.remove() {
+                let renewed = (request.renewal.ids().filter_map(|id| leases.get(id)))
+                    .try_fold(0, |sum, lease| {
+                        local.has_ttl_after(lease, request.arrived).then_some(sum + 1)
+                    });
+                let Some(renewed) = renewed else {
+                    self.next.push(request);
+                    continue;
+                };
+                count += renewed;
+                self.usage.remove(request.waiter.account, request.renewal.weight());
+                responder.respond(request.waiter, request.renewal.response(leases));
             }
         }
-        waiters
+        count
+    }
+
+    /// Takes the clients of all renewals.
+    pub(super) fn take_all(&mut self) -> Vec<Waiter> {
+        // Batch numbers must not repeat, because Raft may still report on an earlier batch.
+        let empty = Self { batches: self.batches, ..Self::new(self.max_waiting) };
+        std::mem::replace(self, empty).requests().map(|request| request.waiter).collect()
+    }
+
+    /// Asserts that `usage` counts the waiting requests.
+    pub(super) fn check_invariants(&self) {
+        let weights = self.requests().map(|request| request.renewal.weight());
+        assert_eq!(self.len(), weights.sum::<usize>(), "the waiting renewals are miscounted");
+    }
+
+    fn requests(&self) -> impl Iterator<Item = &Request> {
+        let asked = self.asked.iter().map(|(_, requests)| requests);
+        self.by_index.values().chain(asked).chain([&self.next]).flatten()
     }
 }
 
-impl Renewals {
-    /// Sums the weights of the renewals whose entries are in the log.
-    pub(crate) fn count_proposed(&self) -> usize {
-        self.proposed.iter().flat_map(|entry| &entry.2).map(|(_, renewal)| renewal.weight()).sum()
-    }
+fn propose(ids: Vec<LeaseId>, timestamp: ClusterTime, raft: &mut Raft) {
+    raft.propose(timestamp, Command::RenewLeases(ids).to_bytes(), Priority::Reserved)
+        .expect("renewals start only on a leader that is not transferring leadership");
 }

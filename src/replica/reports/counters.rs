@@ -18,7 +18,7 @@ pub struct Counters {
     pub elections: LiteMap<&'static str, u64>,
     /// How often this node learned of a new leader, including the same leader in a later term.
     pub leader_changes: u64,
-    /// The number of successful lease renewals that this node has applied.
+    /// The number of lease renewals that this node has acknowledged as the leader.
     pub lease_renewals: u64,
     /// The number of lease expiries that this node has applied.
     pub leases_expired: u64,

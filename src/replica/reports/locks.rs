@@ -1,4 +1,5 @@
-//! Lists the keys that have a lease, with what only this node knows about their holders and ages.
+//! Lists the keys that have a lease, with what only this node knows about their deadlines, holders and
+//! ages.
 
 use kvstore_core::time::Instant;
 use kvstore_protocol::client::users::is_valid_name;
@@ -22,6 +23,9 @@ impl Reports<'_> {
             if !key.is_age_exact {
                 let sampled_ms = self.leases.revision_times.min_age_ms(key.create_revision, time);
                 key.age_ms = key.age_ms.max(sampled_ms);
+            }
+            if let Some(deadline) = self.leases.local.get(key.lease) {
+                key.remaining_ms = deadline.0.saturating_sub(time.0);
             }
             if let Some(holder) = self.leases.holders.get(key.lease) {
                 key.user.clone_from(&holder.user);

@@ -292,7 +292,7 @@ fn operations(out: &mut Exposition, node: &NodeRef<'_>) {
 fn leases(out: &mut Exposition, node: &NodeRef<'_>) {
     let counters = node.replica.reports().counters();
     out.gauge("leases", "Number of leases.", node.replica.state().leases().len());
-    let help = "Successful lease renewals that this node applied.";
+    let help = "Lease renewals that this node acknowledged as the leader.";
     out.counter("lease_renewals_total", help, counters.lease_renewals);
     out.counter(
         "leases_expired_total",

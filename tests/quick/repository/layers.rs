@@ -121,7 +121,7 @@ const IO: &[(&str, &str)] = &[
     (
         "std::net",
         "local-cluster/ crates/net/ server/ client/src/driver/ protocol/src/address.rs crates/tls/ \
-         types/account.rs wire/layout.rs protocol/src/client/ store/src/lease.rs",
+         types/account.rs wire/layout.rs protocol/src/client/ store/src/lease/",
     ),
     (
         "std::thread",

@@ -219,6 +219,13 @@ impl Operations {
                 (expected == (pairs.collect(), page.more), !stale && index < record.floor)
             }
             (Asked::Other(RequestBody::RenewLease { id }), ResponseBody::LeaseRenewed { .. }) => {
+                if !reference.model().deadlines.was_local(*id, index) {
+                    violated!(
+                        "every later leader knows of a renewal",
+                        "operation {number} renewed lease {id}, which no committed entry had \
+                         renewed in that term: {response:?}"
+                    );
+                }
                 (!reference.model().has_ended(*id, record.floor), index < record.floor)
             }
             (Asked::Other(request), body) => {

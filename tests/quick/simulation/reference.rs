@@ -241,7 +241,7 @@ pub(crate) fn apply(state: &mut StateMachine, entry: &Entry) -> Option<(Write, O
             Payload::Configuration(next) => {
                 state.apply_configuration(index, entry.timestamp, next.cluster)
             }
-            _ => state.advance(index, entry.timestamp),
+            _ => state.begin_term(index, entry.timestamp, entry.term),
         }
         return None;
     };

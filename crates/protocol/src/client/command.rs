@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_core::types::{ClientId, ClusterTime, LeaseId, Revision, Sequence};
+use kvstore_core::types::{ClientId, LeaseId, LogIndex, Revision, Sequence};
 use kvstore_core::wire::codec::Writer;
 use kvstore_core::wire::layout::{UpTo, formats, layout, to_bytes};
 
@@ -174,14 +174,19 @@ pub enum Command {
     /// Removes the ephemeral sessions and the tokens that have expired as of this entry's
     /// timestamp.
     ExpireSessions,
-    /// Restarts the TTL of each of these leases at this entry's timestamp.
+    /// Makes the deadline of each of these leases local to the leader, which renews them in its
+    /// memory for the rest of its term.
     RenewLeases(Vec<LeaseId>),
-    /// Ends the lease with the earliest deadline, if that is before this entry's timestamp. The
-    /// leader also uses this command just to log a timestamp.
-    ExpireLeases,
-    /// Acts like `ExpireLeases`, but spares a lease unless its deadline is also before the given
-    /// time. The leader uses it while commits are slow.
-    ExpireLeasesBefore(ClusterTime),
+    /// Ends a lease, unless an entry after the one at the index `version` has renewed it, or has
+    /// granted its id again.
+    ExpireLease {
+        /// The id of the lease.
+        id: LeaseId,
+        /// The index of the last entry that had granted or renewed it when the leader decided.
+        version: LogIndex,
+    },
+    /// Only logs the cluster time, from which the next leader resumes.
+    Timestamp,
     /// Sets the limits on stored data. The leader derives them from the voters' memory and disks.
     SetStorageLimits(StorageLimits),
 }
@@ -329,8 +334,8 @@ impl Command {
             Self::ExpireSessions
             | Self::Users(_)
             | Self::RenewLeases(_)
-            | Self::ExpireLeases
-            | Self::ExpireLeasesBefore(_)
+            | Self::ExpireLease { .. }
+            | Self::Timestamp
             | Self::SetStorageLimits(_) => None,
         }
     }
@@ -365,9 +370,9 @@ layout! {
         1 => Write { account, author, write },
         3 => ExpireSessions,
         6 => RenewLeases(ids),
-        7 => ExpireLeases,
+        7 => ExpireLease { id, version },
         9 => SetStorageLimits(limits),
-        10 => ExpireLeasesBefore(time),
+        10 => Timestamp,
         12 => Users(command),
     }
 }

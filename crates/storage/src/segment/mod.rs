@@ -56,7 +56,7 @@ pub(super) const PAGE_BYTES: usize = 4096;
 /// The size of the fixed header that precedes a record's payload.
 pub(super) const RECORD_HEADER_BYTES: usize = 40;
 /// The format version of segments and their records.
-pub(super) const VERSION: u32 = 8;
+pub(super) const VERSION: u32 = 9;
 
 const MAGIC: [u8; 8] = *b"KVSTLOG\n";
 const CHECKSUM_AT: usize = PAGE_BYTES - 4;

@@ -222,7 +222,7 @@ fn writer_detects_a_flipped_bit_in_each_part_of_the_state() {
     else {
         unreachable!()
     };
-    let leases = state.leases.clone().into_leaves().next().unwrap();
+    let leases = state.leases.clone().into_leaves().1.next().unwrap();
     let parts: [(&str, &dyn Fn()); 7] = [
         ("key", &|| flip(short.key)),
         ("short value", &|| flip(short.value)),

@@ -1,7 +1,9 @@
 //! Tests of leases in the state machine.
 
-use kvstore_core::types::LeaseId;
+use std::collections::BTreeMap;
+
 use kvstore_core::types::account::Caller;
+use kvstore_core::types::{LeaseId, Term};
 use kvstore_protocol::client::{DeleteRange, KeyRange, MAX_LEASE_TTL_MS, Put, StoreError, Txn};
 
 use super::*;
@@ -35,6 +37,22 @@ impl Applier {
         self.machine.leases().keys(id).cloned().collect()
     }
 
+    /// Applies the first entry of a new leader.
+    fn elect(&mut self) {
+        let index = self.machine.index().next();
+        self.machine.begin_term(index, ClusterTime(self.now_ms), Term(index.0));
+    }
+
+    /// Returns the replicated deadline of a lease, in milliseconds.
+    fn deadline(&self, id: LeaseId) -> Option<u64> {
+        let leases = self.machine.leases();
+        leases.replicated_deadline(leases.get(id).unwrap()).map(|time| time.0)
+    }
+
+    fn expiry(&self, id: LeaseId) -> Command {
+        Command::ExpireLease { id, version: self.machine.leases().get(id).unwrap().version }
+    }
+
     fn restored(&self) -> Self {
         let mut writer = SnapshotWriter::new(self.machine.clone());
         let mut reader = SnapshotReader::new(SMALL);
@@ -45,17 +63,34 @@ impl Applier {
 }
 
 #[test]
-fn lease_expires_only_at_a_timestamp_after_its_deadline() {
+fn deadline_is_replicated_until_a_renewal_and_again_after_the_next_election() {
     let mut applier = Applier::new();
     applier.at(100).grant(LEASE, 500);
-    applier.attach(LEASE, "key");
+    applier.at(200).elect();
+    assert_eq!(applier.deadline(LEASE), Some(600), "an election does not restart a grant's TTL");
     let renewal = Command::RenewLeases(vec![LeaseId(8), LEASE]);
-    assert_eq!(applier.at(300).apply(renewal), Applied::Renewed { ttls_ms: vec![None, Some(500)] });
-    assert_eq!(applier.machine.leases().next_expiry(), Some(ClusterTime(801)));
-    applier.at(800).apply(Command::ExpireLeases);
-    assert_eq!((applier.machine.key_count(), applier.machine.revision()), (1, Revision(2)));
-    applier.at(801).apply(Command::ExpireLeases);
-    assert_eq!((applier.machine.key_count(), applier.machine.revision()), (0, Revision(3)));
+    assert_eq!(applier.at(300).apply(renewal), Applied::Renewed(vec![LEASE]));
+    assert_eq!(applier.deadline(LEASE), None);
+    for now_ms in [9_000, 9_400] {
+        applier.at(now_ms).elect();
+        assert_eq!(applier.deadline(LEASE), Some(9_500));
+    }
+    let expired = |time| applier.machine.leases().expired(ClusterTime(time)).count();
+    assert_eq!([9_500, 9_501].map(expired), [0, 1]);
+}
+
+#[test]
+fn expiry_has_no_effect_after_a_renewal_or_another_grant_of_its_id() {
+    let mut applier = Applier::new();
+    applier.grant(LEASE, 500);
+    let of_grant = applier.expiry(LEASE);
+    applier.apply(Command::RenewLeases(vec![LEASE]));
+    assert_eq!(applier.apply(of_grant), Applied::LeaseExpired(None));
+    let of_renewal = applier.expiry(LEASE);
+    applier.outcome(Operation::RevokeLease { id: LEASE });
+    applier.grant(LEASE, 500);
+    assert_eq!(applier.apply(of_renewal), Applied::LeaseExpired(None));
+    assert_eq!(applier.apply(applier.expiry(LEASE)), Applied::LeaseExpired(Some(LEASE)));
     assert!(applier.machine.leases().is_empty());
 }
 
@@ -137,8 +172,9 @@ fn each_expiry_entry_ends_one_lease_in_at_most_one_revision() {
     (1..=3).for_each(|id| drop(applier.grant(LeaseId(id), 500)));
     (0..1000).for_each(|key| drop(applier.attach(LeaseId(1 + key % 2), format!("key {key}"))));
     let before = applier.machine.revision().0;
-    for expected in [(2, 500, before + 1), (1, 0, before + 2), (0, 0, before + 2)] {
-        applier.at(501).apply(Command::ExpireLeases);
+    for (id, expected) in (1..).zip([(2, 500, before + 1), (1, 0, before + 2), (0, 0, before + 2)])
+    {
+        applier.apply(applier.expiry(LeaseId(id)));
         let machine = &applier.machine;
         assert_eq!((machine.leases().len(), machine.key_count(), machine.revision().0), expected);
     }
@@ -168,26 +204,69 @@ fn lease_with_a_negative_id_keeps_its_keys_and_deadline_in_a_snapshot() {
     original.attach(LeaseId(-7), "key");
     let mut restored = original.restored();
     assert_eq!(restored.machine.digest(), original.machine.digest());
-    assert_eq!(restored.machine.leases().next_expiry(), Some(ClusterTime(601)));
+    assert_eq!(restored.deadline(LeaseId(-7)), Some(600));
     assert_eq!(restored.outcome(Operation::RevokeLease { id: LeaseId(-7) }), Outcome::Done);
     assert_eq!(restored.machine.key_count(), 0);
 }
 
 #[test]
-fn restored_lease_keeps_its_keys_and_its_remaining_time() {
+fn restored_lease_keeps_its_keys_and_gets_its_whole_ttl() {
     let mut applier = Applier::new();
-    applier.grant(LEASE, 500);
-    applier.attach(LEASE, "key");
-    let before = *applier.machine.leases().get(LEASE).unwrap();
+    for id in [1, 2, 3].map(LeaseId) {
+        applier.grant(id, 500);
+    }
+    applier.attach(LeaseId(1), "key");
+    applier.apply(Command::RenewLeases(vec![LeaseId(2)]));
+    applier.elect();
+    applier.at(400).apply(Command::RenewLeases(vec![LeaseId(3)]));
     applier.machine = applier.machine.clone().into_restored(ClusterId(2), Revision(100));
-    let mut applier = applier.restored();
-    assert_eq!(applier.machine.leases().get(LEASE), Some(&before));
-    let index = applier.machine.index().next();
-    let revision = applier.machine.revision();
-    let expired =
-        applier.machine.apply(index, ClusterTime(before.deadline.0 + 1), Command::ExpireLeases);
-    assert_eq!(expired, Applied::LeaseExpired(Some(LEASE)));
-    assert_eq!((applier.machine.key_count(), applier.machine.revision()), (0, revision.next()));
+    let applier = applier.restored();
+    assert_eq!([1, 2, 3].map(|id| applier.deadline(LeaseId(id))), [Some(900); 3]);
+    assert_eq!(applier.attached(LeaseId(1)), ["key"]);
+}
+
+proptest::proptest! {
+    /// The model rewrites every local deadline at an election.
+    #[test]
+    fn order_of_expiry_follows_grants_renewals_elections_and_snapshots(
+        steps in proptest::collection::vec((0..6, 1..8_i64, 5..9_u64), 0..80),
+    ) {
+        let mut applier = Applier::new();
+        let mut model = BTreeMap::<LeaseId, (u64, Option<u64>)>::new();
+        for (now_ms, (step, id, ttl)) in (0..).step_by(30).zip(steps) {
+            let (id, ttl_ms) = (LeaseId(id), ttl * 100);
+            applier.at(now_ms);
+            match step {
+                0 => {
+                    applier.grant(id, ttl_ms);
+                    model.entry(id).or_insert((ttl_ms, Some(now_ms + ttl_ms)));
+                }
+                1 | 2 => {
+                    applier.apply(Command::RenewLeases(vec![id]));
+                    model.entry(id).and_modify(|lease| lease.1 = None);
+                }
+                3 => {
+                    applier.elect();
+                    model.values_mut().for_each(|lease| _ = lease.1.get_or_insert(now_ms + lease.0));
+                }
+                4 => {
+                    applier.outcome(Operation::RevokeLease { id });
+                    model.remove(&id);
+                }
+                _ => applier = applier.restored(),
+            }
+            let leases = applier.machine.leases();
+            let earliest = model.values().filter_map(|lease| lease.1).min();
+            assert_eq!(leases.earliest_deadline(), earliest.map(ClusterTime));
+            assert_eq!(leases.count_local(), model.values().filter(|it| it.1.is_none()).count());
+            for time in [now_ms, now_ms + 600] {
+                let mut expired = Vec::from_iter(leases.expired(ClusterTime(time)));
+                expired.sort();
+                let due = model.iter().filter(|(_, it)| it.1.is_some_and(|due| due < time));
+                assert_eq!(expired, Vec::from_iter(due.map(|(id, _)| *id)));
+            }
+        }
+    }
 }
 
 #[test]
@@ -243,7 +322,11 @@ fn size_of_the_largest_leases_in_a_snapshot_is_predicted() {
     let mut applier = Applier::new();
     let payer =
         Payer { caller_address: Some("[2001:db8::1]:1".parse().unwrap()), ..Payer::default() };
-    (1..=3).for_each(|id| applier.machine.leases.grant(LeaseId(id), 500, payer, ClusterTime::ZERO));
+    (1..=3).for_each(|id| {
+        applier.machine.leases.grant(LeaseId(id), 500, payer, LogIndex(1), ClusterTime::ZERO)
+    });
+    applier.apply(Command::RenewLeases(vec![LeaseId(1)]));
+    applier.elect();
     let bytes = |machine: &StateMachine| {
         SnapshotWriter::new(machine.clone()).next_slice(usize::MAX).unwrap().len()
     };

@@ -52,9 +52,8 @@ pub(super) fn describe(entry: &Entry) -> Value {
             Ok(Command::Users(command)) => ("users", format!("{command:?}")),
             Ok(Command::ExpireSessions) => ("expire sessions", String::new()),
             Ok(Command::RenewLeases(ids)) => ("renew leases", in_words(&ids)),
-            Ok(Command::ExpireLeases | Command::ExpireLeasesBefore(_)) => {
-                ("expire leases", String::new())
-            }
+            Ok(Command::ExpireLease { id, .. }) => ("expire lease", id.to_string()),
+            Ok(Command::Timestamp) => ("timestamp", String::new()),
             Ok(Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes })) => {
                 let mut limits = format!("quota {quota_bytes} bytes");
                 if history_bytes != u64::MAX {

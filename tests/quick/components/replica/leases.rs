@@ -23,6 +23,10 @@ fn store_error(error: StoreError) -> ResponseBody {
     ResponseBody::Error(RequestError::Store(error))
 }
 
+fn is_redirect(body: &ResponseBody) -> bool {
+    matches!(body, ResponseBody::Error(RequestError::NotLeader { .. }))
+}
+
 fn attach(id: LeaseId, keys: impl IntoIterator<Item = String>) -> Operation {
     Operation::Txn(
         keys.into_iter()
@@ -37,6 +41,26 @@ impl World {
         let mut world = Self::bootstrapped(count);
         world.grant_with_key(ttl_ms);
         world
+    }
+
+    /// Returns a cluster like that of [`Self::leased`], in which the lease has just been renewed, so
+    /// that its deadline is local to node 0.
+    fn renewed(count: usize, ttl_ms: u64) -> Self {
+        let mut world = Self::leased(count, ttl_ms);
+        assert_eq!(world.exchange(0, renew(LEASE)), renewed(ttl_ms));
+        world
+    }
+
+    fn last_index(&mut self) -> u64 {
+        self.node(self.leader().expect("there is a leader")).raft().log().last_index().0
+    }
+
+    /// Kills the leader, and restarts it once another node leads. This takes 100 ms.
+    fn replace_leader(&mut self) {
+        let leader = self.leader().unwrap();
+        self.kill(leader);
+        self.pass(100);
+        self.restart(leader);
     }
 
     fn grant_with_key(&mut self, ttl_ms: u64) {
@@ -89,6 +113,21 @@ impl World {
         expired.expect("the lease expires")
     }
 
+    /// Advances time while the followers receive no entries. They respond to heartbeats, so the
+    /// leader stays.
+    fn pass_without_entries(&mut self, millis: u64) {
+        for _ in 0..millis {
+            self.now += Duration::from_millis(1);
+            for node in self.running() {
+                self.turn(node);
+            }
+            self.network.queue.retain(|(.., message)| {
+                !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
+            });
+            self.deliver_all();
+        }
+    }
+
     /// Runs a turn of `node` that began `pause_ms` ago, and was paused before it read `body`.
     fn ask_after_pause(&mut self, node: usize, pause_ms: u64, body: RequestBody) {
         self.ask(node, CALL, body);
@@ -132,6 +171,101 @@ fn renewals_of_one_turn_share_an_entry() {
 }
 
 #[test]
+fn only_the_first_renewal_in_a_term_writes_an_entry() {
+    let mut world = World::leased(3, 500);
+    for _ in 0..2 {
+        let (leader, before) = (world.leader().unwrap(), world.last_index());
+        for _ in 0..20 {
+            assert_eq!(world.exchange(leader, renew(LEASE)), renewed(500));
+            let unknown = world.exchange(leader, renew(LeaseId(8)));
+            assert_eq!(unknown, store_error(StoreError::LeaseNotFound(LeaseId(8))));
+            world.pass(200);
+        }
+        assert_eq!(world.last_index(), before + 1);
+        let digests = [0, 1, 2].map(|node| world.node(node).state().digest());
+        assert_eq!(digests, [digests[0]; 3]);
+        world.replace_leader();
+    }
+}
+
+#[test]
+fn renewal_without_an_entry_waits_for_a_majority() {
+    let mut world = World::renewed(3, 500);
+    world.cut_off.insert(0);
+    world.ask(0, 1, renew(LEASE));
+    world.pass(20);
+    assert!(world.response(1).is_none());
+    world.pass(2_000);
+    assert!(is_redirect(&world.response(1).unwrap().1.body));
+}
+
+#[test]
+fn retry_waits_for_the_log_while_the_first_renewal_is_uncommitted() {
+    let mut world = World::leased(3, 500);
+    for id in 1..=3 {
+        world.ask(0, id, renew(LEASE));
+        world.pass_without_entries(10);
+    }
+    assert!((1..=3).all(|id| world.response(id).is_none()));
+    world.pass(300);
+    assert!((1..=3).all(|id| world.response(id).unwrap().1.body == renewed(500)));
+}
+
+#[test]
+fn only_the_first_election_after_a_renewal_restarts_the_ttl() {
+    let mut world = World::renewed(3, 2_000);
+    world.pass(1_900);
+    world.replace_leader();
+    world.pass(900);
+    world.replace_leader();
+    let lived_ms = 1_100 + world.time_to_expiry(2_000);
+    assert!((2_001..2_250).contains(&lived_ms), "{lived_ms} ms after the first election");
+}
+
+#[test]
+fn renewed_lease_has_its_whole_ttl_after_a_restart_of_all_nodes() {
+    for count in [1, 3] {
+        let mut world = World::renewed(count, 2_000);
+        world.pass(1_900);
+        (0..count).for_each(|node| world.kill(node));
+        (0..count).for_each(|node| world.restart(node));
+        while !world.has_leased_key() {
+            world.pass(1);
+        }
+        assert!(world.time_to_expiry(2_100) >= 1_990);
+    }
+}
+
+#[test]
+fn renewal_applies_to_a_lease_that_is_granted_again_while_it_waits() {
+    let mut world = World::renewed(3, 500);
+    world.pass(400);
+    let operations = [Operation::RevokeLease { id: LEASE }, Operation::grant_lease(LEASE, 900)];
+    for (id, operation) in (1..).zip(operations) {
+        let write = world.new_write(0, operation);
+        world.ask(0, id, write);
+        world.turn(0);
+    }
+    assert_eq!(world.exchange(0, renew(LEASE)), renewed(900));
+    world.commit(attach(LEASE, ["app/key".to_owned()]));
+    world.pass(800);
+    world.replace_leader();
+    assert!(world.time_to_expiry(1_000) > 700, "the next leader knows of the renewal");
+}
+
+#[test]
+fn time_to_live_and_locks_show_the_local_deadline() {
+    let mut world = World::renewed(3, 900);
+    world.pass(500);
+    world.exchange(0, renew(LEASE));
+    world.pass(250);
+    let info = world.exchange(0, RequestBody::LeaseInfo { id: LEASE, keys_from: None });
+    assert_eq!(info, ResponseBody::Lease(Some(LeaseInfo::new(LEASE, 900, 650))));
+    let locks = world.exchange(0, RequestBody::LeasedKeys { prefix: "".into(), from: "".into() });
+    assert!(matches!(locks, ResponseBody::LeasedKeys(page) if page.keys[0].remaining_ms == 650));
+}
+
+#[test]
 fn leases_with_the_same_deadline_expire_together() {
     let mut world = World::bootstrapped(3);
     for _ in 0..300 {
@@ -145,10 +279,11 @@ fn leases_with_the_same_deadline_expire_together() {
 
 #[test]
 fn pause_before_reading_a_renewal_does_not_shorten_the_lease() {
-    let mut world = World::leased(3, 500);
-    world.ask_after_pause(0, 100, renew(LEASE));
-    assert_eq!(world.response(CALL).unwrap().1.body, renewed(500));
-    assert_eq!(world.time_to_expiry(600), 501);
+    for mut world in [World::leased(3, 500), World::renewed(3, 500)] {
+        world.ask_after_pause(0, 100, renew(LEASE));
+        assert_eq!(world.response(CALL).unwrap().1.body, renewed(500));
+        assert_eq!(world.time_to_expiry(600), 501);
+    }
 }
 
 #[test]
@@ -179,18 +314,16 @@ fn renewal_that_waited_for_an_election_gets_the_full_ttl() {
 #[test]
 #[ignore = "slow: `make check-all` runs it"]
 fn abandoned_lease_expires_although_the_leader_is_killed_every_second() {
-    for ttl_ms in [5_000, 60_000] {
-        let mut world = World::leased(3, ttl_ms);
+    for (ttl_ms, is_renewed) in [(5_000, false), (5_000, true), (60_000, false)] {
+        let mut world =
+            if is_renewed { World::renewed(3, ttl_ms) } else { World::leased(3, ttl_ms) };
         let mut lived_ms = 0;
         while world.node(world.leader().unwrap()).state().leases().contains(LEASE) {
             assert!(
                 lived_ms < ttl_ms * 5 / 4,
                 "a lease of {ttl_ms} ms is alive after {lived_ms} ms"
             );
-            let leader = world.leader().unwrap();
-            world.kill(leader);
-            world.pass(100);
-            world.restart(leader);
+            world.replace_leader();
             world.pass(900);
             lived_ms += 1_000;
         }
@@ -215,34 +348,25 @@ fn stable_leader_logs_one_timestamp_per_second_and_none_without_leases() {
 
 #[test]
 fn paused_leader_expires_no_lease_when_it_resumes() {
-    let mut world = World::leased(1, 500);
-    world.pass(200);
-    world.now += Duration::from_secs(60);
-    world.pass(100);
-    assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
+    for mut world in [World::leased(1, 500), World::renewed(1, 500)] {
+        world.pass(200);
+        world.now += Duration::from_secs(60);
+        world.pass(100);
+        assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
+    }
 }
 
 #[test]
 fn leader_that_cannot_commit_expires_no_lease() {
     let mut world = World::leased(3, 500);
-    // The followers respond to heartbeats, so the leader stays, but they receive no entries.
-    for _ in 0..5_000 {
-        world.now += Duration::from_millis(1);
-        for node in 0..3 {
-            world.turn(node);
-        }
-        world.network.queue.retain(|(.., message)| {
-            !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
-        });
-        world.deliver_all();
-    }
+    world.pass_without_entries(5_000);
     assert_eq!(world.leader(), Some(0));
     world.pass(200);
     assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
 }
 
 #[test]
-fn lease_keeps_its_remaining_time_through_a_restart_of_all_nodes() {
+fn unrenewed_lease_keeps_its_remaining_time_through_a_restart_of_all_nodes() {
     let mut world = World::leased(3, 2_000);
     world.pass(1_000);
     for node in 0..3 {
@@ -272,10 +396,7 @@ fn deposed_leader_neither_expires_nor_renews_a_lease() {
     world.network.sender = 0;
     world.nodes[0].as_mut().unwrap().process_ready(now, &mut || now, &mut world.network).unwrap();
     world.pass(600);
-    assert_eq!(
-        world.response(1).unwrap().1.body,
-        ResponseBody::Error(RequestError::LeadershipLost)
-    );
+    assert!(is_redirect(&world.response(1).unwrap().1.body));
     assert!(world.has_leased_key());
 }
 
@@ -310,8 +431,9 @@ fn renewal_right_after_the_grant_finds_the_lease_through_any_node() {
 /// etcd issues 20590 and 21389.
 #[test]
 fn renewal_that_races_with_expiry_succeeds_only_if_the_keys_stay() {
-    for is_expiry_first in [false, true] {
-        let mut world = World::leased(3, 500);
+    for (is_expiry_first, is_local) in [(false, false), (false, true), (true, false), (true, true)]
+    {
+        let mut world = if is_local { World::renewed(3, 500) } else { World::leased(3, 500) };
         world.pass(500);
         world.now += Duration::from_millis(1);
         if is_expiry_first {
@@ -369,8 +491,9 @@ fn waiting_renewals_are_limited() {
 }
 
 #[test]
-fn renewals_outlast_deletes_on_a_full_disk_and_leases_outlast_renewals() {
-    let mut world = World::leased(1, 1_000);
+fn full_disk_ends_no_lease_and_rejects_only_the_renewals_that_need_an_entry() {
+    let mut world = World::renewed(1, 1_000);
+    world.commit(Operation::grant_lease(LeaseId(8), 3_600_000));
     world.free[0].set(0);
     let is_no_space =
         |body: &ResponseBody| matches!(body, ResponseBody::Error(RequestError::NoSpace(_)));
@@ -383,13 +506,21 @@ fn renewals_outlast_deletes_on_a_full_disk_and_leases_outlast_renewals() {
         world.pass(10);
         assert_eq!(world.exchange(0, renew(LEASE)), renewed(1_000));
     }
-    let mut renewals = 0;
-    while !is_no_space(&world.exchange(0, renew(LEASE))) {
-        renewals += 1;
-        assert!(renewals < 10_000, "renewals would fill the disk");
-        world.pass(10);
+    // The timestamps for the second lease now use up the space that is reserved for leases.
+    let mut timestamps = 0;
+    loop {
+        let before = world.last_index();
+        for _ in 0..2 {
+            world.pass(600);
+            assert_eq!(world.exchange(0, renew(LEASE)), renewed(1_000));
+        }
+        if world.last_index() == before {
+            break;
+        }
+        timestamps += world.last_index() - before;
     }
-    assert!(renewals > 100, "only {renewals} renewals fit after the last delete");
+    assert!(timestamps > 100, "only {timestamps} entries fit after the last delete");
+    assert!(is_no_space(&world.exchange(0, renew(LeaseId(8)))));
     world.pass(5_000);
     assert!(world.has_leased_key(), "cluster time stands still while renewals are rejected");
     world.free[0].set(1 << 30);

@@ -781,11 +781,12 @@ pub(super) fn named_write(operation: Operation) -> (Write, &'static str) {
 
 #[test]
 fn commands_that_expire_a_lease() {
-    assert_bytes(&Command::ExpireLeases, "07  type: expire a lease");
+    assert_bytes(&Command::Timestamp, "0A  type: only a timestamp");
     assert_bytes(
-        &Command::ExpireLeasesBefore(ClusterTime(0x1234)),
-        "0A  type: expire a lease whose deadline is before a given time
-         34 12 00 00 00 00 00 00  cluster time",
+        &Command::ExpireLease { id: LeaseId(7), version: LogIndex(0x1234) },
+        "07  type: expire a lease
+         07 00 00 00 00 00 00 00  id
+         34 12 00 00 00 00 00 00  version",
     );
 }
 

@@ -10,8 +10,8 @@ use kvstore_core::raft::{
 };
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{
-    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId,
-    Revision, Sequence, Term,
+    BootNumber, ClientId, ClientName, ClusterId, ClusterTime, Incarnation, LeaseId, LogIndex,
+    NodeId, Revision, Sequence, Term,
 };
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
@@ -147,8 +147,10 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         2 => one_of(users::commands()).prop_map(Command::Users),
         1 => Just(Command::ExpireSessions),
         1 => vec(lease(), 0..4).prop_map(Command::RenewLeases),
-        1 => Just(Command::ExpireLeases),
-        1 => any::<u64>().prop_map(|time| Command::ExpireLeasesBefore(ClusterTime(time))),
+        1 => Just(Command::Timestamp),
+        1 => any::<(i64, u64)>().prop_map(|(id, version)| {
+            Command::ExpireLease { id: LeaseId(id), version: LogIndex(version) }
+        }),
         1 => any::<[u64; 2]>().prop_map(|[quota_bytes, history_bytes]| {
             Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes })
         }),

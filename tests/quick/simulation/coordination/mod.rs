@@ -5,6 +5,7 @@
 
 mod coordinator;
 mod counts;
+mod deadlines;
 mod guarantees;
 mod locker;
 mod model;

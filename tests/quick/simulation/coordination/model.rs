@@ -4,15 +4,16 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use kvstore_core::time::Duration;
-use kvstore_core::types::{ClusterTime, LeaseId, Revision};
-use kvstore_core::wire::entry::{Entry, Payload};
+use kvstore_core::types::{LeaseId, Revision};
+use kvstore_core::wire::entry::Entry;
 use kvstore_protocol::client::{
-    Command, Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op,
-    OpResult, Operation, Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody,
-    SortTarget, StoreError, Txn, TxnResult,
+    Compare, CompareTarget, DeleteRange, Event, EventKind, KeyRange, KeyValue, Op, OpResult,
+    Operation, Outcome, Put, Range, RangeResult, Relation, RequestBody, ResponseBody, SortTarget,
+    StoreError, Txn, TxnResult,
 };
 use kvstore_store::StateMachine;
+
+use super::deadlines::Deadlines;
 
 type Pairs = BTreeMap<Bytes, KeyValue>;
 
@@ -32,8 +33,7 @@ pub struct Model {
     ended_at: BTreeMap<LeaseId, u64>,
     oldest: Revision,
     has_history_limit: bool,
-    time: ClusterTime,
-    longest_step: Duration,
+    pub(crate) deadlines: Deadlines,
 }
 
 impl Model {
@@ -58,12 +58,6 @@ impl Model {
     /// Returns whether `lease` was revoked or had expired by the entry at `index`.
     pub(crate) fn has_ended(&self, lease: LeaseId, index: u64) -> bool {
         self.ended_at.get(&lease).is_some_and(|ended_at| *ended_at <= index)
-    }
-
-    /// Returns the most that an entry which expired a lease has advanced cluster time, less its
-    /// grace period.
-    pub(crate) fn longest_step(&self) -> Duration {
-        self.longest_step
     }
 
     pub(crate) fn has_history_limit(&self) -> bool {
@@ -122,13 +116,12 @@ impl Model {
     /// Adopts the expiries and the compaction that `state` has just applied with `entry`.
     pub(crate) fn follow(&mut self, state: &StateMachine, entry: &Entry) {
         self.oldest = state.oldest_revision();
-        let before = std::mem::replace(&mut self.time, state.cluster_time());
+        self.deadlines.follow(state, entry);
         for id in
             Vec::from_iter(self.leases.iter().copied().filter(|id| !state.leases().contains(*id)))
         {
             self.end_lease(state.index().0, id);
             self.expired.push(id);
-            self.longest_step = self.longest_step.max(expiry_cutoff(entry).since(before));
         }
     }
 
@@ -255,15 +248,6 @@ impl Model {
             self.events.push(Event::new(EventKind::Delete, pair, self.pairs.remove(key)));
         }
         deleted
-    }
-}
-
-/// Returns the cluster time up to which `entry` may expire leases.
-fn expiry_cutoff(entry: &Entry) -> ClusterTime {
-    let Payload::Command(command) = &entry.payload else { return entry.timestamp };
-    match Command::decode(command.clone()) {
-        Ok(Command::ExpireLeasesBefore(cutoff)) => cutoff,
-        _ => entry.timestamp,
     }
 }
 

@@ -292,10 +292,10 @@ impl World {
     pub fn check_expiries(&mut self) {
         for _ in 0..self.guarantees.on_commits(self.now, self.checker.reference.model()) {
             self.stats.coordination.count(Counter::ExpiredLeases);
-            // A working leader logs a timestamp every second, except during a leadership transfer.
-            // A stalled leader's clock runs on for at most an election timeout, and a grace period
-            // makes up for a slow commit.
-            let step = self.checker.reference.model().longest_step();
+            // While a deadline is replicated, a working leader logs a timestamp every second, except
+            // during a leadership transfer. A stalled leader's clock runs on for at most an election
+            // timeout, and a grace period makes up for a slow commit.
+            let step = self.checker.reference.model().deadlines.longest_step();
             if step > Duration::from_secs(1) + self.plan.timing.election_max * 2 {
                 violated!(
                     "an outage expires nothing",

@@ -1,26 +1,34 @@
 //! The lease table: granting, renewing and expiring leases, and the keys that are attached to them.
 //!
-//! Leases are replicated state. A deadline is the timestamp of the granting or renewing log entry
-//! plus the TTL, and a lease expires only when an `ExpireLeases` entry has a later timestamp. So
-//! every node expires the same leases at the same entry, and the log order decides a race between a
-//! renewal and an expiry. The replica's `leases` module explains why those timestamps never make a
-//! lease end early.
+//! A lease's deadline is either *replicated* or *local* to the leader's memory:
+//!
+//! - A grant has a replicated deadline: the timestamp of its entry plus the TTL.
+//! - A `RenewLeases` entry makes the deadline local. Further renewals in that term need no entry.
+//! - The next leader cannot know those renewals. So its first entry makes every local deadline a
+//!   replicated one, a whole TTL after that entry. Later elections do not move it.
+//!
+//! A lease expires only when an `ExpireLease` entry names it, so every node deletes the same keys at
+//! the same entry. The replica's `leases` module explains why the leader never proposes one early.
 //!
 //! A lease whose deadline has passed can still be renewed until it is removed. Its keys still exist
 //! then, and the renewal keeps them.
 //!
 //! Leases have no owner. The account that granted a lease only pays for its slot in the table.
 
+mod deadlines;
+
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
 use kvstore_core::time::Duration;
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex};
+use kvstore_core::types::{ClusterId, ClusterTime, LeaseId, LogIndex, Term};
 use kvstore_core::wire::layout::layout;
 use kvstore_protocol::client::quota::attachment_bytes;
 use kvstore_protocol::client::{DEFAULT_MAX_LEASES, ResourceUsage, StoreError, StoreResult};
 
+pub(super) use self::deadlines::EndedTerm;
+use self::deadlines::{Deadline, Deadlines};
 use super::store::{Hash64, Keyed, Leaves, Tree};
 
 /// The hash seeds (domains) for the digest of a lease and for generated lease ids.
@@ -35,12 +43,14 @@ pub struct LeaseRecord {
     /// How long the lease lives after its grant or its last renewal, in milliseconds of cluster
     /// time.
     pub ttl_ms: u64,
-    /// The last cluster time at which the lease cannot expire.
-    pub deadline: ClusterTime,
+    /// The index of the entry that granted the lease or last renewed it. An expiry names this, and
+    /// so has no effect if a renewal, or another grant of the id, comes before it in the log.
+    pub version: LogIndex,
+    deadline: Deadline,
     pub(super) payer: Payer,
 }
 
-layout! { struct LeaseRecord { id, ttl_ms, deadline, payer } }
+layout! { struct LeaseRecord { id, ttl_ms, version, deadline, payer } }
 
 /// The party that has granted a lease, and whose shares of the table it uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -75,7 +85,7 @@ impl Payer {
 /// All leases. Cloning takes constant time, and the clone does not see later changes.
 ///
 /// Invariants:
-/// - `deadlines` has exactly one item per lease, and `grants` counts the leases in each share.
+/// - `deadlines` has exactly the leases in `records`, and `grants` counts the leases in each share.
 /// - `attachments` has exactly one item per stored key that has a lease. It is derived from the
 ///   keys, so it is not part of snapshots or digests. `attached_bytes` is the sum of their
 ///   `attachment_bytes`.
@@ -83,7 +93,7 @@ impl Payer {
 #[derive(Clone)]
 pub struct Leases {
     records: Tree<Vec<LeaseRecord>>,
-    deadlines: Tree<Vec<Deadline>>,
+    deadlines: Deadlines,
     attachments: Tree<Vec<Attachment>>,
     attached_bytes: u64,
     grants: Tree<Vec<Grants>>,
@@ -96,7 +106,7 @@ impl Default for Leases {
     fn default() -> Self {
         Self {
             records: Tree::default(),
-            deadlines: Tree::default(),
+            deadlines: Deadlines::default(),
             attachments: Tree::default(),
             attached_bytes: 0,
             grants: Tree::default(),
@@ -105,10 +115,6 @@ impl Default for Leases {
         }
     }
 }
-
-/// A lease's position in the order of expiry.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Deadline(ClusterTime, LeaseId);
 
 /// A key that is deleted with a lease. The keys of one lease are adjacent and in key order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -170,22 +176,33 @@ impl Leases {
         found.map(|(items, at)| &items[at]).take_while(move |item| item.0 == id).map(|item| &item.1)
     }
 
-    /// Returns the earliest timestamp at which an `ExpireLeases` entry would remove a lease.
-    pub fn next_expiry(&self) -> Option<ClusterTime> {
-        self.deadlines.iter().next().map(|deadline| deadline.0.plus(Duration::from_millis(1)))
+    /// Returns the last cluster time at which `lease` cannot expire, or `None` if that deadline is
+    /// local to the leader.
+    pub fn replicated_deadline(&self, lease: &LeaseRecord) -> Option<ClusterTime> {
+        self.deadlines.of(lease)
     }
 
-    /// Returns the leases that have expired at `timestamp`, in order of deadline. An `ExpireLeases`
-    /// entry removes only the first, so that it creates at most one revision like every other
-    /// entry.
+    /// Returns the earliest replicated deadline, or `None` if all deadlines are local.
+    pub fn earliest_deadline(&self) -> Option<ClusterTime> {
+        self.deadlines.earliest()
+    }
+
+    /// Returns the leases whose replicated deadline is before `time`. The first has the earliest.
     ///
     /// The comparison is strict because timestamps are rounded down: two that differ by exactly the
     /// TTL may have been taken almost a millisecond less than the TTL apart.
-    pub fn expired(&self, timestamp: ClusterTime) -> impl Iterator<Item = LeaseId> {
-        self.deadlines
-            .iter()
-            .take_while(move |deadline| deadline.0 < timestamp)
-            .map(|deadline| deadline.1)
+    pub fn expired(&self, time: ClusterTime) -> impl Iterator<Item = LeaseId> {
+        self.deadlines.before(time, |id| self.get(id).expect("a deadline has a lease").deadline)
+    }
+
+    /// Returns the number of leases whose deadline is local to the leader.
+    pub fn count_local(&self) -> usize {
+        self.deadlines.count_local()
+    }
+
+    /// Returns the term of the last leader whose first entry has been applied.
+    pub(super) fn term(&self) -> Term {
+        self.deadlines.term
     }
 
     /// Returns what all attachments of keys count towards the quota, in bytes.
@@ -231,19 +248,21 @@ impl Leases {
     /// Returns a hash of the limit and all leases. It does not depend on the order in which they
     /// were granted.
     pub fn digest(&self) -> u64 {
-        Hash64::new(LEASE_DOMAIN).number(self.limit).number(self.digest).finish()
+        let fields = [self.limit, self.deadlines.term.0, self.sum_of_hashes()];
+        Hash64::new(LEASE_DOMAIN).numbers(&fields).finish()
     }
 
-    /// Returns the wrapping sum of the hashes of all leases.
+    /// Returns the wrapping sum of the hashes of all leases and ended terms.
     pub(super) fn sum_of_hashes(&self) -> u64 {
-        self.digest
+        self.digest.wrapping_add(self.deadlines.ended_hashes)
     }
 
     /// Returns the most bytes that all leases take in a snapshot.
     pub(super) fn snapshot_bytes(&self) -> u64 {
         // A lease has this size if its caller's address is of IPv6.
-        const ITEM_BYTES: u64 = 73;
-        ITEM_BYTES * self.len() as u64
+        const ITEM_BYTES: u64 = 82;
+        const TERM_BYTES: u64 = 21;
+        ITEM_BYTES * self.len() as u64 + TERM_BYTES * self.deadlines.count_ended() as u64
     }
 
     /// Returns the current usage of the limit on the number of leases.
@@ -254,26 +273,36 @@ impl Leases {
 
 // Changes.
 impl Leases {
-    /// Adds a lease that was granted at `timestamp`.
+    /// Adds a lease that the entry at the index `version` has granted at `timestamp`.
     ///
     /// # Panics
     /// If `id` did not come from [`Leases::new_id`].
-    pub(super) fn grant(&mut self, id: LeaseId, ttl_ms: u64, payer: Payer, timestamp: ClusterTime) {
-        let deadline = timestamp.plus(Duration::from_millis(ttl_ms));
+    pub(super) fn grant(
+        &mut self,
+        id: LeaseId,
+        ttl_ms: u64,
+        payer: Payer,
+        version: LogIndex,
+        timestamp: ClusterTime,
+    ) {
+        let deadline = Deadline::At(timestamp.plus(Duration::from_millis(ttl_ms)));
         assert!(
-            self.insert(LeaseRecord { id, ttl_ms, deadline, payer }),
+            self.insert(LeaseRecord { id, ttl_ms, version, deadline, payer }),
             "the lease id {id} is not free"
         );
     }
 
     /// Adds a lease, for example one read from a snapshot. Returns `false` if its id is invalid or
-    /// in use.
+    /// in use, or it was renewed in an unknown term.
     pub(super) fn insert(&mut self, lease: LeaseRecord) -> bool {
-        if lease.id == LeaseId::NONE || self.contains(lease.id) {
+        if lease.id == LeaseId::NONE
+            || self.contains(lease.id)
+            || !self.deadlines.allows(lease.deadline)
+        {
             return false;
         }
         self.records.insert(lease);
-        self.deadlines.insert(Deadline(lease.deadline, lease.id));
+        self.deadlines.insert(&lease);
         self.digest = self.digest.wrapping_add(lease.hash());
         for (_, share) in lease.payer.shares() {
             if self.grants.update(&share, |grants| grants.count += 1).is_none() {
@@ -283,26 +312,48 @@ impl Leases {
         true
     }
 
-    /// Restarts the TTL of a lease at `timestamp`. Returns the TTL, or `None` if the lease does not
-    /// exist.
-    pub(super) fn renew(&mut self, id: LeaseId, timestamp: ClusterTime) -> Option<u64> {
-        let before = *self.get(id)?;
-        let after = LeaseRecord {
-            deadline: timestamp.plus(Duration::from_millis(before.ttl_ms)),
-            ..before
-        };
+    /// Adds a term that was read from a snapshot, before its leases. Returns `false` if it is not
+    /// an earlier term, or is a duplicate.
+    pub(super) fn insert_term(&mut self, ended: EndedTerm) -> bool {
+        self.deadlines.add_ended(ended)
+    }
+
+    /// Makes the deadline of a lease local, for the entry at the index `version`. Returns whether
+    /// the lease exists.
+    pub(super) fn renew(&mut self, id: LeaseId, version: LogIndex) -> bool {
+        let Some(&before) = self.get(id) else { return false };
+        let after = LeaseRecord { version, deadline: Deadline::RenewedIn(self.term()), ..before };
+        self.deadlines.remove(&before);
+        self.replace(&before, after);
+        true
+    }
+
+    /// Starts `term` at `timestamp`, and gives each lease with a local deadline a whole TTL.
+    pub(super) fn begin_term(&mut self, term: Term, timestamp: ClusterTime) {
+        self.deadlines.begin_term(term, timestamp);
+    }
+
+    /// Gives every lease a whole TTL from `timestamp`, and forgets the terms. This takes linear time.
+    pub(super) fn restart(&mut self, timestamp: ClusterTime) {
+        self.deadlines = Deadlines::default();
+        for before in self.records.clone().iter() {
+            let deadline = Deadline::At(timestamp.plus(Duration::from_millis(before.ttl_ms)));
+            self.replace(before, LeaseRecord { version: LogIndex::ZERO, deadline, ..*before });
+        }
+    }
+
+    /// Replaces a record whose deadline has already been removed.
+    fn replace(&mut self, before: &LeaseRecord, after: LeaseRecord) {
         self.records.insert(after);
-        self.deadlines.remove(&Deadline(before.deadline, id));
-        self.deadlines.insert(Deadline(after.deadline, id));
+        self.deadlines.insert(&after);
         self.digest = self.digest.wrapping_sub(before.hash()).wrapping_add(after.hash());
-        Some(after.ttl_ms)
     }
 
     /// Removes a lease, if it exists. The caller must delete the lease's keys as part of the same
     /// log entry.
     pub(super) fn remove(&mut self, id: LeaseId) {
         let Some(lease) = self.records.remove(&id) else { return };
-        self.deadlines.remove(&Deadline(lease.deadline, id));
+        self.deadlines.remove(&lease);
         self.digest = self.digest.wrapping_sub(lease.hash());
         for (_, share) in lease.payer.shares() {
             let left = self.grants.update(&share, |grants| {
@@ -346,20 +397,26 @@ impl Leases {
         }
     }
 
-    /// Consumes the table and returns the leaves that hold its leases, in order of id, for a
-    /// snapshot.
-    pub(super) fn into_leaves(self) -> Leaves<Vec<LeaseRecord>> {
-        self.records.into_leaves()
+    /// Consumes the table and returns the leaves that hold its ended terms and its leases, in order,
+    /// for a snapshot.
+    pub(super) fn into_leaves(self) -> (Leaves<Vec<EndedTerm>>, Leaves<Vec<LeaseRecord>>) {
+        (self.deadlines.into_leaves(), self.records.into_leaves())
     }
 }
 
 impl LeaseRecord {
     pub(super) fn hash(&self) -> u64 {
         let Payer { account, caller: Caller { client, connection }, caller_address } = self.payer;
+        let (kind, deadline) = match self.deadline {
+            Deadline::At(time) => (0, time.0),
+            Deadline::RenewedIn(term) => (1, term.0),
+        };
         let fields = [
             self.id.0.cast_unsigned(),
             self.ttl_ms,
-            self.deadline.0,
+            self.version.0,
+            kind,
+            deadline,
             account.0,
             client.0,
             connection.0,
@@ -379,14 +436,6 @@ impl Keyed for LeaseRecord {
 
     fn key(&self) -> &LeaseId {
         &self.id
-    }
-}
-
-impl Keyed for Deadline {
-    type Key = Self;
-
-    fn key(&self) -> &Self {
-        self
     }
 }
 
@@ -419,7 +468,13 @@ mod tests {
     fn fill(leases: &mut Leases, accounts: [u64; 3]) -> usize {
         let before = leases.len();
         while leases.check_capacity(payer(accounts), u64::MAX).is_ok() {
-            leases.grant(LeaseId(leases.len() as i64 + 1), 500, payer(accounts), ClusterTime::ZERO);
+            leases.grant(
+                LeaseId(leases.len() as i64 + 1),
+                500,
+                payer(accounts),
+                LogIndex(1),
+                ClusterTime::ZERO,
+            );
         }
         leases.len() - before
     }
@@ -455,7 +510,7 @@ mod tests {
         for _ in 0..20 {
             let id = leases.new_id(LeaseId::NONE, ClusterId(7), LogIndex(9)).unwrap();
             assert!(id.0 > 0);
-            leases.grant(id, 500, Payer::default(), ClusterTime::ZERO);
+            leases.grant(id, 500, Payer::default(), LogIndex(1), ClusterTime::ZERO);
         }
     }
 }

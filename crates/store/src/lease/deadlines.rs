@@ -1,0 +1,238 @@
+//! The deadlines of leases, and the order in which the replicated ones expire.
+
+use kvstore_core::time::Duration;
+use kvstore_core::types::{ClusterTime, LeaseId, Term};
+use kvstore_core::wire::layout::layout;
+
+use super::{LEASE_DOMAIN, LeaseRecord};
+use crate::store::{Hash64, Keyed, Leaves, Tree};
+
+/// What the log says about the deadline of a lease.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Deadline {
+    /// The lease has not been renewed, and cannot expire until after this time.
+    At(ClusterTime),
+    /// The lease was last renewed in this term. While the term lasts, only its leader knows the
+    /// deadline. Afterwards, the deadline is a whole TTL after the end of the term.
+    RenewedIn(Term),
+}
+
+layout! {
+    enum Deadline "deadline" {
+        0 => At(time),
+        1 => RenewedIn(term),
+    }
+}
+
+/// A term that has ended, and in which an existing lease was last renewed.
+#[derive(Clone, Copy)]
+pub(crate) struct EndedTerm {
+    term: Term,
+    /// The timestamp of the next leader's first entry.
+    end: ClusterTime,
+}
+
+layout! { struct EndedTerm { term, end } }
+
+impl EndedTerm {
+    pub(crate) fn hash(&self) -> u64 {
+        Hash64::new(LEASE_DOMAIN).numbers(&[self.term.0, self.end.0]).finish()
+    }
+}
+
+/// A replicated deadline, in the order of expiry.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Due(ClusterTime, LeaseId);
+
+/// A renewed lease. All TTLs of one term start together, so this order is that of expiry within it.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Renewed {
+    term: Term,
+    ttl_ms: u64,
+    id: LeaseId,
+}
+
+impl Renewed {
+    fn due(self, end_of_term: ClusterTime) -> Due {
+        Due(end_of_term.plus(Duration::from_millis(self.ttl_ms)), self.id)
+    }
+}
+
+/// The deadlines of all leases. An election takes logarithmic time, because it only records when
+/// the previous term ended.
+///
+/// Invariants:
+/// - `renewed` has every lease that has been renewed. Its term is `term`, or is in `ended`.
+/// - `due` has every other lease, and the first lease in `renewed` of each term in `ended`.
+/// - `ended_hashes` is the wrapping sum of the hashes of `ended`.
+#[derive(Clone, Default)]
+pub(super) struct Deadlines {
+    /// The term of the last leader whose first entry has been applied.
+    pub(super) term: Term,
+    due: Tree<Vec<Due>>,
+    renewed: Tree<Vec<Renewed>>,
+    ended: Tree<Vec<EndedTerm>>,
+    pub(super) ended_hashes: u64,
+}
+
+// Queries.
+impl Deadlines {
+    /// Returns the replicated deadline of `lease`, or `None` if it is local to the leader.
+    pub(super) fn of(&self, lease: &LeaseRecord) -> Option<ClusterTime> {
+        match lease.deadline {
+            Deadline::At(time) => Some(time),
+            Deadline::RenewedIn(term) => {
+                Some(self.ended.get(&term)?.end.plus(Duration::from_millis(lease.ttl_ms)))
+            }
+        }
+    }
+
+    /// Returns the earliest replicated deadline.
+    pub(super) fn earliest(&self) -> Option<ClusterTime> {
+        self.due.iter().next().map(|due| due.0)
+    }
+
+    /// Returns the leases whose replicated deadline is before `time`. `deadline_of` returns the
+    /// [`Deadline`] in a lease's record.
+    pub(super) fn before(
+        &self,
+        time: ClusterTime,
+        deadline_of: impl Fn(LeaseId) -> Deadline,
+    ) -> impl Iterator<Item = LeaseId> {
+        let with_rest_of_term = move |first: &Due| {
+            let ended = match deadline_of(first.1) {
+                Deadline::At(_) => None,
+                Deadline::RenewedIn(term) => self.ended.get(&term),
+            };
+            let rest = ended.into_iter().flat_map(|ended| self.due_from(*ended).skip(1));
+            [*first].into_iter().chain(rest.take_while(move |due| due.0 < time))
+        };
+        let firsts = self.due.iter().take_while(move |due| due.0 < time);
+        firsts.flat_map(with_rest_of_term).map(|due| due.1)
+    }
+
+    /// Returns the number of leases whose deadline is local to the leader.
+    pub(super) fn count_local(&self) -> usize {
+        self.renewed.len() - self.renewed.rank(&start_of(self.term))
+    }
+
+    /// Returns the number of terms that a snapshot must list.
+    pub(super) fn count_ended(&self) -> usize {
+        self.ended.len()
+    }
+
+    /// Returns whether a lease may have `deadline`, which is false if its term is unknown.
+    pub(super) fn allows(&self, deadline: Deadline) -> bool {
+        let Deadline::RenewedIn(term) = deadline else { return true };
+        term == self.term || self.ended.get(&term).is_some()
+    }
+
+    /// Returns the deadlines of the leases that were last renewed in `ended`, earliest first.
+    fn due_from(&self, ended: EndedTerm) -> impl Iterator<Item = Due> {
+        let renewed = self.renewed.range(Some(&start_of(ended.term))).map(|(items, at)| items[at]);
+        renewed.take_while(move |it| it.term == ended.term).map(move |it| it.due(ended.end))
+    }
+
+    fn first_due_from(&self, term: Term) -> Option<Due> {
+        self.due_from(*self.ended.get(&term)?).next()
+    }
+}
+
+// Changes.
+impl Deadlines {
+    pub(super) fn insert(&mut self, lease: &LeaseRecord) {
+        match lease.deadline {
+            Deadline::At(time) => _ = self.due.insert(Due(time, lease.id)),
+            Deadline::RenewedIn(term) => self.change_term(term, |renewed| {
+                renewed.insert(Renewed { term, ttl_ms: lease.ttl_ms, id: lease.id });
+            }),
+        }
+    }
+
+    pub(super) fn remove(&mut self, lease: &LeaseRecord) {
+        match lease.deadline {
+            Deadline::At(time) => _ = self.due.remove(&Due(time, lease.id)),
+            Deadline::RenewedIn(term) => self.change_term(term, |renewed| {
+                renewed.remove(&Renewed { term, ttl_ms: lease.ttl_ms, id: lease.id });
+            }),
+        }
+    }
+
+    /// Starts `term` at `timestamp`, which makes every local deadline a replicated one. Does nothing
+    /// unless `term` is later than the current one.
+    pub(super) fn begin_term(&mut self, term: Term, timestamp: ClusterTime) {
+        if term <= self.term {
+            return;
+        }
+        let ended = EndedTerm { term: self.term, end: timestamp };
+        self.term = term;
+        let first = self.due_from(ended).next();
+        if let Some(first) = first {
+            self.add_ended(ended);
+            self.due.insert(first);
+        }
+    }
+
+    /// Adds a term before its leases are inserted. Returns `false` if it is not an earlier term, or
+    /// has been added already.
+    pub(super) fn add_ended(&mut self, ended: EndedTerm) -> bool {
+        let is_new = ended.term < self.term && self.ended.get(&ended.term).is_none();
+        if is_new {
+            self.ended.insert(ended);
+            self.ended_hashes = self.ended_hashes.wrapping_add(ended.hash());
+        }
+        is_new
+    }
+
+    /// Returns the leaves that hold the ended terms, in order, for a snapshot.
+    pub(super) fn into_leaves(self) -> Leaves<Vec<EndedTerm>> {
+        self.ended.into_leaves()
+    }
+
+    /// Lets `change` add or remove a lease of `term`, and then restores the invariants.
+    fn change_term(&mut self, term: Term, change: impl FnOnce(&mut Tree<Vec<Renewed>>)) {
+        let before = self.first_due_from(term);
+        change(&mut self.renewed);
+        let after = self.first_due_from(term);
+        if before == after {
+            return;
+        }
+        if let Some(before) = before {
+            self.due.remove(&before);
+        }
+        if let Some(after) = after {
+            self.due.insert(after);
+        } else if let Some(ended) = self.ended.remove(&term) {
+            self.ended_hashes = self.ended_hashes.wrapping_sub(ended.hash());
+        }
+    }
+}
+
+/// Returns a position before every lease that was renewed in `term`.
+fn start_of(term: Term) -> Renewed {
+    Renewed { term, ttl_ms: 0, id: LeaseId(i64::MIN) }
+}
+
+impl Keyed for EndedTerm {
+    type Key = Term;
+
+    fn key(&self) -> &Term {
+        &self.term
+    }
+}
+
+impl Keyed for Due {
+    type Key = Self;
+
+    fn key(&self) -> &Self {
+        self
+    }
+}
+
+impl Keyed for Renewed {
+    type Key = Self;
+
+    fn key(&self) -> &Self {
+        self
+    }
+}
