@@ -36,9 +36,9 @@
 //! omits it, and the reader shares it again.
 //!
 //! The order is: header, limits, changes, key-value pairs, users, tokens, terms, leases,
-//! ephemeral sessions, named sessions, closed ids, end. Each group is sorted, so two nodes at the same index
-//! produce identical bytes. Checksums are left to the storage and network layers. The final digest
-//! verifies that the rebuilt state equals the original.
+//! ephemeral sessions, named sessions, closed ids, end. Each group is sorted, so two nodes at the
+//! same index produce identical bytes. Checksums are left to the storage and network layers. The
+//! final digest verifies that the rebuilt state equals the original.
 //!
 //! The writer consumes its clone of the state leaf by leaf, so memory that only the clone holds is
 //! freed early. It also hashes every item again, and so [detects](SnapshotWriter::is_corrupt)
