@@ -436,7 +436,7 @@ impl Replica {
             (ReplicaTimer::Expiry, self.session_expiry.deadline(&self.clock, &self.state)),
             (
                 ReplicaTimer::Leases,
-                self.leases.deadline(now, &self.clock, &self.raft, &self.state, &self.space),
+                self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
             ),
             (ReplicaTimer::Passwords, self.authentication.passwords.deadline()),
             (ReplicaTimer::Users, self.upkeep_deadline()),

@@ -34,9 +34,10 @@ impl LocalDeadlines {
         self.get(id).is_some_and(|deadline| self.unexpired.contains(&(deadline, id)))
     }
 
-    /// Returns whether `lease` lives for its whole TTL after `time`.
+    /// Returns whether `lease` lives for its whole TTL after `time`, and its expiry has not been
+    /// proposed.
     pub(super) fn has_ttl_after(&self, lease: &LeaseRecord, time: ClusterTime) -> bool {
-        self.get(lease.id) >= Some(ttl_after(lease, time))
+        self.is_renewable(lease.id) && self.get(lease.id) >= Some(ttl_after(lease, time))
     }
 
     /// Returns the earliest deadline for which no expiry has been proposed.

@@ -16,13 +16,14 @@
 //! 3. **A renewal succeeds only after a majority has followed this leader since its arrival.** The
 //!    next leader's clock, and with it the whole TTL, then starts after the request was sent.
 //! 4. **The log orders an expiry and a renewal.** An expiry names the version of its lease, so it
-//!    has no effect after a renewal's entry. After it is proposed, renewals use the log again.
+//!    has no effect after a renewal's entry. After it is proposed, renewals use the log again,
+//!    including those that already wait for their round.
 //! 5. **Only the first election after a renewal restarts a TTL.** A new leader resumes from the last
 //!    timestamp in the log, so an election also loses the time since that entry. While any deadline
 //!    is replicated, an idle leader appends timestamps often enough to lose little.
 //! 6. **An outage expires nothing.** [`ClusterClock`] stops while the leader cannot renew leases.
-//! 7. **Slow commits expire nothing.** The clock's grace period covers a client that waits for its
-//!    last renewal.
+//! 7. **A slow majority expires nothing.** The clock's grace period covers a client whose last
+//!    renewal waits for a commit or for a round of heartbeats.
 
 mod ages;
 mod holders;
@@ -114,7 +115,7 @@ impl LeaseKeeper {
         {
             self.limit_raised_in = Some(raft.term());
         }
-        if self.next_entry(now, clock, raft, state, space).is_some_and(|due| due <= timestamp) {
+        if self.next_entry(clock, raft, state, space).is_some_and(|due| due <= timestamp) {
             let grace = clock.grace(timestamp);
             // A disk that is low on space may hold only the smallest batch.
             let commit_ms = if space.has_space_for_all(raft) {
@@ -168,20 +169,18 @@ impl LeaseKeeper {
     /// Returns when the event loop must wake up to propose an expiry or a timestamp, if it must.
     pub(super) fn deadline(
         &self,
-        now: Instant,
         clock: &ClusterClock,
         raft: &Raft,
         state: &StateMachine,
         space: &Space,
     ) -> Option<Instant> {
-        clock.moment_of(self.next_entry(now, clock, raft, state, space)?)
+        clock.moment_of(self.next_entry(clock, raft, state, space)?)
     }
 
     /// Returns the cluster time at which the next expiry or timestamp is due. Returns `None` if
     /// neither is needed, or this node cannot propose one now.
     fn next_entry(
         &self,
-        now: Instant,
         clock: &ClusterClock,
         raft: &Raft,
         state: &StateMachine,
@@ -199,9 +198,8 @@ impl LeaseKeeper {
         }
         let grace = clock.grace(earliest.max(log.last_timestamp()));
         let expiry = earliest.plus(grace + Duration::from_millis(1));
-        // Local deadlines need no timestamps. But only an entry that does not commit stops the
-        // clock, so a leader that has lost touch with its majority appends one.
-        if replicated.is_none() && raft.status().is_sticky(now) {
+        // The next leader restarts the local deadlines, so they need no timestamps.
+        if replicated.is_none() {
             return Some(expiry);
         }
         let interval = log.last_timestamp().since(started) / TENURE_DIVISOR;

@@ -198,7 +198,8 @@ impl Renewals {
     /// Responds to the renewals that wait for no index above `applied`, and returns the number of
     /// leases that they have renewed.
     ///
-    /// A request starts again if the entries that it has waited for have granted one of its ids.
+    /// A request starts again if, while it waited, one of its ids was granted or the expiry of one
+    /// of its leases was proposed.
     pub(super) fn respond(
         &mut self,
         applied: LogIndex,

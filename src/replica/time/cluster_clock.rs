@@ -18,7 +18,7 @@ use kvstore_core::types::ClusterTime;
 ///
 /// A slow commit does count, or leases would last many times their TTL on slow disks. But a client
 /// may wait for the response to one renewal before it sends the next. Expiry is therefore postponed
-/// by a *grace period*, which is as long as the recent commits have taken.
+/// by a *grace period*, which is as long as the recent commits or rounds of heartbeats have taken.
 #[derive(Default)]
 pub(crate) struct ClusterClock {
     running: Option<Running>,
@@ -36,6 +36,8 @@ struct Running {
     origin: Instant,
     /// The instant at which the clock stalls, unless it is extended first.
     until: Instant,
+    /// The instant at which the clock started, or its last stall ended.
+    resumed: Instant,
 }
 
 impl Running {
@@ -57,7 +59,7 @@ pub(crate) enum LeaseState {
 impl ClusterClock {
     /// Starts the clock at the timestamp of the no-op that this leader has just applied.
     pub(crate) fn start(&mut self, timestamp: ClusterTime, now: Instant) {
-        self.running = Some(Running { started: timestamp, origin: now, until: now });
+        self.running = Some(Running { started: timestamp, origin: now, until: now, resumed: now });
     }
 
     /// Stops the clock when this node loses leadership.
@@ -83,20 +85,20 @@ impl ClusterClock {
         self.run_for(now, longest, oldest.map(|oldest| oldest.plus(commit_time)));
     }
 
-    /// Raises the grace period to the time for which the oldest unapplied entry has waited, less
-    /// one minimum election timeout. Followers do so too, so that the period survives an election.
+    /// Raises the grace period to the time for which a renewal would have waited by now, less one
+    /// minimum election timeout. Followers do so too, so that the period survives an election.
     pub(crate) fn update_grace(&mut self, now: Instant, raft: &Raft) {
-        let oldest = match oldest_unapplied(raft) {
-            Some(oldest) if raft.leader().is_some() => oldest,
-            _ => {
-                self.caught_up_at = now;
-                return;
-            }
-        };
         let time = self.read(now, raft.log().last_timestamp());
+        let oldest = oldest_unapplied(raft).filter(|_| raft.leader().is_some());
+        if oldest.is_none() {
+            self.caught_up_at = now;
+        }
         // Entries that a node replays after a restart are old, but have not waited for a commit.
-        let waited =
-            time.since(oldest).min(now.since(self.caught_up_at)).min(Config::SLOWEST_COMMIT);
+        let for_entry = oldest.map(|oldest| time.since(oldest).min(now.since(self.caught_up_at)));
+        // A stall has not counted against the leases, so it needs no grace period.
+        let for_round = (self.running.zip(raft.status().unconfirmed_since()))
+            .map(|(running, began)| now.min(running.until).since(began.max(running.resumed)));
+        let waited = for_entry.max(for_round).unwrap_or_default().min(Config::SLOWEST_COMMIT);
         let grace = waited.saturating_sub(raft.config().election_min);
         if grace > self.grace(time) {
             self.peak_grace = (grace, time);
@@ -115,6 +117,9 @@ impl ClusterClock {
     fn run_for(&mut self, now: Instant, longest: Duration, limit: Option<ClusterTime>) {
         let Some(running) = &mut self.running else { return };
         running.origin += now.since(running.until);
+        if now > running.until {
+            running.resumed = now;
+        }
         let limit = limit.map_or(Instant::MAX, |limit| running.moment_of(limit));
         running.until = (now + longest).min(limit).max(now);
     }
@@ -122,7 +127,7 @@ impl ClusterClock {
     /// Returns the current cluster time, which is never earlier than `applied`, the timestamp of
     /// the last applied entry. Returns `applied` while the clock is stopped.
     pub(crate) fn read(&self, now: Instant, applied: ClusterTime) -> ClusterTime {
-        let Some(Running { started, origin, until }) = self.running else { return applied };
+        let Some(Running { started, origin, until, .. }) = self.running else { return applied };
         started.plus(now.min(until).since(origin)).max(applied)
     }
 

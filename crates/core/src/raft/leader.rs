@@ -27,7 +27,7 @@ use crate::wire::raft::{
 #[derive(Debug)]
 pub(super) struct Leader {
     pub(super) progress: LiteMap<Member, Progress>,
-    rounds: Rounds,
+    pub(super) rounds: Rounds,
     heartbeat_deadline: Instant,
     /// When to send the latest commit index in a separate message, to followers that have no
     /// entries in flight.

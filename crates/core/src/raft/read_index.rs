@@ -71,9 +71,14 @@ impl Rounds {
         }
     }
 
+    /// Returns when the oldest unconfirmed round started, if there is one.
+    pub(super) fn unconfirmed_since(&self) -> Option<Instant> {
+        self.open.front().copied()
+    }
+
     /// Returns when the oldest unconfirmed round started, if confirming `round` would confirm it.
     pub(super) fn awaited_since(&self, round: u64) -> Option<Instant> {
-        if round > self.confirmed { self.open.front().copied() } else { None }
+        self.unconfirmed_since().filter(|_| round > self.confirmed)
     }
 
     /// Queues a read to be confirmed by the next round of heartbeats.

@@ -68,6 +68,12 @@ impl<'a> Status<'a> {
         self.transferring_to().is_some()
     }
 
+    /// Returns when this leader began the oldest round of heartbeats that no majority has confirmed.
+    /// Returns `None` if there is no such round, or this node is not the leader.
+    pub fn unconfirmed_since(self) -> Option<Instant> {
+        self.leading()?.rounds.unconfirmed_since()
+    }
+
     /// Returns the minimum election timeout, which is longer than configured while stalls recur.
     pub fn election_min(self) -> Duration {
         self.core.election_min()

@@ -370,10 +370,10 @@ layout! {
         1 => Write { account, author, write },
         3 => ExpireSessions,
         6 => RenewLeases(ids),
-        7 => ExpireLease { id, version },
         9 => SetStorageLimits(limits),
-        10 => Timestamp,
         12 => Users(command),
+        13 => ExpireLease { id, version },
+        14 => Timestamp,
     }
 }
 formats! { whole Command }

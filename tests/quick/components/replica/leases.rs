@@ -128,6 +128,27 @@ impl World {
         }
     }
 
+    /// Advances time while only node 0 runs. The others then receive its messages late.
+    fn pause_followers(&mut self, millis: u64) {
+        for _ in 0..millis {
+            self.now += Duration::from_millis(1);
+            self.turn(0);
+        }
+        self.deliver_all();
+        self.settle();
+    }
+
+    /// Pauses the followers for ever longer, until the leader outlasts a pause of a second.
+    fn extend_election_timeout(&mut self) {
+        for pause_ms in [200, 280, 390, 550, 760] {
+            for _ in 0..2 {
+                self.pause_followers(pause_ms);
+                self.pass(50);
+            }
+        }
+        assert!(self.node(0).raft().status().election_min() > Duration::from_secs(1));
+    }
+
     /// Runs a turn of `node` that began `pause_ms` ago, and was paused before it read `body`.
     fn ask_after_pause(&mut self, node: usize, pause_ms: u64, body: RequestBody) {
         self.ask(node, CALL, body);
@@ -197,6 +218,34 @@ fn renewal_without_an_entry_waits_for_a_majority() {
     assert!(world.response(1).is_none());
     world.pass(2_000);
     assert!(is_redirect(&world.response(1).unwrap().1.body));
+}
+
+#[test]
+fn slow_round_of_heartbeats_expires_no_lease() {
+    let mut world = World::bootstrapped(3);
+    world.extend_election_timeout();
+    world.pass(2_000);
+    world.grant_with_key(500);
+    assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
+    let before = world.last_index();
+    world.ask(0, 1, renew(LEASE));
+    world.pause_followers(900);
+    assert_eq!(world.response(1).unwrap().1.body, renewed(500));
+    world.pass(200);
+    assert_eq!((world.has_leased_key(), world.last_index()), (true, before));
+}
+
+#[test]
+fn renewal_whose_round_outlasts_its_ttl_waits_for_the_expiry() {
+    let disks: Vec<Free> = (0..3).map(|_| Free::default()).collect();
+    // A round that is shorter than the election timeout starts no grace period.
+    disks.iter().for_each(|disk| disk.extra_election_timeout.set(Duration::from_secs(1)));
+    let mut world = World::bootstrapped_on(disks, SnapshotOptions::default());
+    world.grant_with_key(500);
+    assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
+    world.ask(0, 1, renew(LEASE));
+    world.pause_followers(600);
+    assert_eq!(world.response(1).unwrap().1.body, store_error(StoreError::LeaseNotFound(LEASE)));
 }
 
 #[test]
@@ -616,16 +665,15 @@ fn keys_of_a_lease_are_listed_in_pages_of_one_response() {
 }
 
 #[test]
-fn former_leader_does_not_exit_while_a_renewal_waits() {
+fn leader_that_steps_down_redirects_a_renewal_that_waits_for_its_entry() {
     let mut world = World::leased(3, 5_000);
     world.cut_off.insert(0);
     world.ask(0, CALL, renew(LEASE));
     while world.node(0).raft().is_leader() {
         world.pass(1);
     }
-    let now = world.now;
-    world.node(0).begin_leadership_transfer(now);
-    assert_eq!((world.usage(0, "waiting_renewals"), world.node(0).may_exit(now)), (1, false));
+    assert!(is_redirect(&world.response(CALL).unwrap().1.body));
+    assert_eq!(world.usage(0, "waiting_renewals"), 0);
 }
 
 #[test]

@@ -158,6 +158,9 @@ fn open_with(
     let memory_bytes = free.memory_bytes.get();
     let resumes_leadership = free.resumes_leadership.get();
     let users = free.users.borrow().clone();
+    let mut raft = Config { resumes_leadership, ..Config::new(Member::default(), node as u64 + 1) };
+    raft.election_min += free.extra_election_timeout.get();
+    raft.election_max += free.extra_election_timeout.get();
     let disk = LimitedDisk::open(&path, free);
     let id = NodeId(node as u64 + 1);
     let small = storage::StorageOptions { segment_bytes, ..storage::StorageOptions::default() };
@@ -167,7 +170,7 @@ fn open_with(
         Storage::open(disk, id, small, Incarnation(id.0 * 11 + drawn)).unwrap();
     let options = ReplicaOptions {
         address: format!("127.0.0.1:{}", 9001 + node),
-        raft: Config { resumes_leadership, ..Config::new(Member::default(), id.0) },
+        raft,
         sessions: SessionLimits::STANDARD,
         versions: VersionRange::SUPPORTED,
         upgrade_after: Duration::ZERO,

@@ -781,10 +781,10 @@ pub(super) fn named_write(operation: Operation) -> (Write, &'static str) {
 
 #[test]
 fn commands_that_expire_a_lease() {
-    assert_bytes(&Command::Timestamp, "0A  type: only a timestamp");
+    assert_bytes(&Command::Timestamp, "0E  type: only a timestamp");
     assert_bytes(
         &Command::ExpireLease { id: LeaseId(7), version: LogIndex(0x1234) },
-        "07  type: expire a lease
+        "0D  type: expire a lease
          07 00 00 00 00 00 00 00  id
          34 12 00 00 00 00 00 00  version",
     );
