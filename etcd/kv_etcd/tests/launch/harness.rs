@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 
@@ -22,6 +22,8 @@ use testkit::setup::{ChildGuard, eventually};
 pub(crate) const KV_ETCD: &str = env!("CARGO_BIN_EXE_kv_etcd");
 /// The text that both `kv_etcd` and etcd log once they serve.
 pub(crate) const READY: &str = "ready to serve client requests";
+/// Where Debian installs Go libraries. Building from there needs no network.
+const GOPATH: &str = "/usr/share/gocode";
 
 /// The peer ports of the most recently dropped members. Their clusters may still dial them, and
 /// would take a member of another test at the same port for one of their own that has been wiped.
@@ -292,6 +294,21 @@ pub(crate) fn output_of(command: &mut Command) -> Result<String> {
         String::from_utf8_lossy(&output.stderr)
     );
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Builds `NAME.go` with etcd's Go client, or skips the test if that is missing. Returns the program
+/// and the directory that holds it.
+pub(crate) fn build_go_program(name: &str) -> Result<(PathBuf, TempDir)> {
+    testkit::require_program("go");
+    if !Path::new(GOPATH).join("src/go.etcd.io/etcd/clientv3").is_dir() {
+        testkit::skip_for_missing("golang-etcd-server-dev");
+    }
+    let directory = tempfile::tempdir()?;
+    let program = directory.path().join(name);
+    let source = format!("{}/tests/launch/{name}.go", env!("CARGO_MANIFEST_DIR"));
+    let variables = [("GOPATH", GOPATH), ("GO111MODULE", "off")];
+    output_of(Command::new("go").args(["build", "-o"]).arg(&program).arg(source).envs(variables))?;
+    Ok((program, directory))
 }
 
 /// Returns the value of `--initial-cluster` that lists `members`.

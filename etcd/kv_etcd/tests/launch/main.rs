@@ -10,6 +10,7 @@ mod du_and_locks;
 mod events;
 mod harness;
 mod large_values;
+mod lease_outage;
 mod listeners;
 mod members;
 mod messages;

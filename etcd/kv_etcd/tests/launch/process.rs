@@ -17,26 +17,16 @@ use serde_json::Value;
 use testkit::setup::{ChildGuard, eventually};
 
 use crate::harness::{
-    KV_ETCD, Member, READY, http_get, leader, new_cluster, output_of, running, start_all,
+    KV_ETCD, Member, READY, build_go_program, http_get, leader, new_cluster, output_of, running,
+    start_all,
 };
 
-/// Where Debian installs Go libraries. Building from there needs no network.
-const GOPATH: &str = "/usr/share/gocode";
 /// The number of concurrent calls in `callers.go`.
 const CALLERS: usize = 8;
 
 #[test]
 fn rolling_restart_fails_no_call_and_a_kill_fails_only_calls_in_flight() -> Result<()> {
-    testkit::require_program("go");
-    if !Path::new(GOPATH).join("src/go.etcd.io/etcd/clientv3").is_dir() {
-        testkit::skip_for_missing("golang-etcd-server-dev");
-    }
-    let directory = tempfile::tempdir()?;
-    let program = directory.path().join("callers");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/launch/callers.go");
-    let variables = [("GOPATH", GOPATH), ("GO111MODULE", "off")];
-    output_of(Command::new("go").args(["build", "-o"]).arg(&program).arg(source).envs(variables))?;
-
+    let (program, _directory) = build_go_program("callers")?;
     let mut members = running(3)?;
     let mut command = Command::new(program);
     command

@@ -1,0 +1,102 @@
+//! Tests that an outage of the whole cluster ends no lease whose holder is waiting to redial. etcd is
+//! the control.
+//!
+//! gRPC redials after 1 s, and each further delay is 1.6 times as long, with 20 % of jitter. The
+//! fourth redial is therefore at most 10.9 s after the kill, and the fifth between 12.8 and 18.8 s.
+//! The members restart after 12 s, so a whole TTL lasts until at least 22 s.
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use kv_gateway::api::LeaseTimeToLiveRequest;
+use rustix::process::{Pid, Signal, kill_process};
+use testkit::setup::{ChildGuard, freeze};
+
+use crate::harness::{KV_ETCD, Member, build_go_program, new_cluster, start_all};
+
+const LEASES: usize = 40;
+const TTL: Duration = Duration::from_secs(10);
+const OUTAGE: Duration = Duration::from_secs(12);
+/// The time after the kill from which the clients are frozen until the members serve. A slow start
+/// could otherwise miss a fifth redial, and the sixth can come more than a TTL later.
+const FREEZE_AFTER: Duration = Duration::from_secs(11);
+
+fn check_that_an_outage_ends_no_lease(program: &str, size: usize) -> Result<()> {
+    let (holders, _directory) = build_go_program("holders")?;
+    let mut members = new_cluster(size, |member| {
+        member.program = program.into();
+        // These are etcd's defaults. An election just before the kill would use up the whole TTL.
+        member.add_options(&["--heartbeat-interval=100", "--election-timeout=1000"]);
+        Ok(())
+    })?;
+    start_all(&mut members)?;
+    let mut command = Command::new(holders);
+    command.args([LEASES.to_string(), TTL.as_secs().to_string()]);
+    command.args(members.iter().map(Member::client_url));
+    let mut holders = ChildGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
+    let pid = Pid::from_child(&holders.0);
+    let mut input = holders.0.stdin.take().context("no stdin")?;
+    let mut output = BufReader::new(holders.0.stdout.take().context("no stdout")?).lines();
+    let mut wait_for_renewals = || -> Result<Vec<i64>> {
+        writeln!(input).context("the clients have exited")?;
+        let ids = output.next().context("the clients have exited")??;
+        ids.split(' ').map(|id| Ok(id.parse()?)).collect()
+    };
+    let ids = wait_for_renewals()?;
+    assert_eq!(ids.len(), LEASES);
+
+    let killed = Instant::now();
+    members.iter_mut().try_for_each(Member::kill)?;
+    thread::sleep(FREEZE_AFTER.saturating_sub(killed.elapsed()));
+    freeze(pid)?;
+    thread::sleep(OUTAGE.saturating_sub(killed.elapsed()));
+    let restarted = Instant::now();
+    start_all(&mut members)?;
+
+    // Most clients redial in time even for a lease that only keeps what it had left, which is 6.7 s
+    // or more. So check the TTLs before any client can renew.
+    let mut client = members[0].client()?;
+    let mut shortest = i64::MAX;
+    for id in ids {
+        let ttl = client.call(&LeaseTimeToLiveRequest { id, keys: false })?.ttl;
+        let elapsed = restarted.elapsed();
+        let least = TTL.saturating_sub(elapsed).as_secs().cast_signed();
+        ensure!(ttl >= least, "lease {id} has {ttl} s left, {elapsed:?} after the restart");
+        shortest = shortest.min(ttl);
+    }
+    let served = Instant::now();
+    println!("{:.1?} after the restart, the shortest TTL is {shortest} s", served - restarted);
+    kill_process(pid, Signal::CONT)?;
+    wait_for_renewals()?;
+    println!("{:.1?} after the restart, all {LEASES} leases are renewed", restarted.elapsed());
+    while served.elapsed() < TTL * 3 / 2 {
+        wait_for_renewals()?;
+    }
+    println!("{:.1?} after the restart, no lease has ended", restarted.elapsed());
+    Ok(())
+}
+
+#[test]
+fn forty_leases_survive_an_outage_of_one_member() -> Result<()> {
+    check_that_an_outage_ends_no_lease(KV_ETCD, 1)
+}
+
+#[test]
+fn forty_leases_survive_an_outage_of_three_members() -> Result<()> {
+    check_that_an_outage_ends_no_lease(KV_ETCD, 3)
+}
+
+#[test]
+fn forty_leases_survive_an_outage_of_one_etcd() -> Result<()> {
+    testkit::require_etcd();
+    check_that_an_outage_ends_no_lease("etcd", 1)
+}
+
+#[test]
+fn forty_leases_survive_an_outage_of_three_etcds() -> Result<()> {
+    testkit::require_etcd();
+    check_that_an_outage_ends_no_lease("etcd", 3)
+}
