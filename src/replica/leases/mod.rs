@@ -22,6 +22,7 @@
 //!    timestamp in the log, so an election also loses the time since that entry. While any deadline
 //!    is replicated, an idle leader appends timestamps often enough to lose little.
 //! 6. **An outage expires nothing.** [`ClusterClock`] stops while the leader cannot renew leases.
+//!    After an outage, the holders of renewed leases also get some time to redial.
 //! 7. **A slow majority expires nothing.** The clock's grace period covers a client whose last
 //!    renewal waits for a commit or for a round of heartbeats.
 
@@ -125,7 +126,7 @@ impl LeaseKeeper {
             };
             let limit = (EXPIRIES_PER_MILLISECOND * commit_ms.max(1)).min(MAX_EXPIRIES);
             let cutoff = ClusterTime(timestamp.0.saturating_sub(millis(grace)));
-            let mut commands = self.take_expiries(cutoff, limit, state);
+            let mut commands = self.take_expiries(cutoff, clock.redial_time(), limit, state);
             if commands.is_empty() {
                 commands.push(Command::Timestamp);
             }
@@ -144,6 +145,7 @@ impl LeaseKeeper {
     fn take_expiries(
         &mut self,
         cutoff: ClusterTime,
+        redial_time: Duration,
         limit: usize,
         state: &StateMachine,
     ) -> Vec<Command> {
@@ -156,7 +158,7 @@ impl LeaseKeeper {
             work_bytes += state.estimate_lease_end(*id).max(1);
             is_first || work_bytes <= MAX_UNAPPLIED_BYTES
         };
-        let expired = leases.expired(cutoff).chain(self.local.expired(cutoff));
+        let expired = leases.expired(cutoff, redial_time).chain(self.local.expired(cutoff));
         let ids = Vec::from_iter(expired.take(limit).take_while(fits));
         let expiry = |id| {
             self.local.on_expiry_proposed(id);
@@ -187,7 +189,7 @@ impl LeaseKeeper {
         space: &Space,
     ) -> Option<ClusterTime> {
         let started = clock.started().filter(|_| raft.is_leader())?;
-        let replicated = state.leases().earliest_deadline();
+        let replicated = state.leases().earliest_deadline(clock.redial_time());
         let earliest = replicated.into_iter().chain(self.local.earliest()).min()?;
         let log = raft.log();
         let is_pending = self

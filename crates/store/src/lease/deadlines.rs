@@ -63,13 +63,15 @@ impl Renewed {
 ///
 /// Invariants:
 /// - `renewed` has every lease that has been renewed. Its term is `term`, or is in `ended`.
-/// - `due` has every other lease, and the first lease in `renewed` of each term in `ended`.
+/// - `granted` has every other lease.
+/// - `firsts` has the first lease in `renewed` of each term in `ended`.
 /// - `ended_hashes` is the wrapping sum of the hashes of `ended`.
 #[derive(Clone, Default)]
 pub(super) struct Deadlines {
     /// The term of the last leader whose first entry has been applied.
     pub(super) term: Term,
-    due: Tree<Vec<Due>>,
+    granted: Tree<Vec<Due>>,
+    firsts: Tree<Vec<Due>>,
     renewed: Tree<Vec<Renewed>>,
     ended: Tree<Vec<EndedTerm>>,
     pub(super) ended_hashes: u64,
@@ -87,28 +89,30 @@ impl Deadlines {
         }
     }
 
-    /// Returns the earliest replicated deadline.
-    pub(super) fn earliest(&self) -> Option<ClusterTime> {
-        self.due.iter().next().map(|due| due.0)
+    /// Returns the earliest replicated deadline, after adding `extra` to those of renewed leases.
+    pub(super) fn earliest(&self, extra: Duration) -> Option<ClusterTime> {
+        let granted = self.granted.iter().next().map(|due| due.0);
+        let renewed = self.firsts.iter().next().map(|due| due.0.plus(extra));
+        granted.into_iter().chain(renewed).min()
     }
 
-    /// Returns the leases whose replicated deadline is before `time`. `deadline_of` returns the
-    /// [`Deadline`] in a lease's record.
+    /// Returns the leases whose replicated deadline is before `time`, after adding `extra` to those
+    /// of renewed leases. `deadline_of` returns the [`Deadline`] in a lease's record.
     pub(super) fn before(
         &self,
         time: ClusterTime,
+        extra: Duration,
         deadline_of: impl Fn(LeaseId) -> Deadline,
     ) -> impl Iterator<Item = LeaseId> {
-        let with_rest_of_term = move |first: &Due| {
-            let ended = match deadline_of(first.1) {
-                Deadline::At(_) => None,
-                Deadline::RenewedIn(term) => self.ended.get(&term),
-            };
-            let rest = ended.into_iter().flat_map(|ended| self.due_from(*ended).skip(1));
-            [*first].into_iter().chain(rest.take_while(move |due| due.0 < time))
+        let has_passed = move |due: &Due| due.0.plus(extra) < time;
+        let ended_term_of = move |first: Due| match deadline_of(first.1) {
+            Deadline::At(_) => None,
+            Deadline::RenewedIn(term) => self.ended.get(&term),
         };
-        let firsts = self.due.iter().take_while(move |due| due.0 < time);
-        firsts.flat_map(with_rest_of_term).map(|due| due.1)
+        let terms = self.firsts.iter().copied().take_while(has_passed).filter_map(ended_term_of);
+        let renewed = terms.flat_map(move |ended| self.due_from(*ended).take_while(has_passed));
+        let granted = self.granted.iter().copied().take_while(move |due| due.0 < time);
+        granted.chain(renewed).map(|due| due.1)
     }
 
     /// Returns the number of leases whose deadline is local to the leader.
@@ -142,7 +146,7 @@ impl Deadlines {
 impl Deadlines {
     pub(super) fn insert(&mut self, lease: &LeaseRecord) {
         match lease.deadline {
-            Deadline::At(time) => _ = self.due.insert(Due(time, lease.id)),
+            Deadline::At(time) => _ = self.granted.insert(Due(time, lease.id)),
             Deadline::RenewedIn(term) => self.change_term(term, |renewed| {
                 renewed.insert(Renewed { term, ttl_ms: lease.ttl_ms, id: lease.id });
             }),
@@ -151,7 +155,7 @@ impl Deadlines {
 
     pub(super) fn remove(&mut self, lease: &LeaseRecord) {
         match lease.deadline {
-            Deadline::At(time) => _ = self.due.remove(&Due(time, lease.id)),
+            Deadline::At(time) => _ = self.granted.remove(&Due(time, lease.id)),
             Deadline::RenewedIn(term) => self.change_term(term, |renewed| {
                 renewed.remove(&Renewed { term, ttl_ms: lease.ttl_ms, id: lease.id });
             }),
@@ -169,7 +173,7 @@ impl Deadlines {
         let first = self.due_from(ended).next();
         if let Some(first) = first {
             self.add_ended(ended);
-            self.due.insert(first);
+            self.firsts.insert(first);
         }
     }
 
@@ -198,10 +202,10 @@ impl Deadlines {
             return;
         }
         if let Some(before) = before {
-            self.due.remove(&before);
+            self.firsts.remove(&before);
         }
         if let Some(after) = after {
-            self.due.insert(after);
+            self.firsts.insert(after);
         } else if let Some(ended) = self.ended.remove(&term) {
             self.ended_hashes = self.ended_hashes.wrapping_sub(ended.hash());
         }

@@ -182,17 +182,20 @@ impl Leases {
         self.deadlines.of(lease)
     }
 
-    /// Returns the earliest replicated deadline, or `None` if all deadlines are local.
-    pub fn earliest_deadline(&self) -> Option<ClusterTime> {
-        self.deadlines.earliest()
+    /// Returns the earliest replicated deadline, or `None` if all deadlines are local. The deadlines
+    /// that an election has restarted count as `extra` later.
+    pub fn earliest_deadline(&self, extra: Duration) -> Option<ClusterTime> {
+        self.deadlines.earliest(extra)
     }
 
-    /// Returns the leases whose replicated deadline is before `time`. The first has the earliest.
+    /// Returns the leases whose replicated deadline is before `time`. The deadlines that an election
+    /// has restarted count as `extra` later.
     ///
     /// The comparison is strict because timestamps are rounded down: two that differ by exactly the
     /// TTL may have been taken almost a millisecond less than the TTL apart.
-    pub fn expired(&self, time: ClusterTime) -> impl Iterator<Item = LeaseId> {
-        self.deadlines.before(time, |id| self.get(id).expect("a deadline has a lease").deadline)
+    pub fn expired(&self, time: ClusterTime, extra: Duration) -> impl Iterator<Item = LeaseId> {
+        let deadline_of = |id| self.get(id).expect("a deadline has a lease").deadline;
+        self.deadlines.before(time, extra, deadline_of)
     }
 
     /// Returns the number of leases whose deadline is local to the leader.

@@ -75,8 +75,11 @@ fn deadline_is_replicated_until_a_renewal_and_again_after_the_next_election() {
         applier.at(now_ms).elect();
         assert_eq!(applier.deadline(LEASE), Some(9_500));
     }
-    let expired = |time| applier.machine.leases().expired(ClusterTime(time)).count();
-    assert_eq!([9_500, 9_501].map(expired), [0, 1]);
+    for extra_ms in [0, 70] {
+        let extra = Duration::from_millis(extra_ms);
+        let expired = |time| applier.machine.leases().expired(ClusterTime(time), extra).count();
+        assert_eq!([9_500 + extra_ms, 9_501 + extra_ms].map(expired), [0, 1]);
+    }
 }
 
 #[test]
@@ -257,10 +260,10 @@ proptest::proptest! {
             }
             let leases = applier.machine.leases();
             let earliest = model.values().filter_map(|lease| lease.1).min();
-            assert_eq!(leases.earliest_deadline(), earliest.map(ClusterTime));
+            assert_eq!(leases.earliest_deadline(Duration::ZERO), earliest.map(ClusterTime));
             assert_eq!(leases.count_local(), model.values().filter(|it| it.1.is_none()).count());
             for time in [now_ms, now_ms + 600] {
-                let mut expired = Vec::from_iter(leases.expired(ClusterTime(time)));
+                let mut expired = Vec::from_iter(leases.expired(ClusterTime(time), Duration::ZERO));
                 expired.sort();
                 let due = model.iter().filter(|(_, it)| it.1.is_some_and(|due| due < time));
                 assert_eq!(expired, Vec::from_iter(due.map(|(id, _)| *id)));

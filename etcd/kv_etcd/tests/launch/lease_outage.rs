@@ -3,7 +3,9 @@
 //!
 //! gRPC redials after 1 s, and each further delay is 1.6 times as long, with 20 % of jitter. The
 //! fourth redial is therefore at most 10.9 s after the kill, and the fifth between 12.8 and 18.8 s.
-//! The members restart after 12 s, so a whole TTL lasts until at least 22 s.
+//! The members restart after 12 s, so a whole TTL lasts until at least 22 s. A client whose calls fail
+//! while it waits to redial can return even later. So the test also checks that an abandoned lease
+//! lasts another second, as it does in etcd.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
@@ -11,9 +13,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use kv_gateway::api::LeaseTimeToLiveRequest;
+use kv_gateway::api::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::setup::{ChildGuard, freeze};
+use testkit::setup::{ChildGuard, eventually, freeze};
 
 use crate::harness::{KV_ETCD, Member, build_go_program, new_cluster, start_all};
 
@@ -48,6 +52,13 @@ fn check_that_an_outage_ends_no_lease(program: &str, size: usize) -> Result<()> 
     let ids = wait_for_renewals()?;
     assert_eq!(ids.len(), LEASES);
 
+    let mut client = members[0].client()?;
+    let grant = LeaseGrantRequest { ttl: TTL.as_secs().cast_signed(), id: 0 };
+    let abandoned = client.call(&grant)?.id;
+    let mut renewals = client.open()?;
+    client.send(&mut renewals, &LeaseKeepAliveRequest { id: abandoned })?;
+    client.receive(&mut renewals)?.context("the stream has ended")?;
+
     let killed = Instant::now();
     members.iter_mut().try_for_each(Member::kill)?;
     thread::sleep(FREEZE_AFTER.saturating_sub(killed.elapsed()));
@@ -70,6 +81,13 @@ fn check_that_an_outage_ends_no_lease(program: &str, size: usize) -> Result<()> 
     let served = Instant::now();
     println!("{:.1?} after the restart, the shortest TTL is {shortest} s", served - restarted);
     kill_process(pid, Signal::CONT)?;
+    eventually("the end of the abandoned lease", || {
+        let leases = client.call(&LeaseLeasesRequest {}).ok()?.leases;
+        leases.iter().all(|lease| lease.id != abandoned).then_some(())
+    })?;
+    let lasted = restarted.elapsed();
+    println!("{lasted:.1?} after the restart, the abandoned lease has ended");
+    ensure!(lasted >= TTL + Duration::from_secs(1), "the holder had no time to redial");
     wait_for_renewals()?;
     println!("{:.1?} after the restart, all {LEASES} leases are renewed", restarted.elapsed());
     while served.elapsed() < TTL * 3 / 2 {

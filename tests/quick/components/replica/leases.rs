@@ -272,7 +272,7 @@ fn only_the_first_election_after_a_renewal_restarts_the_ttl() {
 }
 
 #[test]
-fn renewed_lease_has_its_whole_ttl_after_a_restart_of_all_nodes() {
+fn renewed_lease_has_its_whole_ttl_and_time_to_redial_after_a_restart_of_all_nodes() {
     for count in [1, 3] {
         let mut world = World::renewed(count, 2_000);
         world.pass(1_900);
@@ -281,7 +281,7 @@ fn renewed_lease_has_its_whole_ttl_after_a_restart_of_all_nodes() {
         while !world.has_leased_key() {
             world.pass(1);
         }
-        assert!(world.time_to_expiry(2_100) >= 1_990);
+        assert!(world.time_to_expiry(3_600) >= 3_490);
     }
 }
 
