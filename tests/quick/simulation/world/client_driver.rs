@@ -154,6 +154,11 @@ impl World {
         if self.is_bytes() {
             return self.send_on_line(client, link, request);
         }
+        if matches!(body, RequestBody::LogIn { .. }) {
+            let deadline = self.now + Duration::from_millis(request.time_left_ms.into());
+            self.clients.all[client].lost_login =
+                (self.now <= self.settled_at).then_some((request.id, deadline));
+        }
         let Some(end) = self.clients.ends.get(&connection).copied() else {
             // The process has exited. Its machine sends a reset if it is reachable.
             if self.nodes[node].is_on && self.network.is_open_both_ways(site, node) {
@@ -284,6 +289,7 @@ impl World {
             self.trace.line(self.now, || format!("client {client} is rejected: {error:?}"));
             this.busy_at = Some(self.now);
         }
+        this.lost_login.take_if(|(id, _)| *id == response.id);
         this.dispatcher.on_response(self.now, link, response);
     }
 
