@@ -276,7 +276,7 @@ fn restarted_node_is_linked_again_and_its_previous_boot_reported_dead() {
 }
 
 #[test]
-fn outdated_node_that_dials_is_told_which_release_to_install() {
+fn rejection_of_an_outdated_node_names_the_release_to_install() {
     let mut world = World::bootstrapped(2);
     let hello = PeerHello { versions: OUTDATED_VERSIONS, ..forged::hello_of(2, 2, 7) };
     let mut outdated = world.client(1);
