@@ -199,6 +199,10 @@ impl EventLog {
                 }
             }
         }
+        self.log_first_write();
+    }
+
+    fn log_first_write(&mut self) {
         if let Some((index, Trace { kind: Some(kind), key, .. })) = self.first_write.take() {
             let term = self.written_term;
             log::info!("first write committed term={term} index={index}: {kind} {key}");

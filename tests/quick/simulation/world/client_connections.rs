@@ -198,7 +198,7 @@ impl World {
             };
             match owner {
                 Owner::Client(client, link) => self.on_said(*client, *link, said),
-                Owner::Operator(request) => self.on_operator_response(pipe, &request, said),
+                Owner::Operator(request) => self.on_operator_response(pipe, request, said),
                 Owner::OperatorOfImpostor(_, requests) => {
                     self.on_impostor_said(pipe, requests, &said)
                 }
