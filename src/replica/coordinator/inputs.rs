@@ -177,8 +177,8 @@ impl Replica {
         self.watches.on_client_gone(client);
     }
 
-    /// Resumes the watches of a connection for which [`Transport::may_stream`] has returned
-    /// `false`.
+    /// Resumes the watches of a connection for which
+    /// [`Transport::may_stream`](crate::replica::Transport::may_stream) has returned `false`.
     pub fn on_client_drained(&mut self, client: ClientConnection) {
         self.watches.on_client_drained(client);
     }

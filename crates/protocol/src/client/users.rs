@@ -72,7 +72,7 @@ impl Field for Secret {
 pub enum Proof {
     /// The caller of a proxy has presented nothing.
     Missing,
-    /// The token of an earlier [`RequestBody::LogIn`].
+    /// The token of an earlier [`LogIn`](super::RequestBody::LogIn).
     Token(Secret),
     /// The name in a verified certificate. A node accepts it only from the holder of that
     /// certificate, from a holder of one for [`ROOT`], or from its own process.
@@ -154,8 +154,8 @@ pub enum UserChange {
     Enable,
     /// Turns authentication off, and ends all tokens.
     Disable,
-    /// Adds a user with a hash from [`RequestBody::HashPassword`], or one that can never have a
-    /// password.
+    /// Adds a user with a hash from [`HashPassword`](super::RequestBody::HashPassword), or one that
+    /// can never have a password.
     AddUser(String, Option<Secret>),
     /// Deletes a user, and ends its tokens.
     DeleteUser(String),
@@ -231,7 +231,7 @@ layout! {
     }
 }
 
-/// The result of a [`UserQuery`] or of [`RequestBody::HashPassword`].
+/// The result of a [`UserQuery`] or of [`HashPassword`](super::RequestBody::HashPassword).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserReport {
     /// The state of the whole table.
