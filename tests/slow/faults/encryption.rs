@@ -44,6 +44,7 @@ fn move_to_tls_and_back_under_load_loses_nothing() -> Result<()> {
         restart_all(scenario, |node| listen_options(files, &format!("node-{}", node + 1)))?;
         change_clients(scenario, Some(credential(files, "root")?))?;
         ensure!(scenario.cluster.status(0).is_err(), "it still takes plain text");
+        scenario.prove();
         restart_all(scenario, |_| Vec::new())?;
         change_clients(scenario, None)
     })

@@ -307,8 +307,8 @@ fn damage_error_has_file_offset_and_hint() {
 
 #[test]
 fn unknown_segment_version_is_rejected_and_the_directory_is_left_untouched() {
-    // The current version is 8.
-    for (version, is_older) in [(7, true), (9, false)] {
+    // The current version is 9.
+    for (version, is_older) in [(8, true), (10, false)] {
         let node = marked();
         let mut content = node.disk.content(SEGMENTS[0]);
         content[8] = version;
