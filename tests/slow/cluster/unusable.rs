@@ -232,7 +232,11 @@ fn node_exits_when_its_disk_turns_read_only_and_loses_no_write() -> Result<()> {
     ensure!(said.status == 1 && said.text().ends_with(&verdict), "{said:?}, {start:?}");
 
     disk.unmount()?;
-    disk.mount_again(&image)?;
+    // A mount namespace of another test can keep the aborted file system alive, and mounting the
+    // same file would then return it.
+    let copy = image.with_extension("copy");
+    fs::copy(&image, &copy)?;
+    disk.mount_again(&copy)?;
     cluster.start(0)?;
     cluster.wait_until_whole()?;
     ensure!(kv(&cluster, 0, "get key")?.text() == "value\n");
