@@ -243,8 +243,8 @@ impl Replica {
             }
             Applied::Written { revision, outcome, cached } => {
                 if self.raft.is_leader() && term == self.raft.term() {
-                    let trace = || Some(self.requests.writes.newest_waiter(index, term)?.trace);
-                    self.observations.event_log.on_written(index, term, trace);
+                    let kind = || self.requests.writes.newest_waiter(index, term)?.trace.kind;
+                    self.observations.event_log.on_written(index, term, kind);
                 }
                 // A write reports the revision at which it was first applied.
                 let responder = &mut self.responses.at(Header { revision, ..self.header() });

@@ -13,7 +13,6 @@ use super::journal::Recorder;
 use crate::replica::leadership::describe_contact;
 use crate::replica::membership::{ChangeLog, Membership};
 use crate::replica::snapshots::StartedDownload;
-use crate::replica::transport::Trace;
 use crate::replica::users::audit;
 
 /// Returns the term of the entry at `index`, unless this node has applied that entry only while it
@@ -37,7 +36,7 @@ pub(crate) struct EventLog {
     written_term: Term,
     /// The first write of that term, until the turn ends. Its line must follow `elected leader`,
     /// which can be from the same turn.
-    first_write: Option<(LogIndex, Trace)>,
+    first_write: Option<(LogIndex, &'static str)>,
 }
 
 impl EventLog {
@@ -55,18 +54,18 @@ impl EventLog {
     }
 
     /// Notes that this node has applied a write that it proposed in the current `term`. Until one
-    /// write of that term is logged, it calls `trace`, which describes the client's request.
+    /// write of that term is logged, it calls `kind`, which returns the kind of the client's request.
     pub(crate) fn on_written(
         &mut self,
         index: LogIndex,
         term: Term,
-        trace: impl FnOnce() -> Option<Trace>,
+        kind: impl FnOnce() -> Option<&'static str>,
     ) {
         if self.written_term < term
-            && let Some(trace) = trace().filter(|trace| trace.kind.is_some())
+            && let Some(kind) = kind()
         {
             self.written_term = term;
-            self.first_write = Some((index, trace));
+            self.first_write = Some((index, kind));
         }
     }
 
@@ -203,9 +202,9 @@ impl EventLog {
     }
 
     fn log_first_write(&mut self) {
-        if let Some((index, Trace { kind: Some(kind), key, .. })) = self.first_write.take() {
+        if let Some((index, kind)) = self.first_write.take() {
             let term = self.written_term;
-            log::info!("first write committed term={term} index={index}: {kind} {key}");
+            log::info!("first write committed term={term} index={index}: {kind}");
         }
     }
 }

@@ -43,7 +43,7 @@ kill -SIGNAL $(pgrep -f "kvstore --id 1 --port P1")
 await "elected leader" log2 log3
 port=$(sed -n 's/.*elected leader.* port=\([0-9]*\) .*/\1/p' log2 log3 | tail -n 1)
 ./build/kv_client --port $port put key4 value4
-await 'first write committed .*: put "key4"' log2 log3
+await 'first write committed .*: put' log2 log3
 ./build/kv_client --port $port put key5 value5
 ./build/kv_client --port $port get key1
 ./build/kv_client --port $port get key5
