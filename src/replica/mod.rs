@@ -47,7 +47,7 @@ mod watches;
 
 pub use coordinator::{Replica, ReplicaOptions};
 pub use membership::{Contact, ContactOf};
-pub use memory::{Budget, QueueLimit};
+pub use memory::{Budget, QueueLimit, default_max_data_bytes, memory_for_quota};
 pub use reports::{Counters, Reports};
 pub(crate) use reports::{OpenWatch, TopRequest};
 pub use snapshots::{SnapshotOptions, StateError, check_commands, state_of, whole_state};

@@ -14,7 +14,7 @@ use mio::{Events, Interest, Poll, Registry, Waker};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::config::{self, ServerConfig};
+use super::config::ServerConfig;
 use super::error::StartError;
 use super::listen_address::Ports;
 use super::process::leave_signals;
@@ -185,7 +185,7 @@ fn check_key(config: &ServerConfig, replica: &Replica, key: &NodeKey) -> Result<
 }
 
 fn warn_of_memory(config: &ServerConfig) {
-    if config.max_data_bytes > config::default_max_data_bytes(config.memory_bytes) {
+    if config.max_data_bytes > replica::default_max_data_bytes(config.memory_bytes) {
         warn!(
             "the quota of {} bytes exceeds the default for this node's {} bytes of memory: puts \
              may be rejected below the quota, for example during a backup",
