@@ -177,7 +177,7 @@ groups:
         annotations:
           summary: "The data on {{ $labels.instance }} is above 80% of the quota, so writes may soon be rejected"
           runbook_url: docs/operating/alerts.md#kvstorequotanearlyreached
-      # At 85%, a node makes the cluster reject puts.
+      # At 85%, puts that need the node are rejected.
       - alert: KvstoreMemoryNearLimit
         expr: process_resident_memory_bytes > 0.75 * kvstore_memory_limit_bytes
         for: 1m
@@ -185,6 +185,14 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} uses more than 75% of the memory that it may use"
           runbook_url: docs/operating/alerts.md#kvstorememorynearlimit
+      # The delay allows for a rolling restart that gives every member more memory.
+      - alert: KvstoreMemberTooSmall
+        expr: kvstore_memory_needed_bytes > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot hold the cluster's quota: give it {{ $value | humanize1024 }}B of memory"
+          runbook_url: docs/operating/alerts.md#kvstoremembertoosmall
       # The threshold is a generous estimate of normal usage.
       - alert: KvstoreMemoryHigh
         expr: process_resident_memory_bytes > 3 * (kvstore_data_bytes + kvstore_history_bytes) + 256 * kvstore_keys + 2 * 2^30

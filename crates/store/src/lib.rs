@@ -485,6 +485,7 @@ impl StateMachine {
             .number(self.sessions.digest().wrapping_add(self.users.digest()))
             .number(self.storage_limits.quota_bytes)
             .number(self.storage_limits.history_bytes)
+            .number(self.storage_limits.live_bytes)
             .finish()
     }
 }

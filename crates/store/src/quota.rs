@@ -31,6 +31,12 @@ impl StateMachine {
         self.storage_limits.quota_bytes
     }
 
+    /// Returns the size in bytes up to which writes may grow the live data now. It is the quota,
+    /// unless the majority needs a voter that cannot hold that much.
+    pub fn max_live_bytes(&self) -> u64 {
+        self.quota_bytes().min(self.storage_limits.live_bytes)
+    }
+
     /// Returns what the current keys, values and leases count towards the quota, in bytes. It is
     /// close to the memory that they use.
     pub fn live_bytes(&self) -> u64 {
@@ -51,17 +57,20 @@ impl StateMachine {
     /// Returns whether the quota has no space for the largest usual write. Smaller writes may still
     /// fit.
     pub fn is_full(&self) -> bool {
-        self.free_quota_bytes() < (USUAL_FRAME_BYTES as u64).min(self.quota_bytes() / FULL_DIVISOR)
+        self.free_bytes() < (USUAL_FRAME_BYTES as u64).min(self.max_live_bytes() / FULL_DIVISOR)
     }
 
-    fn free_quota_bytes(&self) -> u64 {
-        self.quota_bytes().saturating_sub(self.live_bytes())
+    fn free_bytes(&self) -> u64 {
+        self.max_live_bytes().saturating_sub(self.live_bytes())
     }
 
     /// Returns the size to which the quota and the nodes' free space limit the history, in bytes.
     pub(super) fn history_capacity_bytes(&self) -> u64 {
-        let left_bytes = self.free_quota_bytes().max(self.quota_bytes() / MIN_HISTORY_DIVISOR);
-        left_bytes.min(self.storage_limits.history_bytes)
+        // This ignores `max_live_bytes`, so that the restart of a large voter drops no history.
+        let left_bytes = self.quota_bytes().saturating_sub(self.live_bytes());
+        left_bytes
+            .max(self.quota_bytes() / MIN_HISTORY_DIVISOR)
+            .min(self.storage_limits.history_bytes)
     }
 
     /// Returns how many leases fit half of the quota. With more, deleting every key might not make
@@ -70,14 +79,14 @@ impl StateMachine {
         self.quota_bytes() / 2 / LEASE_BYTES
     }
 
-    /// Rejects `plan` if it grows the live data, and the result exceeds the quota.
+    /// Rejects `plan` if it grows the live data, and the result exceeds its limit.
     pub(super) fn check_quota(&self, plan: &Plan) -> StoreResult {
         let added = plan.steps.iter().map(|step| match step {
             Step::Put { key, value, lease } => quota::pair_bytes(key, value, *lease),
             Step::GrantLease { .. } => LEASE_BYTES,
             _ => 0,
         });
-        let mut missing_bytes = added.sum::<u64>().saturating_sub(self.free_quota_bytes());
+        let mut missing_bytes = added.sum::<u64>().saturating_sub(self.free_bytes());
         if missing_bytes == 0 {
             return Ok(());
         }
@@ -100,7 +109,7 @@ impl StateMachine {
         if fits {
             Ok(())
         } else {
-            Err(StoreError::QuotaExceeded { quota_bytes: self.quota_bytes() })
+            Err(StoreError::QuotaExceeded { quota_bytes: self.max_live_bytes() })
         }
     }
 }

@@ -18,7 +18,7 @@
 //!   type 7   lease    id i64 | TTL u64 (ms) | version u64 | is renewed u8
 //!                     | deadline, or term of the renewal u64 | account u64 | client u64
 //!                     | connection u64 | option caller's address
-//!   type 8   limits   quota u64 | limit that disks and memory put on the history u64
+//!   type 8   limits   quota u64 | further limit on the history u64 | and on the live data u64
 //!   type 9   revision revision u64 | timestamp u64          (of the changes that follow)
 //!   type 12  users    is enabled u8 | revision u64 | list of (name, optional hash, list of roles)
 //!                     | list of (name, list of grants)

@@ -19,7 +19,7 @@ enumeration! {
     pub enum AlarmType {
         /// Stands for every type in a request.
         None = 0 as "NONE",
-        /// The data has reached the quota, or a voter is nearly out of memory.
+        /// The data has reached the quota, or the voters are nearly out of memory.
         NoSpace = 1 as "NOSPACE",
         /// A member's data is damaged or differs from that of the others. etcd then rejects all
         /// writes.

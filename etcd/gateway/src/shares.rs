@@ -181,13 +181,20 @@ impl Limits {
         Ok(self)
     }
 
-    /// Returns these limits for a gateway in the process of a node, which allows `node_watches` and
-    /// `node_writes` waiting writes.
+    /// Returns these limits for a gateway in the process of a node. The process may use
+    /// `memory_bytes`, and the node allows `node_watches` and `node_writes` waiting writes.
     ///
     /// The limits on watches and their keys are just below the node's. The node sees the gateway as
     /// one client, so only the gateway can share its watches among the callers.
     #[must_use]
-    pub fn for_local_node(mut self, node_watches: usize, node_writes: usize) -> Self {
+    pub fn for_local_node(
+        mut self,
+        memory_bytes: u64,
+        node_watches: usize,
+        node_writes: usize,
+    ) -> Self {
+        // In a small process, the minimum for results would leave too little memory for the data.
+        self.lower(Limit::ResultBytes, usize::try_from(memory_bytes / 2).unwrap_or(usize::MAX));
         // The node reads any number of requests from this gateway. But if it leads, the writes of
         // all members wait there.
         self.started_writes = self.started_writes.max(node_writes / MAX_MEMBERS);
@@ -433,7 +440,7 @@ mod tests {
         for &limit in Limit::value_variants() {
             assert_eq!(large.get(limit), 4 * small.get(limit), "{limit}");
         }
-        let member = large.for_local_node(1_600_000, 0);
+        let member = large.for_local_node(24 << 30, 1_600_000, 0);
         assert_eq!(member.get(Limit::Watches), 1_500_000);
     }
 

@@ -78,7 +78,7 @@ pub(super) fn gateway(settings: &Settings, relay: Relay) -> Result<Config> {
             member: Some(member),
             limits: Limits::for_memory(settings.memory_bytes, settings.tuning.max_write_bytes)
                 .for_loops(settings.gateway_loops)
-                .for_local_node(budget.watches, budget.waiting_writes),
+                .for_local_node(settings.memory_bytes, budget.watches, budget.waiting_writes),
             tuning: settings.tuning,
         },
         node: Some(Arc::new(local_node::Node { relay, client_url, max_clients })),

@@ -67,8 +67,8 @@ pub struct ReplicaOptions {
     pub max_watches: usize,
     /// The memory that this node may use, in bytes.
     pub memory_bytes: u64,
-    /// The most live data that this node can store, in bytes. The smallest voter's value is the
-    /// cluster's quota.
+    /// The most live data that this node can store, in bytes. The cluster's quota is the most that
+    /// a majority of the voters can store.
     pub max_data_bytes: u64,
     /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only
     /// reports this in `status`.

@@ -6,7 +6,7 @@
 //!
 //! | a voter is better if it | the leader waits |
 //! |---|---|
-//! | 1. has enough disk space, as does a majority | not at all |
+//! | 1. has enough disk space and memory, as does a majority | not at all |
 //! | 2. is not an arbiter (priority 0) | until that voter has been healthy for 0.25 s |
 //! | 3. is not much slower than a majority | until it has been slow for 3 s |
 //! | 4. has a higher priority | until that voter has been healthy for 5 s |
@@ -170,10 +170,11 @@ impl LeaderChoice {
         let name = names.log_field(to.id);
         Some(match reason {
             Reason::LowSpace => {
+                let resource = space.local_shortage(raft)?;
                 log::warn!(
-                    "transferring leadership to id={to}, which has more free disk space{name}"
+                    "transferring leadership to id={to}, which has more free {resource}{name}"
                 );
-                "it was low on disk space".to_owned()
+                format!("it was low on {resource}")
             }
             Reason::Slow => {
                 self.tenure.slower_for = Duration::ZERO;
@@ -265,7 +266,7 @@ impl LeaderChoice {
     /// Returns the voter to which this leader should transfer leadership now, if there is one.
     fn choose(&self, now: Instant, raft: &Raft, space: &Space) -> Option<(Reason, Member)> {
         let status = raft.status();
-        if space.is_low() && space.majority_has_space(raft) {
+        if space.local_shortage(raft).is_some() {
             return Some((Reason::LowSpace, self.choose_for_space(now, raft, space)?));
         }
         let Tenure { is_manual, has_been_fast, slower_for, healthy_since, .. } = &self.tenure;

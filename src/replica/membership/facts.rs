@@ -4,9 +4,9 @@
 use std::sync::Arc;
 
 use kvstore_core::time::Duration;
-use kvstore_core::types::NodeId;
+use kvstore_core::types::{NodeId, mebibytes};
 use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
+use kvstore_core::wire::entry::{Configuration, Member, MemberRecord, MemberRole};
 use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::peer::JoinRequest;
 use litemap::LiteMap;
@@ -19,6 +19,8 @@ pub(crate) struct ClusterFacts {
     /// has confirmed that the address reaches this node.
     pub(super) local_address: Option<String>,
     pub(super) members: LiteMap<Member, MemberFacts>,
+    /// The members that cannot hold the data, including this one, each with its limit in bytes.
+    pub(super) too_small: LiteMap<Member, u64>,
     /// The pending join requests.
     pub(super) join_requests: LiteMap<NodeId, JoinRequest>,
     /// The inputs for deciding whether to raise the cluster version.
@@ -36,7 +38,7 @@ pub(super) struct MemberFacts {
     /// its writes. This proves that the member was alive after the operator's command.
     /// `is_responsive` does not, because it stays true briefly after a member freezes.
     pub(super) is_current: bool,
-    /// Whether the member keeps up with commits and has enough disk space and memory.
+    /// Whether the member keeps up with commits and has enough disk space.
     pub(super) is_ready: bool,
     /// The nodes to which the member reports having a connection.
     pub(super) links: Vec<Member>,
@@ -96,6 +98,37 @@ impl ClusterFacts {
         configuration.voters().filter(is_well).count() > configuration.voters().count() / 2
     }
 
+    /// Fails with a message for the operator if the change of the voters from `now` to `next`
+    /// leaves no majority that can hold the data.
+    ///
+    /// A change that adds no small voter, and removes only small or unresponsive ones, is allowed.
+    /// It makes nothing worse, and may be the first step of a repair.
+    pub(super) fn check_memory(
+        &self,
+        now: &Configuration,
+        next: &Configuration,
+    ) -> Result<(), String> {
+        let is_small = |voter| self.too_small.contains_key(&voter);
+        let is_in = |all: &Configuration, member| all.voters().any(|voter| voter == member);
+        let adds_small = next.voters().any(|voter| is_small(voter) && !is_in(now, voter));
+        let removes_large = now.voters().any(|voter| {
+            !is_small(voter) && self.is_responsive(Some(voter)) && !is_in(next, voter)
+        });
+        let large = next.voters().filter(|voter| !is_small(*voter)).count();
+        let lacks_majority = large <= next.voters().count() / 2;
+        match self.too_small.iter().find(|(voter, _)| is_in(next, **voter)) {
+            Some((voter, bytes)) if lacks_majority && (adds_small || removes_large) => {
+                Err(format!(
+                    "node {} is too small for the data, and the majority would need it: give it more \
+                 memory, or reduce the data to {}",
+                    self.label(voter.id),
+                    mebibytes(*bytes)
+                ))
+            }
+            _ => Ok(()),
+        }
+    }
+
     /// Returns how many more voters may fail before the majority is lost. The result is negative if
     /// it is already lost.
     pub(super) fn may_fail(&self, configuration: &Configuration) -> i64 {
@@ -142,6 +175,11 @@ pub(super) fn with_record(
             change(record);
         }
     })
+}
+
+/// Returns the configuration `now` with member `id` as a voter.
+pub(super) fn with_vote(now: &Configuration, id: NodeId) -> Option<Configuration> {
+    with_record(now, id, |record| record.role = MemberRole::Voter)
 }
 
 pub(super) fn ids_of<'a>(records: impl IntoIterator<Item = &'a MemberRecord>) -> Vec<NodeId> {

@@ -9,7 +9,7 @@ use kvstore_core::wire::entry::{Configuration, Goal, LeaderPriority, MemberRecor
 use kvstore_protocol::address::parse_reachable;
 use kvstore_protocol::client::MemberChange;
 
-use super::facts::{ClusterFacts, ids_of, with_record, with_records};
+use super::facts::{ClusterFacts, ids_of, with_record, with_records, with_vote};
 use super::member_list::few;
 use super::next_step::{is_voter, stay, with_addresses};
 
@@ -93,10 +93,7 @@ pub(super) fn plan(
                     facts.label(*id)
                 ));
             }
-            MemberRole::Reader => with_record(now, *id, |record| {
-                record.role = MemberRole::Joining;
-                stay(record);
-            }),
+            MemberRole::Reader => return promote(now, facts, *id),
             MemberRole::Joining | MemberRole::Voter => return add(now, facts, *id, false),
         },
         MemberChange::Move { id, address } => return move_to(now, facts, *id, address),
@@ -147,6 +144,17 @@ fn add(
         Some(_) => return Ok(ChangePlan::Nothing),
         None => with_records(now, |records| records.push(invited(id, read_only))),
     })
+}
+
+/// Plans `member promote` for a read-only member.
+fn promote(now: &Configuration, facts: &ClusterFacts, id: NodeId) -> Result<ChangePlan, String> {
+    if let Some(promoted) = with_vote(now, id) {
+        facts.check_memory(now, &promoted)?;
+    }
+    change_to(with_record(now, id, |record| {
+        record.role = MemberRole::Joining;
+        stay(record);
+    }))
 }
 
 /// Plans a change of a member's metadata, and optionally of its address.
@@ -427,8 +435,9 @@ fn remove(
     Ok(ChangePlan::Change(next))
 }
 
-/// Checks that a removal leaves a responsive majority of voters. Unless `force` is set, also
-/// rejects a removal after which the cluster could no longer survive a failure.
+/// Checks that a removal leaves a responsive majority of voters, and one that can hold the data.
+/// Unless `force` is set, also rejects a removal after which the cluster could no longer survive a
+/// failure.
 fn check_removal(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -478,6 +487,7 @@ fn check_removal(
             facts.names.nodes_in_words(&unresponsive)
         ));
     }
+    facts.check_memory(now, &left)?;
     let leaves_no_spare = shrinks && after <= 0;
     // `--force` must name every voter that is leaving, so that the operator knows how small the
     // cluster becomes. This includes a voter whose removal has been waiting for the dead one that

@@ -8,7 +8,7 @@ use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRecord, Membe
 use kvstore_protocol::client::{MemberChange, MemberInfo, MemberList, MemberNames, SeenMembers};
 use kvstore_protocol::peer::{DiskSpace, SpaceLevel};
 
-use super::facts::{ClusterFacts, ids_of};
+use super::facts::{ClusterFacts, ids_of, with_vote};
 use super::members::Members;
 use super::upgrade::describe_cluster_version;
 use crate::replica::space::Space;
@@ -140,14 +140,12 @@ fn describe_lag(
             "node {node} does not have enough disk space for the data: {free} free, {needed} needed"
         ));
     }
-    if let Some(bytes) = space.insufficient_quota(member) {
-        return Some(format!(
-            "node {node} is too small for the data: its quota is {}",
-            mebibytes(bytes)
-        ));
-    }
     if record.role == MemberRole::Reader {
         return (!facts.is_ready(Some(member))).then(|| format!("node {node} is catching up"));
+    }
+    if let Some(Err(reason)) = with_vote(now, record.id).map(|next| facts.check_memory(now, &next))
+    {
+        return Some(reason);
     }
     let cut_off = facts.cut_off(now, member);
     if !cut_off.is_empty() {

@@ -6,7 +6,8 @@
 //! members, so a new leader can continue where the old one stopped.
 //!
 //! A step adds or removes at most one voter, and only if a majority of the resulting voters is
-//! responsive and up to date. A change that cannot commit would stop the cluster.
+//! responsive and up to date. A change that cannot commit would stop the cluster. So would one that
+//! leaves no majority with enough memory for the data.
 
 use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_core::wire::entry::{
@@ -14,7 +15,7 @@ use kvstore_core::wire::entry::{
 };
 use kvstore_protocol::peer::JoinRequest;
 
-use super::facts::{ClusterFacts, with_record, with_records};
+use super::facts::{ClusterFacts, with_record, with_records, with_vote};
 use super::upgrade::{note_versions, raise_cluster_version};
 
 /// The leader's next action in carrying out a pending membership change.
@@ -49,7 +50,10 @@ pub(super) fn next_step(now: &Configuration, facts: &ClusterFacts) -> Option<Mem
         .chain(addresses_are_noted(now, facts))
         .chain(note_versions(now, facts))
         .chain(raise_cluster_version(now, facts));
-    let safe = steps.find(|next| now.voters().eq(next.voters()) || facts.has_majority(next));
+    let safe = steps.find(|next| {
+        now.voters().eq(next.voters())
+            || facts.has_majority(next) && facts.check_memory(now, next).is_ok()
+    });
     safe.map(MembershipStep::Change).or_else(|| leader_leaves(now, facts))
 }
 
@@ -90,7 +94,7 @@ fn votes_are_given(
         if !is_due || !facts.cut_off(now, record.member()?).is_empty() {
             return None;
         }
-        with_record(now, record.id, |record| record.role = MemberRole::Voter)
+        with_vote(now, record.id)
     })
 }
 

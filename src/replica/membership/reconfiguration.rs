@@ -274,8 +274,7 @@ impl Reconfiguration {
         };
         let fact = |member: Member| {
             let progress = raft.status().progress_of(member)?;
-            let has_space = space.peers.disk_space(member).level == SpaceLevel::Enough
-                && space.insufficient_quota(member).is_none();
+            let has_space = space.peers.disk_space(member).level == SpaceLevel::Enough;
             let was_heard = now.since(progress.heard_at) < raft.status().election_min();
             let is_close = progress.match_index >= log.committed()
                 || progress.excess_lag.is_some_and(|lag| lag <= CURRENT);
@@ -294,6 +293,12 @@ impl Reconfiguration {
         let mut others = LiteMap::new_vec();
         for (member, fact) in log.members().into_iter().filter_map(fact) {
             others.insert(member, fact);
+        }
+        let mut too_small = LiteMap::new_vec();
+        for member in log.members() {
+            if let Some(bytes) = space.insufficient_quota(raft, member) {
+                too_small.insert(member, bytes);
+            }
         }
         let mut join_requests = LiteMap::new_vec();
         for (id, (request, _)) in &self.join_requests {
@@ -314,7 +319,15 @@ impl Reconfiguration {
             && record.is_some_and(|record| record.metadata.is_empty());
         let local_address = if is_found || is_alone { address.cloned() } else { None };
         let names = Arc::clone(&members.names);
-        ClusterFacts { local, local_address, members: others, join_requests, upgrade, names }
+        ClusterFacts {
+            local,
+            local_address,
+            members: others,
+            too_small,
+            join_requests,
+            upgrade,
+            names,
+        }
     }
 }
 

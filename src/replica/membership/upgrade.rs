@@ -139,6 +139,7 @@ mod tests {
             local: member(1),
             local_address,
             members,
+            too_small: LiteMap::new(),
             join_requests,
             upgrade,
             names: Default::default(),

@@ -47,6 +47,7 @@ impl<'a> Reports<'a> {
     pub fn warnings(&self, now: Instant) -> Vec<Warning> {
         self.integrity
             .warnings(self.raft, self.names())
+            .chain(self.space.warnings(self.raft, self.state, self.names()))
             .chain(self.slowness.warnings(now))
             .collect()
     }
@@ -109,6 +110,12 @@ impl<'a> Reports<'a> {
     /// Returns the memory that this node may use, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         self.space.memory_bytes()
+    }
+
+    /// Returns the memory in bytes that this node needs to hold the cluster's quota, or `None` if it
+    /// can hold it already.
+    pub fn needed_memory_bytes(&self) -> Option<u64> {
+        self.space.needed_memory_bytes(self.state)
     }
 
     /// Returns the metrics accumulated since the process started.

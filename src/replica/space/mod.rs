@@ -227,7 +227,7 @@ impl Space {
     }
 
     /// Rejects `operation`, whose request has `bytes`, if this leader or too many voters lack the
-    /// disk space for it, or any voter lacks the memory.
+    /// disk space or the memory for it.
     pub(super) fn check_write(
         &self,
         operation: &Operation,
@@ -338,22 +338,30 @@ impl Space {
         disks.filter(|(_, space)| !has_space(*space)).min_by_key(|(_, space)| space.free_bytes)
     }
 
-    /// Returns whether `peer` has reported enough disk space for all writes.
+    /// Returns whether `peer` has reported enough disk space and memory for all writes.
     pub(super) fn peer_has_space(&self, peer: Member) -> bool {
         self.peers
             .disks()
             .any(|(member, space)| member == peer && space.level == SpaceLevel::Enough)
+            && self.peers.capacity(peer).is_none_or(|capacity| !capacity.is_low_on_memory)
     }
 
-    /// Returns whether this node is low on disk space.
+    /// Returns whether this node is low on disk space or memory.
     pub(super) fn is_low(&self) -> bool {
-        self.disk_space.level != SpaceLevel::Enough
+        self.disk_space.level != SpaceLevel::Enough || self.capacity().is_low_on_memory
     }
 
-    /// Returns whether a majority of the voters has enough disk space for all writes.
-    pub(super) fn majority_has_space(&self, raft: &Raft) -> bool {
-        let (with_space, _) = self.count_by_space(raft, |space| space.level == SpaceLevel::Enough);
-        with_space >= raft.log().voters().majority()
+    /// Returns "disk space" or "memory" if this node is low on that, and a majority of the voters
+    /// is not.
+    pub(super) fn local_shortage(&self, raft: &Raft) -> Option<&'static str> {
+        let has_space = |space: DiskSpace| space.level == SpaceLevel::Enough;
+        if !has_space(self.disk_space)
+            && self.count_by_space(raft, has_space).0 >= raft.log().voters().majority()
+        {
+            return Some("disk space");
+        }
+        (self.capacity().is_low_on_memory && self.needed_voter_without_memory(raft).is_none())
+            .then_some("memory")
     }
 
     /// Returns how many voters' disks pass `has_space` and how many fail it, including this node's.

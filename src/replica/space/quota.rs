@@ -1,26 +1,31 @@
-//! Fits the stored data to the smallest voter.
+//! Fits the stored data to what a majority of the voters can hold.
 //!
 //! Every member reports its [`Capacity`]. From the voters' reports, the leader derives the
 //! [`StorageLimits`], which the state machine enforces (see `quota.rs` in `kvstore-store`):
 //!
-//! - The quota is the smallest `--max-data-bytes`. It rises only once every voter has reported,
-//!   because a voter that is down may be the reason for the current value.
-//! - The history is limited while it would not fit a voter's disk or memory.
+//! - The quota is the largest `--max-data-bytes` that a majority of the voters has. A voter that is
+//!   down counts with the current quota, so that its absence changes nothing.
+//! - The live data may grow only to what a majority of the *present* voters can hold. That is less
+//!   than the quota while the cluster needs a smaller voter, which it must not lose then.
+//! - The history is limited while it would not fit a voter's disk, or the memory of a majority.
 //!
 //! The quota cannot see fragmentation, or the old versions that snapshots and exports keep alive.
-//! So a node also reports when it is **low on memory**, and the leader then rejects writes that
-//! carry data.
+//! So a node also reports when it is **low on memory**. That has the same effect as a disk that is
+//! low on space: writes that add data need the leader and a majority of the voters to have enough.
 
 use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::{LogIndex, Term, mebibytes};
 use kvstore_core::wire::entry::Member;
 use kvstore_process::LineLimit;
-use kvstore_protocol::client::{Command, MemberNames, QuotaStatus, StorageLimits};
+use kvstore_protocol::client::{
+    Command, MemberNames, QuotaStatus, StorageLimits, Warning, WarningKind,
+};
 use kvstore_protocol::peer::Capacity;
 use kvstore_store::StateMachine;
 
 use super::Space;
+use crate::replica::memory::memory_for_quota;
 use crate::replica::time::ClusterClock;
 
 /// A node is low on memory once it uses this percentage of its limit. The rest is for the kernel's
@@ -30,6 +35,9 @@ const LOW_MEMORY_PERCENT: u64 = 85;
 const RECOVERED_MEMORY_PERCENT: u64 = 80;
 /// Data below this fraction of the quota is too small to be the reason why a node is low on memory.
 const SMALL_DIVISOR: u64 = 8;
+/// A member is too small if its limit is below this percentage of the quota. Machines of one type
+/// differ slightly in their memory, and the default limit has a margin for that.
+const TOO_SMALL_PERCENT: u64 = 90;
 /// A lack of space never limits the history to less than this, which would free little and end
 /// watches.
 const MIN_HISTORY_BYTES: u64 = 1 << 20;
@@ -48,6 +56,8 @@ pub(super) struct QuotaState {
     proposed: (Term, LogIndex),
     /// Whether the last log line said that the store is full.
     was_full: bool,
+    /// Whether the last log line said that this node cannot hold the quota.
+    was_too_small: bool,
     /// Clients can reach and leave the quota at will.
     lines: LineLimit,
 }
@@ -82,8 +92,8 @@ impl Space {
         let limit = mebibytes(*memory_bytes);
         if is_low {
             log::warn!(
-                "the memory is nearly full: {used} of {limit} used. The cluster shortens its \
-                 history and rejects puts: delete keys, or add memory"
+                "the memory is nearly full: {used} of {limit} used. Puts that need this node are \
+                 rejected: delete keys, or add memory"
             );
         } else {
             log::info!("there is enough free memory again: {used} of {limit} used");
@@ -91,17 +101,15 @@ impl Space {
     }
 
     /// Updates this node's capacity after a measurement of its disk, and logs when the store
-    /// becomes full or recovers.
+    /// becomes full or recovers, or the quota outgrows this node.
     pub(super) fn measure_capacity(&mut self, now: Instant, state: &StateMachine) {
         let quota = &mut self.quota;
         let disk = self.disk_space;
         // The reserve includes a snapshot of the history.
-        let on_disk = disk
+        quota.capacity.max_history_bytes = disk
             .free_bytes
             .saturating_add(state.changes().bytes())
             .saturating_sub(disk.reserve_bytes);
-        quota.capacity.max_history_bytes =
-            if quota.capacity.is_low_on_memory { on_disk.min(MIN_HISTORY_BYTES) } else { on_disk };
         quota.needed_bytes = state.live_bytes().min(state.quota_bytes());
         quota.is_check_due = true;
         if state.is_full() != quota.was_full && quota.lines.take(now) {
@@ -111,6 +119,10 @@ impl Space {
             } else {
                 log::info!("the data is below the quota again: {}", describe_usage(state));
             }
+        }
+        let is_small = is_too_small(quota.capacity, state);
+        if !std::mem::replace(&mut quota.was_too_small, is_small) && is_small {
+            log::warn!("this node {}", describe_too_small(quota.capacity, state));
         }
     }
 
@@ -136,13 +148,7 @@ impl Space {
         if !std::mem::take(&mut self.quota.is_check_due) {
             return;
         }
-        let quotas = self.voter_capacities(raft).map(|(_, capacity)| {
-            capacity.map_or(state.quota_bytes(), |capacity| capacity.max_data_bytes)
-        });
-        let limits = StorageLimits {
-            quota_bytes: quotas.min().unwrap_or(state.quota_bytes()),
-            history_bytes: self.history_limit(raft, state),
-        };
+        let limits = self.limits(raft, state);
         if limits == state.storage_limits() {
             return;
         }
@@ -158,17 +164,34 @@ impl Space {
         }
     }
 
+    /// Returns the limits that the voters' reports call for.
+    fn limits(&self, raft: &Raft, state: &StateMachine) -> StorageLimits {
+        let before = state.storage_limits();
+        let all = self.voter_capacities(raft).map(|(_, capacity)| {
+            capacity.map_or(before.quota_bytes, |capacity| capacity.max_data_bytes)
+        });
+        let quota_bytes = held_by_majority(raft, all).unwrap_or(before.quota_bytes);
+        let present = self.present_voters(raft).map(|(_, capacity)| capacity.max_data_bytes);
+        let live_bytes = match held_by_majority(raft, present) {
+            Some(bytes) if bytes < quota_bytes => bytes,
+            Some(_) => u64::MAX,
+            None => before.live_bytes,
+        };
+        StorageLimits { quota_bytes, history_bytes: self.history_limit(raft, state), live_bytes }
+    }
+
     /// Returns the limit on the history. It is set to half of the smallest capacity when the
     /// history has three quarters of that, and lifted when the capacity has doubled, so that it
     /// changes rarely.
     fn history_limit(&self, raft: &Raft, state: &StateMachine) -> u64 {
-        let capacities = self
+        let disks = self
             .voter_capacities(raft)
             .filter_map(|(_, capacity)| Some(capacity?.max_history_bytes));
+        let memory = self.needed_voter_without_memory(raft).map(|_| MIN_HISTORY_BYTES);
         // A disk that would be too full even without the history counts only if it blocks writes.
         let is_blocked = !self.has_space_for_all(raft);
         let capacity =
-            capacities.filter(|bytes| *bytes > 0 || is_blocked).min().unwrap_or(u64::MAX);
+            disks.filter(|bytes| *bytes > 0 || is_blocked).chain(memory).min().unwrap_or(u64::MAX);
         let limit = state.storage_limits().history_bytes;
         let lowered = MIN_HISTORY_BYTES.max(capacity / 2);
         if state.changes().bytes().min(limit) > lowered.max(capacity / 4 * 3) {
@@ -180,25 +203,41 @@ impl Space {
         }
     }
 
-    /// Returns each voter with its capacity, or with `None` if it has not reported or has been
-    /// disconnected for long.
+    /// Returns the capacity of `member`, or `None` if it has not reported or has been disconnected
+    /// for long.
+    fn capacity_of(&self, raft: &Raft, member: Member) -> Option<Capacity> {
+        if member == raft.member() { Some(self.capacity()) } else { self.peers.capacity(member) }
+    }
+
     fn voter_capacities(&self, raft: &Raft) -> impl Iterator<Item = (Member, Option<Capacity>)> {
-        raft.log().voters().iter().map(|voter| {
-            if voter == raft.member() {
-                (voter, Some(self.capacity()))
-            } else {
-                (voter, self.peers.capacity(voter))
-            }
+        raft.log().voters().iter().map(|voter| (voter, self.capacity_of(raft, voter)))
+    }
+
+    /// Returns the voters that have reported and still respond, each with its capacity. A frozen
+    /// follower keeps its link, and never withdraws its report.
+    fn present_voters(&self, raft: &Raft) -> impl Iterator<Item = (Member, Capacity)> {
+        let now = self.looked_at.unwrap_or_default();
+        self.voter_capacities(raft).filter_map(move |(voter, capacity)| {
+            let status = raft.status();
+            let is_responsive = status
+                .progress_of(voter)
+                .is_none_or(|progress| now.since(progress.heard_at) < status.election_max());
+            Some((voter, capacity.filter(|_| is_responsive)?))
         })
     }
 
-    /// Returns the `--max-data-bytes` of `peer` if the data exceeds it, and the quota would fall to
-    /// it if `peer` became a voter.
-    pub(crate) fn insufficient_quota(&self, peer: Member) -> Option<u64> {
-        self.peers
-            .capacity(peer)
+    /// Returns the `--max-data-bytes` of `member` if both the data and the quota exceed it.
+    pub(crate) fn insufficient_quota(&self, raft: &Raft, member: Member) -> Option<u64> {
+        self.capacity_of(raft, member)
             .map(|capacity| capacity.max_data_bytes)
             .filter(|bytes| *bytes < self.quota.needed_bytes)
+    }
+
+    /// Returns a voter that is low on memory, if the other present voters are no majority.
+    pub(super) fn needed_voter_without_memory(&self, raft: &Raft) -> Option<Member> {
+        let (voter, _) = self.present_voters(raft).find(|(_, it)| it.is_low_on_memory)?;
+        let others = self.present_voters(raft).filter(|(_, it)| !it.is_low_on_memory);
+        (others.count() < raft.log().voters().majority()).then_some(voter)
     }
 
     /// Describes the voter whose lack of memory blocks writes, if there is one.
@@ -208,22 +247,38 @@ impl Space {
         state: &StateMachine,
         names: &MemberNames,
     ) -> Option<String> {
-        let now = self.looked_at?;
-        // A frozen follower keeps its link, but never withdraws its report.
-        let is_responsive = |voter| {
-            raft.status()
-                .progress_of(voter)
-                .is_none_or(|progress| now.since(progress.heard_at) < raft.status().election_max())
-        };
-        let (member, _) = self.voter_capacities(raft).find(|(voter, capacity)| {
-            capacity.is_some_and(|capacity| capacity.is_low_on_memory) && is_responsive(*voter)
-        })?;
+        // The leader also holds the writes in flight, so a writer would exhaust its memory first.
+        let is_local = self.capacity().is_low_on_memory
+            && raft.is_leader()
+            && !raft.status().is_transferring();
+        let member =
+            is_local.then(|| raft.member()).or_else(|| self.needed_voter_without_memory(raft))?;
         // Deleting all keys must always end the rejections.
-        (state.key_bytes() > state.quota_bytes() / SMALL_DIVISOR).then(|| {
+        (state.key_bytes() > state.max_live_bytes() / SMALL_DIVISOR).then(|| {
             format!(
                 "node {} is nearly out of memory: delete keys, or add memory to it",
                 names.label(member.id)
             )
+        })
+    }
+
+    /// Returns the memory in bytes that this node needs for the quota, if it is too small for it.
+    pub(crate) fn needed_memory_bytes(&self, state: &StateMachine) -> Option<u64> {
+        is_too_small(self.capacity(), state).then(|| memory_for_quota(state.quota_bytes()))
+    }
+
+    /// Returns a warning for each member that is too small for the quota.
+    pub(crate) fn warnings(
+        &self,
+        raft: &Raft,
+        state: &StateMachine,
+        names: &MemberNames,
+    ) -> impl Iterator<Item = Warning> {
+        raft.log().members().into_iter().filter_map(move |member| {
+            let capacity = self.capacity_of(raft, member).filter(|it| is_too_small(*it, state))?;
+            let message =
+                format!("node {} {}", names.label(member.id), describe_too_small(capacity, state));
+            Some(Warning { kind: WarningKind::Small, member: member.id, message })
         })
     }
 
@@ -245,14 +300,43 @@ impl Space {
     }
 }
 
+/// Returns the largest size that a majority of the voters can hold, given the `limits` of some of
+/// them. Returns `None` if those are too few.
+fn held_by_majority(raft: &Raft, limits: impl Iterator<Item = u64>) -> Option<u64> {
+    let mut limits: Vec<u64> = limits.collect();
+    limits.sort_unstable();
+    limits.into_iter().nth_back(raft.log().voters().majority() - 1)
+}
+
+fn is_too_small(capacity: Capacity, state: &StateMachine) -> bool {
+    let quota_bytes = state.quota_bytes();
+    quota_bytes != u64::MAX && capacity.max_data_bytes < quota_bytes / 100 * TOO_SMALL_PERCENT
+}
+
+/// Returns a sentence without its subject, which is the member with this `capacity`.
+fn describe_too_small(capacity: Capacity, state: &StateMachine) -> String {
+    format!(
+        "can hold only {} of the quota of {}, so the cluster may lose it: give it {} of memory, and \
+         do not set a lower limit on its data",
+        mebibytes(capacity.max_data_bytes),
+        mebibytes(state.quota_bytes()),
+        mebibytes(memory_for_quota(state.quota_bytes()))
+    )
+}
+
 fn describe_usage(state: &StateMachine) -> String {
-    format!("{} of {}", mebibytes(state.live_bytes()), mebibytes(state.quota_bytes()))
+    format!("{} of {}", mebibytes(state.live_bytes()), mebibytes(state.max_live_bytes()))
 }
 
 fn describe_full(state: &StateMachine) -> String {
+    let (limit, remedy) = if state.max_live_bytes() < state.quota_bytes() {
+        ("the limit of a small voter that the majority needs", "bring back the missing voters")
+    } else {
+        ("the quota", "raise it on every voter")
+    };
     format!(
-        "the data has reached the quota ({}), and writes that exceed it are rejected: delete keys, \
-         or raise it on every voter",
+        "the data has reached {limit} ({}), and writes that exceed it are rejected: delete keys, or \
+         {remedy}",
         describe_usage(state)
     )
 }
@@ -260,16 +344,24 @@ fn describe_full(state: &StateMachine) -> String {
 fn announce_limits(before: StorageLimits, after: StorageLimits) {
     if after.quota_bytes != before.quota_bytes {
         log::info!(
-            "setting the quota to {}, the smallest voter's limit",
+            "setting the quota to {}, which a majority of the voters can hold",
             mebibytes(after.quota_bytes)
         );
+    }
+    match after.live_bytes {
+        bytes if bytes == before.live_bytes => {}
+        u64::MAX => log::info!("the data may grow to the whole quota again"),
+        bytes => log::info!(
+            "limiting the data to {} while the majority needs a voter that cannot hold more",
+            mebibytes(bytes)
+        ),
     }
     match after.history_bytes {
         bytes if bytes == before.history_bytes => {}
         u64::MAX => log::info!("the voters have enough space for the history again"),
         bytes => {
             log::warn!(
-                "limiting the history to {}: a voter is low on disk space or memory",
+                "limiting the history to {}: the voters are low on disk space or memory",
                 mebibytes(bytes)
             )
         }

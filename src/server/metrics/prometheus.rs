@@ -112,6 +112,12 @@ fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     let help =
         "Memory that this process may use: the machine's, its cgroup's limit, or a configured one.";
     out.gauge("memory_limit_bytes", help, node.replica.reports().memory_bytes());
+    let help = "Memory that this node needs if it cannot hold the cluster's quota, else 0.";
+    out.gauge(
+        "memory_needed_bytes",
+        help,
+        node.replica.reports().needed_memory_bytes().unwrap_or(0),
+    );
 }
 
 fn consensus(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
@@ -243,7 +249,7 @@ fn storage(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
         quota.live_bytes,
     );
     out.gauge("quota_bytes", "The cluster's limit on live data.", quota.quota_bytes);
-    let help = "1 while the data is at the quota or a voter is nearly out of memory, else 0.";
+    let help = "1 while the data is at the quota or the voters are nearly out of memory, else 0.";
     out.gauge("quota_alarm", help, u8::from(!quota.alarm.is_empty()));
     // The sample is omitted if the file system does not report its free space.
     out.family("gauge", "disk_free_bytes", "Free space on the data directory's disk.");

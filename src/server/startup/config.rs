@@ -118,8 +118,8 @@ pub struct Flags {
         hide_default_value = true
     )]
     pub max_memory_bytes: u64,
-    /// The most keys, values and leases that this node can store. The smallest voter's value is the
-    /// cluster's quota [default: 30% of the memory beyond 64 MiB].
+    /// The most keys, values and leases that this node can store. The cluster's quota is the most
+    /// that a majority of the voters can store [default: 30% of the memory beyond 64 MiB].
     #[arg(long, value_name = "BYTES")]
     pub max_data_bytes: Option<u64>,
     /// The options for TLS, which apply to both clients and other nodes

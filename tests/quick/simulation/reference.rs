@@ -112,7 +112,7 @@ impl Reference {
         if let Some((write, outcome)) = apply(&mut self.state, entry) {
             self.take_effect(entry.index.0, write, outcome);
         }
-        if self.state.live_bytes() > live_bytes.max(self.state.quota_bytes()) {
+        if self.state.live_bytes() > live_bytes.max(self.state.max_live_bytes()) {
             violated!(
                 "data never grows beyond the quota",
                 "it has {} bytes",
@@ -192,7 +192,7 @@ impl Reference {
         let quota_bytes = self.state.quota_bytes();
         match outcome {
             Outcome::Failed(StoreError::QuotaExceeded { .. }) => {
-                self.state.live_bytes() + most_bytes > quota_bytes
+                self.state.live_bytes() + most_bytes > self.state.max_live_bytes()
             }
             // A client that has a lease may not take the last free one.
             Outcome::Failed(StoreError::TooManyLeases { .. }) => {

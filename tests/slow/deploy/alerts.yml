@@ -33,6 +33,7 @@ tests:
       - { series: 'kvstore_disk_reserve_bytes{job="kvstore",namespace="x",instance="a"}', values: '16x60' }
       - { series: 'process_resident_memory_bytes{job="kvstore",namespace="x",instance="a"}', values: '3000000000x60' }
       - { series: 'kvstore_memory_limit_bytes{job="kvstore",namespace="x",instance="a"}', values: '3900000000x60' }
+      - { series: 'kvstore_memory_needed_bytes{job="kvstore",namespace="x",instance="a"}', values: '8000000000x60' }
       - { series: 'kvstore_live_bytes{job="kvstore",namespace="x",instance="a"}', values: '81x60' }
       - { series: 'kvstore_quota_bytes{job="kvstore",namespace="x",instance="a"}', values: '100x60' }
       - { series: 'kvstore_data_bytes{job="kvstore",namespace="x",instance="a"}', values: '1000x60' }
@@ -80,6 +81,7 @@ tests:
       - { series: 'kvstore_disk_reserve_bytes{job="kvstore",namespace="y",instance="a"}', values: '16x60' }
       - { series: 'process_resident_memory_bytes{job="kvstore",namespace="y",instance="a"}', values: '9000000000x60' }
       - { series: 'kvstore_memory_limit_bytes{job="kvstore",namespace="y",instance="a"}', values: '12100000000x60' }
+      - { series: 'kvstore_memory_needed_bytes{job="kvstore",namespace="y",instance="a"}', values: '0x60' }
       - { series: 'kvstore_live_bytes{job="kvstore",namespace="y",instance="a"}', values: '79x60' }
       - { series: 'kvstore_quota_bytes{job="kvstore",namespace="y",instance="a"}', values: '100x60' }
       - { series: 'kvstore_data_bytes{job="kvstore",namespace="y",instance="a"}', values: '2000000000x60' }
@@ -122,6 +124,7 @@ tests:
           - { labels: '{alertname="KvstoreDiskNearlyFull",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreQuotaNearlyReached",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreMemoryNearLimit",namespace="x",instance="a"}', value: 1 }
+          - { labels: '{alertname="KvstoreMemberTooSmall",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreMemoryHigh",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreWatchesEnded",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreGatewayDown",namespace="x",instance="a"}', value: 1 }

@@ -197,16 +197,20 @@ pub struct StorageLimits {
     /// The size up to which writes may grow the keys, values and leases. The history gets what is
     /// left.
     pub quota_bytes: u64,
-    /// A further limit on the history, while a voter is low on disk space or memory.
+    /// A further limit on the history, while voters are low on disk space or memory.
     pub history_bytes: u64,
+    /// A further limit on the keys, values and leases, while the majority needs a voter that cannot
+    /// hold the quota.
+    pub live_bytes: u64,
 }
 
 impl StorageLimits {
     /// The limits of a new cluster, until its first leader has set them.
-    pub const NONE: Self = Self { quota_bytes: u64::MAX, history_bytes: u64::MAX };
+    pub const NONE: Self =
+        Self { quota_bytes: u64::MAX, history_bytes: u64::MAX, live_bytes: u64::MAX };
 }
 
-layout! { struct StorageLimits { quota_bytes, history_bytes } }
+layout! { struct StorageLimits { quota_bytes, history_bytes, live_bytes } }
 layout! { struct Write { client, sequence, acknowledged, operation } }
 
 impl Operation {

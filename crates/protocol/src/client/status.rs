@@ -74,8 +74,8 @@ pub struct QuotaStatus {
     pub stored_bytes: u64,
     /// The limit on `live_bytes`, or `u64::MAX` until the cluster's first leader has set it.
     pub quota_bytes: u64,
-    /// A message that says why writes are rejected, if the data has reached the quota or a voter is
-    /// nearly out of memory. Otherwise empty.
+    /// A message that says why writes are rejected, if the data has reached the quota or the voters
+    /// are nearly out of memory. Otherwise empty.
     pub alarm: String,
 }
 
@@ -125,6 +125,8 @@ pub enum WarningKind {
     Slow,
     /// The member's data is damaged, or differs from that of other members.
     Corrupt,
+    /// The member cannot hold the cluster's quota, so it may run out of memory.
+    Small,
 }
 
 /// A summary of a named session.
@@ -156,5 +158,5 @@ layout! {
 }
 layout! { sized struct ResourceUsage { name, used, limit } }
 layout! { sized struct Warning { kind, member, message: Line } }
-layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt } }
+layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt, 5 => Small } }
 layout! { sized struct SessionInfo { name, last_sequence, kept_results, last_write } }

@@ -89,7 +89,7 @@ pub enum StoreError {
     /// The write would grow the keys, values and leases beyond the cluster's quota.
     #[error("the write would exceed the cluster's quota of {quota_bytes} bytes; delete keys")]
     QuotaExceeded {
-        /// The cluster's quota, in bytes.
+        /// The cluster's quota in bytes, or the lower limit of a voter that the majority needs.
         quota_bytes: u64,
     },
     /// The user may not make the request, or a change of the users is invalid.

@@ -53,8 +53,8 @@ layout! {
 pub struct Capacity {
     /// The node's `--max-data-bytes`.
     pub max_data_bytes: u64,
-    /// The largest history for which the node has disk space and memory, in bytes. It is 0 if the
-    /// disk would be low on space even without a history.
+    /// The largest history for which the node has disk space, in bytes. It is 0 if the disk would
+    /// be low on space even without a history.
     pub max_history_bytes: u64,
     /// Whether the process is close to its memory limit.
     pub is_low_on_memory: bool,

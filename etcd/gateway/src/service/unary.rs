@@ -27,6 +27,12 @@
 //! as the memory allows. No call waits for capacity for longer than [`STALL_TIMEOUT`], unless its
 //! caller is reading earlier responses.
 //!
+//! # Large results
+//!
+//! Reads that take turns page by page could fill [`Limit::ResultBytes`] together before any of them
+//! is complete. So while the results take more than a [part](CROWDED_DIVISOR) of that limit, only
+//! one read gets further pages. The others are *deferred*, and follow in the order of their arrival.
+//!
 //! # Streamed ranges
 //!
 //! `RangeStream` is a large read that sends each page instead of keeping it. It holds nothing here
@@ -40,6 +46,7 @@
 //! would miss its own writes, because reads and writes go to different nodes. A member's node
 //! serves them from its local state, if that reflects every response of this gateway.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{CallResult, Instant};
@@ -79,6 +86,8 @@ const MAX_STARTED_LARGE_READS: usize = 32;
 /// The number of writes with pairs that one connection may have at the nodes, however little memory
 /// the gateway has.
 const MIN_WRITES_WITH_PAIRS: usize = 32;
+/// Reads are deferred while the results take more than this fraction of [`Limit::ResultBytes`].
+const CROWDED_DIVISOR: usize = 4;
 /// How long a call without a deadline waits if it arrives during an outage. It is the same as in
 /// etcd.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(7);
@@ -163,6 +172,8 @@ enum Stage {
     Blocked(Instant),
     /// The call polls the nodes, and is queued again by the next [`expire`](UnaryCalls::expire).
     Paused,
+    /// The read has some of its pages, and waits until there is memory for more.
+    Deferred,
     Started(Started),
 }
 
@@ -202,8 +213,8 @@ struct Call {
 /// All open unary calls. To change a call, [`take`](Self::take) it out and [`put`](Self::put) it
 /// back.
 ///
-/// Invariant: `lanes` and `started` describe exactly the calls in `calls`, except that `lanes` also
-/// counts `abandoned` as started.
+/// Invariant: `lanes`, `started` and `deferred` describe exactly the calls in `calls`, except that
+/// `lanes` also counts `abandoned` as started.
 pub(super) struct UnaryCalls {
     /// The calls whose request has not arrived yet. Only their callers' deadlines apply, because
     /// the transport ends a request that makes no progress.
@@ -213,6 +224,10 @@ pub(super) struct UnaryCalls {
     /// The places that all lanes for writes share.
     write_places: Places,
     started: FxHashMap<RequestId, CallKey>,
+    /// The deferred reads, in the order of their arrival.
+    deferred: BTreeSet<(Instant, CallKey)>,
+    /// The read that was resumed last. It is not deferred again, and may have ended.
+    resumed: Option<CallKey>,
     /// The requests of calls that have ended, which a node may still be working on.
     abandoned: Vec<(RequestId, Class, Claim)>,
     call_quota: Quota,
@@ -230,6 +245,8 @@ impl UnaryCalls {
             lanes: Class::ALL.map(|class| class.new_lane(limits)),
             write_places: Places::new(limits.pools.join("writes"), limits.started_writes),
             started: FxHashMap::default(),
+            deferred: BTreeSet::new(),
+            resumed: None,
             abandoned: Vec::new(),
             call_quota: limits.quota(Limit::Calls),
             request_quota: limits.quota(Limit::RequestBytes),
@@ -332,7 +349,21 @@ impl UnaryCalls {
 
     /// Returns whether [`start_queued`](Self::start_queued) has anything to do.
     pub(super) fn can_start(&self) -> bool {
-        self.next_to_start().is_some()
+        self.next_to_start().is_some() || self.next_to_resume().is_some()
+    }
+
+    fn is_crowded(&self) -> bool {
+        self.result_quota.used() > self.result_quota.max / CROWDED_DIVISOR
+    }
+
+    /// Returns the deferred read that may continue now. A read that waits for its caller holds up
+    /// no other.
+    fn next_to_resume(&self) -> Option<CallKey> {
+        let &(_, key) = self.deferred.first()?;
+        let resumed = self.resumed.and_then(|key| self.calls.get(&key));
+        let is_taken =
+            resumed.is_some_and(|call| matches!(call.stage, Stage::Queued | Stage::Started(_)));
+        (!is_taken || !self.is_crowded()).then_some(key)
     }
 
     fn next_to_start(&self) -> Option<CallKey> {
@@ -357,6 +388,11 @@ impl UnaryCalls {
     /// Starts the requests of queued calls, as far as the limits allow.
     pub(super) fn start_queued(&mut self, turn: &mut Turn) {
         let Turn { now, ref mut cluster, ref mut out } = *turn;
+        while let Some(key) = self.next_to_resume() {
+            let call = self.take(key);
+            self.put(key, call, Stage::Queued);
+            self.resumed = Some(key);
+        }
         while let Some(key) = self.next_to_start() {
             let mut call = self.take(key);
             self.lanes[call.class as usize].pass_turn(call.claim.caller);
@@ -482,7 +518,11 @@ impl UnaryCalls {
             return turn.out.finish(key, Err(call.handler.failure(status)));
         }
         call.deadline = deadline(&call.head, turn.now);
-        self.put(key, call, Stage::Queued);
+        let must_wait = call.class == Class::LargeRead
+            && call.result_permit.amount() > 0
+            && self.resumed != Some(key)
+            && self.is_crowded();
+        self.put(key, call, if must_wait { Stage::Deferred } else { Stage::Queued });
     }
 
     /// Counts the pages that `call` holds towards its caller's share. A write that has been applied
@@ -513,7 +553,7 @@ impl UnaryCalls {
         for (key, call) in &mut self.calls {
             // A large read has had a first attempt in another lane. Any other call that is queued
             // again is retrying or polling, which must not last forever.
-            let awaits_turn = matches!(call.stage, Stage::Queued)
+            let awaits_turn = matches!(call.stage, Stage::Queued | Stage::Deferred)
                 && (call.at_nodes.is_zero() || call.class == Class::LargeRead);
             if awaits_turn && has_progress[call.class as usize] {
                 call.deadline = deadline(&call.head, turn.now);
@@ -627,6 +667,7 @@ impl UnaryCalls {
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
             Stage::Queued => lane.add_queued(call.claim.caller, key),
+            Stage::Deferred => _ = self.deferred.insert((call.arrived_at, key)),
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.insert(started.id, key);
@@ -641,6 +682,7 @@ impl UnaryCalls {
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
             Stage::Queued => lane.remove_queued(call.claim.caller, key),
+            Stage::Deferred => _ = self.deferred.remove(&(call.arrived_at, key)),
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.remove(&started.id);

@@ -13,6 +13,8 @@ mod large_values;
 mod lease_outage;
 mod listeners;
 mod members;
+#[cfg(target_os = "linux")]
+mod memory;
 mod messages;
 mod moves;
 mod native;

@@ -54,10 +54,17 @@ pub(super) fn describe(entry: &Entry) -> Value {
             Ok(Command::RenewLeases(ids)) => ("renew leases", in_words(&ids)),
             Ok(Command::ExpireLease { id, .. }) => ("expire lease", id.to_string()),
             Ok(Command::Timestamp) => ("timestamp", String::new()),
-            Ok(Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes })) => {
+            Ok(Command::SetStorageLimits(StorageLimits {
+                quota_bytes,
+                history_bytes,
+                live_bytes,
+            })) => {
                 let mut limits = format!("quota {quota_bytes} bytes");
                 if history_bytes != u64::MAX {
                     limits += &format!(", history {history_bytes} bytes");
+                }
+                if live_bytes != u64::MAX {
+                    limits += &format!(", live data {live_bytes} bytes");
                 }
                 ("set limits", limits)
             }

@@ -44,6 +44,7 @@ fn facts(now: &Configuration, answering: &[u64]) -> ClusterFacts {
         local: member(1),
         local_address: None,
         members,
+        too_small: LiteMap::new(),
         join_requests: LiteMap::new(),
         upgrade,
         names: Arc::default(),
@@ -371,6 +372,32 @@ fn promotion_waits_until_every_voter_reaches_the_new_node() {
     known.members.get_mut(&member(2)).unwrap().links.clear();
     assert_eq!(next_step(&now, &known), None);
     assert_eq!(known.cut_off(&now, member(3)), [NodeId(2)]);
+}
+
+#[test]
+fn change_is_rejected_if_it_leaves_no_majority_that_can_hold_the_data() {
+    let with_small_3 = |now: &Configuration, answering: &[u64]| {
+        let mut known = facts(now, answering);
+        known.too_small.insert(member(3), 1 << 20);
+        known
+    };
+    let three = cluster(&[1, 2, 3]);
+    let known = with_small_3(&three, &[2, 3]);
+    let error = plan(&three, &known, &remove(&[2], true)).unwrap_err();
+    assert!(error.starts_with("node 3 is too small for the data"), "{error}");
+    assert!(plan(&three, &known, &remove(&[3], true)).is_ok());
+    let without_2 = with_small_3(&three, &[3]);
+    assert!(plan(&three, &without_2, &remove(&[2], true)).is_ok(), "a dead voter holds nothing");
+
+    for (voters, may_vote) in [(&[1, 3][..], false), (&[1, 2, 3], true)] {
+        let with_role =
+            |role| with_record(&cluster(voters), NodeId(3), |record| record.role = role).unwrap();
+        let (reader, joining) = (with_role(MemberRole::Reader), with_role(MemberRole::Joining));
+        let known = with_small_3(&reader, &voters[1..]);
+        let promotion = MemberChange::Promote { id: NodeId(3) };
+        assert_eq!(plan(&reader, &known, &promotion).is_ok(), may_vote);
+        assert_eq!(next_step(&joining, &known).is_some(), may_vote);
+    }
 }
 
 #[test]

@@ -40,24 +40,83 @@ impl World {
     }
 }
 
+fn over_quota(mib: u64) -> ResponseBody {
+    let outcome = Outcome::Failed(StoreError::QuotaExceeded { quota_bytes: mib * MIB });
+    ResponseBody::Written { outcome, cached: false }
+}
+
+fn lacks_memory(body: &ResponseBody, node: &str) -> bool {
+    matches!(body, ResponseBody::Error(RequestError::NoSpace(why)) if why.contains(node))
+}
+
+/// Returns three equal voters with 6 MB of data, and 1.6 MB of older versions in the history.
+fn filled() -> World {
+    let mut world = World::with_max_data_mib(&[16; 3]);
+    for (sequence, key) in (1..).zip(["a", "a", "a", "b/1", "b/2", "b/3", "c", "d", "e"]) {
+        assert_eq!(world.put_kib(sequence, key, 800), written(false));
+    }
+    world
+}
+
 #[test]
-fn quota_is_that_of_the_smallest_voter_even_while_it_is_down() {
-    let mut world = World::with_max_data_mib(&[1, 3, 2]);
-    let rejected = Outcome::Failed(StoreError::QuotaExceeded { quota_bytes: MIB });
-    assert_eq!(
-        world.put_kib(1, "key", 1_500),
-        ResponseBody::Written { outcome: rejected, cached: false }
-    );
-    world.kill(0);
+fn quota_is_the_most_that_a_majority_can_hold() {
+    let mut world = World::with_max_data_mib(&[3, 2, 1]);
+    assert_eq!(world.put_kib(1, "a", 1_500), written(false));
+    assert_eq!(world.put_kib(2, "b", 1_000), over_quota(2));
+    world.kill(2);
     world.pass(1_000);
-    assert_eq!(world.quota_mib(), 1);
-    world.free[0].max_data_bytes.set(4 * MIB);
-    world.restart(0);
+    assert_eq!(world.quota_mib(), 2);
+    world.free[2].max_data_bytes.set(4 * MIB);
+    world.restart(2);
     world.pass(100);
-    assert_eq!((world.quota_mib(), world.put_kib(2, "key", 1_500)), (2, written(false)));
+    assert_eq!((world.quota_mib(), world.put_kib(3, "b", 1_000)), (3, written(false)));
     let last = world.node(0).durable_index();
     world.pass(1_000);
     assert_eq!(world.node(0).durable_index(), last, "unchanged limits are not proposed again");
+}
+
+#[test]
+fn small_voter_limits_the_data_only_while_the_majority_needs_it() {
+    let mut world = filled();
+    world.kill(2);
+    world.free[2].max_data_bytes.set(2 * MIB);
+    world.restart(2);
+    world.pass(450);
+    assert_eq!((world.quota_mib(), world.put_kib(10, "f", 1)), (16, written(false)));
+    let history_bytes = world.node(0).state().changes().bytes();
+
+    world.cut_off.insert(1);
+    world.pass(600);
+    assert_eq!(world.put_kib(11, "g", 1), over_quota(2));
+    assert!(world.status(0).quota.alarm.contains("bring back the missing voters"));
+    assert_eq!(world.put_kib(12, "f", 1), written(false), "an overwrite does not grow the data");
+    assert!(world.node(0).state().changes().bytes() >= history_bytes);
+
+    world.cut_off.clear();
+    world.pass(600);
+    assert_eq!(world.put_kib(13, "g", 1), written(false));
+    world.kill(2);
+    world.pass(600);
+    assert_eq!(world.put_kib(14, "h", 1), written(false));
+}
+
+#[test]
+fn member_that_is_clearly_too_small_for_the_quota_says_how_much_memory_it_needs() {
+    let mut world = World::with_max_data_mib(&[288, 288, 57]);
+    world.pass(450);
+    for node in 0..3 {
+        let messages = Vec::from_iter(world.status(node).warnings.into_iter().map(|it| it.message));
+        assert!(
+            matches!(&messages[..], [it] if it.starts_with("node 3 can hold only 57") && it.contains("give it 1024")),
+            "{messages:?}"
+        );
+    }
+    let needed = [1, 2].map(|node| world.node(node).reports().needed_memory_bytes());
+    assert_eq!(needed, [None, Some(1 << 30)]);
+
+    let mut world = World::with_max_data_mib(&[288, 288, 280]);
+    world.pass(450);
+    assert_eq!(world.status(2).warnings, []);
 }
 
 #[test]
@@ -131,40 +190,50 @@ fn history_gives_way_to_a_disk_and_grows_again_afterwards() {
 }
 
 #[test]
-fn voter_that_is_low_on_memory_stops_puts_until_it_recovers_or_keys_are_deleted() {
-    let is_rejected = |body| {
-        matches!(
-            body,
-            ResponseBody::Error(RequestError::NoSpace(why)) if why.contains("node 3")
-        )
-    };
-    let mut world = World::with_max_data_mib(&[16; 3]);
-    for (sequence, key) in (1..).zip(["a", "a", "a", "b/1", "b/2", "b/3", "c", "d", "e"]) {
-        assert_eq!(world.put_kib(sequence, key, 800), written(false));
+fn follower_that_is_low_on_memory_stops_no_put_and_drops_no_history() {
+    let mut world = filled();
+    let history_bytes = world.node(0).state().changes().bytes();
+    world.set_memory_percent(2, 90);
+    assert_eq!(world.put_kib(10, "small", 0), written(false));
+    for node in 0..3 {
+        assert_eq!(world.status(node).quota.alarm, "");
+        assert!(world.node(node).state().changes().bytes() >= history_bytes);
     }
+}
+
+#[test]
+fn leader_that_alone_is_low_on_memory_transfers_leadership() {
+    let mut world = filled();
+    let history_bytes = world.node(0).state().changes().bytes();
+    world.set_memory_percent(0, 90);
+    assert!(matches!(world.leader(), Some(1 | 2)));
+    assert_eq!(world.put_kib(10, "small", 0), written(false));
+    assert!(world.node(0).state().changes().bytes() >= history_bytes);
+}
+
+#[test]
+fn majority_that_is_low_on_memory_stops_puts_until_it_recovers_or_keys_are_deleted() {
+    let mut world = filled();
+    world.set_memory_percent(2, 90);
     for (sequence, (percent, is_low)) in
         (10..).zip([(84, false), (86, true), (81, true), (79, false), (90, true)])
     {
-        world.set_memory_percent(2, percent);
-        assert_eq!(is_rejected(world.put_kib(sequence, "small", 0)), is_low, "at {percent}%");
+        world.set_memory_percent(1, percent);
+        let response = world.put_kib(sequence, "small", 0);
+        assert_eq!(lacks_memory(&response, "node 2"), is_low, "at {percent}%");
         assert_eq!(world.status(1).quota.alarm.is_empty(), !is_low);
     }
     assert!(world.node(2).state().changes().bytes() <= MIB);
 
     world.write_at_leader(20, write(20, delete_prefix("b/")));
     assert!(world.node(0).state().changes().bytes() <= MIB, "the history gives up a large delete");
-    assert!(is_rejected(world.put_kib(22, "small", 0)));
+    assert!(lacks_memory(&world.put_kib(22, "small", 0), "node 2"));
 
-    world.cut_off.insert(2);
-    world.pass(400);
-    assert_eq!(
-        world.put_kib(23, "small", 0),
-        written(false),
-        "the report of a frozen node does not count"
-    );
-    world.cut_off.clear();
-    world.pass(400);
-    assert!(is_rejected(world.put_kib(24, "small", 0)));
+    world.set_memory_percent(1, 50);
+    assert_eq!(world.put_kib(23, "small", 0), written(false));
+    world.cut_off.insert(1);
+    world.pass(450);
+    assert!(lacks_memory(&world.put_kib(24, "small", 0), "node 3"), "a frozen voter is no help");
     world.write_at_leader(25, write(25, delete_prefix("")));
     for sequence in 26..29 {
         assert_eq!(world.put_kib(sequence, "small", 0), written(false));
@@ -173,7 +242,7 @@ fn voter_that_is_low_on_memory_stops_puts_until_it_recovers_or_keys_are_deleted(
 
 #[test]
 fn idle_leader_proposes_a_lower_quota_once() {
-    let mut world = World::with_max_data_mib(&[4, 4, 4]);
+    let mut world = World::with_max_data_mib(&[4, 2, 4]);
     let before = world.node(0).durable_index();
     world.kill(2);
     world.free[2].max_data_bytes.set(2 * MIB);
@@ -194,7 +263,7 @@ fn idle_leader_proposes_a_lower_quota_once() {
 
 #[test]
 fn new_leader_does_not_propose_the_limits_of_its_predecessor_again() {
-    let mut world = World::with_max_data_mib(&[4, 4, 4]);
+    let mut world = World::with_max_data_mib(&[4, 2, 4]);
     let limits = world.node(0).durable_index().next();
     world.kill(2);
     world.free[2].max_data_bytes.set(2 * MIB);

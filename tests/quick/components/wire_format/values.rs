@@ -151,8 +151,8 @@ pub(super) fn command() -> impl Strategy<Value = Command> {
         1 => any::<(i64, u64)>().prop_map(|(id, version)| {
             Command::ExpireLease { id: LeaseId(id), version: LogIndex(version) }
         }),
-        1 => any::<[u64; 2]>().prop_map(|[quota_bytes, history_bytes]| {
-            Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes })
+        1 => any::<[u64; 3]>().prop_map(|[quota_bytes, history_bytes, live_bytes]| {
+            Command::SetStorageLimits(StorageLimits { quota_bytes, history_bytes, live_bytes })
         }),
     ]
 }
@@ -794,7 +794,8 @@ pub(super) fn rejection() -> impl Strategy<Value = Reject> {
 }
 
 fn warning() -> impl Strategy<Value = Warning> {
-    let kind = prop_oneof![Just(WarningKind::Slow), Just(WarningKind::Corrupt)];
+    let kind =
+        prop_oneof![Just(WarningKind::Slow), Just(WarningKind::Corrupt), Just(WarningKind::Small)];
     (kind, any::<u64>(), "[a-z ]{0,9}").prop_map(|(kind, id, message)| Warning {
         kind,
         member: NodeId(id),

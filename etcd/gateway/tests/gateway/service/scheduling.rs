@@ -280,6 +280,23 @@ fn pages_count_towards_a_share_until_their_call_ends() -> Result<()> {
 }
 
 #[test]
+fn lists_that_do_not_fit_together_take_turns_even_if_a_caller_does_not_read() -> Result<()> {
+    let mut fixture = Fixture::with_limits(&["result-bytes=28000000"])?;
+    for key in 0..16 {
+        fixture.native.put(key.to_string(), vec![0; 600 << 10])?;
+    }
+    // The results add up to 59 MB.
+    let lists = [(); 6].map(|()| fixture.call(get_all()));
+    fixture.block(lists[0], 8)?;
+    for list in &lists[1..] {
+        assert_eq!(fixture.range_response(*list)?.kvs.len(), 16);
+    }
+    fixture.unblock(lists[0]);
+    assert_eq!(fixture.range_response(lists[0])?.kvs.len(), 16);
+    Ok(())
+}
+
+#[test]
 fn writes_between_the_pages_of_a_range_are_not_seen() -> Result<()> {
     let mut fixture = Fixture::start()?;
     fixture.fill()?;
@@ -551,7 +568,7 @@ fn one_connection_fills_most_of_a_commit_and_leaves_places_for_other_writes() ->
 
 #[test]
 fn member_with_more_memory_has_more_writes_in_one_commit() -> Result<()> {
-    let limits = Limits::for_memory(MEMORY_BYTES, 0).for_local_node(1_000, 100_000);
+    let limits = Limits::for_memory(MEMORY_BYTES, 0).for_local_node(MEMORY_BYTES, 1_000, 100_000);
     let mut fixture = Fixture::new(limits, Tuning::default())?;
     // No poll event reaches the service, so no write ends, as during a slow sync.
     let now = fixture.clock.now();

@@ -1,0 +1,125 @@
+//! Tests that one member's lack of memory does not affect the cluster. etcd is the control.
+
+use std::thread;
+
+use anyhow::{Context, Result, ensure};
+use etcd_testkit::grpc_client::GrpcClient;
+use kv_gateway::api::RangeRequest;
+use testkit::cgroup::Cgroup;
+
+use crate::harness::{KV_ETCD, Member, READY, leader, new_cluster};
+
+const SMALL_BYTES: u64 = 256 << 20;
+const VALUE_BYTES: usize = 100_000;
+
+/// Returns a cgroup of [`SMALL_BYTES`] with this number, or skips the test.
+fn small_cgroup(number: usize) -> Cgroup {
+    Cgroup::create(number, SMALL_BYTES)
+        .unwrap_or_else(|| testkit::skip("it needs to create a cgroup"))
+}
+
+/// Returns three members that are not running. Their files are on disk, because files in memory
+/// would count towards their cgroups.
+fn members_of(program: &str) -> Result<Vec<Member>> {
+    new_cluster(3, |member| {
+        member.program = program.into();
+        member.directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+        member.add_options(&["--heartbeat-interval=200", "--election-timeout=4000"]);
+        Ok(())
+    })
+}
+
+fn wait_until_ready(members: &[Member]) -> Result<()> {
+    members.iter().try_for_each(|member| member.wait_for_log(READY).map(drop))
+}
+
+/// Stores this many megabytes, and returns the number of keys.
+fn fill(member: &Member, megabytes: usize) -> Result<usize> {
+    let keys = megabytes * 1_000_000 / VALUE_BYTES;
+    let value = "v".repeat(VALUE_BYTES);
+    (0..keys).try_for_each(|key| member.put(&format!("data/{key}"), &value).map(drop))?;
+    Ok(keys)
+}
+
+/// Returns how many of the lists have succeeded.
+fn check_that_lists_on_a_follower_stop_no_put(program: &str, first_cgroup: usize) -> Result<usize> {
+    let cgroups = [0, 1, 2].map(|index| small_cgroup(first_cgroup + index));
+    let mut members = members_of(program)?;
+    for (member, cgroup) in members.iter_mut().zip(&cgroups) {
+        member.spawn_command(&mut cgroup.wrap(&member.command()))?;
+    }
+    wait_until_ready(&members)?;
+    let leading = leader(&members)?;
+    let (leader, follower) = (&members[leading], &members[(leading + 1) % 3]);
+    let keys = fill(leader, 45)?;
+    let first = leader.put("old", "first")?;
+    for _ in 0..20 {
+        leader.put("old", &"v".repeat(VALUE_BYTES))?;
+    }
+
+    let all = RangeRequest { key: "data/".into(), range_end: "data0".into(), ..Default::default() };
+    let url = follower.client_url();
+    let list = || -> Result<bool> {
+        let mut client = GrpcClient::connect(&url, None)?;
+        Ok(client.call(&all)?.kvs.len() == keys)
+    };
+    let lists = thread::scope(|scope| -> Result<usize> {
+        let readers =
+            [(); 8].map(|()| scope.spawn(|| (0..4).filter(|_| list().unwrap_or(false)).count()));
+        while !readers.iter().all(|reader| reader.is_finished()) {
+            leader.put("new", "value").context("a put has failed during the lists")?;
+        }
+        Ok(readers.into_iter().map(|reader| reader.join().unwrap()).sum())
+    })?;
+    let old = RangeRequest { key: "old".into(), revision: first, ..Default::default() };
+    leader.client()?.call(&old).context("the history is gone")?;
+    println!("{lists} of 32 lists have succeeded; the follower runs: {}", follower.is_running());
+    Ok(if follower.is_running() { lists } else { 0 })
+}
+
+fn check_that_a_small_member_stops_no_put(program: &str, cgroup: usize) -> Result<String> {
+    let cgroup = small_cgroup(cgroup);
+    let mut members = members_of(program)?;
+    members.iter_mut().try_for_each(Member::spawn)?;
+    wait_until_ready(&members)?;
+    let leading = leader(&members)?;
+    fill(&members[leading], 80)?;
+
+    let small = (leading + 1) % 3;
+    members[small].terminate()?;
+    let mut command = cgroup.wrap(&members[small].command());
+    members[small].spawn_command(&mut command)?;
+    members[small].wait_for_log(READY)?;
+    members[small].put("through the small member", "value")?;
+    members[leading].put("while it runs", "value")?;
+    members[small].terminate()?;
+    members[leading].put("after it has stopped", "value")?;
+    Ok(members[small].log())
+}
+
+#[test]
+fn lists_on_a_follower_stop_no_put_and_drop_no_history() -> Result<()> {
+    let lists = check_that_lists_on_a_follower_stop_no_put(KV_ETCD, 10)?;
+    ensure!(lists > 0, "the follower has died, or has served no list");
+    Ok(())
+}
+
+/// The kernel may kill etcd's follower, which holds all results at the same time.
+#[test]
+fn lists_on_a_follower_of_etcd_stop_no_put_and_drop_no_history() -> Result<()> {
+    testkit::require_etcd();
+    check_that_lists_on_a_follower_stop_no_put("etcd", 20).map(drop)
+}
+
+#[test]
+fn member_that_restarts_with_too_little_memory_stops_no_put_and_says_what_it_needs() -> Result<()> {
+    let log = check_that_a_small_member_stops_no_put(KV_ETCD, 30)?;
+    ensure!(log.contains("this node can hold only 57.0 MiB of the quota"));
+    Ok(())
+}
+
+#[test]
+fn etcd_that_restarts_with_little_memory_stops_no_put() -> Result<()> {
+    testkit::require_etcd();
+    check_that_a_small_member_stops_no_put("etcd", 40).map(drop)
+}
