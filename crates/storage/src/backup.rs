@@ -5,12 +5,15 @@
 //! the final name is thus always complete, even after a crash. The next backup into the directory
 //! removes leftover temporary files. That is safe because no other program uses their suffix, and a
 //! running writer keeps its file locked.
+//!
+//! A file system that does not support a sync is no error, because such a backup is better than
+//! none.
 
 use std::io;
 
 use thiserror::Error;
 
-use super::disk::{self, Disk, FileHandle};
+use super::disk::{self, Disk, FileHandle, ignore_unsupported};
 use super::error::io_error_hint;
 
 /// An error from writing, reading or restoring a backup.
@@ -106,7 +109,8 @@ impl BackupWriter {
         };
         // Sync the directory, so that after a power loss the file still has the temporary name that
         // marks it as unfinished.
-        disk.sync_dir().map_err(|cause| failed(&disk, "sync the directory of", &part, cause))?;
+        ignore_unsupported(disk.sync_dir())
+            .map_err(|cause| failed(&disk, "sync the directory of", &part, cause))?;
         Ok(Self {
             disk: Box::new(disk),
             name: name.to_owned(),
@@ -149,9 +153,10 @@ impl BackupWriter {
         let Self { disk, name, part, .. } = self;
         let disk = disk.as_mut();
         Self::check_name(disk, name, self.may_replace)?;
-        self.file.sync().map_err(|cause| failed(disk, "sync", part, cause))?;
+        ignore_unsupported(self.file.sync()).map_err(|cause| failed(disk, "sync", part, cause))?;
         disk.rename(part, name).map_err(|cause| failed(disk, "rename", part, cause))?;
-        disk.sync_dir().map_err(|cause| failed(disk, "sync the directory of", name, cause))
+        ignore_unsupported(disk.sync_dir())
+            .map_err(|cause| failed(disk, "sync the directory of", name, cause))
     }
 
     /// Removes the temporary file. An error is ignored, because the original failure is the one to

@@ -68,7 +68,7 @@ use std::sync::Weak;
 
 pub use backup::{BackupError, BackupWriter};
 use bytes::Bytes;
-pub use disk::{Disk, DiskFile, FileDisk, FileHandle};
+pub use disk::{Disk, DiskFile, FileDisk, FileHandle, ignore_unsupported};
 use entry_index::{EntryIndex, indexes_of};
 pub use error::{OpenError, OpenResult, WriteError, WriteResult};
 pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, TornTail, has_joined, inspect};

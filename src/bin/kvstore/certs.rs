@@ -13,6 +13,7 @@ use kvstore_cli::{Part, part_of_list};
 use kvstore_process::stdout;
 use kvstore_protocol::address;
 use kvstore_protocol::client::users::is_valid_name;
+use kvstore_storage::ignore_unsupported;
 use kvstore_tls::Credential;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
@@ -147,7 +148,7 @@ fn write_temporary(directory: &Path, text: &str, mode: u32) -> io::Result<NamedT
     let mut file = NamedTempFile::new_in(directory)?;
     file.write_all(text.as_bytes())?;
     file.as_file().set_permissions(Permissions::from_mode(mode))?;
-    file.as_file().sync_all()?;
+    ignore_unsupported(file.as_file().sync_all())?;
     Ok(file)
 }
 

@@ -50,6 +50,23 @@ pub(crate) fn fill(cluster: &Cluster, keys: usize, value_bytes: usize) -> Result
 }
 
 #[test]
+fn sync_that_is_not_supported_fails_no_backup_but_any_other_error_does() -> Result<()> {
+    testkit::require_program("strace");
+    let cluster = bootstrapped(1)?;
+    for (error, succeeds) in [("EINVAL", true), ("EOPNOTSUPP", true), ("EIO", false)] {
+        let file = cluster.directory().join(error);
+        let mut command = Command::new("strace");
+        command.args(["-f", "-o/dev/null", "--trace=fsync,fdatasync"]);
+        command.arg(format!("--inject=fsync,fdatasync:error={error}"));
+        command.args([env!("CARGO_BIN_EXE_kv_client"), "--port", &cluster.port(0).to_string()]);
+        command.arg("backup").arg(&file);
+        let ended = run(command, b"")?;
+        ensure!((ended.status == 0, file.exists()) == (succeeds, succeeds), "{error}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[test]
 fn snapshot_on_demand_is_durable_on_each_named_node() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     fill(&cluster, 20, 100)?;

@@ -334,6 +334,20 @@ fn lock_directory(path: &Path, taken: Result<(), TryLockError>) -> OpenResult {
     }
 }
 
+/// Returns the `result` of a sync, unless it only says that the file system cannot sync, as many
+/// network shares cannot. Use it only outside a data directory, where no acknowledged write depends
+/// on the sync.
+///
+/// # Errors
+/// Returns every other error in `result`.
+pub fn ignore_unsupported(result: io::Result<()>) -> io::Result<()> {
+    let unsupported = [Errno::INVAL, Errno::NOTSUP, Errno::OPNOTSUPP, Errno::NOSYS];
+    match result.as_ref().err().and_then(Errno::from_io_error) {
+        Some(errno) if unsupported.contains(&errno) => Ok(()),
+        _ => result,
+    }
+}
+
 fn parent_of(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
@@ -346,12 +360,8 @@ fn create_durably(path: &Path) -> io::Result<()> {
         // parent. Creating the directory would have required access to the parent. If the parent
         // cannot be opened, kvstore therefore did not create the directory, and there is nothing to
         // sync.
-        return File::open(parent).map_or(Ok(()), |parent| match parent.sync_all() {
-            // A read-only file system image does not support syncing. kvstore cannot have created
-            // the directory there, so ignore the error.
-            Err(cause) if cause.kind() == ErrorKind::InvalidInput => Ok(()),
-            synced => synced,
-        });
+        // The same holds if the parent cannot be synced, as in a read-only file system image.
+        return File::open(parent).map_or(Ok(()), |parent| ignore_unsupported(parent.sync_all()));
     }
     create_durably(parent)?;
     match DirBuilder::new().mode(0o700).create(path) {
