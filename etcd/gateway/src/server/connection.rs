@@ -173,7 +173,7 @@ impl Connection {
                 return self.on_native_input(now, node_connections);
             }
             let Some(protocol) =
-                detect_protocol(&self.stream.input, shared, self.caller, certified)
+                detect_protocol(&self.stream.input, shared, self.id, self.caller, certified)
             else {
                 return Ok(());
             };

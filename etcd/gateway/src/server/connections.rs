@@ -262,6 +262,9 @@ impl Connections {
             let result = entry.connection.on_deadline(now);
             self.close_after_error(id, result);
         }
+        for id in self.shared.json_slots.take_woken() {
+            self.schedule(id);
+        }
         self.scheduled.clone()
     }
 

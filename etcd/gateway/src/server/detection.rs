@@ -13,10 +13,11 @@ use super::protocol::{CallSource, HTTP2_PREFACE, Protocol, Shared};
 pub fn detect_protocol(
     first_bytes: &[u8],
     shared: &Rc<Shared>,
+    connection: u64,
     caller: Caller,
     certified: Certified,
 ) -> Option<Box<dyn Protocol>> {
-    let source = CallSource { caller, common_name: certified.user };
+    let source = CallSource { connection, caller, common_name: certified.user };
     if first_bytes.starts_with(HTTP2_PREFACE) {
         Some(Box::new(GrpcProtocol::new(Rc::clone(shared), source)))
     } else if HTTP2_PREFACE.starts_with(first_bytes) {

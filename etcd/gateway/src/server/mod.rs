@@ -20,6 +20,7 @@ mod detection;
 mod event_loop;
 mod grpc;
 mod json;
+mod json_slots;
 pub mod limits;
 mod listener;
 mod loops;
@@ -298,7 +299,10 @@ fn prepare_loops(config: &Config) -> io::Result<Vec<Setup>> {
         loops: Arc::clone(&loops),
         poll,
         clock: clock.clone(),
-        shared: shared.clone(),
+        shared: Shared {
+            json_slots: shared.json_slots.for_loop(loops.waker(index)),
+            ..shared.clone()
+        },
     };
     Ok(polls.into_iter().enumerate().map(setup).collect())
 }

@@ -3,9 +3,8 @@
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::atomic::AtomicU32;
-use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
+use std::task::Waker;
 
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
@@ -13,6 +12,8 @@ use kvstore_core::types::account::{Account, Caller};
 use kvstore_http::Head;
 use kvstore_tls::Credential;
 
+use super::json_slots::JsonSlot;
+pub use super::json_slots::JsonSlots;
 use super::limits::RequestLimit;
 use super::metrics::CallMetrics;
 use super::node_connections::NodeConnections;
@@ -39,8 +40,8 @@ pub struct Shared {
     pub max_streams: Option<u32>,
     /// The limit on the request of a unary call.
     pub request_limit: RequestLimit,
-    /// The number of JSON calls that count against `max_streams`.
-    pub json_slots: Arc<AtomicU32>,
+    /// The JSON calls that count against `max_streams`, and those that wait.
+    pub json_slots: JsonSlots,
     /// Whether the node in this process cannot serve yet. HTTP/2 connections then get no `SETTINGS`
     /// frame, without which a gRPC client keeps using its other endpoints, or waits. Closing them
     /// would make it back off for a second.
@@ -89,34 +90,19 @@ impl Shared {
             && ["/", "/events"].contains(&head.path.as_str())
     }
 
-    /// Returns what a JSON call of `method` must hold until it ends, or `None` if it must wait
-    /// because of `max_streams`.
-    pub(super) fn take_json_slot(&self, method: Method) -> Option<JsonSlot> {
+    /// Returns what a JSON call of `method` must hold until it ends. The other arguments are those
+    /// of [`JsonSlots::take`].
+    pub(super) fn take_json_slot(&self, method: Method, connection: u64, call: &Waker) -> JsonSlot {
         // Public methods are exempt, so that a caller without credentials cannot occupy the slots.
-        if method.is_public() {
-            return Some(JsonSlot::default());
-        }
-        let max = self.max_streams.unwrap_or(u32::MAX);
-        let take = |used: u32| (used < max).then(|| used + 1);
-        self.json_slots.try_update(Relaxed, Relaxed, take).ok()?;
-        Some(JsonSlot(Some(Arc::clone(&self.json_slots))))
-    }
-}
-
-/// Counts a JSON call until it is dropped. The default belongs to a call that is exempt.
-#[derive(Default)]
-pub(super) struct JsonSlot(Option<Arc<AtomicU32>>);
-
-impl Drop for JsonSlot {
-    fn drop(&mut self) {
-        if let Some(used) = &self.0 {
-            used.fetch_sub(1, Relaxed);
-        }
+        let max = self.max_streams.filter(|_| !method.is_public());
+        max.map(|max| self.json_slots.take(max, connection, call)).unwrap_or_default()
     }
 }
 
 /// What a connection has shown about the caller of all its calls.
 pub(super) struct CallSource {
+    /// The id of the connection.
+    pub(super) connection: u64,
     pub(super) caller: Caller,
     /// See [`CallHead::common_name`](crate::call::CallHead::common_name).
     pub(super) common_name: Option<Arc<str>>,
@@ -125,7 +111,7 @@ pub(super) struct CallSource {
 /// The state of an open call that is the same in both protocols.
 #[derive(Default)]
 pub(super) struct CallState {
-    /// The [slot](Shared::take_json_slot) of a JSON call, once it has one or is exempt.
+    /// The [slot](Shared::take_json_slot) of a JSON call, once it has asked for one or is exempt.
     pub(super) slot: Option<JsonSlot>,
     /// Whether the service has been given everything that the caller will send.
     pub(super) is_delivered: bool,

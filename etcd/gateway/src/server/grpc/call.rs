@@ -17,7 +17,7 @@ use crate::server::json::{self, Splitter, response};
 use crate::server::limits::{MAX_STREAM_MESSAGE_BYTES, RequestLimit};
 use crate::server::metrics::CallTimer;
 use crate::server::pieces::{Pieces, to_json};
-use crate::server::protocol::CallState;
+use crate::server::protocol::{CallState, Shared};
 use crate::server::routes;
 
 /// An open call.
@@ -85,9 +85,10 @@ impl Call {
         true
     }
 
-    /// Returns whether the call is in JSON, and has no slot yet.
-    pub(super) fn needs_slot(&self) -> bool {
-        self.splitter.is_some() && self.state.slot.is_none()
+    /// Returns whether the call is in JSON, and has no slot yet. It is then woken once it has one.
+    pub(super) fn waits_for_slot(&mut self, shared: &Shared, connection: u64) -> bool {
+        let take = || shared.take_json_slot(self.method, connection, &self.waker);
+        self.splitter.is_some() && self.state.slot.get_or_insert_with(take).is_waiting()
     }
 
     /// Returns whether the caller may still send data.

@@ -21,7 +21,6 @@ use super::reply::Reply;
 use crate::api::{Code, Method, Request, Status};
 use crate::call::{CallHead, Input, STALL_TIMEOUT};
 use crate::queue::Queue;
-use crate::server::json::SLOT_RETRY_INTERVAL;
 use crate::server::limits::{
     self, CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, PROGRESS_BYTES, READING_TIME,
 };
@@ -42,6 +41,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// or in `ended`, unless it has been reset.
 pub(super) struct Calls {
     shared: Rc<Shared>,
+    /// The id of the connection.
+    connection: u64,
     pub(super) signal: Arc<ConnectionSignal>,
     open: FxHashMap<u64, Box<Call>>,
     /// The streams whose response is complete but has not been sent.
@@ -73,9 +74,10 @@ pub(super) struct Calls {
 }
 
 impl Calls {
-    pub(super) fn new(shared: Rc<Shared>) -> Self {
+    pub(super) fn new(shared: Rc<Shared>, connection: u64) -> Self {
         Self {
             shared,
+            connection,
             signal: Arc::default(),
             open: FxHashMap::default(),
             ended: FxHashMap::default(),
@@ -175,12 +177,8 @@ impl Calls {
                 }
                 continue;
             }
-            if is_announced && call.needs_slot() {
-                call.state.slot = self.shared.take_json_slot(call.method);
-                if call.state.slot.is_none() {
-                    self.deadline = self.deadline.min(now + SLOT_RETRY_INTERVAL);
-                    continue;
-                }
+            if is_announced && call.waits_for_slot(&self.shared, self.connection) {
+                continue;
             }
             let input = match call.head.take() {
                 Some(head) => Ok(Some(Input::Opened(head))),
@@ -489,8 +487,8 @@ impl Calls {
         count
     }
 
-    /// Schedules the calls whose requests have stalled or wait for a slot. Ends those that do not
-    /// read a large response, and returns whether there were any.
+    /// Schedules the calls whose requests have stalled. Ends those that do not read a large
+    /// response, and returns whether there were any.
     pub(super) fn on_deadline(&mut self, now: Instant) -> bool {
         if now < self.deadline {
             return false;
@@ -499,7 +497,7 @@ impl Calls {
         let mut next = Instant::MAX;
         for (number, call) in &self.open {
             match request_deadline(call) {
-                deadline if deadline <= now || call.needs_slot() => self.ready.push_back(*number),
+                deadline if deadline <= now => self.ready.push_back(*number),
                 deadline => next = next.min(deadline),
             }
         }

@@ -29,8 +29,9 @@ use self::calls::Calls;
 use self::pipe::{Buffers, CountedBuffer, Pipe};
 use self::reply::Reply;
 use super::json::{self, Target};
+use super::json_slots::JsonSlot;
 use super::limits::MAX_HEAD_BYTES;
-use super::protocol::{CallSource, Event, JsonSlot, Protocol, Shared, Victims};
+use super::protocol::{CallSource, Event, Protocol, Shared, Victims};
 use super::routes;
 use crate::api::{Method, Status};
 use crate::call::Payload;
@@ -90,7 +91,7 @@ impl GrpcProtocol {
             .max_pending_accept_reset_streams(usize::MAX)
             .handshake(Pipe(Rc::clone(&buffers)));
         Self {
-            calls: Calls::new(Rc::clone(&shared)),
+            calls: Calls::new(Rc::clone(&shared), source.connection),
             shared,
             source,
             buffers,

@@ -5,26 +5,25 @@ pub(super) mod response;
 mod splitter;
 
 use std::rc::Rc;
-use std::time::Duration;
+use std::task::Waker;
 
 use bytes::BytesMut;
 use kvstore_core::time::Instant;
 use kvstore_http::{Body, Head, Responder, Response as HttpResponse};
 
 pub(super) use self::splitter::{Splitter, only_request};
+use super::json_slots::JsonSlot;
 use super::limits::{
     CALL_OVERHEAD_BYTES, CALL_UNSENT_BYTES, MAX_HEAD_BYTES, PROGRESS_BYTES, RequestLimit,
 };
 use super::metrics::{CANCELLED, CallTimer};
 use super::pages::Page;
 use super::pieces::{Pieces, to_json};
-use super::protocol::{CallSource, CallState, Event, JsonSlot, Protocol, Shared};
+use super::protocol::{CallSource, CallState, Event, Protocol, Shared};
 use super::routes;
 use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, Encoding, Input, Payload, STALL_TIMEOUT};
 
-/// How often a call that waits because of [`Shared::max_streams`] looks for a free slot.
-pub(super) const SLOT_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// The headers that can carry a token. The first of them in a request counts.
 const TOKEN_HEADERS: [&str; 2] = ["authorization", "grpc-metadata-token"];
 
@@ -70,8 +69,7 @@ pub(super) struct JsonProtocol {
     large_sent_bytes: usize,
     exchange: Option<Exchange>,
     next_number: u64,
-    /// The time by which the request that is arriving must make progress, or at which it looks for
-    /// a slot again.
+    /// The time by which the request that is arriving must make progress.
     deadline: Instant,
     /// Whether anything has changed since `next_event` last returned `None`.
     has_work: bool,
@@ -169,12 +167,13 @@ impl JsonProtocol {
         if exchange.state.slot.is_none()
             && let Target::Call(method) = exchange.target
         {
-            exchange.state.slot = self.shared.take_json_slot(method);
-            if exchange.state.slot.is_none() {
-                self.deadline = now + SLOT_RETRY_INTERVAL;
-                return Ok(None);
-            }
+            // Each turn of the connection advances its only call, which therefore needs no waker.
+            let slot = self.shared.take_json_slot(method, self.source.connection, Waker::noop());
+            exchange.state.slot = Some(slot);
             self.deadline = Instant::MAX;
+        }
+        if exchange.state.slot.as_ref().is_some_and(JsonSlot::is_waiting) {
+            return Ok(None);
         }
         if let Target::Call(method) = exchange.target
             && method.is_streaming()

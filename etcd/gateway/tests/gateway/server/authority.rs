@@ -149,7 +149,7 @@ fn any_authority_is_accepted_in_any_request_and_the_other_headers_are_unchanged(
         }
 
         let mut protocol =
-            detect_protocol(HTTP2_PREFACE, &Rc::default(), Caller::NONE, Default::default())
+            detect_protocol(HTTP2_PREFACE, &Rc::default(), 0, Caller::NONE, Default::default())
                 .expect("HTTP/2");
         bytes.chunks(chunk_bytes).for_each(|chunk| protocol.receive(Instant::ZERO, chunk.into()));
         let opened =

@@ -1,7 +1,6 @@
 //! The exact bytes of HTTP/1.1 exchanges.
 
 use std::rc::Rc;
-use std::time::Duration;
 
 use kv_gateway::api::{
     KeyValue, PutResponse, RangeResponse, Request, ResponseHeader, Status, WatchResponse,
@@ -54,25 +53,32 @@ fn pipelined_requests_are_served_one_at_a_time() {
 }
 
 #[test]
-fn a_call_beyond_max_streams_waits_until_another_ends() {
+fn calls_beyond_max_streams_begin_in_order_of_arrival() {
     let shared = Rc::new(Shared { max_streams: Some(2), ..Shared::default() });
     // A caller without credentials takes no slot.
     let _login = Wire::with_shared(&post("/v3/auth/authenticate", "{}"), &shared);
     let http1 = post("/v3/kv/put", "{}");
     let http2 = [preface(), open_json(1, "/v3/kv/put"), frame(DATA, END_STREAM, 1, b"{}")].concat();
-    let mut wires = [&http2, &http1, &http2, &http1].map(|bytes| Wire::with_shared(bytes, &shared));
+    let open = |bytes: &Vec<u8>| Wire::with_shared(bytes, &shared);
+    let mut wires = [&http2, &http1, &http2, &http1, &http1].map(open);
     let new_requests = |wire: &mut Wire| {
-        wire.wait(Duration::from_secs(1));
+        wire.deliver();
         wire.take_requests().len()
     };
-    assert_eq!(wires.each_mut().map(new_requests), [1, 1, 0, 0]);
+    assert_eq!(wires.each_mut().map(new_requests), [1, 1, 0, 0, 0]);
 
     wires[0].protocol.finish(0, Err(Status::NO_LEADER));
-    assert_eq!(wires.each_mut().map(new_requests), [0, 0, 1, 0]);
+    let mut late = open(&http1);
+    assert_eq!(new_requests(&mut late), 0);
+    assert_eq!(shared.json_slots.take_woken().len(), 1);
+    assert_eq!(wires.each_mut().map(new_requests), [0, 0, 1, 0, 0]);
 
-    let [_, second, _, mut last] = wires;
-    second.protocol.abort();
-    assert_eq!(new_requests(&mut last), 1);
+    // A call that gives up its place frees no slot.
+    let [_, running, _, waiting, mut next] = wires;
+    waiting.protocol.abort();
+    assert_eq!([&mut late, &mut next].map(new_requests), [0, 0]);
+    running.protocol.abort();
+    assert_eq!([&mut late, &mut next].map(new_requests), [0, 1]);
 }
 
 /// Returns a range of 5 MiB, and its JSON form.

@@ -26,7 +26,7 @@ impl Wire {
 
     /// Like [`new`](Self::new), for one of several connections to the same server.
     pub(super) fn with_shared(first_bytes: &[u8], shared: &Rc<Shared>) -> Self {
-        let protocol = detect_protocol(first_bytes, shared, Caller::NONE, Default::default())
+        let protocol = detect_protocol(first_bytes, shared, 0, Caller::NONE, Default::default())
             .expect("enough bytes");
         let mut wire = Self { protocol, now: Instant::ZERO, inputs: Vec::new() };
         wire.write(first_bytes);
@@ -69,7 +69,8 @@ impl Wire {
         }
     }
 
-    fn deliver(&mut self) {
+    /// Takes the protocol's events, as a turn of its connection does.
+    pub(super) fn deliver(&mut self) {
         while let Some(event) = self.protocol.next_event(self.now) {
             let Event::Call(number, input) = event else { panic!("unexpected {event:?}") };
             self.inputs.push((number, input));
