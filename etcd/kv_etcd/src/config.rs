@@ -104,6 +104,7 @@ fn local_member(settings: &Settings) -> LocalMember {
             .collect(),
         has_peer_tls: settings.listen_peer_urls[0].is_https(),
         history_age_ms: settings.history_age_ms,
+        history_revisions: settings.history_revisions,
     }
 }
 

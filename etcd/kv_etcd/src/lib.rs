@@ -16,6 +16,7 @@
 //! | `peer_address` | the address that the node advertises, if its flag is stale |
 //! | `peer_port` | blocking exchanges with another member, for `start` and `relay` |
 //! | `contact` | the name and the address by which native clients and browsers know a member |
+//! | `log_file` | the rotation of log files |
 //! | `metrics` | the node's metrics under etcd's names |
 //!
 //! This library exists for the `kv_etcd` binary and its tests. It is not a stable API.
@@ -27,6 +28,7 @@
 mod config;
 mod contact;
 mod local_node;
+mod log_file;
 mod metrics;
 mod peer_address;
 mod peer_port;
@@ -35,7 +37,6 @@ mod relay;
 pub mod settings;
 mod start;
 
-use std::fs::File;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::panic::{self, AssertUnwindSafe};
@@ -111,10 +112,8 @@ fn start_log(settings: &Settings) -> Result<LogWriter> {
             "stderr" | "/dev/stderr" => has_stderr = true,
             "stdout" => outputs.push(Box::new(stdout())),
             path => {
-                let file = File::options().create(true).append(true).open(path);
-                outputs.push(Box::new(
-                    file.with_context(|| format!("--log-outputs: cannot open {path}"))?,
-                ));
+                let file = log_file::open(path.as_ref(), settings.log_rotation);
+                outputs.push(file.with_context(|| format!("--log-outputs: cannot open {path}"))?);
             }
         }
     }

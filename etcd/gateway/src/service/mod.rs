@@ -15,6 +15,7 @@
 //! | `knowledge` | the response header and whether there is a leader, for all loops |
 //! | `local_member` | names and changes the members, if a node runs in this process |
 //! | `publication` | stores the local member's name and client URLs after each start |
+//! | `compaction` | limits the history to a number of revisions |
 //! | `succession` | decides whether to serve a restored cluster |
 //!
 //! Nothing here deals with a failover. The driver retries every request until its deadline, and
@@ -23,6 +24,7 @@
 mod auth;
 mod callers;
 mod cluster;
+mod compaction;
 mod convert;
 mod copies;
 mod cost;
@@ -63,6 +65,7 @@ use rand::{Rng, SeedableRng};
 
 use self::callers::Callers;
 use self::cluster::Cluster;
+use self::compaction::Compaction;
 pub use self::convert::short_id;
 use self::health::Health;
 use self::keep_alive::KeepAlives;
@@ -147,6 +150,7 @@ impl Sibling {
         let mut rng = StdRng::seed_from_u64(seed);
         let drivers = connect(&config, &registration, 0, None, &mut rng)?;
         let member = config.member.clone().filter(|_| is_first);
+        let kept_revisions = member.as_ref().and_then(|member| member.history_revisions);
         let cluster = Cluster::new(drivers, &config, knowledge, is_first);
         let watches = Watches::new(now, &config, &cluster);
         Ok(Service {
@@ -161,6 +165,7 @@ impl Sibling {
             callers: Callers::new(&config.limits),
             health: Health::default(),
             publication: member.map(Publication::new).transpose()?,
+            compaction: kept_revisions.map(|kept| Compaction::new(now, kept)),
             is_relaying: false,
             is_declared: false,
             config,
@@ -209,6 +214,7 @@ pub struct Service {
     is_first: bool,
     limit_log: LimitLog,
     publication: Option<Publication>,
+    compaction: Option<Compaction>,
     sums: Sums<4>,
     /// Whether another member serves the calls. The local member may then be a clone, whose URLs
     /// must not replace those of the original, so the publication waits.
@@ -329,6 +335,9 @@ impl Service {
         if let Some(publication) = &mut self.publication {
             publication.start_if_due(now, turn.cluster);
         }
+        if let Some(compaction) = &mut self.compaction {
+            compaction.start_if_due(now, turn.cluster);
+        }
         if turn.cluster.is_identified() {
             self.keep_alives.start_queued(now, turn.cluster);
             self.locks.intercept(turn, |turn| self.basic.unary.start_queued(turn));
@@ -362,6 +371,9 @@ impl Service {
         if let Some(publication) = &self.publication {
             due = due.min(publication.due(&self.cluster).max(now));
         }
+        if let Some(compaction) = &self.compaction {
+            due = due.min(compaction.due());
+        }
         due.min(self.cluster.next_probe())
     }
 
@@ -383,6 +395,10 @@ impl Service {
                 self.snapshots.on_finished(id, result, turn);
             } else if let Some(publication) = self.publication.take_if(|it| it.has_started(id)) {
                 self.publication = publication.on_finished(now, result);
+            } else if let Some(compaction) = &mut self.compaction
+                && compaction.has_started(id)
+            {
+                compaction.on_finished(now, result);
             } else if !turn.cluster.on_finished(now, id, &result) {
                 self.keep_alives.on_finished(id, result, turn);
             }

@@ -2,10 +2,13 @@
 
 use kv_gateway::api::{LockRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 use kv_gateway::service::Attributes;
-use kvstore_core::types::{LogIndex, Term};
+use kvstore_core::types::{ClusterId, Incarnation, LogIndex, NodeId, Revision, Term};
+use kvstore_core::wire::cluster_version::VersionRange;
+use kvstore_core::wire::entry::{Configuration, MemberRecord, MemberRole};
 use kvstore_protocol::client::properties::Timing;
 use kvstore_protocol::client::{
-    HistoryInfo, MemberList, Outcome, QuotaStatus, RangeResult, RequestBody, SeenMembers,
+    HistoryInfo, MemberList, Operation, Outcome, QuotaStatus, RangeResult, RequestBody, Roster,
+    SeenMembers,
 };
 
 use super::*;
@@ -40,6 +43,7 @@ fn member_that_becomes(serve: fn(&RequestBody) -> Option<ResponseBody>) -> Scrip
         initial: Vec::new(),
         has_peer_tls: false,
         history_age_ms: 1,
+        history_revisions: Some(1000),
     };
     let mut script = Script::start_as(Some(member));
     script.node.lock().serve = Some(healthy);
@@ -59,6 +63,44 @@ fn serializable_read_meets_a_short_deadline_at_the_start_of_an_outage() {
         script.open_with(Method::Range, Some(script.now + Duration::from_millis(100)), false);
     script.request(call, serializable_read());
     assert_eq!(script.callers.ended[&call], Ok(()));
+}
+
+/// Responds as the healthy node 1, whose leader is the node `LEADER`.
+fn led_by<const LEADER: u64>(request: &RequestBody) -> Option<ResponseBody> {
+    if *request != (RequestBody::Roster { stale: true }) {
+        return healthy(request);
+    }
+    let invited = MemberRecord::invited(NodeId(1), MemberRole::Voter, "a:1".to_owned());
+    let records = vec![MemberRecord { directory: Some(Incarnation(1)), ..invited }];
+    let configuration = Configuration::new(ClusterId(1), VersionRange::SUPPORTED.highest, records);
+    let roster = Roster {
+        configuration: configuration.unwrap(),
+        seen: SeenMembers { term: Term(1), index: LogIndex(1) },
+        leader: Some(NodeId(LEADER)),
+        in_sync: Vec::new(),
+        last_index: LogIndex(1),
+    };
+    Some(ResponseBody::Roster(roster.into()))
+}
+
+#[test]
+fn leader_compacts_all_except_the_kept_revisions_every_five_minutes() {
+    let mut script = member_that_becomes(led_by::<2>);
+    script.node.lock().records_writes = true;
+    script.node.lock().revision = Revision(5000);
+    let writes_in = |script: &mut Script, seconds: u32| {
+        for _ in 0..seconds * 10 {
+            script.now += Duration::from_millis(100);
+            script.settle();
+        }
+        std::mem::take(&mut script.node.lock().requests)
+    };
+    assert!(writes_in(&mut script, 310).is_empty());
+    script.node.lock().serve = Some(led_by::<1>);
+    assert!(writes_in(&mut script, 280).is_empty());
+    let writes = writes_in(&mut script, 20);
+    let RequestBody::Write(write) = &writes[0].body else { panic!("no write") };
+    assert_eq!(write.operation, Operation::Compact { revision: Revision(4000) });
 }
 
 /// Returns a member that has received 32 puts of 1 MiB on one connection, and their calls.

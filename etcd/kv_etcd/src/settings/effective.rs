@@ -62,6 +62,13 @@ const LOG: &[Description] = &[
         "Whether each line of the log is a JSON object or plain text.",
     ),
     flag("log-outputs=LIST", "stderr", "Where to log: stderr, stdout, or files to append to."),
+    flag("enable-log-rotation", "false", "Start a new log file when the current one is full."),
+    flag(
+        "log-rotation-config-json=JSON",
+        r#"{"maxsize":100}"#,
+        "The size of a full log file in MiB (maxsize), and how many of them to keep (maxbackups) \
+         for how many days (maxage). By default, all are kept.",
+    ),
 ];
 
 const LISTENERS: &[Description] = &[
@@ -154,13 +161,13 @@ const LIMITS: &[Description] = &[
         "auto-compaction-mode=periodic|revision",
         "periodic",
         "With periodic, --auto-compaction-retention limits the age of the history. With revision, \
-         that flag has no effect.",
+         it is the number of revisions that a compaction every five minutes keeps.",
     ),
     flag(
-        "auto-compaction-retention=HOURS|DURATION",
+        "auto-compaction-retention=HOURS|DURATION|N",
         "0",
-        "How long to keep old revisions. With 0, they stay until a client compacts them, or the \
-         quota, the memory or a disk is nearly full.",
+        "How much of the history to keep. With 0, old revisions stay until a client compacts them, \
+         or the quota, the memory or a disk is nearly full.",
     ),
     flag(
         "?watch-progress-notify-interval=DURATION",

@@ -59,9 +59,8 @@ const WITHOUT_EFFECT: &[(&str, Treatment, &str)] = &[
     (
         "Diagnostics",
         Ignored,
-        "logger= log-output= log-package-levels= debug enable-log-rotation
-         log-rotation-config-json= metrics= enable-pprof ?warning-apply-duration=
-         ?enable-distributed-tracing ?distributed-tracing-address=
+        "logger= log-output= log-package-levels= debug metrics= enable-pprof
+         ?warning-apply-duration= ?enable-distributed-tracing ?distributed-tracing-address=
          ?distributed-tracing-service-name= ?distributed-tracing-instance-id=
          ?distributed-tracing-sampling-rate=",
     ),

@@ -31,6 +31,7 @@ use log::LevelFilter;
 use rustls::SupportedCipherSuite;
 
 use self::values::{Values, items};
+use crate::log_file::Rotation;
 
 const DEFAULT_CLIENT_URL: &str = "http://localhost:2379";
 const DEFAULT_PEER_URL: &str = "http://localhost:2380";
@@ -103,6 +104,8 @@ pub struct Settings {
     pub max_data_bytes: u64,
     /// How long to keep the history in milliseconds, or `u64::MAX` for no limit.
     pub history_age_ms: u64,
+    /// How many earlier revisions each periodic compaction keeps, or `None` for no limit.
+    pub history_revisions: Option<u64>,
     /// Whether writes are synced to disk.
     pub fsync: bool,
     /// The gateway's limits and intervals.
@@ -115,6 +118,8 @@ pub struct Settings {
     pub log_format: Format,
     /// Where to log: `stderr`, `stdout`, or the paths of files. It is never empty.
     pub log_outputs: Vec<String>,
+    /// The limits on the files among those outputs, if they are rotated.
+    pub(crate) log_rotation: Option<Rotation>,
     /// Lines to log once the logger exists, such as the list of ignored flags.
     pub warnings: Vec<String>,
 }
@@ -237,13 +242,15 @@ impl Settings {
             memory_bytes,
             max_streams: values.number("max-concurrent-streams")?.filter(|max| *max > 0),
             max_data_bytes: tuning::quota(&mut values, memory_bytes)?,
-            history_age_ms: tuning::history_age_ms(&mut values)?,
+            history_age_ms: tuning::history_age_ms(&values)?,
+            history_revisions: tuning::history_revisions(&values)?,
             fsync: !values.is_on("unsafe-no-fsync"),
             tuning: tuning::gateway(&mut values)?,
             gateway_loops: tuning::gateway_loops(&mut values)?,
             log_level: tuning::log_level(&values)?,
             log_format: log_format.unwrap_or(Format::Json),
             log_outputs: tuning::log_outputs(&values),
+            log_rotation: tuning::log_rotation(&mut values)?,
             warnings: values.into_warnings(),
         })
     }

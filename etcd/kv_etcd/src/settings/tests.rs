@@ -332,6 +332,21 @@ fn history_has_no_age_limit_without_a_retention_in_time() -> Result<()> {
 }
 
 #[test]
+fn retention_counts_revisions_only_in_that_mode() -> Result<()> {
+    for (mode, retention, expected) in [
+        ("revision", "1000", Some(1000)),
+        ("revision", "1s", Some(1_000_000_000)),
+        ("revision", "0", None),
+        ("periodic", "1000", None),
+    ] {
+        let flags =
+            format!("--auto-compaction-mode {mode} --auto-compaction-retention {retention}");
+        assert_eq!(parse(&flags)?.history_revisions, expected, "{flags}");
+    }
+    Ok(())
+}
+
+#[test]
 fn the_initial_cluster_must_list_the_member_at_its_urls() -> Result<()> {
     let check = |list: &str| {
         parse(&format!("--name a --initial-cluster {list}")).unwrap().check_initial_cluster()
@@ -409,6 +424,7 @@ fn defaults_in_the_help_are_the_real_ones() -> Result<()> {
             "enable-grpc-gateway" => "--listen-client-http-urls=http://a:1",
             "auto-compaction-mode" => "--auto-compaction-retention=1",
             "auth-token" => "--auth-token-ttl=1",
+            "log-rotation-config-json" => "--enable-log-rotation",
             _ => "",
         };
         let unset = parse(context)?;

@@ -14,6 +14,7 @@ use kvstore_protocol::client::MAX_TXN_ITEMS;
 use log::LevelFilter;
 
 use super::values::Values;
+use crate::log_file::Rotation;
 
 /// etcd's default for `--heartbeat-interval`.
 const HEARTBEAT_MS: u64 = 100;
@@ -99,24 +100,46 @@ pub(super) fn gateway_loops(values: &mut Values) -> Result<usize> {
     Ok(given.map_or(Ok((cores - 1).clamp(1, MAX_DEFAULT_LOOPS)), usize::try_from)?)
 }
 
-/// Returns how long to keep the history, in milliseconds. Without a retention in time, that is
-/// `u64::MAX`: only a compaction or a lack of space shortens the history.
-pub(super) fn history_age_ms(values: &mut Values) -> Result<u64> {
-    let is_by_revision =
-        values.choice("auto-compaction-mode", &[("periodic", false), ("revision", true)])?;
-    let retention = values.duration("auto-compaction-retention", Duration::from_hours(1));
-    if is_by_revision != Some(true) {
-        return Ok(retention?.map_or(u64::MAX, millis));
+/// Returns how long to keep the history in milliseconds, or `u64::MAX` if its age has no limit.
+pub(super) fn history_age_ms(values: &Values) -> Result<u64> {
+    if is_by_revision(values)? {
+        return Ok(u64::MAX);
     }
-    // Any limit on the age could drop revisions that etcd keeps in a quiet cluster.
-    if !matches!(retention, Ok(None)) {
-        values.warn(
-            "kvstore cannot compact by revision, so it keeps the history until the quota is full. \
-             To keep less, use --auto-compaction-mode periodic"
-                .to_owned(),
-        );
+    let retention = values.duration("auto-compaction-retention", Duration::from_hours(1))?;
+    Ok(retention.map_or(u64::MAX, millis))
+}
+
+/// Returns how many revisions to keep, if their number has a limit. etcd also accepts a duration
+/// here, and counts its nanoseconds.
+pub(super) fn history_revisions(values: &Values) -> Result<Option<u64>> {
+    if !is_by_revision(values)? {
+        return Ok(None);
     }
-    Ok(u64::MAX)
+    let retention = values.duration("auto-compaction-retention", NANOSECOND)?;
+    Ok(retention.and_then(|count| count.as_nanos().try_into().ok()))
+}
+
+fn is_by_revision(values: &Values) -> Result<bool> {
+    let modes = [("periodic", false), ("revision", true)];
+    Ok(values.choice("auto-compaction-mode", &modes)? == Some(true))
+}
+
+/// Returns the limits on the log files, if they are rotated.
+pub(super) fn log_rotation(values: &mut Values) -> Result<Option<Rotation>> {
+    let limits = values.parse(
+        "log-rotation-config-json",
+        r#"JSON, such as {"maxsize": 100, "maxbackups": 3}"#,
+        // Go ignores the case of the keys.
+        |text| serde_json::from_str::<Rotation>(&text.to_lowercase()).ok(),
+    );
+    if !values.is_on("enable-log-rotation") {
+        return Ok(None);
+    }
+    let rotation = limits?.unwrap_or_default();
+    if rotation.compress {
+        values.warn("kvstore does not compress the log files that it rotates".to_owned());
+    }
+    Ok(Some(rotation))
 }
 
 pub(super) fn log_level(values: &Values) -> Result<LevelFilter> {

@@ -21,6 +21,7 @@ mod peer_port;
 mod peers;
 mod process;
 mod relay;
+mod resource_flags;
 mod settings;
 mod snapshots;
 mod start;

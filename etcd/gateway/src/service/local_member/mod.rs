@@ -66,6 +66,9 @@ pub struct LocalMember {
     /// How long the cluster should keep its history in milliseconds, or `u64::MAX` for no limit.
     /// The member that starts last decides.
     pub history_age_ms: u64,
+    /// How many earlier revisions the history keeps at each periodic compaction while this member
+    /// leads, or `None` for no such compactions.
+    pub history_revisions: Option<u64>,
 }
 
 impl LocalMember {

@@ -24,6 +24,7 @@ fn local() -> LocalMember {
         initial: vec![named(1), named(2)],
         has_peer_tls: false,
         history_age_ms: 1,
+        history_revisions: None,
     }
 }
 
