@@ -170,6 +170,14 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} is nearly full, so writes may soon be rejected"
           runbook_url: docs/operating/alerts.md#kvstoredisknearlyfull
+      # Only kv_etcd exports this metric.
+      - alert: KvstoreSetAsideDataFillsDisk
+        expr: kvstore_set_aside_bytes and ignoring (command) kvstore_disk_free_bytes < 2 * kvstore_disk_reserve_bytes
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The nearly full disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B of data that was set aside. To remove it, run: {{ $labels.command }}"
+          runbook_url: docs/operating/alerts.md#kvstoresetasidedatafillsdisk
       - alert: KvstoreQuotaNearlyReached
         expr: kvstore_live_bytes > 0.8 * kvstore_quota_bytes
         for: 1m

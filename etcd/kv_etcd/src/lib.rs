@@ -85,6 +85,7 @@ pub fn run(settings: Settings) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
+    let data_dir = settings.data_dir.clone();
     let result = prepared.map_err(Into::into).and_then(|()| serve(settings));
     let Err(error) = result else {
         log.flush();
@@ -99,6 +100,7 @@ pub fn run(settings: Settings) -> ExitCode {
         // for the restart.
         _ = Command::new(program).args(env::args_os().skip(1)).exec();
     }
+    let error = start::SetAside::explain(error, &data_dir);
     log.report_failure(&format!("kv_etcd: {error:#}"));
     ExitCode::FAILURE
 }

@@ -4,6 +4,7 @@
 //! The gateway reports what concerns its callers. `docs/reference/metrics.md` describes both parts.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 
 use kvstore::server::NodeMetrics;
 use kvstore_process::Exposition;
@@ -12,6 +13,8 @@ use kvstore_store::OperationCounts;
 
 /// Whether the watchdog's latest survey has found a conflict that only the operator can settle.
 pub(super) static HAS_CONFLICT: AtomicBool = AtomicBool::new(false);
+/// The size in bytes of the data that was set aside, and the command that removes it.
+pub(super) static SET_ASIDE: Mutex<Option<(u64, String)>> = Mutex::new(None);
 
 /// Writes the node's metrics, and then those that etcd also has under etcd's names.
 pub(super) fn write(out: &mut Exposition, metrics: &NodeMetrics) {
@@ -22,6 +25,12 @@ pub(super) fn write(out: &mut Exposition, metrics: &NodeMetrics) {
         "1 while this member's cluster and another one claim the same address, else 0.",
         u8::from(HAS_CONFLICT.load(Ordering::Relaxed)),
     );
+    let help = "Disk space of the data that was set aside. The label's command removes it.";
+    out.family("gauge", "kvstore_set_aside_bytes", help);
+    if let Some((bytes, command)) = &*SET_ASIDE.lock().unwrap_or_else(PoisonError::into_inner) {
+        let command = command.replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n");
+        out.sample_of("command", command, bytes);
+    }
     out.family("gauge", "etcd_server_id", "Always 1. The label gives this member's id.");
     out.sample_of("server_id", status.id, 1);
     let is_leader = u8::from(status.role == RoleName::Leader);

@@ -31,6 +31,7 @@ tests:
       - { series: 'kvstore_bound_limit{job="kvstore",namespace="x",instance="a",bound="watches"}', values: '100x60' }
       - { series: 'kvstore_disk_free_bytes{job="kvstore",namespace="x",instance="a"}', values: '31x60' }
       - { series: 'kvstore_disk_reserve_bytes{job="kvstore",namespace="x",instance="a"}', values: '16x60' }
+      - { series: 'kvstore_set_aside_bytes{job="kvstore",namespace="x",instance="a",command="rm -r old"}', values: '9x60' }
       - { series: 'process_resident_memory_bytes{job="kvstore",namespace="x",instance="a"}', values: '3000000000x60' }
       - { series: 'kvstore_memory_limit_bytes{job="kvstore",namespace="x",instance="a"}', values: '3900000000x60' }
       - { series: 'kvstore_live_bytes{job="kvstore",namespace="x",instance="a"}', values: '81x60' }
@@ -78,6 +79,7 @@ tests:
       - { series: 'kvstore_bound_limit{job="kvstore",namespace="y",instance="a",bound="watches"}', values: '100x60' }
       - { series: 'kvstore_disk_free_bytes{job="kvstore",namespace="y",instance="a"}', values: '33x60' }
       - { series: 'kvstore_disk_reserve_bytes{job="kvstore",namespace="y",instance="a"}', values: '16x60' }
+      - { series: 'kvstore_set_aside_bytes{job="kvstore",namespace="y",instance="a",command="rm -r old"}', values: '9x60' }
       - { series: 'process_resident_memory_bytes{job="kvstore",namespace="y",instance="a"}', values: '9000000000x60' }
       - { series: 'kvstore_memory_limit_bytes{job="kvstore",namespace="y",instance="a"}', values: '12100000000x60' }
       - { series: 'kvstore_live_bytes{job="kvstore",namespace="y",instance="a"}', values: '79x60' }
@@ -120,6 +122,7 @@ tests:
           - { labels: '{alertname="KvstoreBusy",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreBoundNearlyReached",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreDiskNearlyFull",namespace="x",instance="a"}', value: 1 }
+          - { labels: '{alertname="KvstoreSetAsideDataFillsDisk",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreQuotaNearlyReached",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreMemoryNearLimit",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreMemoryHigh",namespace="x",instance="a"}', value: 1 }

@@ -151,35 +151,21 @@ impl Advice {
     /// Explains why a copy waits. `cluster` has the reports of the proven members, and `responding`
     /// has all reports that claim to be from that cluster.
     pub(super) fn copy(
-        &self,
         cluster: &Cluster,
         responding: &Cluster,
         failures: &[(String, Error)],
-        is_outdated: bool,
     ) -> String {
-        let mut message = format!(
+        let message = format!(
             "the data directory is a copy; waiting until a leader takes this member in again, or \
              until all voters respond{}",
             missing(failures)
         );
         // The flag is rejected for any newer log, even one at an address that no member records.
         let newest = max_by_key(responding.newest, cluster.newest, |report| report.last_entry);
-        // A voter that was rolled back does not know that if its log lacks the newest member.
-        let can_vote =
-            |voter: &Report| !voter.is_copy() && !newest.has_seen_later(voter, voter.last_entry);
-        // A leader needs no help, and deleting the file could cost a write.
-        if responding.leader().is_some() || responding.has_majority(can_vote) {
+        if (Cluster { newest, reports: responding.reports.clone() }).may_serve() {
             return message;
         }
-        message += &format!(". {}", force_advice(newest));
-        if !is_outdated {
-            let delete = self.delete(Marker::Unverified);
-            message += &format!(
-                ". Alternatively, if this member has not run since the copy was made, run {delete} \
-                 and restart it"
-            );
-        }
-        message
+        format!("{message}. {}", force_advice(newest))
     }
 
     pub(super) fn no_cluster_found(&self, failures: &[(String, Error)]) -> String {

@@ -6,19 +6,17 @@
 //!                                  Afterwards `snap` is a text file
 //! member/etcd-before-conversion    etcd's files after their import, unchanged
 //! member/kvstore                   the *store*: the node's data directory, with each `Marker` and
-//!                                  two more files
+//!                                  one more file
 //!     id                           the member id, in hex
-//!     origin                       an empty file whose timestamps reveal that the store was copied
 //! member/kvstore.part              a store that is being written
 //! member/kvstore.new               a complete store that is about to replace the current one
-//! member/kvstore.old-N             a store that was replaced
+//! member/kvstore.old-N             a store that was replaced, and thereby *set aside*
 //! member/kvstore.imported          the fingerprint of the etcd database that the store supersedes
 //! ```
 
-use std::fs::{self, File, Metadata};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::server::write_restored;
@@ -43,7 +41,6 @@ const PARTIAL: &str = "kvstore.part";
 const NEXT: &str = "kvstore.new";
 const IMPORTED: &str = "kvstore.imported";
 const ID: &str = "id";
-const ORIGIN: &str = "origin";
 /// The node's file with its private key.
 const KEY: &str = "key";
 
@@ -66,7 +63,8 @@ pub(super) enum Marker {
     Forced,
     /// The address of a member in whose favour this one has stopped.
     Yielded,
-    /// The value of [`Note::rejoins_as`].
+    /// The value of [`Note::rejoins_as`]. The file is empty in a store that is set aside, so that
+    /// each instance of it that is put back draws another value.
     Unverified,
 }
 
@@ -137,7 +135,8 @@ pub(super) struct Contents {
 /// The directory `member`, locked against other starts.
 ///
 /// Invariant: a store appears only by a rename, so it is always complete. A store with a log is
-/// never deleted. A new store has the key of the one that it replaces.
+/// never deleted, and has [`Marker::Unverified`] before it is set aside. A new store has the key of
+/// the one that it replaces.
 pub(super) struct Directory {
     pub(super) path: PathBuf,
     options: StorageOptions,
@@ -148,7 +147,7 @@ pub(super) struct Directory {
 
 impl Directory {
     /// Creates the directory if necessary, locks it, and finishes an interrupted replacement of the
-    /// store.
+    /// store. Suspends a store that was set aside and has been put back.
     pub(super) fn lock(data_dir: &Path, options: StorageOptions) -> Result<Self> {
         let path = data_dir.join("member");
         check_layout(data_dir, &path)?;
@@ -156,15 +155,14 @@ impl Directory {
         let _lock = FileDisk::open(&path)?;
         let directory = Self { fingerprint: etcd_files::fingerprint(&path)?, path, options, _lock };
         directory.change(Self::install_next)?;
+        if fs::metadata(Marker::Unverified.path(&directory.path)).is_ok_and(|it| it.len() == 0) {
+            directory.suspend("this data was set aside earlier")?;
+        }
         Ok(directory)
     }
 
     pub(super) fn store_path(&self) -> PathBuf {
         self.path.join(STORE)
-    }
-
-    fn origin_path(&self) -> PathBuf {
-        self.store_path().join(ORIGIN)
     }
 
     /// Opens the store, if there is one. Fails if it is unclear whether our files or etcd's have
@@ -198,10 +196,10 @@ impl Directory {
             Err(OpenError::OtherNode { found, .. }) => self.open_store(found)?,
             opened => opened?,
         };
-        if !store.has_log() && (self.is_copy() || self.has_new_etcd_files()) {
+        if !store.has_log() && (self.has(Marker::Unverified) || self.has_new_etcd_files()) {
             // A cluster may already list this store. The member must not take that place if the
-            // original of a copy may have received entries, or if etcd may have acknowledged writes
-            // that the cluster has not imported.
+            // store was set aside, or if etcd may have acknowledged writes that the cluster has not
+            // imported.
             return Ok(Contents::default());
         }
         ensure!(
@@ -213,9 +211,6 @@ impl Directory {
             move_aside(&self.path.join(SNAP)),
             move_aside(&store_path)
         );
-        if self.is_copy() {
-            self.suspend("the data directory was copied")?;
-        }
         let is_removed = store.recovered.join_record.is_some_and(|joined| joined.removed.is_some());
         let defect = is_removed.then(|| "this member was removed from the cluster".to_owned());
         Ok(Contents { report: store.report(), store: Some(store), defect })
@@ -361,7 +356,6 @@ impl Directory {
                     content => write_durably(&partial, name, content?)?,
                 }
             }
-            mark_as_original(&partial.join(ORIGIN))?;
             write_durably(&partial, ID, format!("{:x}\n", id.0))?;
             fs::rename(&partial, self.path.join(NEXT))?;
             sync(&self.path)?;
@@ -383,8 +377,9 @@ impl Directory {
             return Ok(());
         }
         if self.store_path().try_exists()? {
-            // If the operator ever moves this store back, it must count as a copy.
-            File::create(self.origin_path())?.set_modified(SystemTime::UNIX_EPOCH)?;
+            // If the operator ever moves this store back, it must not vote.
+            File::create(Marker::Unverified.path(&self.path))?.sync_all()?;
+            sync(&self.store_path())?;
             let old = unused_path(&self.store_path());
             fs::rename(self.store_path(), &old)?;
             log::warn!("the previous data remains in {}", old.display());
@@ -398,12 +393,6 @@ impl Directory {
     pub(super) fn supersede_etcd(&self) -> Result<()> {
         let Some(fingerprint) = &self.fingerprint else { return Ok(()) };
         self.change(|_| write_durably(&self.path, IMPORTED, fingerprint))
-    }
-
-    /// Returns whether the store's files were copied.
-    fn is_copy(&self) -> bool {
-        fs::metadata(self.origin_path())
-            .is_ok_and(|file| file.modified().ok() != Some(original_time(&file)))
     }
 
     pub(super) fn has(&self, marker: Marker) -> bool {
@@ -435,26 +424,20 @@ impl Directory {
     /// Marks the store as a copy, and returns the incarnation with which the member would join
     /// again.
     ///
-    /// That incarnation survives a restart, because a cluster may already list it. Each copy gets
-    /// a new one, because the original may already have voted with it.
+    /// That incarnation survives a restart, because a cluster may already list it. Each call draws
+    /// a new one, because the member may already have voted with an earlier one.
     pub(super) fn suspend(&self, reason: &str) -> Result<Incarnation> {
         log::warn!(
             "{reason}, so this member checks its log against the others before it takes part"
         );
         let incarnation = Incarnation(rand::random());
         self.write(Marker::Unverified, &incarnation)?;
-        self.change(|_| mark_as_original(&self.origin_path()))?;
         Ok(incarnation)
     }
 
     /// Records that the store has passed all checks. An ordinary restart succeeds even on a full
     /// disk.
     pub(super) fn finish_start(&self) -> Result<()> {
-        // Each start gets a new file, so that an earlier one is noticed even if it is copied over
-        // the current one.
-        if let Err(error) = mark_as_original(&self.origin_path()) {
-            log::warn!("cannot renew {}: {error}", self.origin_path().display());
-        }
         self.change(Self::shut_out_etcd)?;
         self.remove(Marker::Unverified)
     }
@@ -553,6 +536,20 @@ fn check_formats(data_dir: &Path, member: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Returns the directories in and beside the directory `member` whose data no node uses any more.
+pub(super) fn set_aside_paths(member: &Path) -> Vec<PathBuf> {
+    let with_prefix = |folder: &Path, prefix: &str| {
+        let files = fs::read_dir(folder).into_iter().flatten().flatten();
+        let found = files.filter(|file| file.file_name().to_string_lossy().starts_with(prefix));
+        Vec::from_iter(found.map(|file| file.path()))
+    };
+    let mut paths = with_prefix(member, &format!("{STORE}.old-"));
+    paths.extend(with_prefix(member, CONVERTED));
+    paths.extend(member.parent().into_iter().flat_map(|parent| with_prefix(parent, "member.old-")));
+    paths.sort();
+    paths
+}
+
 /// Returns whether `file` is a segment or a snapshot. Only those have numbers as names.
 fn is_log_file(file: fs::DirEntry) -> bool {
     let name = file.file_name().to_string_lossy().into_owned();
@@ -568,24 +565,6 @@ fn unused_path(path: &Path) -> PathBuf {
 /// Returns the shell command that moves `path` out of the way.
 pub(super) fn move_aside(path: &Path) -> String {
     format!("mv {} {}", quoted(path), quoted(unused_path(path)))
-}
-
-/// Returns the modification time that marks `file` as the original.
-///
-/// No program can set a file's creation time. A copy therefore fails the comparison, whether or not
-/// it preserves the modification time. Renames and changes of owner affect neither time.
-fn original_time(file: &Metadata) -> SystemTime {
-    file.created().unwrap_or(SystemTime::UNIX_EPOCH) + Duration::from_secs(2)
-}
-
-/// Replaces the origin file at `path` atomically, so that a crash cannot make the store look like a
-/// copy.
-fn mark_as_original(path: &Path) -> io::Result<()> {
-    let next = path.with_extension("new");
-    let file = File::create(&next)?;
-    file.set_modified(original_time(&file.metadata()?))?;
-    file.sync_all()?;
-    fs::rename(next, path)
 }
 
 /// Replaces the file `name` atomically.

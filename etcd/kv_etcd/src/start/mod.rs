@@ -12,6 +12,7 @@
 //! | `comparison`, `progress` | whose copy of etcd's data is imported, and the import's log lines |
 //! | `check` | the checks of an import, without a start |
 //! | `successor` | a new cluster that has the data of a local log |
+//! | `set_aside` | the size of the data that no node uses any more |
 //! | `watchdog` | the same rules while the node runs |
 //!
 //! All of this blocks. The process may be killed at any point.
@@ -27,6 +28,7 @@ mod progress;
 mod proposal;
 mod report;
 mod rules;
+mod set_aside;
 mod shell;
 mod successor;
 mod survey;
@@ -48,6 +50,7 @@ use self::directory::{Contents, Directory, Marker, Store};
 use self::local::Local;
 use self::report::Report;
 use self::rules::Decision;
+pub(super) use self::set_aside::SetAside;
 use self::survey::Surveyor;
 pub(super) use self::watchdog::{Restart, Watchdog};
 use super::peer_address;

@@ -222,8 +222,12 @@ impl<'a> Cluster<'a> {
         2 * voters.iter().filter(has_responded).count() > voters.len()
     }
 
+    /// Returns whether a majority of the voters respond and can vote. A voter that was rolled back
+    /// cannot, but does not know that if its log lacks the members that could prove it.
     pub(super) fn has_quorum(&self) -> bool {
-        self.has_majority(|voter| !voter.is_copy())
+        self.has_majority(|voter| {
+            !voter.is_copy() && !self.newest.has_seen_later(voter, voter.last_entry)
+        })
     }
 
     pub(super) fn leader(&self) -> Option<&'a Report> {

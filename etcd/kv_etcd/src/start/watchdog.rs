@@ -3,6 +3,7 @@
 //! A start can only consider the members that run at that moment. The others may boot at any later
 //! time.
 
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
@@ -14,8 +15,9 @@ use super::directory::{Directory, Marker};
 use super::local::Local;
 use super::report::Report;
 use super::rules::{self, Decision};
+use super::set_aside::SetAside;
 use super::survey::Surveyor;
-use crate::metrics::HAS_CONFLICT;
+use crate::metrics::{HAS_CONFLICT, SET_ASIDE};
 
 /// The pause between two surveys.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -39,8 +41,13 @@ impl Watchdog {
     /// [`Restart`].
     pub(crate) fn run(mut self) -> Error {
         let mut log_at = Instant::now();
+        let mut measure_at = Instant::now();
         loop {
             thread::sleep(PERIOD);
+            if measure_at <= Instant::now() {
+                self.report_set_aside();
+                measure_at = Instant::now() + LOG_PERIOD;
+            }
             let decision = self.decide();
             HAS_CONFLICT.store(matches!(decision, Decision::Alert(_)), Ordering::Relaxed);
             match decision {
@@ -62,6 +69,20 @@ impl Watchdog {
                 _ => {}
             }
         }
+    }
+
+    /// Updates the metric of the data that was set aside, and logs it if the disk is as full as the
+    /// alert `KvstoreDiskNearlyFull` requires.
+    fn report_set_aside(&self) {
+        let data = SetAside::measure(&self.directory.path);
+        if let Some(data) = &data
+            && let Some(metrics) = self.surveyor.node.metrics()
+            && metrics.status.disk.free_bytes / 2 < metrics.status.disk.reserve_bytes
+        {
+            log::warn!("the disk is nearly full, and {data}");
+        }
+        *SET_ASIDE.lock().unwrap_or_else(PoisonError::into_inner) =
+            data.map(|data| (data.bytes, data.command));
     }
 
     fn decide(&mut self) -> Decision {

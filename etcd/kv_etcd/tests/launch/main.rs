@@ -6,6 +6,7 @@
 mod alerts;
 mod careless;
 mod conversion;
+mod copied_files;
 mod du_and_locks;
 mod events;
 mod harness;

@@ -39,8 +39,6 @@ fn freeze_and_clone(original: &Member) -> Result<Member> {
     let mut clone = Member::new(&original.name)?;
     original.signal(Signal::STOP)?;
     output_of(Command::new("cp").arg("-a").args([original.data_dir(), clone.data_dir()]))?;
-    // Without this file, nothing shows that the directory is a copy, as on a clone of a whole disk.
-    fs::remove_file(clone.data_dir().join("member/kvstore/origin"))?;
     clone.start()?;
     Ok(clone)
 }

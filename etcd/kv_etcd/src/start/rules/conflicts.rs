@@ -60,8 +60,9 @@ pub(super) fn find_rival<'a>(ours: &Report, survey: &'a Survey) -> Option<Cluste
             || other.lists_address_of(ours)
             || is_left_out
             || claims_to_discard(other, ours);
-        // An only voter can serve a backup from before its cluster grew, under the same full id.
+        // Members can serve backups from before their cluster grew, under the same full id.
         let differs = other.cluster() != ours.cluster()
+            || other.is_leader && other.record(ours.id()).is_none()
             || other.is_only_voter() && other.is_leader && other.voters() != ours.voters()
             || ours.is_only_voter() && survey.cluster_of(other).has_quorum();
         // A member that is about to stop or to join again is no choice for the operator.

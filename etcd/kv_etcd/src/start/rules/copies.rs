@@ -1,8 +1,11 @@
-//! Decides how a member whose store may have been rolled back takes part again.
+//! Decides how a member whose store is known to be outdated takes part again.
 //!
-//! Such a *copy* may have forgotten entries and votes, so it never votes with that store. There are
-//! two ways out. Either a leader gives the member an empty store, which Raft treats like any new
-//! member. Or **all** voters stop their nodes, and the one with the newest log *resumes* the
+//! A store is a *copy* once a member proves that it was rolled back, or after it was set aside.
+//! That its files were copied is no evidence, because most such files have lost nothing.
+//!
+//! A copy may have forgotten entries and votes, so the member never votes with that store. There
+//! are two ways out. Either a leader gives the member an empty store, which Raft treats like any
+//! new member. Or **all** voters stop their nodes, and the one with the newest log *resumes* the
 //! cluster as a successor. The first way needs a running voter and the second excludes one, so they
 //! cannot both happen.
 
@@ -10,6 +13,7 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 
 use super::{Decision, after_dials, wait_for_loading};
+use crate::start::advice::Advice;
 use crate::start::local::Local;
 use crate::start::report::{Cluster, Report, newest_of};
 use crate::start::survey::Survey;
@@ -35,9 +39,9 @@ pub(super) fn proven_cluster<'a>(ours: &'a Report, survey: &'a Survey) -> Cluste
     Cluster { newest, reports: members.chain([ours]).collect() }
 }
 
-/// Rule 5: returns a leader that serves without entries that the local member has, because the disk
-/// of one of its voters was rolled back unnoticed. That leader may have acknowledged writes since,
-/// so the local member must neither depose it nor follow it.
+/// Rule 5: returns a leader that serves without entries that the local member has, because the
+/// store of one of its voters was rolled back unnoticed. That leader may have acknowledged writes
+/// since, so the local member must neither depose it nor follow it.
 pub(super) fn find_diverged_leader<'a>(local: &Local, cluster: &Cluster<'a>) -> Option<&'a Report> {
     let ours = &local.report;
     let leader = cluster.leader().filter(|leader| !follows(local, leader))?;
@@ -109,7 +113,7 @@ fn decide_for_copy(local: &Local, cluster: &Cluster, survey: &Survey) -> Decisio
              member here, stop it there first"
         ));
     }
-    // A snapshot of the whole disk can bring back a copy whose empty store has been used since.
+    // A backup can bring back a copy whose empty store has been used since.
     let mut marks = cluster.reports.iter().flat_map(|other| &other.high_water_marks);
     if marks.any(|(member, mark)| *member == ours.next_member() && mark.index > LogIndex::ZERO) {
         return Decision::Suspend("another member has seen this one after it had joined again");
@@ -130,8 +134,10 @@ fn decide_for_copy(local: &Local, cluster: &Cluster, survey: &Survey) -> Decisio
     if let Some(wait) = wait_for_loading(local, survey) {
         return wait;
     }
-    let is_outdated = is_outdated(ours, cluster);
-    if ours.is_only_voter() && !is_outdated && cluster.newest.last_entry == ours.last_entry {
+    if ours.is_only_voter()
+        && !is_outdated(ours, cluster)
+        && cluster.newest.last_entry == ours.last_entry
+    {
         return after_dials(local, Decision::Run);
     }
     let stranded = stranded_voters(cluster);
@@ -148,7 +154,7 @@ fn decide_for_copy(local: &Local, cluster: &Cluster, survey: &Survey) -> Decisio
         }
         _ => {
             let responding = survey.cluster_of(cluster.newest);
-            Decision::Wait(advice.copy(cluster, &responding, &survey.failures, is_outdated))
+            Decision::Wait(Advice::copy(cluster, &responding, &survey.failures))
         }
     }
 }

@@ -104,11 +104,15 @@ pub(super) fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a 
     })
 }
 
-/// Returns the record in `cluster` that lists the local store, or that awaits a member at one of
-/// the local addresses.
+/// Returns the record in `cluster` that lists the local store, unless that was rolled back, or that
+/// awaits a member at one of the local addresses.
 fn find_place<'a>(local: &Local, cluster: &'a Report) -> Option<&'a MemberRecord> {
+    let ours = &local.report;
+    // The store may be a backup from before its member received the log. A running member may have
+    // received that since its report.
+    let is_rolled_back = !ours.note.is_running && cluster.has_seen_later(ours, ours.last_entry);
     cluster.records().iter().find(|record| {
-        record.member() == Some(local.report.note.sender)
+        record.member() == Some(ours.note.sender) && !is_rolled_back
             || record.is_awaited() && local.addresses.contains(&record.address)
     })
 }

@@ -33,10 +33,11 @@ pub(super) enum Exception {
     /// a write survives depends on the next election. `kv_etcd` requires that the member is removed
     /// and added again. If the intact members are no majority, they need a force.
     LostDirectory,
-    /// The first member of a cluster that has grown runs alone again, after a wipe or on a snapshot
-    /// of its whole disk. It serves until another member reaches it, and then stops, so the writes
+    /// The first member of a cluster that has grown runs alone again, after a wipe or on an old
+    /// copy. It serves until another member reaches it, and then stops, so the writes
     /// that it has acknowledged meanwhile are lost. etcd does the same, but often crashes on the
-    /// leader's first message before it has acknowledged one.
+    /// leader's first message before it has acknowledged one. If the others are no majority without
+    /// it, they need a force.
     LoneMember,
     /// A copy is forced on another machine, while a member of its cluster runs, or after the
     /// original has used up the flag. etcd always obeys, and so splits a cluster that works.
@@ -66,7 +67,9 @@ impl Exception {
             Machines::from_iter(wanted.iter().copied().filter(|it| oracle.is_displaced(*it)));
         if is_converting {
             Some(Self::Conversion)
-        } else if lone.contains(&machine) || !lone.is_empty() && oracle.is_intact(machine) {
+        } else if lone.contains(&machine)
+            || !lone.is_empty() && (oracle.is_intact(machine) || lacks_quorum)
+        {
             // The oracle still requires the intact members to serve with the cluster's writes.
             Some(Self::LoneMember)
         } else if lost.contains(&machine) || has_lost_majority {

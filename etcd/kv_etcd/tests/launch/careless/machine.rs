@@ -25,8 +25,6 @@ pub(super) const POLL: Duration = Duration::from_millis(50);
 pub(super) const GRACE: Duration = Duration::from_millis(1500);
 /// The start of the warning that another cluster uses or lists an address of this one.
 pub(super) const CONFLICT: &str = "conflict: ";
-/// The file by whose creation time `kv_etcd` notices a copy.
-const ORIGIN: &str = "member/kvstore/origin";
 /// Rare heartbeats save CPU time. Without the last flag, etcd rejects a new member for 5 s after
 /// each start.
 const OPTIONS: [&str; 3] =
@@ -38,6 +36,8 @@ pub(super) struct Machine {
     pub(super) bootstraps: Machines,
     /// What the copy at [`Self::copy_path`] holds, if there is one.
     pub(super) copy: Option<Data>,
+    /// Whether that copy is of the stopped member, whose directory has not changed since.
+    pub(super) is_copy_current: bool,
     /// The time of the last start, if there was one.
     pub(super) started_at: Option<Instant>,
     /// Whether the last start had `--force-new-cluster`.
@@ -62,6 +62,7 @@ impl Machine {
             member,
             bootstraps: Machines::new(),
             copy: None,
+            is_copy_current: false,
             started_at: None,
             is_forced: false,
             reused_url: None,
@@ -78,6 +79,7 @@ impl Machine {
         (self.earlier_logs, self.skipped_lines) = (self.take_logs(), 0);
         self.member.program = program.into();
         self.is_forced = is_forced;
+        self.is_copy_current = false;
         self.started_at = Some(Instant::now());
         let mut command = self.member.command();
         if let Some(reused) = &self.reused_url {
@@ -211,20 +213,9 @@ impl Machine {
         replace(&self.member.data_dir(), &self.copy_path())
     }
 
-    /// Makes the copy look like a snapshot of the whole disk, which `kv_etcd` cannot tell from the
-    /// original.
-    pub(super) fn hide_copy(&self) -> Result<()> {
-        let origin = self.copy_path().join(ORIGIN);
-        if origin.exists() {
-            fs::remove_file(origin)?;
-        }
-        Ok(())
-    }
-
-    /// Returns whether the copy was hidden, or descends from a copy that was.
-    pub(super) fn is_copy_hidden(&self) -> bool {
-        let origin = self.copy_path().join(ORIGIN);
-        origin.parent().is_some_and(Path::exists) && !origin.exists()
+    /// Returns whether the copy has files of `kv_etcd`, rather than only etcd's or none.
+    pub(super) fn has_copied_store(&self) -> bool {
+        self.copy_path().join("member/kvstore").exists()
     }
 
     pub(super) fn copy_path(&self) -> PathBuf {

@@ -101,10 +101,6 @@ impl Operator {
             Action::Lag => each.try_for_each(|machine| self.lag(machine)),
             Action::Wipe => each.try_for_each(|machine| self.wipe(machine)),
             Action::Copy => each.try_for_each(|machine| self.copy(machine)),
-            Action::CopyDisk => each.try_for_each(|machine| {
-                self.copy(machine)?;
-                self.fleet[machine].hide_copy()
-            }),
             Action::CopyLagging => each.try_for_each(|machine| self.copy_lagging(machine)),
             Action::PutBack => each.try_for_each(|machine| self.put_back(machine)),
             Action::Save => self.save(),
@@ -332,6 +328,7 @@ impl Operator {
     fn prepare_replacement(&mut self, machine: usize, data: Data) -> Result<()> {
         self.supervised.remove(&machine);
         self.end(machine, Signal::KILL)?;
+        self.fleet[machine].is_copy_current = false;
         self.oracle.on_replace(machine, data);
         Ok(())
     }
@@ -360,6 +357,7 @@ impl Operator {
 
     fn copy(&mut self, machine: usize) -> Result<()> {
         let through = self.settle()?.first().map(|view| view.machine);
+        self.fleet[machine].is_copy_current = !self.running()?.contains(&machine);
         self.fleet[machine].copy = Some(self.oracle.copy(machine));
         self.perform(move |fleet| fleet.copy(machine, through))
     }
@@ -375,8 +373,11 @@ impl Operator {
 
     fn put_back(&mut self, machine: usize) -> Result<()> {
         let Some(mut data) = self.fleet[machine].copy.clone() else { return Ok(()) };
-        data.is_hidden_copy = self.fleet[machine].is_copy_hidden();
-        self.prepare_replacement(machine, data)?;
+        // A copy that has lost nothing excuses nothing, so the oracle does not learn of it.
+        if !self.fleet[machine].is_copy_current {
+            data.is_rolled_back = self.fleet[machine].has_copied_store();
+            self.prepare_replacement(machine, data)?;
+        }
         self.perform(move |fleet| fleet[machine].put_back())
     }
 

@@ -5,6 +5,10 @@
 //! follows *the cluster*: the one that the last repair left, or that the operator has forced since.
 //! Each write has its own key, so the keys that a member returns are its history.
 //!
+//! Putting copies back may cause only two losses. Old copies and lagging members may form a
+//! majority that lacks a write, and revisions may repeat once no intact member has seen the latest
+//! one.
+//!
 //! No step damages the second deployment. Its members must never exit or lose a write, and a
 //! running majority of them must serve.
 
@@ -92,8 +96,8 @@ pub(super) struct Data {
     is_lone: bool,
     /// Whether its member had `--force-new-cluster`, and has not served since without the flag.
     was_forced: bool,
-    /// Whether it is a copy that its member cannot notice, and has not served in the cluster.
-    pub(super) is_hidden_copy: bool,
+    /// Whether it is a copy whose original has run since, and has not served in the cluster.
+    pub(super) is_rolled_back: bool,
 }
 
 impl Data {
@@ -152,30 +156,35 @@ impl Oracle {
         if remaining.is_empty() || (is_current && !remaining.iter().any(knows_latest)) {
             self.header = None;
         }
-        self.consider_hidden_copies();
+        self.consider_rollbacks();
     }
 
-    /// Gives up the cluster if hidden copies can elect a leader that lacks its latest writes. No
-    /// member can prevent that, and only the control judges the outcome.
-    fn consider_hidden_copies(&mut self) {
-        let is_behind = |machine: &&usize| {
-            let data = &self.directories[**machine];
-            data.is_hidden_copy
+    /// Gives up the cluster if old copies and lagging members can elect a leader, because no member
+    /// can prevent that. Each directory must still keep the writes that every such majority has.
+    fn consider_rollbacks(&mut self) {
+        let before = self.directories.clone();
+        let is_behind = |data: &Data| {
+            data.is_rolled_back
                 || data.role == Role::Intact && !self.required.is_subset(&data.writes)
         };
-        let can_elect = self.directories.iter().any(|data| {
-            data.is_hidden_copy
-                && 2 * data.members.iter().filter(is_behind).count() > data.members.len()
-        });
-        let current = Machines::from_iter(self.members.iter().filter(|it| !is_behind(it)).copied());
-        if !can_elect || !self.quorum(&current).is_empty() {
+        let has_majority = |copy: &Data, condition: &dyn Fn(&Data) -> bool| {
+            let count = copy.members.iter().filter(|member| condition(&before[**member])).count();
+            2 * count > copy.members.len()
+        };
+        let copies = Vec::from_iter(before.iter().filter(|data| data.is_rolled_back));
+        let current = self.members.iter().copied().filter(|member| !is_behind(&before[*member]));
+        if !copies.iter().any(|copy| has_majority(copy, &is_behind))
+            || !self.quorum(&current.collect()).is_empty()
+        {
             return;
         }
-        let copies = self.directories.iter().filter(|data| data.is_hidden_copy);
-        let common = copies.map(|data| data.writes.clone()).reduce(|left, right| &left & &right);
-        let common = common.unwrap_or_default();
-        for data in self.first_mut().iter_mut().filter(|data| !data.is_new) {
-            data.writes = &data.writes & &common;
+        for (data, old) in self.first_mut().iter_mut().zip(&before).filter(|(it, _)| !it.is_new) {
+            data.writes.retain(|write| {
+                let lacks = |other: &Data| !other.is_new && !other.writes.contains(write);
+                // A copy with another history wins if it has the higher term.
+                let may_win = |copy: &Data| lacks(copy) && !copy.writes.is_subset(&old.writes);
+                !copies.iter().any(|copy| has_majority(copy, &lacks) || may_win(copy))
+            });
             data.header = data.header.map(|header| Header { term: 0, revision: 0, ..header });
         }
         self.give_up_cluster();
@@ -455,7 +464,7 @@ impl Oracle {
                 self.required.extend(view.writes.iter().cloned());
                 self.header = Some(view.header);
                 (data.role, data.era) = (Role::Intact, self.era);
-                (data.is_wiped, data.is_new, data.is_hidden_copy) = (false, false, false);
+                (data.is_wiped, data.is_new, data.is_rolled_back) = (false, false, false);
             }
             (data.writes, data.members, data.header) =
                 (view.writes.clone(), view.members.clone(), Some(view.header));

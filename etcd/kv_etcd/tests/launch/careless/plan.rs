@@ -71,8 +71,6 @@ pub(super) enum Action {
     /// Copies the data directory as a volume snapshot does. Clients write during and between the
     /// copies.
     Copy,
-    /// Like `Copy`, but as a snapshot of the whole disk, which leaves no trace in the files.
-    CopyDisk,
     /// Starts the member, and copies its data directory while it is catching up.
     CopyLagging,
     /// Replaces the data directory by its latest copy.
@@ -200,7 +198,6 @@ impl Generator {
             Wipe,
             Supervise,
             Copy,
-            CopyDisk,
             PutBack,
             Restore,
             RestoreAlone,
@@ -258,7 +255,7 @@ impl Generator {
     }
 
     fn any_procedure(&mut self) {
-        match self.random.random_range(0..18) {
+        match self.random.random_range(0..19) {
             0 | 1 => {
                 self.outage();
                 self.on_one(Force);
@@ -277,8 +274,7 @@ impl Generator {
                 self.on_some(Wipe);
             }
             4 | 5 => {
-                let action = self.choose(&[Copy, Copy, CopyDisk]);
-                self.on_all(action);
+                self.on_all(Copy);
                 self.roll_back(PutBack);
             }
             6 | 7 => {
@@ -306,6 +302,7 @@ impl Generator {
                 self.push(Wait, &[]);
             }
             16 => self.supervised_force(),
+            17 => self.move_directories(),
             _ => (0..4).for_each(|_| self.mistake()),
         }
     }
@@ -313,14 +310,23 @@ impl Generator {
     /// Copies some members under writes and the others during an outage, and puts all copies back.
     /// Together they have every write.
     fn restore_without_later_writes(&mut self) {
-        let action = self.choose(&[Copy, CopyDisk, CopyDisk]);
         let machines = self.shuffled();
         let (early, late) = machines.split_at(self.choose(&[0, 1, 1, 1, 2]).min(self.size - 1));
-        self.on_each(action, early);
+        self.on_each(Copy, early);
         self.push(Write, &[]);
         self.on_all(Stop);
-        self.push(action, late);
+        self.push(Copy, late);
         self.on_all(PutBack);
+    }
+
+    /// Moves the directories of a majority to other disks, and starts it while the rest are down.
+    fn move_directories(&mut self) {
+        let majority = &self.shuffled()[..=self.size / 2];
+        self.on_all(Stop);
+        for action in [Copy, PutBack, Start] {
+            self.push(action, majority);
+        }
+        self.push(Write, &[]);
     }
 
     /// Puts back copies of all members, of which the latest has the shortest log.

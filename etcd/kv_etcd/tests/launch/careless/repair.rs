@@ -211,6 +211,14 @@ impl Operator {
                 else {
                     continue;
                 };
+                // A conflict tells the operator to check which data counts.
+                if let Advice::Force { address, .. } = &advice
+                    && message.starts_with(CONFLICT)
+                    && self.oracle.is_of_cluster(machine)
+                    && self.machine_at(address).is_some_and(|at| !self.oracle.is_of_cluster(at))
+                {
+                    continue;
+                }
                 // An error says how to join a cluster that serves. All other advice is for a
                 // problem that persists.
                 let is_due = has_exited && advice.needs_cluster() && are_errors_current;
@@ -225,6 +233,11 @@ impl Operator {
             return Some(Next::Recall(removed));
         }
         ways.into_iter().min_by_key(|(rank, _)| *rank).map(|(_, next)| next)
+    }
+
+    /// Returns the machine that has the peer `address`.
+    fn machine_at(&self, address: &str) -> Option<usize> {
+        self.fleet.machines.iter().position(|other| other.member.peer_url().ends_with(address))
     }
 
     /// Follows the advice of `machine`, and checks that it has the promised effect. `views` are of
@@ -250,12 +263,7 @@ impl Operator {
                         .into_iter()
                         .try_for_each(|machine| self.end(machine, Signal::TERM))?;
                 }
-                let target = self
-                    .fleet
-                    .machines
-                    .iter()
-                    .position(|other| other.member.peer_url().ends_with(&address));
-                let target = target.context("no member has that address")?;
+                let target = self.machine_at(&address).context("no member has that address")?;
                 if self.fleet[target].is_forced {
                     self.end(target, Signal::TERM)?;
                     self.start(target)?;

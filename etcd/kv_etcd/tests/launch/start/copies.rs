@@ -1,85 +1,87 @@
-//! Tests of data directories that were copied, moved or rolled back.
+//! Tests of data directories that were rolled back or set aside.
 
 use kvstore_core::types::NodeId;
 
 use super::*;
 
+const SUSPENDED: &str = "checks its log against the others";
+
 #[test]
 fn newest_of_the_restored_volumes_leads() -> Result<()> {
-    for leaves_trace in [true, false] {
-        let mut members = running(3)?;
-        let mut backups = Vec::new();
-        for member in &members[..2] {
-            member.put("key", &member.name)?;
-            backups.push(back_up(member)?);
-        }
-        members[2].put("key", "m2")?;
-        all_have(&members[2..], "key", "m2")?;
-        wait_until_stored(&members[0], &members[2])?;
-        backups.push(back_up(&members[2])?);
-        let lost = members[0].put("key", "lost")?;
-        members.iter_mut().try_for_each(Member::kill)?;
-        backups.into_iter().try_for_each(|copy_back| copy_back())?;
-        if !leaves_trace {
-            hide_copy(&members[2])?;
-        }
-        members[2].spawn()?;
-        eventually("a response", || survey(&members[2]).ok())?;
-        start_all(&mut members[..2])?;
-        members[2].wait_for_log("later writes are gone")?;
-        all_have(&members, "key", "m2")?;
-        assert!(members[0].put("key", "new")? > lost + 1);
+    let mut members = running(3)?;
+    let mut backups = Vec::new();
+    for member in &members[..2] {
+        member.put("key", &member.name)?;
+        backups.push(back_up(member)?);
     }
+    members[2].put("key", "m2")?;
+    all_have(&members, "key", "m2")?;
+    members[..2].iter().try_for_each(|member| wait_until_witnessed(&members[2], member))?;
+    wait_until_stored(&members[0], &members[2])?;
+    backups.push(back_up(&members[2])?);
+    let lost = members[0].put("key", "lost")?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    backups.into_iter().try_for_each(|copy_back| copy_back())?;
+    members[2].spawn()?;
+    members[0].spawn()?;
+    members[0].wait_for_log(SUSPENDED)?;
+    members[1].start()?;
+    members[2].wait_for_log("later writes are gone")?;
+    all_have(&members, "key", "m2")?;
+    assert!(members[0].put("key", "new")? > lost + 1);
     Ok(())
 }
 
 #[test]
-fn copied_back_directory_cannot_lose_a_write() -> Result<()> {
+fn data_that_was_set_aside_does_not_vote_after_it_is_put_back() -> Result<()> {
     let mut members = running(3)?;
-    members[2].terminate()?;
-    members[0].kill()?;
-    let copy_back = back_up(&members[0])?;
-    members[0].start()?;
-    members[0].put("key", "acknowledged")?;
-    members[..2].iter_mut().try_for_each(Member::kill)?;
-    copy_back()?;
-    // These two are a majority, and neither has the write.
-    members[2].spawn()?;
-    members[0].spawn()?;
-    members[0].wait_for_log("the data directory is a copy")?;
-    members[1].start()?;
-    members[2].wait_for_log(READY)?;
-    all_have(&members[1..], "key", "acknowledged")
+    members[0].put("key", "old")?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    // No other member learns of this force, so only the store itself can tell what has happened.
+    members[0].add_options(&["--force-new-cluster"]).start()?;
+    members[0].add_options(&["--force-new-cluster=false"]).kill()?;
+    let store = file(&members[0], "kvstore");
+    let mut incarnations = Vec::new();
+    members[1].spawn()?;
+    for _ in 0..2 {
+        if members[0].is_running() {
+            members[0].kill()?;
+        }
+        fs::remove_dir_all(&store)?;
+        copy(&file(&members[0], "kvstore.old-1"), &store)?;
+        members[0].spawn()?;
+        members[0].wait_for_log("the data directory is a copy")?;
+        incarnations.push(fs::read(store.join("unverified"))?);
+    }
+    assert_ne!(incarnations[0], incarnations[1]);
+    members[2].start()?;
+    members[0].wait_for_log(READY)?;
+    all_have(&members, "key", "old")
 }
 
 #[test]
-fn moved_directory_and_old_copies_rejoin_without_an_operator() -> Result<()> {
-    for leaves_trace in [true, false] {
-        let mut members = running(3)?;
-        let id = members[0].id()?;
-        let first = members[1].put("key", "first")?;
-        members[0].terminate()?;
-        let backup = members[0].directory.path().join("first backup");
-        copy(&members[0].data_dir(), &backup)?;
-        back_up(&members[0])?()?;
+fn old_copies_rejoin_without_an_operator() -> Result<()> {
+    let mut members = running(3)?;
+    let id = members[0].id()?;
+    let first = members[1].put("key", "first")?;
+    members[0].terminate()?;
+    let backup = members[0].directory.path().join("first backup");
+    copy(&members[0].data_dir(), &backup)?;
+    members[0].start()?;
+    // The second time, the backup is from before the member's current store.
+    for value in ["second", "third"] {
+        members[0].put("key", value)?;
+        members[1..].iter().try_for_each(|other| wait_until_stored(other, &members[0]))?;
+        members[0].kill()?;
+        fs::remove_dir_all(members[0].data_dir())?;
+        copy(&backup, &members[0].data_dir())?;
         members[0].start()?;
-        // Each time, the backup is from before the member's current store.
-        for value in ["second", "third"] {
-            wait_until_all_vote(&members)?;
-            members[0].put("key", value)?;
-            members[0].kill()?;
-            fs::remove_dir_all(members[0].data_dir())?;
-            copy(&backup, &members[0].data_dir())?;
-            if !leaves_trace {
-                hide_copy(&members[0])?;
-            }
-            members[0].start()?;
-            all_have(&members, "key", value)?;
-        }
+        members[0].wait_for_log("sets its data aside")?;
+        all_have(&members, "key", value)?;
         wait_until_all_vote(&members)?;
-        members[1].kill()?;
-        assert_eq!((members[0].id()?, members[0].put("key", "last")?), (id, first + 3));
     }
+    members[1].kill()?;
+    assert_eq!((members[0].id()?, members[0].put("key", "last")?), (id, first + 3));
     Ok(())
 }
 
@@ -90,10 +92,11 @@ fn copy_at_another_address_needs_a_stopped_original_and_an_update() -> Result<()
     let id = format!("{:x}", members[0].id()?);
     let mut clone = Member::new("m0")?;
     copy(&members[0].data_dir(), &clone.data_dir())?;
+    mark_as_set_aside(&clone)?;
     fails_with(&mut clone, "a copy of the member that is running at")?;
 
     members[0].terminate()?;
-    back_up(&members[0])?()?;
+    mark_as_set_aside(&members[0])?;
     members[0].change_peer_port()?;
     members[0].spawn()?;
     members[0].wait_for_log(&format!("etcdctl member update {id}"))?;
@@ -111,7 +114,7 @@ fn copy_that_moves_after_an_update_gives_up_its_old_address() -> Result<()> {
     let url = members[0].peer_url();
     members[1].etcdctl(&["member", "update", &format!("{id:x}"), "--peer-urls", &url])?;
     members[0].terminate()?;
-    back_up(&members[0])?()?;
+    mark_as_set_aside(&members[0])?;
     members[0].start()?;
     eventually("the cluster records the new address", || {
         let configuration = survey(&members[1]).ok()?.configuration?;
@@ -120,7 +123,7 @@ fn copy_that_moves_after_an_update_gives_up_its_old_address() -> Result<()> {
 }
 
 #[test]
-fn backup_from_before_the_cluster_grew_or_was_resumed_rejoins() -> Result<()> {
+fn copy_from_before_the_cluster_grew_or_was_resumed_rejoins() -> Result<()> {
     let mut members = running(1)?;
     members[0].put("key", "old")?;
     let backup = members[0].directory.path().join("first backup");
@@ -134,12 +137,13 @@ fn backup_from_before_the_cluster_grew_or_was_resumed_rejoins() -> Result<()> {
         members[1].put("key", "kept")?;
         if resumes {
             members.iter_mut().try_for_each(Member::kill)?;
-            members.iter().try_for_each(|member| back_up(member)?())?;
+            members.iter().try_for_each(mark_as_set_aside)?;
             start_all(&mut members)?;
         }
         members[0].kill()?;
         fs::remove_dir_all(members[0].data_dir())?;
         copy(&backup, &members[0].data_dir())?;
+        mark_as_set_aside(&members[0])?;
         members[0].start()?;
         all_have(&members, "key", "kept")?;
     }
@@ -159,7 +163,6 @@ fn member_that_arrives_after_an_unnoticed_rollback_undoes_nothing() -> Result<()
     members[2].terminate()?;
     members[..2].iter_mut().try_for_each(Member::kill)?;
     backups.into_iter().try_for_each(|copy_back| copy_back())?;
-    members[..2].iter().try_for_each(hide_copy)?;
     start_all(&mut members[..2])?;
     members[0].put("key", "since")?;
 
@@ -172,7 +175,7 @@ fn member_that_arrives_after_an_unnoticed_rollback_undoes_nothing() -> Result<()
 }
 
 #[test]
-fn all_directories_can_move_although_one_log_is_longer() -> Result<()> {
+fn copies_resume_although_one_log_is_longer() -> Result<()> {
     // The long timeout keeps the leader in office after its followers have stopped.
     let mut members = new_cluster(3, |member| {
         member.add_options(&["--election-timeout=2000"]);
@@ -187,21 +190,8 @@ fn all_directories_can_move_although_one_log_is_longer() -> Result<()> {
     for member in &mut members {
         member.kill()?;
         member.options.clear();
-        back_up(member)?()?;
+        mark_as_set_aside(member)?;
     }
     start_all(&mut members)?;
     all_have(&members, "key", "kept")
-}
-
-#[test]
-fn copy_over_the_existing_files_is_noticed() -> Result<()> {
-    let mut members = running(2)?;
-    let backup = members[0].directory.path().join("backup");
-    members[0].kill()?;
-    copy(&members[0].data_dir(), &backup)?;
-    members[0].start()?;
-    members.iter_mut().try_for_each(Member::kill)?;
-    copy(&backup.join("."), &members[0].data_dir())?;
-    members[0].spawn()?;
-    members[0].wait_for_log("the data directory is a copy").map(drop)
 }

@@ -390,7 +390,7 @@ fn files_in_the_wrong_place_are_not_taken_for_an_empty_directory() -> Result<()>
     // This is the layout that `kvstore restore` writes.
     fs::rename(&data, &aside)?;
     fs::rename(aside.join("kvstore"), &data)?;
-    ["id", "origin", "history"].iter().try_for_each(|name| fs::remove_file(data.join(name)))?;
+    ["id", "history"].iter().try_for_each(|name| fs::remove_file(data.join(name)))?;
     fails_with(&mut members[0], "has the files of a kvstore node")?;
     follow_advice(&mut members, 0, 0)?;
     members[0].start()?;
@@ -420,7 +420,6 @@ fn member_that_ran_etcd_again_gives_up_its_place_in_an_earlier_import() -> Resul
     // This is the state of a member that was killed before it received the imported data.
     fs::remove_dir_all(&store)?;
     fs::rename(empty, &store)?;
-    fs::remove_file(store.join("origin"))?;
     members.iter().try_for_each(put_back_files_of_etcd)?;
 
     let database = file(&members[1], "snap");

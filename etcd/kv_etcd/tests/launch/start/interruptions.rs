@@ -67,7 +67,7 @@ fn recovery_from_copies_survives_a_kill_at_each_step() -> Result<()> {
     let mut members = running(2)?;
     members[0].put("key", "kept")?;
     members.iter_mut().try_for_each(Member::kill)?;
-    members.iter().try_for_each(|member| back_up(member)?())?;
+    members.iter().try_for_each(mark_as_set_aside)?;
     kill_at_each_step(&mut members)
 }
 

@@ -75,10 +75,9 @@ fn rearm_flag(member: &mut Member) -> Result<()> {
     Ok(fs::remove_file(file(member, "kvstore/forced"))?)
 }
 
-/// Makes the next start of `member` overlook that its directory is a copy, as after the rollback of
-/// a whole disk.
-fn hide_copy(member: &Member) -> Result<()> {
-    Ok(fs::remove_file(file(member, "kvstore/origin"))?)
+/// Makes the store of the stopped `member` look like one that was set aside and has been put back.
+fn mark_as_set_aside(member: &Member) -> Result<()> {
+    Ok(fs::write(file(member, "kvstore/unverified"), "")?)
 }
 
 /// Waits until `observer` knows that `member` has stored its whole log. A member applies an entry

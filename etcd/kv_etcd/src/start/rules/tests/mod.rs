@@ -190,6 +190,16 @@ fn empty_member_joins_only_a_cluster_that_awaits_it() {
 }
 
 #[test]
+fn empty_store_takes_its_place_unless_it_has_been_seen_with_a_log() {
+    let [m1, _, m3] = three([9; 3]);
+    let note = Note { is_running: false, ..m3.note };
+    let empty = Report { address: address(3), note, ..Report::default() };
+    let empty = Local { peers: vec![address(1)], ..local(&empty) };
+    assert_eq!(decision(&empty, &[&leading(&m1)]), "join");
+    assert_eq!(decision(&empty, &[&leading(&having_seen(&m1, 3))]), "fail");
+}
+
+#[test]
 fn empty_member_forms_a_cluster_only_if_no_earlier_one_has_dialled_it() {
     let mut empty = local(&Report { configuration: None, ..alone() });
     empty.report.note.sender.incarnation = Incarnation(9);
@@ -387,9 +397,23 @@ fn copy_advises_a_force_if_the_only_quorum_needs_a_voter_that_was_rolled_back() 
 }
 
 #[test]
+fn flag_is_not_rejected_by_a_quorum_that_needs_a_voter_that_was_rolled_back() {
+    let [m1, m2, m3] = three([9, 5, 9]);
+    assert_eq!(decision(&local(&forcing(&m1)), &[&m2, &having_seen(&m3, 2)]), "force");
+}
+
+#[test]
 fn member_raises_an_alert_if_one_that_joined_after_its_backup_was_forced() {
     let [m1, ..] = three([5; 3]);
     assert_eq!(decision(&local(&m1), &[&forced(4)]), "alert");
+}
+
+#[test]
+fn member_raises_an_alert_if_backups_from_before_it_joined_have_a_leader() {
+    let backups = cluster(1, &[1, 2].map(voter));
+    let m3 = local(&three([9; 3])[2]);
+    assert_eq!(decision(&m3, &[&backups[0], &backups[1]]), "run");
+    assert_eq!(decision(&m3, &[&leading(&backups[0]), &backups[1]]), "alert");
 }
 
 #[test]

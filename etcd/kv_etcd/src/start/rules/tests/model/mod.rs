@@ -164,9 +164,10 @@ impl Model for Scenario {
             always("a cluster resumes with all available writes", |_, world| {
                 world.end != Some(End::ResumedWithoutWrite)
             }),
-            always("copies never elect a leader that lacks a write", |_, world| {
-                world.end != Some(End::ElectedWithoutWrite)
-            }),
+            always(
+                "only a rollback, a wipe or a force elects a leader that lacks a write",
+                |_, world| world.end != Some(End::ElectedWithoutWrite),
+            ),
             always("the flag has only one outcome", |_, world| {
                 world.end != Some(End::ForcedAfterOutcome)
             }),
@@ -243,7 +244,7 @@ fn one_incident_leaves_one_side(world: &World) -> bool {
         && !any(world, |machine| machine.process == Process::Leading && !is_winner(machine))
 }
 
-/// However many directories were moved or restored, all members serve in the end. The exceptions
+/// However many directories were restored, all members serve in the end. The exceptions
 /// below need the operator.
 fn restored_members_serve(world: &World) -> bool {
     let is_left_out =
@@ -284,8 +285,8 @@ fn check(mut scenario: Scenario) {
 #[test]
 fn cluster_recovers_from_any_outage() {
     check(Scenario {
-        during_outage: &[Move, RestoreFiles, RestoreDisk, RestoreFirstBackup, Wipe, SetFlag],
-        later: &[Write, CutOff, BackUp, Stop, Move, RestoreFiles, RestoreDisk, Wipe, SetFlag],
+        during_outage: &[Restore, RestoreSetAside, RestoreFirstBackup, Wipe, SetFlag],
+        later: &[Write, CutOff, BackUp, Stop, Restore, RestoreSetAside, Wipe, SetFlag],
         budget: 0,
         has_outsiders: false,
         examples: vec![
@@ -307,10 +308,10 @@ fn cluster_recovers_from_any_outage() {
 fn running_cluster_loses_no_write_to_restored_directories() {
     check(Scenario {
         during_outage: &[],
-        later: &[Write, CutOff, BackUp, Stop, Move, RestoreFiles, RestoreDisk],
+        later: &[Write, CutOff, BackUp, Stop, Restore, RestoreSetAside],
         budget: 2,
         has_outsiders: false,
-        examples: vec![Property::sometimes("a disk's rollback is noticed", |_, world: &World| {
+        examples: vec![Property::sometimes("a rollback is noticed", |_, world: &World| {
             world.may_fork && world.incidents == 1 && any(world, |it| it.store.has_joined)
         })],
     });
@@ -345,7 +346,7 @@ fn forced_or_wiped_member_leaves_one_side_serving() {
 #[test]
 fn outsiders_stop_no_member() {
     check(Scenario {
-        during_outage: &[Move],
+        during_outage: &[RestoreSetAside],
         later: &[Stop, Wipe],
         budget: 1,
         has_outsiders: true,

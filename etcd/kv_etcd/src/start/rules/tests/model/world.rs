@@ -120,7 +120,7 @@ pub(super) struct World {
     pub(super) write_count: u8,
     /// The acknowledged writes that the cluster still has to keep.
     pub(super) acknowledged: Writes,
-    /// How often a directory was moved, restored or wiped, or a flag has acted.
+    /// How often a directory was restored or wiped, or a flag has acted.
     pub(super) incidents: u8,
     /// Whether an incident allows a leader that lacks acknowledged writes, whatever the rules do.
     pub(super) may_fork: bool,
@@ -136,13 +136,11 @@ pub(super) enum Operation {
     CutOff,
     BackUp,
     Stop,
-    /// Replaces the directory by a copy of itself.
-    Move,
-    /// Puts the backup back as a copy, which the member detects.
-    RestoreFiles,
-    /// Puts the backup back without a trace.
-    RestoreDisk,
-    /// Like `RestoreFiles`, with a backup of the first member from before the cluster grew.
+    /// Puts the backup back. Moving the directory to another disk is the same as `Stop`.
+    Restore,
+    /// Puts the backup back with the marker of a store that was set aside.
+    RestoreSetAside,
+    /// Like `Restore`, with a backup of the first member from before the cluster grew.
     RestoreFirstBackup,
     Wipe,
     SetFlag,
@@ -190,24 +188,19 @@ impl World {
             }
             Operation::BackUp => return store.log.map(|_| self.machines[at].backup = store),
             Operation::Stop => {}
-            Operation::Move => {
-                store.log?;
-                self.machines[at].store.rejoins_as = Some(self.draw(at));
-                self.incidents += 1;
+            Operation::Restore => {
+                // A backup that has lost nothing excuses no loss.
+                self.may_fork |= backup != store;
+                self.replace_directory(at, backup);
             }
-            Operation::RestoreFiles => {
+            Operation::RestoreSetAside => {
                 let rejoins_as = Some(self.draw(at));
                 self.replace_directory(at, Store { rejoins_as, ..backup });
-            }
-            Operation::RestoreDisk => {
-                self.may_fork = true;
-                self.replace_directory(at, backup);
             }
             Operation::RestoreFirstBackup if at > 0 || self.size == 1 => return None,
             Operation::RestoreFirstBackup => {
                 self.may_fork = true;
-                let rejoins_as = Some(self.draw(at));
-                self.replace_directory(at, Store { rejoins_as, ..initial_store(0, 1) });
+                self.replace_directory(at, initial_store(0, 1));
             }
             Operation::Wipe => {
                 self.may_fork = true;
