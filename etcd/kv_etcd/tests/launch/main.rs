@@ -6,6 +6,7 @@
 mod alerts;
 mod careless;
 mod conversion;
+mod copied_files;
 mod du_and_locks;
 mod events;
 mod harness;
@@ -23,6 +24,7 @@ mod peer_port;
 mod peers;
 mod process;
 mod relay;
+mod resource_flags;
 mod settings;
 mod snapshots;
 mod start;
