@@ -77,6 +77,11 @@ impl KeyPrefix {
         bytes[..length].copy_from_slice(&key[..length]);
         Self { bytes, key_length: key.len() }
     }
+
+    /// Returns whether the key is empty, as for a request that has none.
+    pub fn is_empty(&self) -> bool {
+        self.key_length == 0
+    }
 }
 
 impl fmt::Display for KeyPrefix {

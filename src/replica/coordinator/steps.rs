@@ -243,7 +243,11 @@ impl Replica {
             }
             Applied::Written { revision, outcome, cached } => {
                 if self.raft.is_leader() && term == self.raft.term() {
-                    let kind = || self.requests.writes.newest_waiter(index, term)?.trace.kind;
+                    // A write without a key can be a proxy's own, and would hide the client's.
+                    let kind = || {
+                        let trace = self.requests.writes.newest_waiter(index, term)?.trace;
+                        trace.kind.filter(|_| !trace.key.is_empty())
+                    };
                     self.observations.event_log.on_written(index, term, kind);
                 }
                 // A write reports the revision at which it was first applied.
