@@ -35,6 +35,12 @@ groups:
         annotations:
           summary: "A member of the kvstore cluster has wrong data, and has not been repaired"
           runbook_url: docs/operating/alerts.md#kvstoredatacorrupt
+      - alert: KvstoreDataDirectoryLost
+        expr: kvstore_data_directory_lost == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The data directory of {{ $labels.instance }} was deleted, moved or replaced: do not restart it yet"
+          runbook_url: docs/operating/alerts.md#kvstoredatadirectorylost
       # Only kv_etcd exports this metric. Both clusters may accept writes, and one side's will have to be discarded.
       - alert: KvstoreClusterConflict
         expr: kvstore_cluster_conflict == 1

@@ -66,6 +66,7 @@ type Observation = (SurveyResponse, Vec<String>);
 pub(super) struct Report {
     pub(super) metrics: Option<Arc<NodeMetrics>>,
     pub(super) restart_reason: Option<&'static str>,
+    pub(super) has_lost_directory: bool,
 }
 
 impl NodeHandle {
@@ -131,6 +132,11 @@ impl NodeHandle {
             (_, age) if age.now() >= Instant::ZERO + HUNG_AFTER => Some("node hangs"),
             (report, _) => report.restart_reason,
         }
+    }
+
+    /// Returns whether the node's data directory has been deleted, moved or replaced.
+    pub fn has_lost_directory(&self) -> bool {
+        self.lock().report.as_ref().is_some_and(|(report, _)| report.has_lost_directory)
     }
 
     /// Sets the response to surveys that arrive before the event loop starts. Until this call, they
@@ -260,7 +266,7 @@ mod tests {
         let handle = NodeHandle::default();
         assert_eq!(handle.restart_reason(), None);
         for restart_reason in [None, Some("disk hangs")] {
-            handle.publish(Report { metrics: None, restart_reason });
+            handle.publish(Report { metrics: None, restart_reason, has_lost_directory: false });
             assert_eq!(handle.restart_reason(), restart_reason);
         }
     }

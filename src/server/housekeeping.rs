@@ -12,6 +12,8 @@ use super::journal::JournalUpkeep;
 
 /// The minimum interval between measurements of the process's memory.
 const MEMORY_PERIOD: Duration = Duration::from_millis(100);
+/// How often the node checks that its data directory is still at its path.
+const DIRECTORY_PERIOD: Duration = Duration::from_secs(1);
 /// How often the node reports its metrics and its health to its handle.
 const REPORT_PERIOD: Duration = Duration::from_secs(1);
 
@@ -20,6 +22,8 @@ pub(super) struct Housekeeping {
     pub(super) has_tls: bool,
     /// When the memory is next measured.
     pub(super) measure_at: Instant,
+    /// When the data directory is next checked.
+    pub(super) check_directory_at: Instant,
     /// When the node next reports to its handle, or `None` if it has none.
     pub(super) report_at: Option<Instant>,
     pub(super) journal: JournalUpkeep,
@@ -31,7 +35,9 @@ impl Housekeeping {
         // No event announces a reload of the certificates, after which a turn must close the
         // affected connections.
         let recheck_at = self.has_tls.then_some(now + kvstore_tls::RELOAD_PERIOD);
-        recheck_at.into_iter().chain(self.report_at).chain(self.journal.save_at).min()
+        let wakes =
+            [recheck_at, Some(self.check_directory_at), self.report_at, self.journal.save_at];
+        wakes.into_iter().flatten().min()
     }
 }
 
@@ -43,6 +49,14 @@ impl Server {
             if let Some(bytes) = kvstore_process::resources::anonymous_bytes() {
                 self.node.replica.on_memory_measured(bytes);
             }
+        }
+    }
+
+    /// Starts a check of the data directory, once per [`DIRECTORY_PERIOD`].
+    pub(super) fn check_directory(&mut self, now: Instant) {
+        if now >= self.housekeeping.check_directory_at {
+            self.housekeeping.check_directory_at = now + DIRECTORY_PERIOD;
+            self.node.replica.check_directory();
         }
     }
 

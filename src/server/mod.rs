@@ -21,7 +21,7 @@
 //! |---|---|
 //! | this file | the poll, the clock and the signals |
 //! | `startup` | the configuration, and everything else that precedes the loop |
-//! | `housekeeping` | DNS lookups, measurements of memory, and the requests of other threads |
+//! | `housekeeping` | DNS lookups, checks of the memory and the data directory, and the requests of other threads |
 //! | `journal` | saving the journal of events |
 //! | [`node`], `turns` | the order of the steps in a turn, and its duration |
 //! | `monitoring` | what the node shows to browsers and probes |
@@ -139,6 +139,7 @@ impl Server {
         let Self { clock, reactor, node, .. } = self;
         let poll_again = |node: &mut _| reactor.poll(node, clock, Some(Duration::ZERO)).map(drop);
         node.turn(now, poll_again, &mut || clock.now())?;
+        self.check_directory(now);
         self.start_look_ups(now);
         self.serve_handle(now);
         self.housekeeping.journal.step(now, &mut self.node.replica);

@@ -91,7 +91,11 @@ impl Node {
     pub(super) fn report(&self, now: Instant) -> Report {
         let metrics =
             Some(prometheus::collect(&view(&self.replica, &self.bus, &self.turns)).into());
-        Report { metrics, restart_reason: self.replica.reports().restart_reason(now) }
+        Report {
+            metrics,
+            restart_reason: self.replica.reports().restart_reason(now),
+            has_lost_directory: self.replica.raft().status().is_withdrawn(),
+        }
     }
 }
 

@@ -56,6 +56,7 @@ pub fn warning(warning: &Warning) -> Value {
     let kind = match warning.kind {
         WarningKind::Slow => "slow",
         WarningKind::Corrupt => "corrupt",
+        WarningKind::LostDirectory => "lost_directory",
     };
     json!({ "kind": kind, "member": id(warning.member), "message": warning.message })
 }

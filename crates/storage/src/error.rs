@@ -23,6 +23,8 @@ pub struct WriteError {
     pub cause: String,
     /// Whether the cause is a full disk or an exceeded quota.
     pub is_full: bool,
+    /// Whether the cause is that the file or its directory no longer exists.
+    pub is_missing: bool,
 }
 
 /// The result of a step in opening a data directory.

@@ -17,7 +17,7 @@ use super::journal::JournalWrite;
 use super::loading::{self, Decode, Rebuild};
 use super::reading::SnapshotRead;
 use super::wal::{self, LogWrite, Obsolete};
-use super::{Disk, FileHandle, StorageOptions, WriteResult, evidence, spares};
+use super::{Disk, FileHandle, StorageOptions, WriteResult, evidence, location, spares};
 
 /// A large file is freed in steps of this many bytes. Some file systems send a discard (TRIM) for
 /// each freed block, and log syncs must wait for it: up to 70 ms if 1 GiB is freed in one step, but
@@ -39,7 +39,7 @@ pub enum JobKind {
     Snapshots,
     /// Preallocates files for future log segments, and removes obsolete files.
     Files,
-    /// Reads log entries and snapshots for followers.
+    /// Reads log entries and snapshots for followers, and checks the path of the directory.
     Reads,
     /// Does long computations, such as encoding a backup.
     Compute,
@@ -83,6 +83,8 @@ pub(super) enum JobWork {
     Close(FileHandle),
     /// Replaces the file with the node's journal.
     SaveJournal(JournalWrite),
+    /// Checks that the path of the segment with this number leads to this file.
+    Locate(u64, FileHandle),
     /// Does work without I/O that would take too long on the event loop.
     Compute(JobKind, Box<dyn FnOnce() + Send>),
 }
@@ -103,6 +105,8 @@ pub(super) enum JobOutcome {
     /// A read of log entries and its result. An error is fatal only if the log still has the
     /// segment.
     Entries(EntryRead, WriteResult<Vec<Entry>>),
+    /// A segment's number, and whether it is at its path, if that is known.
+    Located(u64, Option<bool>),
     /// The job has no result to report.
     Nothing,
 }
@@ -122,7 +126,7 @@ impl Job {
             | JobWork::Clear(_)
             | JobWork::Unlink(..)
             | JobWork::SaveJournal(_) => JobKind::Files,
-            JobWork::Read(_) | JobWork::ReadEntries(_) => JobKind::Reads,
+            JobWork::Read(_) | JobWork::ReadEntries(_) | JobWork::Locate(..) => JobKind::Reads,
             JobWork::Compute(kind, _) => kind,
             JobWork::Replay(..) => JobKind::Compute,
         }
@@ -150,6 +154,10 @@ impl Job {
             }
             JobWork::Read(extract) => return extract.read(disk),
             JobWork::ReadEntries(read) => return Ok(read.run(disk)),
+            JobWork::Locate(segment, file) => {
+                let is_in_place = location::is_in_place(disk, segment, &file);
+                return Ok(JobOutcome::Located(segment, is_in_place));
+            }
             JobWork::Discard(draft) => draft.discard(disk, options)?,
             JobWork::Replay(read, replay) => replay(&mut read.batches(disk)),
             JobWork::Decode(id, decode) => loading::decode(disk, id, decode),

@@ -20,8 +20,9 @@
 //! **A failed write or sync is fatal.** After a failed sync, Linux marks the pages as clean, and
 //! the next sync succeeds without storing them. [`Storage`] therefore rejects all later calls and
 //! the process must exit. The next process rewrites every record that it can read but cannot prove
-//! to be durable. The one exception is a full disk during the write of a snapshot or a spare: the
-//! unfinished file is removed and the log continues.
+//! to be durable. There are two exceptions. If the disk fills up during the write of a snapshot or a
+//! spare, the unfinished file is removed and the log continues. If the directory has been deleted,
+//! the process keeps running without it (`location`).
 //!
 //! A **snapshot** replaces the log up to an index (see `snapshot_file` for the format). Once a
 //! record refers to it, the older segments can be released and reused (`snapshots`). Until then,
@@ -50,6 +51,7 @@ mod jobs;
 mod journal;
 mod key;
 mod loading;
+mod location;
 mod reading;
 mod recovery;
 mod restore;
@@ -68,7 +70,7 @@ use std::sync::Weak;
 
 pub use backup::{BackupError, BackupWriter};
 use bytes::Bytes;
-pub use disk::{Disk, DiskFile, FileDisk, FileHandle};
+pub use disk::{Disk, DiskFile, FileDisk, FileHandle, FileId};
 use entry_index::{EntryIndex, indexes_of};
 pub use error::{OpenError, OpenResult, WriteError, WriteResult};
 pub use inspect::{FileReport, FileUse, Inspection, SegmentReport, TornTail, has_joined, inspect};
@@ -80,6 +82,7 @@ use kvstore_core::wire::entry::{
     Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot, SnapshotId,
 };
 use kvstore_core::worker::Wake;
+use location::Location;
 pub use reading::OpenSnapshot;
 use recovery::ClassifiedFiles;
 pub use recovery::check_format;
@@ -260,6 +263,7 @@ pub struct Storage {
     segment_jobs: usize,
     /// Obsolete snapshot files whose blocks are still being freed.
     freeing: Vec<Weak<dyn DiskFile>>,
+    location: Location,
     failed: Option<WriteError>,
 }
 
@@ -345,6 +349,7 @@ impl Storage {
         recovery::remove(&mut *disk, &replaced)?;
         let recovered = recovered(&summary.state, snapshot, entries);
         let storage = Self {
+            location: Location::new(wal.active_file()),
             disk,
             wal,
             summary,
@@ -394,12 +399,14 @@ impl Storage {
     pub fn begin_persist(&mut self, batch: &Batch<'_>) -> WriteResult {
         let mut write = self.append_batch(batch)?;
         write.marker = self.wal.next_marker();
-        self.begin_log_write(write)
+        let begun = self.begin_log_write(write);
+        self.unless_lost(begun)
     }
 
     /// Returns whether a log write is in flight. [`Storage::next_event`] notices its completion.
+    /// After a failure, this is always true.
     pub fn is_writing(&self) -> bool {
-        self.wal.is_writing()
+        self.wal.is_writing() || self.failed.is_some()
     }
 
     fn append_batch(&mut self, batch: &Batch<'_>) -> WriteResult<LogWrite> {
@@ -434,6 +441,7 @@ impl Storage {
 
     fn on_logged(&mut self, file: FileHandle) {
         self.wal.on_written(file);
+        self.location.written = self.wal.active_file();
         let (segment, end) = self.wal.end();
         match self.after_write.take() {
             Some(AfterWrite::Index(indexes, bytes)) => {
@@ -466,7 +474,8 @@ impl Storage {
     /// # Errors
     /// The same as for [`Storage::persist`].
     pub fn mark_synced(&mut self) -> WriteResult {
-        self.write(|wal, disk| wal.mark_synced(disk))
+        let marked = self.write(|wal, disk| wal.mark_synced(disk));
+        self.unless_lost(marked)
     }
 
     /// Starts to preallocate the file for the next log segment, unless one is ready or in progress,
@@ -509,13 +518,12 @@ impl Storage {
     /// # Errors
     /// The same as for [`Storage::persist`].
     pub fn next_event(&mut self) -> WriteResult<Option<StorageEvent>> {
-        self.usable()?;
+        if self.failed.is_some() {
+            return self.wait_for_directory().map(|()| None);
+        }
         self.close_replaced();
-        while let Some(FinishedJob(outcome)) =
-            self.done.pop_front().or_else(|| self.disk.next_done())
-        {
-            self.failed = outcome.as_ref().err().cloned();
-            let event = match outcome? {
+        while let Some(FinishedJob(outcome)) = self.next_done() {
+            let event = match outcome.inspect_err(|error| self.fail(error))? {
                 JobOutcome::Logged(file) => {
                     self.on_logged(file);
                     None
@@ -535,6 +543,10 @@ impl Storage {
                     None
                 }
                 JobOutcome::Entries(read, entries) => self.on_entries_read(&read, entries)?,
+                JobOutcome::Located(segment, is_in_place) => {
+                    self.on_located(segment, is_in_place);
+                    None
+                }
                 JobOutcome::Nothing => None,
             };
             if event.is_some() {
@@ -544,9 +556,15 @@ impl Storage {
         Ok(None)
     }
 
-    /// Starts a disk job, unless an earlier write has failed.
+    fn next_done(&mut self) -> Option<FinishedJob> {
+        self.done.pop_front().or_else(|| self.disk.next_done())
+    }
+
+    /// Starts a disk job. After a failure, only the jobs that a lost directory needs still run.
     fn begin(&mut self, work: JobWork) {
-        if self.failed.is_none() {
+        if self.failed.is_none()
+            || matches!(work, JobWork::Locate(..) | JobWork::Replay(..) | JobWork::Compute(..))
+        {
             if matches!(work, JobWork::MakeSpare { .. } | JobWork::Clear(_)) {
                 self.segment_jobs += 1;
             }
@@ -571,9 +589,7 @@ impl Storage {
         act: impl FnOnce(&mut Wal, &mut dyn Disk) -> WriteResult<T>,
     ) -> WriteResult<T> {
         self.usable()?;
-        let result = act(&mut self.wal, &mut *self.disk);
-        self.failed = result.as_ref().err().cloned();
-        result
+        act(&mut self.wal, &mut *self.disk).inspect_err(|error| self.fail(error))
     }
 }
 

@@ -291,6 +291,11 @@ impl Wal {
         (&self.active.header, self.active.offset)
     }
 
+    /// Returns the number and the file of the active segment. No write may be in flight.
+    pub(super) fn active_file(&self) -> (u64, FileHandle) {
+        (self.active.header.segment, self.active.file.clone().expect("no log write is in flight"))
+    }
+
     /// Releases the oldest segments that have no entry beyond `upto`, and decides which files to
     /// reuse. A segment is released if the next segment starts at index `upto + 1` or earlier.
     pub(super) fn release(&mut self, upto: LogIndex) -> Vec<Obsolete> {
@@ -568,5 +573,8 @@ pub(super) fn failed(
 ) -> WriteError {
     let is_full = matches!(cause.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
     let hint = io_error_hint(cause).map(|hint| format!(" ({hint} first)")).unwrap_or_default();
-    WriteError { action, path: disk.path_of(name), cause: format!("{cause}{hint}"), is_full }
+    let is_missing =
+        matches!(cause.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle);
+    let cause = format!("{cause}{hint}");
+    WriteError { action, path: disk.path_of(name), cause, is_full, is_missing }
 }

@@ -36,6 +36,9 @@ impl Replica {
                 return self.on_member_change(now, waiter, &pending.author, seen, &change);
             }
             R::Transfer { to } => return self.on_transfer(now, waiter, &pending.author, to),
+            R::Snapshot if self.raft.status().is_withdrawn() => {
+                return Err(busy("this node has lost its data directory: check its status"));
+            }
             R::Snapshot => {
                 return self.snapshots.request_snapshot(waiter, self.raft.log().applied());
             }
@@ -143,19 +146,24 @@ impl Replica {
             state.require_root(&pending.author)?;
             Ok(audit::user_of(&pending.author, state.users()))
         };
+        let whole = matches!(step, ExportStep::BeginLocal)
+            .then(|| self.state_without_directory())
+            .flatten();
         match step {
             // This node may only be lagging, and its log would then lack writes that `Begin` waits
             // for.
             ExportStep::BeginLocal if self.raft.status().is_sticky(now) => {
                 Err(busy("this node has a leader: request an ordinary export"))
             }
-            ExportStep::BeginLocal if !self.can_export_log() => Err(RequestError::NoLeader),
+            ExportStep::BeginLocal if !self.can_export_log(whole.is_some()) => {
+                Err(RequestError::NoLeader)
+            }
             ExportStep::Begin | ExportStep::BeginLocal => self.snapshots.downloads.begin_export(
                 now,
                 (waiter, user),
                 (self.raft.member().id, (step == ExportStep::BeginLocal).then_some(authorize)),
                 self.snapshots.verification.clone(),
-                &self.state,
+                whole.as_ref().unwrap_or(&self.state),
                 &mut self.storage,
             ),
             ExportStep::Read { export, offset } => {
@@ -170,15 +178,15 @@ impl Replica {
     }
 
     /// Returns whether a local export can begin: the state and the log are at rest, and neither is
-    /// known to be incomplete or disputed.
-    fn can_export_log(&self) -> bool {
+    /// known to be incomplete or disputed. A log that `is_in_memory` need not be synced.
+    fn can_export_log(&self, is_in_memory: bool) -> bool {
         let is_disputed = self
             .integrity
             .warnings(&self.raft, &self.membership.members.names)
             .any(|warning| warning.member == self.raft.member().id);
         self.has_state()
             && !(self.state.is_busy()
-                || self.has_unsynced()
+                || self.has_unsynced() && !is_in_memory
                 || is_joining(&self.raft)
                 || is_disputed)
     }

@@ -746,7 +746,8 @@ impl Replica {
     }
 
     /// Rejects all waiting requests and ends all watches, so that their clients try other nodes.
-    /// Call this when the node is removed or quarantined, since it will apply no more entries.
+    /// Call this when the node is removed, quarantined or withdrawn, since it applies no more
+    /// entries.
     pub fn dismiss_clients(&mut self, transport: &mut dyn Transport) {
         let writes = self.requests.writes.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);

@@ -200,7 +200,9 @@ impl Replica {
         self.choose_leader(now, transport);
         self.report_to_peers(now, transport);
         self.check_integrity(now, transport);
-        self.work_on_snapshots(now, clock, transport)?;
+        let worked = self.work_on_snapshots(now, clock, transport);
+        self.storage.unless_lost(worked)?;
+        self.follow_directory(now, transport);
         self.work_on_users(now, transport);
         self.leases.observe(&self.state, transport);
         self.maintain_log_and_memory(now)?;

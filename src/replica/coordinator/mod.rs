@@ -10,6 +10,7 @@
 //! | `effects.rs` | the order of a turn's effects |
 //! | `steps.rs` | applies entries, and does the other work of those effects |
 //! | `quarantine.rs` | takes a wrong state out of service |
+//! | `lost_directory.rs` | takes a node without its data directory out of service |
 //! | `queries.rs` | read-only views for the server |
 //! | `invariants.rs` | checks the invariants, for the tests and the simulator |
 
@@ -19,6 +20,7 @@ mod effects;
 mod inputs;
 mod invariants;
 mod logins;
+mod lost_directory;
 mod quarantine;
 mod queries;
 mod steps;

@@ -31,6 +31,7 @@ impl Replica {
             slowness: &self.slowness,
             snapshots: &self.snapshots,
             space: &self.space,
+            storage: &self.storage,
             watches: &self.watches,
         }
     }

@@ -182,6 +182,7 @@ impl EventLog {
                             format!("no quorum: {}", describe_contact(responding, others))
                         }
                         StepDown::HungDisk(_) => "hung disk".to_owned(),
+                        StepDown::Withdrawn => "lost data directory".to_owned(),
                     };
                     log::info!(
                         "stepping down id={id} port={port} term={from} new_term={to} \

@@ -254,6 +254,9 @@ impl Recorder {
                 Some((began_in, target, cause)) if (began_in, target) == (term, to) => cause,
                 _ => VacancyCause::Transferred,
             },
+            (StepDown::Withdrawn, _) => {
+                VacancyCause::SteppedAside("it had lost its data directory".to_owned())
+            }
             (StepDown::HungDisk(waited), None) => VacancyCause::HungDisk(waited.as_millis() as u64),
             // After a pause, the quorum and the disk only appear to have failed.
             (_, Some((_, length))) => VacancyCause::Stalled(length.as_millis() as u64),

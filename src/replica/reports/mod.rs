@@ -24,6 +24,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_protocol::client::{
     MemberNames, RequestBody, RequestError, RequestResult, ResponseBody,
 };
+use kvstore_storage::Storage;
 use kvstore_store::StateMachine;
 
 pub use self::counters::Counters;
@@ -80,6 +81,7 @@ pub struct Reports<'a> {
     pub(super) slowness: &'a Slowness,
     pub(super) snapshots: &'a Snapshots,
     pub(super) space: &'a Space,
+    pub(super) storage: &'a Storage,
     pub(super) watches: &'a Watches,
 }
 

@@ -1,7 +1,7 @@
 //! The node's status, warnings and metrics.
 
 use kvstore_core::time::Instant;
-use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning};
+use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warning, WarningKind};
 
 use super::Reports;
 use super::counters::Counters;
@@ -47,8 +47,21 @@ impl<'a> Reports<'a> {
     pub fn warnings(&self, now: Instant) -> Vec<Warning> {
         self.integrity
             .warnings(self.raft, self.names())
+            .chain(self.directory_warning())
             .chain(self.slowness.warnings(now))
             .collect()
+    }
+
+    /// Returns a warning if this node's data directory has been deleted, moved or replaced.
+    pub fn directory_warning(&self) -> Option<Warning> {
+        let (path, member) = (self.storage.lost_directory()?, self.raft.member().id);
+        let message = format!(
+            "node {} does not serve, because its files in {path} were deleted, moved or replaced. \
+             Move them back, or save its data before you stop it: see \
+             docs/operating/alerts.md#kvstoredatadirectorylost",
+            self.names().label(member)
+        );
+        Some(Warning { kind: WarningKind::LostDirectory, member, message })
     }
 
     /// Returns whether this node knows of a member, possibly itself, that is quarantined or has

@@ -131,6 +131,8 @@ impl Pages {
         let raft = replica.raft();
         if replica.exit_at().is_some() {
             Some("leaving")
+        } else if raft.status().is_withdrawn() {
+            Some("data directory lost")
         } else if replica.join_record().is_none() {
             Some("not bootstrapped")
         } else if raft.status().is_quarantined() {

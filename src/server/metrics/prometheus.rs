@@ -141,6 +141,8 @@ fn consensus(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
         "Times this node found its data to be wrong.",
         counters.quarantines,
     );
+    let help = "1 while this node's data directory is deleted, moved or replaced, else 0.";
+    out.gauge("data_directory_lost", help, u8::from(node.replica.raft().status().is_withdrawn()));
 }
 
 fn durations(out: &mut Exposition, node: &NodeRef<'_>) {

@@ -55,6 +55,7 @@ impl Server {
         let mut housekeeping = Housekeeping {
             has_tls: ports.encryption.credential().is_some(),
             measure_at: Instant::ZERO,
+            check_directory_at: Instant::ZERO,
             report_at: config.handle.is_some().then_some(Instant::ZERO),
             journal: JournalUpkeep::default(),
         };

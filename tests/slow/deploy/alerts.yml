@@ -8,6 +8,7 @@ tests:
     input_series:
       - { series: 'up{job="kvstore",namespace="x",instance="a"}', values: '1x60' }
       - { series: 'kvstore_has_leader{job="kvstore",namespace="x",instance="a"}', values: '0x60' }
+      - { series: 'kvstore_data_directory_lost{job="kvstore",namespace="x",instance="a"}', values: '1x60' }
       - { series: 'kvstore_corruption_alarm{job="kvstore",namespace="x",instance="a"}', values: '1x60' }
       - { series: 'kvstore_cluster_conflict{job="kvstore",namespace="x",instance="a"}', values: '1x60' }
       - { series: 'kvstore_quarantines_total{job="kvstore",namespace="x",instance="a"}', values: '0x20 1x39' }
@@ -104,6 +105,7 @@ tests:
         eval_time: 1h
         exp_samples:
           - { labels: '{alertname="KvstoreNoLeader",namespace="x"}', value: 1 }
+          - { labels: '{alertname="KvstoreDataDirectoryLost",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreDataCorrupt",namespace="x"}', value: 1 }
           - { labels: '{alertname="KvstoreClusterConflict",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreNodeQuarantined",namespace="x",instance="a"}', value: 1 }

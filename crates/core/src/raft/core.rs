@@ -34,6 +34,8 @@ pub(super) struct Core {
     pub(super) links: LiteMap<Member, Instant>,
     /// The [quarantined](super::quarantine) members, each with its applied index.
     pub(super) quarantined: LiteMap<Member, LogIndex>,
+    /// Whether this node has [withdrawn](super::withdrawal).
+    pub(super) is_withdrawn: bool,
     pub(super) reads: Vec<ReadState>,
     pub(super) events: Vec<RaftEvent>,
     /// Received snapshot messages for the caller, which handles the snapshot data.
@@ -129,6 +131,7 @@ impl Core {
             outbox: Outbox::default(),
             links: LiteMap::new(),
             quarantined: LiteMap::new(),
+            is_withdrawn: false,
             reads: Vec::new(),
             events: Vec::new(),
             snapshot_inputs: Vec::new(),
@@ -155,7 +158,7 @@ impl Core {
     /// Returns whether an expired timer may start an election. It may not while the term or the
     /// vote is waiting for the disk, because the election that changed them cannot have ended yet.
     pub(super) fn may_campaign(&self) -> bool {
-        self.is_voter() && self.is_hard_state_durable()
+        self.is_voter() && self.is_hard_state_durable() && !self.is_withdrawn
     }
 
     pub(super) fn is_hard_state_durable(&self) -> bool {

@@ -92,8 +92,8 @@ impl Follower {
         }
     }
 
-    /// Restarts the election timer when the cluster is bootstrapped. No leader could exist before
-    /// then, so the time already spent waiting for one does not count.
+    /// Restarts the election timer when the cluster is bootstrapped or this node rejoins it. No
+    /// leader could be heard before then, so the time already spent waiting does not count.
     pub(super) fn begin_to_wait(&mut self, core: &mut Core, now: Instant) {
         self.heard_at = now;
         self.election_deadline = now + core.election_timeout();

@@ -464,6 +464,9 @@ impl Leader {
                 .transfer
                 .map_or(StepDown::HigherTerm, |transfer| StepDown::Transfer(transfer.to()));
         }
+        if core.is_withdrawn {
+            return StepDown::Withdrawn;
+        }
         if core.latency.is_hung(now) {
             return StepDown::HungDisk(core.latency.pending(now));
         }

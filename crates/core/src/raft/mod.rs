@@ -40,6 +40,7 @@
 //! | keep the log small | [`Raft::snapshot_transfers`], [`Raft::on_entries_read`] |
 //! | tolerate slow machines | [`Raft::take_messages`], [`Raft::on_unread`], [`Raft::on_drained`], [`Raft::on_still_leading`], [`Raft::on_stalled`] |
 //! | repair a wrong state machine | [`Raft::set_quarantined`] |
+//! | run without storage | [`Raft::withdraw`], [`Raft::rejoin`] |
 //!
 //! # Files
 //!
@@ -63,6 +64,7 @@
 //! | `ready.rs` | outputs, and when the caller may act on them |
 //! | `status.rs` `leader_view.rs` | a read-only view of a node and of its followers |
 //! | `quarantine.rs` | members whose state machine is wrong |
+//! | `withdrawal.rs` | a node that has lost its storage |
 //! | `invariants.rs` | assertions on every state |
 //! | `test_util/` | assertions on every step, for tests |
 //!
@@ -126,6 +128,7 @@ mod status;
 mod timeouts;
 mod transfer;
 mod window;
+mod withdrawal;
 
 pub mod invariants;
 pub mod test_util;

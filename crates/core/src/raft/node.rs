@@ -108,6 +108,9 @@ impl Raft {
     /// Processes a message from peer `from`. Call this only once this node belongs to the same
     /// cluster as `from`.
     pub fn step(&mut self, now: Instant, from: Member, message: Message) {
+        if self.core.is_withdrawn {
+            return;
+        }
         // Accept messages from any connected peer, even one that is not in the local configuration
         // yet: the local log may be behind.
         if from == self.core.config.member || self.is_implausible(from, &message) {

@@ -97,6 +97,8 @@ pub enum StepDown {
     },
     /// A write of the leader's log has not completed after this long.
     HungDisk(Duration),
+    /// The leader has [withdrawn](Raft::withdraw).
+    Withdrawn,
 }
 
 /// The times of the steps of a failover, on the new leader's clock.
@@ -279,7 +281,7 @@ impl Raft {
     #[must_use]
     pub fn take_messages(&mut self, now: Instant) -> Vec<Envelope> {
         self.evict();
-        if self.core.has_unsynced() {
+        if self.core.has_unsynced() && !self.core.is_withdrawn {
             self.core.latency.begin(now, LogIndex::ZERO);
         }
         match &mut self.role {

@@ -104,6 +104,11 @@ impl<'a> Status<'a> {
         self.core.is_quarantined()
     }
 
+    /// Returns whether this node has [withdrawn](Raft::withdraw).
+    pub fn is_withdrawn(self) -> bool {
+        self.core.is_withdrawn
+    }
+
     /// Returns whether there is anything to send or persist now. Work that waits for a timeout or a
     /// response does not count.
     pub fn has_ready(self, now: Instant) -> bool {

@@ -125,6 +125,8 @@ pub enum WarningKind {
     Slow,
     /// The member's data is damaged, or differs from that of other members.
     Corrupt,
+    /// The member's data directory has been deleted, moved or replaced, so it does not serve.
+    LostDirectory,
 }
 
 /// A summary of a named session.
@@ -156,5 +158,5 @@ layout! {
 }
 layout! { sized struct ResourceUsage { name, used, limit } }
 layout! { sized struct Warning { kind, member, message: Line } }
-layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt } }
+layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt, 3 => LostDirectory } }
 layout! { sized struct SessionInfo { name, last_sequence, kept_results, last_write } }

@@ -16,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kvstore_core::worker::Wake;
-use rustix::fs::OFlags;
-use rustix::io::Errno;
+use rustix::fs::{AtFlags, Mode, OFlags};
+use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, test_kill_process};
 
 use self::node_files::{check_files, make_private};
@@ -70,6 +70,11 @@ pub trait Disk: Debug {
     /// Returns the path of the file `name`, for use in messages.
     fn path_of(&self, name: &str) -> String;
 
+    /// Returns the file that another process would find at the path of `name` now.
+    fn look_up(&mut self, _name: &str) -> io::Result<FileId> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
     /// Marks the directory as in use by this process. Recovery calls this once it has accepted the
     /// directory, before its first write.
     fn occupy(&mut self) -> OpenResult {
@@ -109,12 +114,20 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Makes all earlier writes to the file durable.
     fn sync(&self) -> io::Result<()>;
 
+    /// Returns what [`Disk::look_up`] returns for this file.
+    fn id(&self) -> io::Result<FileId> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
     /// Truncates `bytes` from the end of a removed but still open file, to free its space
     /// gradually. Returns `false` if nothing was truncated, as in the default implementation.
     fn shorten(&self, _bytes: u64) -> bool {
         false
     }
 }
+
+/// The device and the inode of a file. No other file has them while it is open.
+pub type FileId = (u64, u64);
 
 /// A shared handle to an open file. Dropping the last handle closes the file.
 pub type FileHandle = Arc<dyn DiskFile>;
@@ -169,6 +182,9 @@ const LOCK: &str = "lock";
 
 /// A real directory. A data directory stays locked while this value exists. Both the lock file and
 /// the directory itself are locked, because the lock file could be removed.
+///
+/// Files are opened, renamed and removed relative to the open directory, so a node never writes to
+/// another directory that has taken its path.
 #[derive(Debug)]
 pub struct FileDisk {
     path: PathBuf,
@@ -299,6 +315,12 @@ impl FileDisk {
         Ok(())
     }
 
+    /// Opens the file `name` with `flags`. A new file is accessible only to its owner.
+    fn open_file(&self, name: &str, flags: OFlags) -> io::Result<File> {
+        let (flags, mode) = (flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
+        Ok(retry_on_intr(|| rustix::fs::openat(&self.directory, name, flags, mode))?.into())
+    }
+
     fn writable(&self) -> io::Result<()> {
         if self.is_read_only { Err(ErrorKind::ReadOnlyFilesystem.into()) } else { Ok(()) }
     }
@@ -419,9 +441,7 @@ impl Disk for FileDisk {
 
     fn create(&mut self, name: &str) -> io::Result<FileHandle> {
         self.writable()?;
-        let mut options = OpenOptions::new();
-        options.read(true).write(true).create_new(true).mode(PRIVATE);
-        Ok(Arc::new(options.open(self.path.join(name))?))
+        Ok(Arc::new(self.open_file(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL)?))
     }
 
     fn claim(&mut self, name: &str) -> io::Result<Option<FileHandle>> {
@@ -462,10 +482,9 @@ impl Disk for FileDisk {
     }
 
     fn open(&mut self, name: &str) -> io::Result<FileHandle> {
-        let mut options = OpenOptions::new();
+        let access = if self.is_read_only { OFlags::RDONLY } else { OFlags::RDWR };
         // Without `O_NONBLOCK`, opening a named pipe would block.
-        options.custom_flags(OFlags::NONBLOCK.bits().cast_signed());
-        let file = options.read(true).write(!self.is_read_only).open(self.path.join(name))?;
+        let file = self.open_file(name, access | OFlags::NONBLOCK)?;
         match file.metadata()?.file_type() {
             kind if kind.is_file() => Ok(Arc::new(file)),
             kind if kind.is_dir() => Err(ErrorKind::IsADirectory.into()),
@@ -475,12 +494,12 @@ impl Disk for FileDisk {
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         self.writable()?;
-        fs::rename(self.path.join(from), self.path.join(to))
+        Ok(rustix::fs::renameat(&self.directory, from, &self.directory, to)?)
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
         self.writable()?;
-        fs::remove_file(self.path.join(name))
+        Ok(rustix::fs::unlinkat(&self.directory, name, AtFlags::empty())?)
     }
 
     fn sync_dir(&mut self) -> io::Result<()> {
@@ -499,6 +518,10 @@ impl Disk for FileDisk {
     fn path_of(&self, name: &str) -> String {
         let path = if name.is_empty() { self.path.clone() } else { self.path.join(name) };
         path.display().to_string()
+    }
+
+    fn look_up(&mut self, name: &str) -> io::Result<FileId> {
+        fs::metadata(self.path.join(name)).map(|file| (file.dev(), file.ino()))
     }
 
     fn start_workers(&mut self, wake: &Wake) -> io::Result<()> {
@@ -532,6 +555,10 @@ impl DiskFile for File {
     fn sync(&self) -> io::Result<()> {
         // `fdatasync` is enough: it also stores the file size, which is needed to read the data.
         self.sync_data()
+    }
+
+    fn id(&self) -> io::Result<FileId> {
+        self.metadata().map(|file| (file.dev(), file.ino()))
     }
 
     fn shorten(&self, bytes: u64) -> bool {

@@ -65,6 +65,11 @@ impl Watchdog {
     }
 
     fn decide(&mut self) -> Decision {
+        // Such a node serves nothing, cannot record a marker, and may have the only copy of the
+        // data.
+        if self.surveyor.node.has_lost_directory() {
+            return Decision::Run;
+        }
         self.observe();
         let report = &mut self.local.report;
         if report.configuration.is_none() {

@@ -2,14 +2,32 @@
 
 use kvstore_core::types::{LogIndex, Revision};
 use kvstore_protocol::client::ExportStep;
-use kvstore_store::EtcdSnapshot;
+use kvstore_store::{EtcdSnapshot, StateMachine};
 
 use super::taking_snapshots::TINY;
 use super::*;
 
 impl World {
     /// Puts a value of `bytes` under a new key for each of `numbers`.
-    fn put_values(&mut self, numbers: std::ops::Range<u64>, bytes: usize) {
+    /// Returns the state in a local export of `node`.
+    pub(super) fn export_locally(&mut self, node: usize) -> StateMachine {
+        let mut step = Some(ExportStep::BeginLocal);
+        let mut file = Vec::new();
+        while let Some(next) = step {
+            self.ask(node, 99, RequestBody::Export(next));
+            self.settle();
+            let body = self.response(99).unwrap().1.body;
+            let ResponseBody::ExportChunk { export, remaining_bytes, chunk } = body else {
+                panic!("{body:?}")
+            };
+            file.extend(chunk);
+            step = (remaining_bytes > 0)
+                .then_some(ExportStep::Read { export, offset: file.len() as u64 });
+        }
+        EtcdSnapshot::read(std::io::Cursor::new(file)).unwrap().state
+    }
+
+    pub(super) fn put_values(&mut self, numbers: std::ops::Range<u64>, bytes: usize) {
         for number in numbers {
             let leader = self.leader().expect("there is a leader");
             self.ask(leader, number, put(number, &format!("key{number}"), &"x".repeat(bytes)));
@@ -21,7 +39,7 @@ impl World {
         }
     }
 
-    fn snapshot_now(&mut self, node: usize) {
+    pub(super) fn snapshot_now(&mut self, node: usize) {
         // The followers can confirm the snapshot once a heartbeat has carried the commit index to
         // them.
         self.pass(30);
@@ -138,20 +156,7 @@ fn local_export_has_the_snapshot_and_the_whole_log_and_leaves_the_state_unchange
         world.kill(node);
     }
     world.restart(1);
-    let mut step = Some(ExportStep::BeginLocal);
-    let mut file = Vec::new();
-    while let Some(next) = step {
-        world.ask(1, 99, RequestBody::Export(next));
-        world.settle();
-        let body = world.response(99).unwrap().1.body;
-        let ResponseBody::ExportChunk { export, remaining_bytes, chunk } = body else {
-            panic!("{body:?}")
-        };
-        file.extend(chunk);
-        step =
-            (remaining_bytes > 0).then_some(ExportStep::Read { export, offset: file.len() as u64 });
-    }
-    let exported = EtcdSnapshot::read(std::io::Cursor::new(file)).unwrap().state;
+    let exported = world.export_locally(1);
     assert_eq!((exported.key_count(), world.node(1).state().key_count()), (30, 3));
 }
 

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use kvstore::replica::UserOptions;
 use kvstore_core::time::Duration;
-use kvstore_storage::{Disk, DiskFile, FileDisk, FileHandle, FinishedJob, Job, JobKind};
+use kvstore_storage::{Disk, DiskFile, FileDisk, FileHandle, FileId, FinishedJob, Job, JobKind};
 
 /// A shared handle to a disk's free space, which is initially 1 TiB.
 pub(crate) type Free = Rc<FreeBytes>;
@@ -210,6 +210,10 @@ impl Disk for LimitedDisk {
         self.disk.path_of(name)
     }
 
+    fn look_up(&mut self, name: &str) -> io::Result<FileId> {
+        self.disk.look_up(name)
+    }
+
     fn begin(&mut self, job: Job) -> Option<FinishedJob> {
         if job.kind() == JobKind::Log {
             self.free.sync_left_ms.set(self.free.sync_ms.get());
@@ -269,6 +273,10 @@ impl DiskFile for LimitedFile {
         let growth = end.saturating_sub(size_bytes);
         let missing = growth - self.space.lock().unwrap().take(growth)?;
         self.file.write_at(offset, &bytes[..bytes.len() - missing as usize])
+    }
+
+    fn id(&self) -> io::Result<FileId> {
+        self.file.id()
     }
 
     fn sync(&self) -> io::Result<()> {

@@ -37,6 +37,7 @@ mod leaving;
 mod limited_disk;
 mod loading_snapshots;
 mod local_reads;
+mod lost_directory;
 mod pacing;
 mod peer_status;
 mod priorities;

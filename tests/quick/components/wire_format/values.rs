@@ -794,7 +794,11 @@ pub(super) fn rejection() -> impl Strategy<Value = Reject> {
 }
 
 fn warning() -> impl Strategy<Value = Warning> {
-    let kind = prop_oneof![Just(WarningKind::Slow), Just(WarningKind::Corrupt)];
+    let kind = prop_oneof![
+        Just(WarningKind::Slow),
+        Just(WarningKind::Corrupt),
+        Just(WarningKind::LostDirectory)
+    ];
     (kind, any::<u64>(), "[a-z ]{0,9}").prop_map(|(kind, id, message)| Warning {
         kind,
         member: NodeId(id),
