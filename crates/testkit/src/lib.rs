@@ -19,6 +19,7 @@ pub mod logged;
 pub mod memory_disk;
 pub mod memory_network;
 pub mod mesh;
+pub mod network_lab;
 pub mod old_format;
 pub mod percentile;
 pub mod setup;

@@ -4,98 +4,23 @@
 //! acknowledged, so the test covers TCP's retransmission behaviour. It is skipped if network
 //! namespaces cannot be created.
 
-use std::process::{Command, Output};
+use std::process::Output;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::{Cluster, list_of_others};
+use testkit::network_lab::{NetworkLab, address};
 use testkit::setup::{CALM, eventually, program};
 use testkit::skip;
 
 const PORT: &str = "9000";
 
-/// A virtual switch with one network namespace ("machine") per node. Dropping it deletes the
-/// namespaces.
-struct NetworkLab {
-    name: String,
-    nodes: usize,
-}
-
-impl NetworkLab {
-    /// Creates the switch and `nodes` machines. Returns `None` if that is not permitted.
-    fn build(nodes: usize) -> Option<Self> {
-        let lab = Self { name: format!("kvstore-{}", std::process::id()), nodes };
-        let switch = lab.switch();
-        let mut works = ip(&format!("netns add {switch}"))
-            && ip(&format!("-n {switch} link add bridge type bridge"))
-            && ip(&format!("-n {switch} link set bridge up"));
-        for node in 0..nodes {
-            let machine = lab.machine(node);
-            let address = address(node);
-            works = works
-                && ip(&format!("netns add {machine}"))
-                && ip(&format!(
-                    "link add port{node} netns {switch} type veth peer name cable netns {machine}"
-                ))
-                && ip(&format!("-n {machine} address add {address}/24 dev cable"))
-                && ip(&format!("-n {machine} link set cable up"))
-                && ip(&format!("-n {machine} link set lo up"))
-                && ip(&format!("-n {switch} link set port{node} up"))
-                && lab.plug_in(node);
-        }
-        works.then_some(lab)
-    }
-
-    fn switch(&self) -> String {
-        format!("{}-switch", self.name)
-    }
-
-    fn machine(&self, node: usize) -> String {
-        format!("{}-{node}", self.name)
-    }
-
-    fn plug_in(&self, node: usize) -> bool {
-        ip(&format!("-n {} link set port{node} master bridge", self.switch()))
-    }
-
-    /// Makes the switch drop all packets to and from `node`, without the node's interface going
-    /// down.
-    fn cut(&self, node: usize) -> bool {
-        ip(&format!("-n {} link set port{node} nomaster", self.switch()))
-    }
-
-    /// Returns a command that runs `program` in the namespace of `node`.
-    fn command(&self, node: usize, program: &str) -> Command {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.machine(node), program]);
-        command
-    }
-
-    /// Runs `kv_client` against `node`, inside that node's namespace.
-    fn ask(&self, node: usize, words: &str) -> Result<Output> {
-        let mut command = self.command(node, env!("CARGO_BIN_EXE_kv_client"));
-        command.args(["--host", &address(node), "--port", PORT]).args(words.split(' '));
-        Ok(command.output()?)
-    }
-}
-
-impl Drop for NetworkLab {
-    fn drop(&mut self) {
-        // Ignore errors: some namespaces may never have been created.
-        for node in 0..self.nodes {
-            _ = ip(&format!("netns delete {}", self.machine(node)));
-        }
-        ip(&format!("netns delete {}", self.switch()));
-    }
-}
-
-fn address(node: usize) -> String {
-    format!("10.77.0.{}", node + 1)
-}
-
-fn ip(words: &str) -> bool {
-    Command::new("ip").args(words.split(' ')).output().is_ok_and(|output| output.status.success())
+/// Runs `kv_client` against `node`, inside that node's namespace.
+fn ask(lab: &NetworkLab, node: usize, words: &str) -> Result<Output> {
+    let mut command = lab.command(node, env!("CARGO_BIN_EXE_kv_client"));
+    command.args(["--host", &address(node), "--port", PORT]).args(words.split(' '));
+    Ok(command.output()?)
 }
 
 /// Starts one node per namespace with debug logging, and waits until each accepts a write.
@@ -116,7 +41,7 @@ fn bootstrapped(lab: &NetworkLab) -> Result<Cluster> {
     }
     for node in 0..lab.nodes {
         eventually("a put at each node", || {
-            lab.ask(node, "put key before").ok().filter(|output| output.status.success())
+            ask(lab, node, "put key before").ok().filter(|output| output.status.success())
         })?;
     }
     Ok(cluster)
@@ -141,14 +66,14 @@ fn packet_loss_closes_links_and_they_reconnect_promptly() -> Result<()> {
     let noticed = lost.at.duration_since(began);
     ensure!((1_500..3_500).contains(&noticed.as_millis()), "the link ended after {noticed:?}");
     cluster.wait_for_line(follower, began, |line| line.contains("lost the link to node 1"))?;
-    let put = lab.ask(leader, "put key after")?;
+    let put = ask(&lab, leader, "put key after")?;
     ensure!(put.status.success(), "the other two go on: {put:?}");
     // Keep the link cut for the full duration.
     thread::sleep(CUT.saturating_sub(began.elapsed()));
     let mended = Instant::now();
     ensure!(lab.plug_in(follower), "the cable cannot be mended");
     eventually("what was written meanwhile", || {
-        lab.ask(follower, "--timeout-ms 1000 get key --stale")
+        ask(&lab, follower, "--timeout-ms 1000 get key --stale")
             .ok()
             .filter(|output| output.stdout == b"after\n")
     })?;
