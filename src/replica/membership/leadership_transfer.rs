@@ -3,7 +3,7 @@
 
 use kvstore_core::raft::{Config, Raft, TransferError};
 use kvstore_core::time::Instant;
-use kvstore_core::types::{NodeId, Term};
+use kvstore_core::types::{LogIndex, NodeId, Term};
 use kvstore_core::wire::entry::{Member, MemberRecord, MemberRole};
 use kvstore_protocol::client::{MemberNames, RequestError, RequestResult, ResponseBody};
 
@@ -21,6 +21,9 @@ pub(crate) struct LeadershipTransfers {
     /// The target of the leadership transfer that was in progress at the last check. It is used to
     /// detect that the transfer has ended.
     in_flight: Option<Member>,
+    /// The target of the last request that timed out, and the last index of the log at that time.
+    /// Each attempt pauses the writes, so a client's retries fail until the target has that entry.
+    timed_out: Option<(Member, LogIndex)>,
     /// The deadline for exiting, if this node is shutting down.
     exit_at: Option<Instant>,
 }
@@ -124,6 +127,15 @@ impl LeadershipTransfers {
                 "too many requests are waiting for a leadership transfer",
             ));
         }
+        if let Some((_, index)) = self.timed_out.filter(|(target, _)| *target == to)
+            && raft.status().progress_of(to).is_some_and(|progress| progress.match_index < index)
+        {
+            return Err(RequestError::TransferFailed(format!(
+                "node {} has not caught up since the last attempt; try again when `member list` \
+                 shows no lag",
+                membership.members.names.label(to.id)
+            )));
+        }
         raft.transfer_leadership(now, to).map_err(|error| match error {
             TransferError::NotLeader => membership.not_leader(raft),
             TransferError::InProgress(other) => RequestError::TransferFailed(format!(
@@ -149,6 +161,7 @@ impl LeadershipTransfers {
         responder: &mut Responder<'_>,
     ) {
         let leader = raft.leader();
+        self.timed_out.take_if(|_| !raft.is_leader());
         let in_flight = raft.status().transferring_to();
         let is_open = |asked: &TransferRequest| leader.is_none() || in_flight == Some(asked.to);
         for TransferRequest { waiter, to, term } in
@@ -162,6 +175,7 @@ impl LeadershipTransfers {
             {
                 responder.reject(waiter, RequestError::LeadershipLost);
             } else {
+                self.timed_out = Some((to, raft.log().last_index()));
                 let message = format!(
                     "node {} did not become leader in time; check its status",
                     names.label(to.id)

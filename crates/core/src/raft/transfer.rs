@@ -13,12 +13,13 @@ use super::lag::longest_lap;
 use super::leader::Leader;
 use super::node::{Raft, Role};
 use super::progress::Progress;
+use super::quorum;
 use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::raft::{Message, TimeoutNow};
 
-/// The maximum time, beyond the election timeout, that a transfer target with a backlog gets to
-/// catch up. Proposals are rejected meanwhile, and such a target may be minutes behind.
+/// The time, beyond the election timeout, that a target gets to catch up in a cluster that commits
+/// quickly. Proposals are rejected meanwhile, and the target may be minutes behind.
 const LAGGING_TARGET_ALLOWANCE: Duration = Duration::from_millis(700);
 
 /// A leadership transfer in progress. The leader rejects proposals during it, so that the target
@@ -101,8 +102,8 @@ impl Leader {
     }
 
     /// Starts a transfer to `to`. If it does not finish within [`Leader::transfer_timeout`], the
-    /// leader abandons it and accepts proposals again. A target with a backlog gets at most
-    /// [`LAGGING_TARGET_ALLOWANCE`] beyond the maximum election timeout to catch up.
+    /// leader abandons it and accepts proposals again. Catching up may take no longer than
+    /// the [longest pause](Leader::longest_pause), however slow the target is.
     fn transfer_leadership(
         &mut self,
         core: &mut Core,
@@ -118,14 +119,7 @@ impl Leader {
             None if !core.links.contains_key(&to) => return Err(TransferError::NoLink),
             None => {}
         }
-        let mut timeout = self.transfer_timeout(core, to);
-        // A few writes are enough for a target that keeps up, or that has been sent all committed
-        // entries. The second condition matters soon after an election, when the leader has not
-        // watched the target for long enough to know that its lag is steady.
-        let progress = &self.progress[&to];
-        if !progress.lag.is_steady() && progress.next_index() <= core.log.committed() {
-            timeout = timeout.min(core.election_max() + LAGGING_TARGET_ALLOWANCE);
-        }
+        let timeout = self.transfer_timeout(core, to).min(self.longest_pause(core, now));
         self.transfer = Some(Transfer {
             to,
             deadline: now + timeout,
@@ -140,6 +134,18 @@ impl Leader {
     /// election timeout and a few writes of its log.
     fn transfer_timeout(&self, core: &Core, to: Member) -> Duration {
         core.election_max() + longest_lap(self.progress[&to].latency.typical())
+    }
+
+    /// Returns how long writes may wait for a target to catch up: the maximum election timeout, and
+    /// a few writes of the fastest majority or [`LAGGING_TARGET_ALLOWANCE`] if that is longer.
+    fn longest_pause(&self, core: &Core, now: Instant) -> Duration {
+        let voters = self.progress.values().filter(|progress| progress.is_voter);
+        let writes = voters.map(|voter| match now.since(voter.seen_at) < core.election_max() {
+            true => voter.latency.typical(),
+            false => Duration::MAX,
+        });
+        let Reverse(write) = quorum::reached(writes.chain([core.latency.typical()]).map(Reverse));
+        core.election_max() + longest_lap(write).max(LAGGING_TARGET_ALLOWANCE)
     }
 
     /// Starts or speeds up a transfer because this node is about to leave. Returns the target, or
