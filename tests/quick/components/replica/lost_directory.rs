@@ -148,12 +148,12 @@ fn nodes_outlive_failed_writes_to_deleted_directories_and_export_all_acknowledge
 fn missing_file_is_fatal_once_the_directory_proves_to_be_in_place() {
     let mut world = World::bootstrapped(1);
     world.put_values(1..4, 10_000);
-    fs::remove_file(world.data(0).join("spare")).unwrap();
+    fs::remove_file(world.data(0).join("spare.wal")).unwrap();
     world.ask(0, 4, put(4, "large", &"x".repeat(40_000)));
     world.settle();
     assert_eq!(world.check_directories(), [0]);
     let (now, replica) = (world.now, world.nodes[0].as_mut().unwrap());
     replica.check_directory();
     let mut turns = (0..2).map(|_| replica.process_ready(now, &mut || now, &mut world.network));
-    assert!(turns.find_map(Result::err).is_some_and(|error| error.path.ends_with("spare")));
+    assert!(turns.find_map(Result::err).is_some_and(|error| error.path.ends_with("spare.wal")));
 }

@@ -1,0 +1,67 @@
+//! Tests members whose data directories are deleted or moved while they run.
+
+use std::fs;
+
+use anyhow::{Result, ensure};
+use testkit::setup::eventually;
+
+use crate::harness::{Member, http_get, leader, running};
+use crate::snapshots::{save, start_from};
+
+fn wait_for_page(member: &Member, path: &str, status: u16, text: &str) -> Result<()> {
+    eventually(&format!("{path} of {} has {status} and {text:?}", member.name), || {
+        let page = http_get(member.client_port.number(), path).ok()?;
+        (page.0 == status && page.1.contains(text)).then_some(())
+    })
+}
+
+fn wait_until_lost(member: &Member) -> Result<()> {
+    member.wait_for_log("were deleted, moved or replaced")?;
+    wait_for_page(member, "/metrics", 200, "\nkvstore_data_directory_lost 1\n")?;
+    wait_for_page(member, "/readyz", 503, "")?;
+    wait_for_page(member, "/livez", 200, "")
+}
+
+#[test]
+fn members_without_directories_stop_serving_and_save_their_data() -> Result<()> {
+    for size in [1, 3] {
+        let members = running(size)?;
+        let survivor = &members[size - 1];
+        survivor.put("key", "kept")?;
+        members.iter().try_for_each(|member| fs::remove_dir_all(member.data_dir()))?;
+        members.iter().try_for_each(wait_until_lost)?;
+        let put = survivor.etcdctl(&["--command-timeout=1s", "put", "key", "forgotten"]);
+        ensure!(put.is_err(), "a put was acknowledged");
+        let mut restored = Member::new("restored")?;
+        start_from(&mut restored, &save(survivor)?, &[])?;
+        assert_eq!(restored.get("key")?.as_deref(), Some("kept"));
+    }
+    Ok(())
+}
+
+/// etcd notices the loss when it next looks for old files, which it does every 30 s, and exits.
+#[test]
+fn etcd_without_its_directory_stops_serving() -> Result<()> {
+    testkit::require_etcd();
+    let mut member = Member::new("m0")?;
+    member.program = "etcd".into();
+    member.start()?;
+    fs::remove_dir_all(member.data_dir())?;
+    ensure!(!member.wait_for_exit()?.success());
+    Ok(())
+}
+
+#[test]
+fn leader_whose_directory_is_moved_is_replaced_and_serves_again_once_it_is_back() -> Result<()> {
+    let members = running(3)?;
+    let index = leader(&members)?;
+    let (moved, other) = (&members[index], &members[(index + 1) % 3]);
+    let aside = moved.directory.path().join("aside");
+    fs::rename(moved.data_dir(), &aside)?;
+    wait_until_lost(moved)?;
+    other.put("key", "meanwhile")?;
+    fs::rename(&aside, moved.data_dir())?;
+    wait_for_page(moved, "/readyz", 200, "")?;
+    assert_eq!(moved.get("key")?.as_deref(), Some("meanwhile"));
+    Ok(())
+}
