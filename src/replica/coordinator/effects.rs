@@ -227,6 +227,7 @@ impl Replica {
     fn choose_leader(&mut self, now: Instant, transport: &mut dyn Transport) {
         let Self { leader_choice, raft, membership, space, slowness, .. } = self;
         leader_choice.notify_target(transport);
+        leader_choice.probes.step(now, raft, transport);
         if let Some(reason) = leader_choice.check(now, raft, membership, space, slowness) {
             self.observations.event_log.explain_transfer(&self.raft, reason);
         }

@@ -46,6 +46,9 @@ impl Replica {
             PeerMessage::ManualTransfer if self.leader() == Some(from) => {
                 self.leader_choice.on_chosen(now, self.raft.term())
             }
+            PeerMessage::LinkProbe(probe) => {
+                self.leader_choice.probes.on_message(now, from, probe, &self.raft)
+            }
             PeerMessage::JoinRequest(_)
             | PeerMessage::Users(_)
             | PeerMessage::Introduction(_)
@@ -109,6 +112,7 @@ impl Replica {
     /// passing in the messages that arrived meanwhile.
     pub fn on_stalled(&mut self, began: Instant, now: Instant) {
         self.raft.on_stalled(began, now);
+        self.leader_choice.probes.on_stalled();
         self.observations.event_log.recorder.on_stalled(now, now.since(began), &self.raft);
         let names = &self.membership.members.names;
         self.slowness.on_stalled(now, self.raft.member(), now.since(began), names);

@@ -8,31 +8,36 @@
 //! |---|---|
 //! | 1. has enough disk space, as does a majority | not at all |
 //! | 2. is not an arbiter (priority 0) | until that voter has been healthy for 0.25 s |
-//! | 3. is not much slower than a majority | until it has been slow for 3 s |
-//! | 4. has a higher priority | until that voter has been healthy for 5 s |
+//! | 3. has links that carry large messages much faster | for [probes](super::link_probes) |
+//! | 4. has a disk that is not much slower than a majority's | until it has been slow for 3 s |
+//! | 5. has a higher priority | until that voter has been healthy for 5 s |
+//!
+//! Row 3 compares the delays with which voters reach a majority, so the leader stays if all links
+//! are equally bad. The leader asks for probes while it considers a transfer, or a link is stuck.
 //!
 //! Followers can commit entries without their leader's disk. But a slow leader needs more of them
-//! for each commit, and holds more unsynced entries in memory, which is the reason for row 3.
+//! for each commit, and holds more unsynced entries in memory, which is the reason for row 4.
 //!
 //! # Why leadership cannot flap
 //!
 //! *While the machines do not change,* a transfer for one row never goes to a voter that is worse
 //! in an earlier row. Every transfer therefore moves up in one fixed order, and the transfers end.
-//! Only row 3 depends on which node measures. A transfer for that row divides the leader's sync
-//! time by at least four, and a transfer for row 4 [avoids](would_be_slow) every voter that could
-//! find itself slow.
+//! Only rows 3 and 4 depend on measurements. A transfer for either divides the leader's delay or
+//! sync time by at least four. A transfer for a later row avoids every voter whose
+//! [links](has_slower_links) or [disk](would_be_slow) could reverse it.
 //!
 //! *If the machines change, or the measurements are wrong,* a transfer can fail or be reversed. For
 //! example, the preferred voter crashes whenever it leads, or an idle cluster has not timed its
 //! disk yet. Each attempt therefore doubles the wait for the same voter, up to [`MAX_WAIT`]. For
-//! rows 2 and 4, a node keeps that count when it loses leadership. Row 1 needs no such limit,
+//! rows 2, 3 and 5, a node keeps that count when it loses leadership. Row 1 needs no such limit,
 //! because a leader without space rejects writes anyway, and it regains space only with a margin.
 //!
 //! # Manual transfers
 //!
 //! A leader that transfers at a client's request sends [`PeerMessage::ManualTransfer`] to the
-//! target. The new leader then ignores rows 2 to 4 until its term ends or a priority changes. Row 3
+//! target. The new leader then ignores rows 2 to 5 until its term ends or a priority changes. Row 4
 //! applies again once its disk has been fast, because the operator did not choose a later defect.
+//! Row 3 still applies to links that drop large messages.
 
 use kvstore_core::raft::{MemberProgress, Raft, WriteLatency};
 use kvstore_core::time::{Duration, Instant};
@@ -41,7 +46,9 @@ use kvstore_core::wire::entry::{Configuration, LeaderPriority, Member};
 use kvstore_protocol::peer::PeerMessage;
 use litemap::LiteMap;
 
+use super::link_probes::{DROPPED, LinkProbes, SLOW_LINK};
 use super::slowness::{SLOW_SYNC, Slowness};
+use super::{MAX_WAIT, responsive_progress};
 use crate::replica::membership::Membership;
 use crate::replica::space::Space;
 use crate::replica::transport::Transport;
@@ -56,8 +63,9 @@ const SLOWER_FOR: Duration = Duration::from_secs(3);
 const ARBITER_WAIT: Duration = Duration::from_millis(250);
 /// How long a voter of higher priority must be healthy before the first transfer to it.
 const PRIORITY_WAIT: Duration = Duration::from_secs(5);
-/// The longest wait between two attempts to transfer leadership to the same voter.
-const MAX_WAIT: Duration = Duration::from_secs(300);
+/// A linked voter that sends nothing for this long, and for five heartbeat intervals, may be stuck
+/// behind a large message.
+const STUCK_AFTER: Duration = Duration::from_secs(1);
 /// The time after the last attempt at which the wait for a voter is short again.
 const ATTEMPTS_TTL: Duration = Duration::from_secs(900);
 /// How long a leader that is low on space waits between attempts, as a multiple of the maximum
@@ -72,6 +80,7 @@ const MANUAL_TRANSFER_TTL: Duration = Duration::from_secs(30);
 enum Reason {
     LowSpace,
     Arbiter,
+    Links,
     Slow,
     Priority,
 }
@@ -101,6 +110,7 @@ struct Tenure {
 /// Applies the [rule](self) on this node.
 #[derive(Default)]
 pub(crate) struct LeaderChoice {
+    pub(crate) probes: LinkProbes,
     checked_at: Instant,
     tenure: Tenure,
     /// The priorities of all members, as of the last check as the leader.
@@ -158,7 +168,14 @@ impl LeaderChoice {
         }
         self.update_tenure(now, raft);
         // A pause of this process is no evidence about its disk.
-        self.observe(now, elapsed.min(raft.config().election_min), raft, membership, space);
+        self.observe(
+            now,
+            elapsed.min(raft.config().election_min),
+            raft,
+            membership,
+            space,
+            slowness,
+        );
         if raft.status().is_transferring() {
             return None;
         }
@@ -174,6 +191,12 @@ impl LeaderChoice {
                     "transferring leadership to id={to}, which has more free disk space{name}"
                 );
                 "it was low on disk space".to_owned()
+            }
+            Reason::Links => {
+                let delay = self.probes.least_delay(raft, raft.member());
+                slowness.on_slow_links(now, raft.member(), delay, names);
+                log::warn!("transferring leadership to id={to}, which has better links{name}");
+                "its links dropped or delayed large messages".to_owned()
             }
             Reason::Slow => {
                 self.tenure.slower_for = Duration::ZERO;
@@ -198,8 +221,10 @@ impl LeaderChoice {
         if self.tenure.term != raft.term() {
             self.tenure = Tenure { term: raft.term(), ..Tenure::default() };
             // A defect of this node must not be tolerated for longer because it has had it before.
+            // Its links are the exception, because its own load can distort their measurement.
             self.attempts
-                .retain(|(reason, _), _| matches!(reason, Reason::Arbiter | Reason::Priority));
+                .retain(|(reason, _), _| !matches!(reason, Reason::LowSpace | Reason::Slow));
+            self.probes.forget();
         }
         self.attempts.retain(|_, attempts| now.since(attempts.last_at) < ATTEMPTS_TTL);
         let records = || raft.log().configuration().into_iter().flat_map(Configuration::records);
@@ -226,7 +251,8 @@ impl LeaderChoice {
         }
     }
 
-    /// Updates for how long this leader has been slow, and each better voter healthy.
+    /// Updates for how long this leader has been slow, and each better voter healthy. Asks for
+    /// probes of the links if they could affect the choice.
     fn observe(
         &mut self,
         now: Instant,
@@ -234,6 +260,7 @@ impl LeaderChoice {
         raft: &Raft,
         membership: &Membership,
         space: &Space,
+        slowness: &mut Slowness,
     ) {
         let (status, log, tenure) = (raft.status(), raft.log(), &mut self.tenure);
         let voters = log.voters();
@@ -257,8 +284,21 @@ impl LeaderChoice {
                 && (local.is_arbiter() || !would_be_slow(now, raft, *voter))
         };
         let before = std::mem::take(&mut tenure.healthy_since);
-        for voter in voters.iter().filter(is_better) {
-            tenure.healthy_since.insert(voter, before.get(&voter).copied().unwrap_or(now));
+        for voter in voters.iter().filter(is_better).filter(|_| !tenure.is_manual) {
+            self.probes.ask(now);
+            if local.is_arbiter() || !has_slower_links(&self.probes, raft, voter) {
+                tenure.healthy_since.insert(voter, before.get(&voter).copied().unwrap_or(now));
+            } else {
+                let delay = self.probes.least_delay(raft, voter);
+                slowness.on_slow_links(now, voter, delay, &membership.members.names);
+            }
+        }
+
+        let stuck_after = STUCK_AFTER.max(raft.config().heartbeat * 5);
+        let linked = voters.iter().filter(|voter| status.is_linked(*voter));
+        let mut followers = linked.filter_map(|voter| status.progress_of(voter));
+        if is_slow || followers.any(|follower| now.since(follower.heard_at) >= stuck_after) {
+            self.probes.ask(now);
         }
     }
 
@@ -276,9 +316,9 @@ impl LeaderChoice {
                 false => (Reason::Priority, PRIORITY_WAIT),
             };
             let is_due = |voter| {
-                healthy_since.get(&voter).is_some_and(|since| {
-                    !is_manual && self.has_waited(now, (reason, voter), *since, first_wait)
-                })
+                healthy_since
+                    .get(&voter)
+                    .is_some_and(|since| self.has_waited(now, (reason, voter), *since, first_wait))
             };
             let due = healthy_since.keys().copied().filter(|voter| is_due(*voter));
             let highest = due.map(|voter| status.priority_of(voter)).max()?;
@@ -289,14 +329,27 @@ impl LeaderChoice {
         let is_slow = *slower_for == SLOWER_FOR
             && status.write_latency().pending(now) >= SLOW_SYNC / 2
             && (!is_manual || *has_been_fast);
+        let may_replace = |reason, voter| {
+            space.peer_has_space(voter)
+                && (is_arbiter || !status.priority_of(voter).is_arbiter())
+                && self.has_waited(now, (reason, voter), Instant::ZERO, SLOWER_FOR / 2)
+        };
         let is_faster = |voter| {
             is_slow
                 && is_much_faster(now, raft, voter)
-                && space.peer_has_space(voter)
-                && (is_arbiter || !status.priority_of(voter).is_arbiter())
-                && self.has_waited(now, (Reason::Slow, voter), Instant::ZERO, SLOWER_FOR / 2)
+                && !has_slower_links(&self.probes, raft, voter)
+                && may_replace(Reason::Slow, voter)
         };
-        by_priority().or_else(|| Some((Reason::Slow, status.successor(is_faster)?)))
+        let delay = self.probes.least_delay(raft, raft.member());
+        let intolerable = if *is_manual { DROPPED } else { SLOW_LINK * 2 };
+        let has_better_links = |voter| {
+            delay >= intolerable
+                && self.probes.most_delay(raft, voter) * SLOWER_FACTOR <= delay
+                && responsive_progress(now, raft, voter).is_some()
+                && may_replace(Reason::Links, voter)
+        };
+        let by_links = status.successor(has_better_links).map(|to| (Reason::Links, to));
+        by_links.or_else(by_priority).or_else(|| Some((Reason::Slow, status.successor(is_faster)?)))
     }
 
     /// Returns the successor of a leader that is low on space, unless its last attempt is recent.
@@ -335,12 +388,6 @@ fn priorities(raft: &Raft) -> impl Iterator<Item = (NodeId, LeaderPriority)> {
     raft.log().configuration().into_iter().flat_map(Configuration::priorities)
 }
 
-/// Returns the progress of `voter` if it has responded within an election timeout.
-fn responsive_progress(now: Instant, raft: &Raft, voter: Member) -> Option<MemberProgress> {
-    let progress = raft.status().progress_of(voter)?;
-    (now.since(progress.heard_at) < raft.status().election_min()).then_some(progress)
-}
-
 /// Returns whether `voter` keeps up with the log, stays in the cluster, and reaches a majority.
 fn is_healthy(now: Instant, raft: &Raft, membership: &Membership, voter: Member) -> bool {
     let voters = raft.log().voters();
@@ -350,6 +397,13 @@ fn is_healthy(now: Instant, raft: &Raft, membership: &Membership, voter: Member)
         && raft.log().member_record(voter.id).is_some_and(|record| record.goal.is_none())
         && !raft.status().quarantined().contains_key(&voter)
         && reached.count() >= voters.majority()
+}
+
+/// Returns whether `voter` could find this leader's links much better than its own. Half of
+/// [`SLOWER_FACTOR`] and of the delay at which a leader steps aside leave a margin for errors.
+fn has_slower_links(probes: &LinkProbes, raft: &Raft, voter: Member) -> bool {
+    let local = probes.least_delay(raft, raft.member());
+    probes.least_delay(raft, voter) >= SLOW_LINK.max(local * (SLOWER_FACTOR / 2))
 }
 
 /// Returns how long a write usually takes. A new connection has too few writes for a median.

@@ -7,6 +7,8 @@ use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{MemberNames, Warning, WarningKind};
 use litemap::LiteMap;
 
+use super::link_probes::DROPPED;
+
 /// The minimum time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// A disk is slow if its syncs typically take this long. A follower is allowed twice as much,
@@ -33,6 +35,7 @@ enum Topic {
     Pause,
     Timeouts,
     Leadership,
+    Links,
     /// This node was the leader, and no majority responded to it.
     Quorum,
     /// The member sent nothing, so this node cannot know whether it was slow, paused or
@@ -80,7 +83,7 @@ impl Slowness {
     ) {
         let observation = self.observations.entry((member.id, topic)).or_default();
         let verdict = match topic {
-            Topic::Writes | Topic::OneWrite | Topic::Leadership => "is slow",
+            Topic::Writes | Topic::OneWrite | Topic::Leadership | Topic::Links => "is slow",
             Topic::Pause | Topic::Timeouts => "was delayed",
             Topic::Quorum => "lost its quorum",
             Topic::Unresponsive => "was unresponsive",
@@ -189,6 +192,24 @@ impl Slowness {
             names.label(to.id)
         );
         self.observe(now, raft.member(), Topic::Leadership, reason, names);
+    }
+
+    /// Records that `member` should not lead, because a large message needs `delay` to reach a
+    /// majority from it.
+    pub(crate) fn on_slow_links(
+        &mut self,
+        now: Instant,
+        member: Member,
+        delay: Duration,
+        names: &MemberNames,
+    ) {
+        let reason = if delay >= DROPPED {
+            "its links drop large messages, so it should not lead. Check their MTU".to_owned()
+        } else {
+            let ms = delay.as_millis();
+            format!("its links delay large messages by {ms} ms, so it should not lead")
+        };
+        self.observe(now, member, Topic::Links, reason, names);
     }
 
     /// Updates the warnings. Call this in every turn.

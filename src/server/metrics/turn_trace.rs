@@ -59,6 +59,7 @@ impl MessageKind {
             PeerMessage::RelayResponse(_) => Self("RelayResponse", Notable),
             PeerMessage::DigestReport(_) => Self("DigestReport", Routine),
             PeerMessage::Introduction(_) => Self("Introduction", Routine),
+            PeerMessage::LinkProbe(_) => Self("LinkProbe", Routine),
             PeerMessage::ManualTransfer => Self("ManualTransfer", Notable),
             PeerMessage::Users(_) => Self("Users", Notable),
         }

@@ -26,6 +26,8 @@ pub struct MemberProgress {
     pub latency: WriteLatency,
     /// The shortest round trip on that connection, or zero if none has been measured yet.
     pub round_trip: Duration,
+    /// The bytes of entries and snapshot chunks that the member has not acknowledged yet.
+    pub in_flight_bytes: usize,
 }
 
 /// A leader's view of its followers. Any other node has no followers.
@@ -50,6 +52,7 @@ impl<'a> Status<'a> {
             excess_lag: progress.lag.excess(&self.core.config, progress.latency.typical()),
             latency: progress.latency,
             round_trip: progress.window.fastest_heartbeat(),
+            in_flight_bytes: progress.window.in_flight_bytes() + progress.chunk_bytes,
         })
     }
 

@@ -10,15 +10,18 @@
 //! | Introduction | every member | every other member | - |
 //! | Users | follower | leader | - |
 //! | ManualTransfer | leader | the target of a transfer that a client requested | - |
+//! | LinkProbe | a voter | every other voter | LinkProbe, as its echo |
 //! | RelayRequest | follower | leader | RelayResponse, when a client would get its response |
 
 mod digests;
 mod join;
+mod probe;
 mod relay;
 mod status;
 
 pub use digests::DigestReport;
 pub use join::{JoinAccept, JoinRequest};
+pub use probe::LinkProbe;
 pub use relay::{RelayRequest, RelayResponse, UndecodedRequest};
 pub use status::{Capacity, DiskSpace, PeerStatus, SpaceLevel};
 
@@ -52,6 +55,8 @@ pub enum PeerMessage {
     Users(UserCommand),
     /// Informs the target of a leadership transfer that a client has requested it.
     ManualTransfer,
+    /// Measures how long the link takes to carry a message.
+    LinkProbe(LinkProbe),
 }
 
 layout! {
@@ -65,6 +70,7 @@ layout! {
         20 => Introduction(fields),
         21 => Users(fields),
         22 => ManualTransfer,
+        23 => LinkProbe(fields),
     } else Raft
 }
 formats! { whole PeerMessage }

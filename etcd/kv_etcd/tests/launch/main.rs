@@ -4,6 +4,7 @@
 //! `cargo test --workspace --test launch`.
 
 mod alerts;
+mod bad_links;
 mod careless;
 mod conversion;
 mod du_and_locks;
@@ -12,6 +13,7 @@ mod harness;
 mod large_values;
 mod lease_outage;
 mod listeners;
+mod lost_directories;
 mod members;
 mod messages;
 mod moves;

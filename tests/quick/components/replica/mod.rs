@@ -2,7 +2,7 @@
 //! delivery and time.
 
 use std::cell::Cell;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -28,6 +28,7 @@ use tempfile::TempDir;
 
 mod accounts;
 mod backups;
+mod bad_links;
 mod catching_up;
 mod confined;
 mod full_disk;
@@ -66,6 +67,8 @@ struct World {
     free: Vec<Free>,
     /// Running nodes whose incoming and outgoing messages are dropped.
     cut_off: BTreeSet<usize>,
+    /// The defective directions of links, by sender and receiver.
+    lines: BTreeMap<(usize, usize), bad_links::Line>,
     network: Network,
     now: Instant,
     snapshots: SnapshotOptions,
@@ -233,7 +236,8 @@ impl World {
         let nodes = (0..free.len()).map(start).collect();
         let cut_off = BTreeSet::new();
         let network = Network::default();
-        let mut world = Self { nodes, free, cut_off, network, now, snapshots, directory };
+        let lines = BTreeMap::new();
+        let mut world = Self { nodes, free, cut_off, lines, network, now, snapshots, directory };
         world.link_all();
         world
     }
@@ -308,7 +312,11 @@ impl World {
             if self.cut_off.contains(&from) || self.cut_off.contains(&to) {
                 continue;
             }
-            if let Some(replica) = &mut self.nodes[to] {
+            let arrived = match self.lines.get_mut(&(from, to)) {
+                Some(line) => line.send(now, message),
+                None => Some(message),
+            };
+            if let (Some(replica), Some(message)) = (&mut self.nodes[to], arrived) {
                 replica.on_message(now, member(from as u64 + 1), message);
             }
         }
@@ -347,6 +355,7 @@ impl World {
         for disk in &self.free {
             disk.sync_left_ms.update(|left| left.saturating_sub(millis));
         }
+        self.advance_lines();
         self.settle();
     }
 
@@ -716,7 +725,10 @@ fn follower_bootstrapped_late(segment_bytes: u64) -> (World, Instant) {
     let free = Vec::new();
     let cut_off = BTreeSet::new();
     let network = Network::default();
-    (World { nodes, free, cut_off, network, now, snapshots, directory }, now)
+    (
+        World { nodes, free, cut_off, lines: BTreeMap::new(), network, now, snapshots, directory },
+        now,
+    )
 }
 
 fn heartbeat(term: u64) -> PeerMessage {

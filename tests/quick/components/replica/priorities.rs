@@ -7,7 +7,7 @@ use super::*;
 
 impl World {
     /// Returns a cluster that node 0 leads, and whose members have just got these priorities.
-    fn with_priorities(priorities: &[u8]) -> Self {
+    pub(super) fn with_priorities(priorities: &[u8]) -> Self {
         let mut world = Self::bootstrapped(priorities.len());
         world.wait(300);
         for (node, priority) in priorities.iter().enumerate() {
@@ -23,7 +23,7 @@ impl World {
     }
 
     #[track_caller]
-    fn set_priority(&mut self, node: usize, priority: u8) {
+    pub(super) fn set_priority(&mut self, node: usize, priority: u8) {
         let (id, priority) = (NodeId(node as u64 + 1), LeaderPriority(priority));
         let response = self.change_members(MemberChange::SetPriority { id, priority });
         assert!(matches!(response, ResponseBody::MembersChanged(_)), "{response:?}");
@@ -37,11 +37,11 @@ impl World {
 
     /// Waits until `node` leads, and returns the milliseconds that this took.
     #[track_caller]
-    fn time_until_led_by(&mut self, node: usize, limit_ms: u64) -> u64 {
+    pub(super) fn time_until_led_by(&mut self, node: usize, limit_ms: u64) -> u64 {
         self.time_until(limit_ms, |world| world.leader() == Some(node))
     }
 
-    fn leader_and_term(&mut self) -> (usize, u64) {
+    pub(super) fn leader_and_term(&mut self) -> (usize, u64) {
         let leader = self.leader().expect("there is a leader");
         (leader, self.node(leader).raft().term().0)
     }

@@ -85,7 +85,7 @@ impl World {
     }
 
     #[track_caller]
-    fn assert_warns(&mut self, node: usize, text: &str) {
+    pub(super) fn assert_warns(&mut self, node: usize, text: &str) {
         let now = self.now;
         let warnings = self.node(node).reports().warnings(now);
         assert!(warnings.iter().any(|warning| warning.message.starts_with(text)), "{warnings:?}");

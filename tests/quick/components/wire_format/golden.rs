@@ -608,6 +608,23 @@ fn configuration_with_a_priority_and_a_key() {
 }
 
 #[test]
+fn link_probe() {
+    let delays = vec![(member(3, 4), 100)];
+    let probe = LinkProbe { is_echo: true, sent_at: 5, padding: vec![0; 2].into(), delays };
+    assert_bytes(
+        &PeerMessage::LinkProbe(probe),
+        "17  type: link probe
+         01  an echo
+         05 00 00 00 00 00 00 00  sent at 5 ns
+         02 00 00 00 00 00  two bytes of padding
+         01 00 00 00  one delay
+         03 00 00 00 00 00 00 00  to node 3
+         04 00 00 00 00 00 00 00  its incarnation
+         64 00 00 00 00 00 00 00  100 ms",
+    );
+}
+
+#[test]
 fn messages_about_priorities() {
     assert_bytes(&PeerMessage::ManualTransfer, "16  type: manual transfer");
     let change = MemberChange::SetPriority { id: NodeId(3), priority: LeaderPriority(2) };

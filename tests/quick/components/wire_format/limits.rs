@@ -330,7 +330,7 @@ fn each_message_type_belongs_either_to_raft_or_to_the_node() {
         let is_for_raft = Message::decode(bytes).unwrap_err() != unknown;
         assert_eq!(
             (is_known, is_for_raft),
-            (matches!(tag, 1..=22), matches!(tag, 1..=11 | 13 | 14)),
+            (matches!(tag, 1..=23), matches!(tag, 1..=11 | 13 | 14)),
             "tag {tag}"
         );
     }

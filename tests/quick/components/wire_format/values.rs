@@ -315,6 +315,11 @@ pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
         }),
         1 => configuration().prop_map(PeerMessage::Introduction),
         1 => Just(PeerMessage::ManualTransfer),
+        1 => (any::<(bool, u64)>(), vec(any::<u8>(), 0..9), vec((member(), any::<u64>()), 0..4))
+            .prop_map(|((is_echo, sent_at), padding, delays)| {
+                let padding = padding.into();
+                PeerMessage::LinkProbe(LinkProbe { is_echo, sent_at, padding, delays })
+            }),
         2 => one_of(users::commands()).prop_map(PeerMessage::Users),
         2 => relay_request().prop_map(|request| PeerMessage::RelayRequest(Box::new(request))),
         2 => (any::<u64>(), response()).prop_map(|(boot, response)| {
