@@ -200,7 +200,9 @@ impl Replica {
         self.choose_leader(now, transport);
         self.report_to_peers(now, transport);
         self.check_integrity(now, transport);
-        self.work_on_snapshots(now, clock, transport)?;
+        let worked = self.work_on_snapshots(now, clock, transport);
+        self.storage.unless_lost(worked)?;
+        self.follow_directory(now, transport);
         self.work_on_users(now, transport);
         self.leases.observe(&self.state, transport);
         self.maintain_log_and_memory(now)?;
@@ -225,6 +227,7 @@ impl Replica {
     fn choose_leader(&mut self, now: Instant, transport: &mut dyn Transport) {
         let Self { leader_choice, raft, membership, space, slowness, .. } = self;
         leader_choice.notify_target(transport);
+        leader_choice.probes.step(now, raft, transport);
         if let Some(reason) = leader_choice.check(now, raft, membership, space, slowness) {
             self.observations.event_log.explain_transfer(&self.raft, reason);
         }

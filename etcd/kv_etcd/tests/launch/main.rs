@@ -4,6 +4,7 @@
 //! `cargo test --workspace --test launch`.
 
 mod alerts;
+mod bad_links;
 mod careless;
 mod conversion;
 mod copied_files;
@@ -13,6 +14,7 @@ mod harness;
 mod large_values;
 mod lease_outage;
 mod listeners;
+mod lost_directories;
 mod members;
 #[cfg(target_os = "linux")]
 mod memory;
