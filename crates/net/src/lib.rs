@@ -138,8 +138,8 @@ pub trait Socket: Debug {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize>;
 
     /// Makes the connection fail if sent data stays unacknowledged for the given time
-    /// (`TCP_USER_TIMEOUT`), or cannot be sent because the other end reads nothing. Zero turns that
-    /// off. The default implementation does nothing.
+    /// (`TCP_USER_TIMEOUT`), or cannot be sent because the other end reads nothing. The
+    /// default implementation does nothing.
     ///
     /// # Errors
     /// Fails if the operating system rejects the option.

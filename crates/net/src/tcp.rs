@@ -31,9 +31,14 @@ const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
 /// The `TCP_NOTSENT_LOWAT` that `limit_unsent` sets, in bytes.
 const UNSENT_BYTES: u32 = 128 << 10;
 /// The idle time before the first keep-alive probe, and the time between two probes.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
-/// The number of unanswered probes after which the kernel closes a connection.
-const KEEPALIVE_PROBES: u32 = 3;
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+/// The number of unanswered probes after which the kernel closes a connection, which makes five
+/// minutes in all. A client cannot see a close during an outage of the network. If it only waits
+/// for events, it then waits for ever, so its connection must outlast any ordinary outage.
+const KEEPALIVE_PROBES: u32 = 9;
+/// How long data may stay unacknowledged on a dialled connection. This end sees the close and dials
+/// again, which is quicker than waiting for TCP's backoff after an outage.
+const DIALLED_USER_TIMEOUT: Duration = Duration::from_secs(16);
 
 /// The number of descriptors that [`reserve_descriptors`] has reserved. It is global because all
 /// event loops of a process share one table of descriptors.
@@ -229,7 +234,9 @@ impl TcpSocket {
     /// # Errors
     /// The attempt can fail immediately, with the same errors as `finish_connect`.
     pub fn connect(registry: &Registry, token: Token, address: SocketAddr) -> io::Result<Self> {
-        Self::new(TcpStream::connect(address)?)?.register(registry, token)
+        let socket = Self::new(TcpStream::connect(address)?)?.register(registry, token)?;
+        socket.set_user_timeout(DIALLED_USER_TIMEOUT)?;
+        Ok(socket)
     }
 
     /// Makes writes block while the kernel holds 128 KiB that it has not transmitted, instead of
@@ -280,9 +287,7 @@ impl TcpSocket {
             .with_time(KEEPALIVE_INTERVAL)
             .with_interval(KEEPALIVE_INTERVAL)
             .with_retries(KEEPALIVE_PROBES);
-        ignore_if_reset(options.set_tcp_keepalive(&keepalive))?;
-        // This timeout overrides the number of probes, so it equals the time that they take.
-        self.set_user_timeout(KEEPALIVE_INTERVAL * (1 + KEEPALIVE_PROBES))
+        ignore_if_reset(options.set_tcp_keepalive(&keepalive))
     }
 }
 
@@ -531,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn sockets_have_nodelay_keepalive_and_a_user_timeout() {
+    fn keepalives_allow_five_minutes_and_only_dialled_sockets_have_a_user_timeout() {
         let mut this = Loop::new();
         let id = this.next_id();
         let dialled = TcpSocket::connect(this.poll.registry(), id.token(), this.address).unwrap();
@@ -540,9 +545,15 @@ mod tests {
         for stream in [&dialled.stream, &accepted.stream] {
             let options = SockRef::from(stream);
             assert!(options.tcp_nodelay().unwrap() && options.keepalive().unwrap());
-            #[cfg(target_os = "linux")]
-            assert_eq!(options.tcp_user_timeout().unwrap(), Some(Duration::from_secs(16)));
+            let probing = options.tcp_keepalive_interval().unwrap()
+                * options.tcp_keepalive_retries().unwrap();
+            assert_eq!((options.tcp_keepalive_time().unwrap() + probing).as_secs(), 300);
         }
+        #[cfg(target_os = "linux")]
+        assert_eq!(
+            [&dialled, accepted].map(|it| SockRef::from(&it.stream).tcp_user_timeout().unwrap()),
+            [Some(DIALLED_USER_TIMEOUT), None]
+        );
         #[cfg(target_os = "linux")]
         for socket in [&dialled, accepted] {
             socket.set_user_timeout(Duration::from_secs(2)).unwrap();

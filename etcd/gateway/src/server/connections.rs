@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use std::io;
 use std::rc::Rc;
 
-use kvstore_core::time::{Duration, Instant};
+use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::types::account::{Account, Caller};
-use kvstore_net::{self as net, Readiness, Socket};
+use kvstore_net::{self as net, Readiness};
 use kvstore_process::{Exposition, RateLimitedLog};
 use mio::{Registry, Token};
 use rustc_hash::FxHashMap;
@@ -192,11 +192,6 @@ impl Connections {
         // read nothing.
         if let Err(error) = stream.socket().limit_unsent() {
             log::debug!("cannot limit the unsent bytes of connection {id}: {error}");
-        }
-        // A caller that is stopped in a debugger must keep its connection, as long as its kernel
-        // responds. Keep-alive probes and retransmissions still find a machine that has vanished.
-        if let Err(error) = stream.socket().set_user_timeout(Duration::ZERO) {
-            log::debug!("cannot turn off the user timeout of connection {id}: {error}");
         }
         let connection = Connection::new(id, stream, security == Security::Either);
         if security != Security::Plain {
