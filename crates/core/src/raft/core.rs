@@ -12,7 +12,7 @@ use super::membership::Voters;
 use super::ready::{Mark, Outbox, RaftEvent, ReadState, StepDown};
 use super::rivals::Rivals;
 use super::snapshots::SnapshotInput;
-use super::timeouts::Timeouts;
+use super::timeouts::{RETRANSMISSION_TIME, Timeouts};
 use crate::time::{Duration, Instant, nanos};
 use crate::types::{LogIndex, Term};
 use crate::wire::entry::{Entry, HardState, LeaderPriority, Member, Payload, Snapshot, SnapshotId};
@@ -180,6 +180,19 @@ impl Core {
     /// Returns the current maximum election timeout.
     pub(super) fn election_max(&self) -> Duration {
         self.config.election_max + self.timeouts.extension(&self.config)
+    }
+
+    /// Returns the least time to wait for `leader`, or for a quorum if this node is that leader. It
+    /// is zero unless this node and its linked voters are a majority with the leader, but not
+    /// without it.
+    pub(super) fn least_wait(&self, leader: Member) -> Duration {
+        let is_linked =
+            |voter: Member| voter == self.config.member || self.links.contains_key(&voter);
+        let linked = self.voters().iter().filter(|voter| is_linked(*voter)).count();
+        let is_needed = linked == self.voters().majority()
+            && self.voters().contains(leader)
+            && is_linked(leader);
+        if is_needed { RETRANSMISSION_TIME } else { Duration::ZERO }
     }
 
     pub(super) fn other_voters(&self) -> Vec<Member> {

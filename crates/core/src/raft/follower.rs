@@ -159,10 +159,19 @@ impl Follower {
         }
     }
 
+    /// Returns the election deadline, or the end of the [least wait](Core::least_wait) for the
+    /// leader if that is later. The link to one more voter ends that wait immediately.
+    fn gives_up_at(&self, core: &Core) -> Instant {
+        match self.leader.map(|leader| core.least_wait(leader)) {
+            None | Some(Duration::ZERO) => self.election_deadline,
+            Some(wait) => self.election_deadline.max(self.contact_at() + self.stalled + wait),
+        }
+    }
+
     pub(super) fn next_deadline(&self, core: &Core) -> Instant {
         let retry = self.reads.asked_at().map_or(Instant::MAX, |asked| asked + core.read_retry());
         let waits = core.may_campaign() || self.leader.is_some();
-        let election = if waits { self.election_deadline } else { Instant::MAX };
+        let election = if waits { self.gives_up_at(core) } else { Instant::MAX };
         election.min(self.undecided_until.unwrap_or(Instant::MAX)).min(retry)
     }
 
@@ -170,7 +179,7 @@ impl Follower {
     /// receiving AppendEntries RPC from current leader or granting vote to candidate: convert to
     /// candidate" (Figure 2). A node that may not campaign only forgets the unresponsive leader.
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
-        if now >= self.election_deadline {
+        if now >= self.gives_up_at(core) {
             if core.may_campaign() {
                 return Transition::PreCandidate(self.cause);
             }

@@ -88,7 +88,7 @@ impl Leader {
 
     pub(super) fn next_deadline(&self, core: &Core) -> Instant {
         let transfer = self.transfer.map_or(Instant::MAX, |transfer| transfer.next_deadline());
-        let quorum_lost = (self.heard_quorum_at() + core.election_max()).max(self.grace_until);
+        let quorum_lost = self.quorum_expires_at(core, core.election_max()).max(self.grace_until);
         let is_owed =
             self.progress.values().any(|progress| owed_commit(core, progress, true).is_some());
         let commit = if is_owed { self.commit_deadline } else { Instant::MAX };
@@ -102,7 +102,7 @@ impl Leader {
         // A follower that lags may need entries from the hung disk. With two voters, no other
         // leader could commit either.
         let is_hung = core.latency.is_hung(now) && core.voters().len() > 2;
-        if self.has_fresh_quorum(now, core.election_max()) && !is_hung {
+        if self.has_fresh_quorum(core, now, core.election_max()) && !is_hung {
             Transition::Stay
         } else {
             Transition::Follower
@@ -112,15 +112,21 @@ impl Leader {
     /// Gives the followers time to respond after a stall of this process. A stall that began after
     /// the quorum was lost does not count, so an isolated leader still steps down.
     pub(super) fn on_stalled(&mut self, began: Instant, now: Instant, core: &Core) {
-        if began.since(self.heard_quorum_at()) < core.election_max() {
+        if began < self.quorum_expires_at(core, core.election_max()) {
             self.grace_until = now + core.election_min();
         }
     }
 
     /// Returns whether this leader has heard from a majority within `window`, or has just resumed
     /// after a stall.
-    pub(super) fn has_fresh_quorum(&self, now: Instant, window: Duration) -> bool {
-        now.since(self.heard_quorum_at()) < window || now < self.grace_until
+    pub(super) fn has_fresh_quorum(&self, core: &Core, now: Instant, window: Duration) -> bool {
+        now < self.quorum_expires_at(core, window) || now < self.grace_until
+    }
+
+    /// Returns when the last contact with a majority is older than `window`, and than the
+    /// [least wait](Core::least_wait).
+    fn quorum_expires_at(&self, core: &Core, window: Duration) -> Instant {
+        self.heard_quorum_at() + window.max(core.least_wait(core.config.member))
     }
 
     /// Returns the latest time at which a majority, including this node, was known to follow this

@@ -42,7 +42,9 @@ impl Status<'_> {
         match self.role {
             Role::Follower(follower) => follower.is_sticky(now, self.core),
             Role::Candidate(_) => false,
-            Role::Leader(leader) => leader.has_fresh_quorum(now, self.core.election_min()),
+            Role::Leader(leader) => {
+                leader.has_fresh_quorum(self.core, now, self.core.election_min())
+            }
         }
     }
 }

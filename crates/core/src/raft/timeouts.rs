@@ -15,6 +15,10 @@
 //!
 //! A single stall changes nothing, and nor does a leader that froze and was replaced. The next
 //! failover is then as fast as the first.
+//!
+//! A short timeout gains nothing if the linked voters are a majority only together with the leader,
+//! as when one of three is down. No other leader could be elected without it, so both sides wait
+//! for at least [`RETRANSMISSION_TIME`].
 
 use std::cmp::Reverse;
 
@@ -28,6 +32,9 @@ const MEMORY: Duration = Duration::from_secs(20);
 /// A wait of more than this many maximum election timeouts is an outage, which no timeout should
 /// outlast.
 const OUTAGE_TIMEOUTS: u32 = 6;
+/// The time in which TCP sends a lost packet three more times, after 200, 400 and 800 ms. It
+/// delivers nothing that follows the packet until then.
+pub(super) const RETRANSMISSION_TIME: Duration = Duration::from_millis(1_500);
 
 /// A long wait for a message from another member, or for the local disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -254,7 +254,7 @@ fn leader_that_loses_its_quorum_says_how_many_voters_it_heard() {
             world.ask(0, node as u64, put(node as u64, "key", "value"));
             world.wait(STEP_MS);
         }
-        world.time_until(1_000, |world| world.node(0).leader().is_none());
+        world.time_until(2_000, |world| world.node(0).leader().is_none());
         world.assert_warns(0, &format!("node 1 lost its quorum: it heard from {heard}"));
     }
 }

@@ -25,17 +25,21 @@ fn is_stall(
     length: Duration,
     interfere: impl Fn(&mut Cluster),
 ) -> bool {
+    let mut cluster = with_paused_bystander();
+    pause(&mut cluster, paused, SHORT, |_| {});
+    assert_eq!(cluster.raft(waiter).status().recurring_stall(), None);
+    pause(&mut cluster, paused, length, interfere);
+    cluster.raft(waiter).status().recurring_stall().is_some()
+}
+
+fn with_paused_bystander() -> Cluster {
     let mut cluster = Cluster::bootstrapped(3, |_| {});
     cluster.stopped.insert(BYSTANDER);
     cluster.now = cluster.raft(LEADER).next_deadline();
     cluster.tick(LEADER);
     cluster.run();
     assert_eq!(cluster.leader(), Some(LEADER));
-
-    pause(&mut cluster, paused, SHORT, |_| {});
-    assert_eq!(cluster.raft(waiter).status().recurring_stall(), None);
-    pause(&mut cluster, paused, length, interfere);
-    cluster.raft(waiter).status().recurring_stall().is_some()
+    cluster
 }
 
 /// Pauses `node` for `length`, and calls `interfere` after half of that time.
@@ -96,4 +100,38 @@ fn late_rejection_of_an_old_heartbeat_does_not_end_the_wait_for_the_leader() {
         let message = Message::HeartbeatResponse(HeartbeatResponse { term, round: 0 });
         cluster.deliver(InFlightMessage { from: BYSTANDER, to: FOLLOWER, message });
     }));
+}
+
+/// Returns whether `waiter` still has its leader after `paused` has sent nothing for `millis`.
+/// `waiter` has no link to the bystander, and `interfere` is called 10 ms before the end.
+fn keeps_leader(
+    waiter: NodeId,
+    paused: NodeId,
+    millis: u64,
+    interfere: impl Fn(&mut Cluster),
+) -> bool {
+    let mut cluster = with_paused_bystander();
+    cluster.link_down(waiter, BYSTANDER);
+    cluster.stopped.insert(paused);
+    cluster.elapse(Duration::from_millis(millis - 10));
+    interfere(&mut cluster);
+    cluster.elapse(Duration::from_millis(10));
+    cluster.raft(waiter).leader().is_some()
+}
+
+#[test]
+fn bare_majority_waits_for_retransmissions_but_no_longer() {
+    for (waiter, paused) in [(LEADER, FOLLOWER), (FOLLOWER, LEADER)] {
+        let keeps = [1_400, 1_600].map(|millis| keeps_leader(waiter, paused, millis, |_| {}));
+        assert_eq!(keeps, [true, false], "node {waiter}");
+    }
+}
+
+#[test]
+fn bare_majority_stops_waiting_once_it_gains_or_loses_a_link() {
+    for (waiter, paused) in [(LEADER, FOLLOWER), (FOLLOWER, LEADER)] {
+        assert!(!keeps_leader(waiter, paused, 400, |cluster| cluster.link_down(waiter, paused)));
+    }
+    assert!(!keeps_leader(FOLLOWER, LEADER, 400, |cluster| cluster.link_up(FOLLOWER, BYSTANDER)));
+    assert!(!keeps_leader(LEADER, FOLLOWER, 400, |cluster| cluster.link_up(LEADER, BYSTANDER)));
 }
