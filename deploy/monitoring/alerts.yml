@@ -73,6 +73,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is receiving no messages from node {{ $labels.member }}"
           runbook_url: docs/operating/alerts.md#kvstorelinkdown
+      - alert: KvstorePeerPortBlocked
+        expr: kvstore_peer_port_blocked == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "Node {{ $labels.member }} can only dial out: let {{ $labels.instance }} connect to {{ $labels.address }}"
+          runbook_url: docs/operating/alerts.md#kvstorepeerportblocked
       # This waits longer than the rules above, because some node is down throughout a rolling update.
       - alert: KvstoreNoFailureTolerated
         expr: max by (job, namespace) (kvstore_tolerated_failures) < 1 and max by (job, namespace) (kvstore_voters) > 1

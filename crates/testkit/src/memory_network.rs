@@ -16,6 +16,10 @@ struct NetworkState {
     listeners: BTreeMap<SocketAddr, Listener>,
     pipes: Vec<[End; 2]>,
     events: Vec<SocketEvent>,
+    /// Whether new dials wait for [`Network::finish_dial`].
+    holds_dials: bool,
+    /// The pipes of the dials that are waiting.
+    held: Vec<usize>,
 }
 
 #[derive(Debug)]
@@ -78,6 +82,18 @@ impl Network {
     /// Makes later connections to `address` succeed and then close immediately.
     pub fn close_new_connections(&self, address: SocketAddr) {
         self.0.borrow_mut().listeners.entry(address).or_default().is_dying = true;
+    }
+
+    /// Sets whether later dials stay in progress until [`Self::finish_dial`].
+    pub fn hold_dials(&self, holds: bool) {
+        self.0.borrow_mut().holds_dials = holds;
+    }
+
+    /// Completes the dial of the connection with index `pipe` at the dialling end.
+    pub fn finish_dial(&self, pipe: usize) {
+        let mut state = self.0.borrow_mut();
+        state.held.retain(|held| *held != pipe);
+        state.notify(pipe, 0, Readiness { writable: true, ..Readiness::default() });
     }
 
     /// Returns the number of connections created so far, including closed ones.
@@ -172,6 +188,10 @@ impl SocketDriver for Host {
         let socket = self.network.connect(address)?;
         let mut state = self.network.0.borrow_mut();
         state.pipes[socket.pipe][0].owner = Some((self.address, id));
+        if state.holds_dials {
+            state.held.push(socket.pipe);
+            return Ok(Box::new(socket));
+        }
         let read_closed = state.pipes[socket.pipe][0].is_other_gone;
         state.notify(
             socket.pipe,
@@ -196,7 +216,7 @@ impl SocketDriver for Host {
 
 impl Socket for MemorySocket {
     fn finish_connect(&mut self) -> io::Result<bool> {
-        Ok(true)
+        Ok(!self.network.0.borrow().held.contains(&self.pipe))
     }
 
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {

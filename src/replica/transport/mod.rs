@@ -5,7 +5,7 @@ mod trace;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;
-use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
+use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus, Warning};
 use kvstore_protocol::peer::PeerMessage;
 pub(crate) use responses::reached_limit;
 pub(super) use responses::{FinishedCall, Header, Responder, Responses, Waiter, at_limit, busy};
@@ -67,6 +67,10 @@ pub trait Transport {
     /// Returns the transport's encryption and authentication settings, for `status`.
     fn security(&self) -> SecurityStatus {
         SecurityStatus::default()
+    }
+    /// Returns the problems with the connections to other members, for `status`.
+    fn warnings(&self) -> Vec<Warning> {
+        Vec::new()
     }
     /// Returns the name and address of a client for the log, if they are known.
     fn describe_client(&self, _client: ClientConnection) -> Option<String> {

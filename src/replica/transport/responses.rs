@@ -89,6 +89,7 @@ impl Responses {
                         .resources
                         .extend_from_slice(resources.get_or_insert_with(|| transport.resources()));
                     status.security = transport.security();
+                    status.warnings.extend(transport.warnings());
                     if let Err(waiting_for) = &mut status.cluster {
                         *waiting_for = transport.waiting_for();
                     }

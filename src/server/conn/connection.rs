@@ -33,6 +33,9 @@ pub(crate) enum ConnectionKind {
     /// A dial-back: an outgoing connection that asks a node whether it really opened the incoming
     /// connections that name it. Holds the index of the node's address in the address book.
     DialBack(usize),
+    /// A dial or a dial-back whose connect has timed out. It stays open only to measure the round
+    /// trip.
+    Overdue,
     /// An accepted connection that claims to be a node. It is not read until that node, contacted
     /// at its known address, confirms that it opened the connection.
     Claimant,

@@ -25,12 +25,12 @@ use std::net::SocketAddr;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
-use kvstore_core::types::LogIndex;
+use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{HighWaterMark, Member};
 use kvstore_core::wire::frame::{self, Frame, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES};
 use kvstore_net::{ConnectionId, ListenerKind, Readiness, SocketDriver};
-use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus};
+use kvstore_protocol::client::{ResourceUsage, Response, SecurityStatus, Warning};
 use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason, ServerHello};
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
@@ -683,10 +683,10 @@ impl MessageBus {
         match due {
             None => {}
             Some(at) if at > now => self.connections.set_timer(id, at),
-            Some(_) => {
-                let rejection = self.links.peers.rejection_of_overdue(id);
-                self.end(id, rejection.map_or(CloseCause::TimedOut, CloseCause::Rejecting));
+            Some(_) if connection.kind() == ConnectionKind::Client => {
+                self.end(id, CloseCause::TimedOut)
             }
+            Some(_) => self.links.on_timeout(&mut self.connections, id),
         }
     }
 
@@ -818,6 +818,10 @@ impl Transport for MessageBus {
         self.connections.encryption.status()
     }
 
+    fn warnings(&self) -> Vec<Warning> {
+        self.links.warnings(self.connections.now())
+    }
+
     fn waiting_for(&self) -> String {
         self.links.waiting_for()
     }
@@ -826,6 +830,10 @@ impl Transport for MessageBus {
 impl NetworkMetrics for MessageBus {
     fn hears(&self, member: Member) -> bool {
         self.links.hears(&self.connections, member)
+    }
+
+    fn unreachable_members(&self) -> Vec<(NodeId, &str)> {
+        self.links.unreachable_members(self.connections.now()).collect()
     }
 }
 

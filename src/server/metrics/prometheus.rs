@@ -193,6 +193,17 @@ fn members(out: &mut Exposition, node: &NodeRef<'_>) -> BTreeMap<NodeId, PeerMet
     for member in &others {
         out.sample_of("member", member.id, u8::from(node.network.hears(*member)));
     }
+    let help = "1 if the other member dials this node but does not respond at `address`, else 0.";
+    out.family("gauge", "peer_port_blocked", help);
+    let unreachable = BTreeMap::from_iter(node.network.unreachable_members());
+    for Member { id, .. } in &others {
+        match unreachable.get(id).map(|address| address.escape_default()) {
+            Some(address) => {
+                out.sample(format_args!("{{member=\"{id}\",address=\"{address}\"}}"), 1)
+            }
+            None => out.sample_of("member", id, 0),
+        }
+    }
 
     let mut peers = BTreeMap::new();
     peers.extend(others.iter().map(|member| (member.id, node.traffic.get(member.id))));

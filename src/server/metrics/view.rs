@@ -1,6 +1,7 @@
 //! Read-only access to a node, for the metrics and the HTTP pages.
 
 use kvstore_core::time::Instant;
+use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
 use kvstore_protocol::client::NodeStatus;
 use litemap::LiteMap;
@@ -15,6 +16,9 @@ pub(crate) trait NetworkMetrics: Transport {
     /// Returns whether this node has an established connection to `member` and has heard from it
     /// recently.
     fn hears(&self, member: Member) -> bool;
+    /// Returns the members that dial this node but do not respond at their addresses, each with
+    /// that address.
+    fn unreachable_members(&self) -> Vec<(NodeId, &str)>;
 }
 
 /// Borrows the parts of a node that the metrics and HTTP pages report on.
@@ -38,6 +42,7 @@ impl NodeRef<'_> {
         let mut status = self.replica.reports().status(self.now);
         status.resources.extend(self.network.resources());
         status.security = self.network.security();
+        status.warnings.extend(self.network.warnings());
         if let Err(waiting_for) = &mut status.cluster {
             *waiting_for = self.network.waiting_for();
         }

@@ -154,6 +154,14 @@ impl Peers {
         is_at(dialler) || may_be_at && !is_elsewhere
     }
 
+    /// Returns the member that an unverified connection names, if it advertises the address that
+    /// the log records for that member.
+    pub(super) fn claimant_at_recorded_address(&self, claim: ConnectionId) -> Option<NodeId> {
+        let hello = &self.claims.get(&claim)?.hello;
+        let record = self.view.membership.current_record(hello.member())?;
+        (record.address == hello.advertise).then_some(hello.node)
+    }
+
     /// Returns the rejection for an incoming connection that was not verified in time, or `None` if
     /// the connection is not awaiting verification.
     #[must_use]

@@ -8,23 +8,26 @@ use bytes::Bytes;
 use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
-use kvstore_core::types::Term;
+use kvstore_core::types::{NodeId, Term};
 use kvstore_core::wire::cluster_version::OLDER_BUILD_ADVICE;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::{DecodeError, DecodeResult};
 use kvstore_net::ConnectionId;
+use kvstore_protocol::client::{Warning, WarningKind};
 use kvstore_protocol::hello::{
     Confirmation, ConnectionResult, DialBack, PeerHello, Proof, Reject, RejectReason,
 };
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_tls::Tls;
+use litemap::LiteMap;
 use log::{debug, info};
 use rand::RngExt;
 
 use super::bootstrap::WaitReason;
 use super::dialler::{DialFailure, MAX_PAUSE};
 use super::proof::{check_response, is_endorsed};
+use super::round_trips::RoundTrips;
 use super::timeouts::LinkTimeouts;
 use super::{Effect, MembershipView, Peers};
 use crate::replica::check_commands;
@@ -38,6 +41,9 @@ use crate::server::metrics::{Direction, ElectionSteps, PeerTraffic, StepKind};
 /// The minimum time between two lines in which a node without a cluster logs what it is waiting
 /// for. The first line is delayed too, so that nodes that start together log none.
 const BOOTSTRAP_LOG_PERIOD: Duration = Duration::from_secs(1);
+/// How long a member counts as able only to dial out, in timeouts of a handshake. While it runs, it
+/// dials again after each.
+const UNVERIFIED_HANDSHAKES: u32 = 5;
 
 /// The connections to other nodes.
 #[derive(Debug)]
@@ -48,6 +54,10 @@ pub(crate) struct Links {
     /// The timer for the next dial of each address book entry, if one is scheduled.
     redials: Vec<Option<TimerKey>>,
     timeouts: LinkTimeouts,
+    round_trips: RoundTrips,
+    /// When a connection from each member last stayed unverified because the member did not respond
+    /// at its address.
+    unverified_at: LiteMap<NodeId, Instant>,
     has_bootstrap_timer: bool,
     /// When this node last logged why it has no cluster yet.
     bootstrap_logged_at: Instant,
@@ -62,6 +72,8 @@ impl Links {
         let now = connections.now();
         let mut links = Self {
             timeouts: LinkTimeouts::new(peers.heartbeat()),
+            round_trips: RoundTrips::default(),
+            unverified_at: LiteMap::new(),
             peers,
             look_ups: Vec::new(),
             redials: Vec::new(),
@@ -214,10 +226,7 @@ impl Links {
         {
             connections.warn(format!("no link to {target}: {error}; retrying"));
         } else if !self.peers.expects_failed_dials() && matches!(cause, CloseCause::TimedOut) {
-            connections.warn(format!(
-                "no link to {target}: {cause}; retrying (if that node is running, raise the \
-                 heartbeat interval to the round-trip time)"
-            ));
+            connections.warn(format!("no link to {target}: {cause}; retrying"));
         }
         self.peers.on_dial_failed(now, entry, id, failure(cause));
     }
@@ -230,6 +239,12 @@ impl Links {
         kind: ConnectionKind,
         cause: &CloseCause,
     ) {
+        if failure(cause) == DialFailure::ConnectionRefused {
+            self.measure(connections, id);
+        }
+        if connections.get(id).is_none() {
+            self.round_trips.on_closed(id);
+        }
         match kind {
             ConnectionKind::Dialled(entry) => self.on_dial_failed(connections, id, entry, cause),
             ConnectionKind::DialBack(entry) => {
@@ -244,6 +259,60 @@ impl Links {
             }
             _ => {}
         }
+    }
+
+    /// Handles a connection to another node that has timed out. A connect counts as failed, so that
+    /// the next attempt starts, but it may stay open.
+    pub(crate) fn on_timeout(&mut self, connections: &mut Connections, id: ConnectionId) {
+        let now = connections.now();
+        if let Some(until) = self.round_trips.on_timeout(now, id)
+            && let Some(kind) = connections.kind(id)
+        {
+            connections.recognise(id, ConnectionKind::Overdue, Priority::First);
+            connections.set_timer(id, until);
+            return self.on_gone(connections, id, kind, &CloseCause::TimedOut);
+        }
+        if let Some(member) = self.peers.claimant_at_recorded_address(id) {
+            self.unverified_at.retain(|id, _| self.peers.view.membership.record(*id).is_some());
+            self.unverified_at.insert(member, now);
+        }
+        let rejection = self.peers.rejection_of_overdue(id);
+        self.end(connections, id, rejection.map_or(CloseCause::TimedOut, CloseCause::Rejecting));
+    }
+
+    /// Returns the members without a link that dial this node but do not respond at their
+    /// addresses, each with that address.
+    pub(crate) fn unreachable_members(&self, now: Instant) -> impl Iterator<Item = (NodeId, &str)> {
+        let memory = self.timeouts.handshake() * UNVERIFIED_HANDSHAKES;
+        let recent = self.unverified_at.iter().filter(move |(_, at)| now.since(**at) < memory);
+        let records = recent.filter_map(|(id, _)| self.peers.view.membership.record(*id));
+        records
+            .filter(|record| record.member().is_some_and(|it| self.peers.link(it).is_none()))
+            .map(|record| (record.id, record.address.as_str()))
+    }
+
+    /// Returns a warning for each of the [unreachable members](Self::unreachable_members).
+    pub(crate) fn warnings(&self, now: Instant) -> Vec<Warning> {
+        let view = &self.peers.view;
+        let warning = |(member, address): (NodeId, &str)| {
+            let message = format!(
+                "node {} is running, but node {} cannot connect to it at {address}, so they have \
+                 no link: open that port for incoming connections",
+                view.label(member),
+                view.local_label()
+            );
+            Warning { kind: WarningKind::Slow, member, message }
+        };
+        self.unreachable_members(now).map(warning).collect()
+    }
+
+    /// Records that the connect of `id` has had a response, and returns how long that took.
+    fn measure(&mut self, connections: &mut Connections, id: ConnectionId) -> Duration {
+        let (took, overdue) = self.round_trips.on_response(connections.now(), id);
+        if let Some(overdue) = overdue {
+            self.end(connections, overdue, CloseCause::Local("a later connect was quicker"));
+        }
+        took
     }
 
     fn end(&mut self, connections: &mut Connections, id: ConnectionId, cause: CloseCause) {
@@ -315,6 +384,11 @@ impl Links {
             return Ok(());
         }
         let kind = connection.kind();
+        let round_trip = self.measure(connections, id);
+        if kind == ConnectionKind::Overdue {
+            self.end(connections, id, CloseCause::Local("the round trip has been measured"));
+            return Ok(());
+        }
         // Start TLS only after the connect succeeds: a TLS hello is expensive to compute, and dials
         // to a dead node fail often.
         if let ConnectionKind::Dialled(entry) | ConnectionKind::DialBack(entry) = kind {
@@ -328,7 +402,8 @@ impl Links {
             connections.queue(id, FrameKind::PeerHello, |out| hello.encode(out));
             set_key_exchange(connections, id, KeyExchange::HelloSent(hello));
         }
-        connections.set_timer(id, connections.now() + self.timeouts.handshake());
+        connections
+            .set_timer(id, connections.now() + self.timeouts.allowing(round_trip).handshake());
         connections.enlist(id);
         Ok(())
     }
@@ -429,10 +504,12 @@ impl Links {
         // leads back to this node. `Peers` has then already queued an effect that closes it.
         if self.peers.is_handshaken(id) {
             self.become_peer(connections, id);
-        } else if self.peers.is_claim(id)
-            && let Some(oldest) = connections.recognise_claimant(id, self.timeouts.confirmation())
-        {
-            self.end(connections, oldest, CloseCause::Limit("unconfirmed_nodes"));
+        } else if self.peers.is_claim(id) {
+            // Only this node's dials are measured, so the claimant cannot extend its own time.
+            let timeout = self.timeouts.allowing(self.round_trips.longest()).confirmation();
+            if let Some(oldest) = connections.recognise_claimant(id, timeout) {
+                self.end(connections, oldest, CloseCause::Limit("unconfirmed_nodes"));
+            }
         }
         Ok(())
     }
@@ -627,13 +704,15 @@ impl Links {
     }
 
     fn connect(
-        &self,
+        &mut self,
         connections: &mut Connections,
         address: SocketAddr,
         kind: ConnectionKind,
     ) -> io::Result<()> {
         let id = connections.dial(address, kind)?;
-        connections.set_timer(id, connections.now() + self.timeouts.connect());
+        let now = connections.now();
+        let round_trip = self.round_trips.on_connect(now, id, address);
+        connections.set_timer(id, now + self.timeouts.allowing(round_trip).connect());
         Ok(())
     }
 

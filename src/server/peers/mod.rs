@@ -47,6 +47,7 @@ mod list;
 mod membership;
 mod proof;
 mod rejections;
+mod round_trips;
 mod timeouts;
 
 use std::collections::BTreeSet;

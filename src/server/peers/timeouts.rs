@@ -6,7 +6,8 @@ use kvstore_core::time::Duration;
 /// nearby node.
 const MIN_ROUND_TRIP: Duration = Duration::from_millis(100);
 
-/// The timeouts, as multiples of the longest round trip that the operator expects.
+/// The timeouts, as multiples of the longest round trip that the operator expects or that was
+/// measured.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LinkTimeouts {
     round_trip: Duration,
@@ -16,6 +17,11 @@ impl LinkTimeouts {
     /// Derives the timeouts from the heartbeat interval, which should be at least one round trip.
     pub(super) fn new(heartbeat: Duration) -> Self {
         Self { round_trip: heartbeat.max(MIN_ROUND_TRIP) }
+    }
+
+    /// Returns timeouts that also allow for the `measured` round trip.
+    pub(super) fn allowing(self, measured: Duration) -> Self {
+        Self { round_trip: self.round_trip.max(measured) }
     }
 
     /// Returns the timeout of a TCP connect, which takes one round trip. The operating system's

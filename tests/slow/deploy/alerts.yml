@@ -17,6 +17,7 @@ tests:
       - { series: 'kvstore_elections_total{job="kvstore",namespace="x",instance="a",cause="timeout"}', values: '0+1x60' }
       - { series: 'kvstore_link_up{job="kvstore",namespace="x",instance="a",member="2"}', values: '0x60' }
       - { series: 'kvstore_link_up{job="kvstore",namespace="x",instance="a",member="3"}', values: '1x60' }
+      - { series: 'kvstore_peer_port_blocked{job="kvstore",namespace="x",instance="a",member="2",address="b:2380"}', values: '1x60' }
       - { series: 'kvstore_member_lag_entries{job="kvstore",namespace="x",instance="a",member="3"}', values: '0+1000x60' }
       - { series: 'kvstore_certificate_expiry_timestamp_seconds{job="kvstore",namespace="x",instance="a"}', values: '2500000x60' }
       - { series: 'kvstore_commit_duration_seconds_bucket{job="kvstore",namespace="x",instance="a",le="0.1"}', values: '0+90x60' }
@@ -113,6 +114,7 @@ tests:
           - { labels: '{alertname="KvstoreHistoryTooShort",namespace="x"}', value: 1 }
           - { labels: '{alertname="KvstoreJoinStalled",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreLinkDown",namespace="x",instance="a"}', value: 1 }
+          - { labels: '{alertname="KvstorePeerPortBlocked",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreMemberFallsBehind",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreCertificateExpires",namespace="x",instance="a"}', value: 1 }
           - { labels: '{alertname="KvstoreSlowCommits",namespace="x",instance="a"}', value: 1 }

@@ -503,3 +503,57 @@ fn link_stays_open_while_a_frame_arrives_however_slowly() {
     }
     assert_eq!(world.inbound(1), [Inbound::Message(member(2), heartbeat(1))]);
 }
+
+/// Returns two members, whose dials stay in progress until the test finishes them.
+fn with_held_dials() -> World {
+    let mut world = World { limits: Limits { unknown: 64, ..LIMITS }, ..World::new() };
+    world.network.hold_dials(true);
+    for id in [1, 2] {
+        world.start(id, 1, &[1, 2], Some(cluster_of(&[1, 2])));
+    }
+    world
+}
+
+#[test]
+fn nodes_are_linked_although_each_connect_outlasts_the_first_timeout() {
+    for tenths in [4, 12] {
+        let mut world = with_held_dials();
+        let mut dialled = vec![0; tenths];
+        for step in 0..100 {
+            dialled.push(world.network.pipes());
+            (dialled[step]..dialled[step + 1]).for_each(|pipe| world.network.finish_dial(pipe));
+            world.pass(100);
+        }
+        assert!(all_are_linked(&world), "connects take {tenths} tenths of a second");
+    }
+}
+
+#[test]
+fn partition_leaves_two_connects_in_flight_and_ends_within_one_timeout() {
+    for length in [500, 3_000, 10_100] {
+        let mut world = with_held_dials();
+        // Only the dials of node 1 are counted.
+        world.nodes.pop();
+        world.pass(length);
+        assert!(world.node(1).bus.connections.len() <= 2);
+        world.network.hold_dials(false);
+        let pipes = world.network.pipes();
+        world.pass(300 + 80);
+        assert_eq!(world.network.pipes(), pipes + 1, "the next dial connects");
+        assert_eq!(world.node(1).bus.connections.len(), 1, "the overdue connect is closed");
+    }
+}
+
+#[test]
+fn member_that_can_only_dial_out_is_reported_with_its_address_while_it_runs() {
+    let mut world = World::new();
+    world.start(2, 1, &[1, 2], Some(cluster_of(&[1, 2])));
+    world.network.stop_listening(address(2));
+    world.start(1, 1, &[1, 2], Some(cluster_of(&[1, 2])));
+    world.pass(15_000);
+    assert_eq!(world.node(1).bus.unreachable_members(), [(NodeId(2), "10.0.0.2:9000")]);
+    assert!(world.node(1).bus.warnings()[0].message.contains("at 10.0.0.2:9000"));
+    world.kill(2);
+    world.pass(11_000);
+    assert_eq!(world.node(1).bus.warnings(), []);
+}
