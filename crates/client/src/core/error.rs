@@ -6,6 +6,8 @@ use kvstore_core::types::{ClientId, ClusterId, NodeId, Revision, Sequence};
 use kvstore_protocol::client::StoreError;
 use thiserror::Error;
 
+use super::last_error::Absence;
+
 /// The unique id of a write. Any process that has it can retry the write without applying it twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WriteId {
@@ -192,8 +194,8 @@ pub struct ConnectFailure {
     pub address: String,
     /// Why the connection failed, for people.
     pub cause: String,
-    /// Whether a node of another cluster responds at the address.
-    pub(super) is_other_cluster: bool,
+    /// What the failure shows about the address, if anything.
+    pub(super) absence: Option<Absence>,
 }
 
 /// The reason for an [`Error::Rejected`].
@@ -368,10 +370,14 @@ impl Error {
 }
 
 fn unreachable_hint(failures: &[ConnectFailure]) -> &'static str {
-    if failures.iter().any(|failure| failure.is_other_cluster) {
+    let mut absences = failures.iter().filter_map(|failure| failure.absence);
+    if absences.clone().any(|absence| absence.other_cluster().is_some()) {
         "if the other cluster is meant to replace the old one, restart this client"
-    } else {
+    } else if absences.next().is_some() {
         "start a node, or correct the endpoints"
+    } else {
+        // The nodes may well be running.
+        "check the endpoints, the network and the nodes' machines"
     }
 }
 
@@ -420,6 +426,15 @@ mod tests {
                 (code, text, is_transient)
             );
         }
+    }
+
+    #[test]
+    fn only_a_vacant_address_suggests_starting_a_node() {
+        let suggests_start = |absence| {
+            let failure = ConnectFailure { address: String::new(), cause: String::new(), absence };
+            unreachable_hint(&[failure]).contains("start a node")
+        };
+        assert_eq!([Some(Absence::Vacant), None].map(suggests_start), [true, false]);
     }
 
     #[test]

@@ -72,7 +72,7 @@ impl LastError {
         ConnectFailure {
             address: address.to_owned(),
             cause: self.why.clone(),
-            is_other_cluster: matches!(self.absence, Some(Absence::OtherCluster(..))),
+            absence: self.absence,
         }
     }
 }

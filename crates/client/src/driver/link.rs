@@ -25,8 +25,10 @@ use crate::core::dispatcher::GIVE_UP;
 /// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
 /// How long one address of a host name may take to connect, and then to respond, before the next is
-/// tried. It may only be distant, so it is tried again after the others, with [`GIVE_UP`].
+/// tried. It may only be distant, so it is tried again after the others.
 const ADDRESS_LIMIT: Duration = Duration::from_millis(250);
+/// The time limit of that second try, which allows for the longest round trip that a node serves.
+const SECOND_LIMIT: Duration = Duration::from_secs(2);
 
 /// The host name lookups in progress. All clients in the process share them, because a lookup can
 /// outlive the client that started it.
@@ -213,8 +215,8 @@ impl Link {
                 let result = open.exchange(&self.name, dialler.tls.as_ref(), now, &mut report);
                 if !open.untried.is_empty() && (result.is_err() || open.give_up_at <= now) {
                     let mut untried = std::mem::take(&mut open.untried);
-                    if result.is_ok() && open.limit < GIVE_UP {
-                        untried.push_back((open.address, GIVE_UP));
+                    if result.is_ok() && open.limit < SECOND_LIMIT {
+                        untried.push_back((open.address, SECOND_LIMIT));
                     }
                     *self = dialler.connect(self.name.clone(), untried, now)?;
                     report(LinkEvent::Progress(None));

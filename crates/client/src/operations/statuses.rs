@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 
-use kvstore_core::time::Instant;
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_protocol::client::{NodeStatus, RequestBody, ResponseBody};
 use litemap::LiteMap;
@@ -11,6 +11,10 @@ use litemap::LiteMap;
 use super::{AsyncClient, Options, RunningCall};
 use crate::core::dispatcher::{CallResult, GIVE_UP};
 use crate::core::{Error, LastError, Result, none_reachable};
+
+/// How long to wait for a node that makes no progress, once another has responded. It allows for
+/// the longest round trip that a node serves, but a frozen node does not take the whole timeout.
+const MAX_SILENCE: Duration = Duration::from_secs(2);
 
 /// One node's entry in the result of [`cluster_status`](crate::unstable::Admin::cluster_status).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -76,21 +80,35 @@ impl AsyncClient {
         let clients: Vec<_> = addresses.iter().map(connect).collect();
         // All calls start before the first wait, so they run in parallel.
         let calls: Vec<_> = clients.iter().map(begin_status_call).collect();
+        let mut silent = Vec::new();
         for (address, call) in addresses.into_iter().zip(calls) {
             let response = match call {
-                Ok(call) => {
-                    let shared = call.client.shared();
-                    let status = part!(ResponseBody::Status(status) => *status);
-                    let result = call.result_while_progressing().await;
-                    let reply = result.and_then(|reply| reply.try_map(status));
-                    reply.map_err(|_| shared.lock().driver.dispatcher.first_error())
-                }
+                Ok(mut call) => match call.wait_while_progressing().await {
+                    Some(result) => call.status_in(Some(result)),
+                    None => {
+                        silent.push((address, call));
+                        continue;
+                    }
+                },
                 Err(Error::OutOfResources { os_error: Some(number), .. }) => {
                     Err(LastError::from(&io::Error::from_raw_os_error(number)))
                 }
                 Err(error) => Err(LastError::from(error.to_string().as_str())),
             };
-            responses.insert(address, response.map(|reply| reply.value));
+            responses.insert(address, response);
+        }
+        // Without any response there is nothing to report, so only the timeout ends a slow call.
+        // The calls take turns, because any of them may be the one that succeeds.
+        while responses.values().all(Result::is_err) && !silent.is_empty() {
+            let (address, mut call) = silent.remove(0);
+            match call.wait(self.now() + MAX_SILENCE / 10).await {
+                None => silent.push((address, call)),
+                result => _ = responses.insert(address, call.status_in(result)),
+            }
+        }
+        for (address, mut call) in silent {
+            let result = call.wait(self.now()).await;
+            responses.insert(address, call.status_in(result));
         }
     }
 }
@@ -101,20 +119,29 @@ fn begin_status_call(client: &Result<AsyncClient>) -> Result<RunningCall<'_>> {
 }
 
 impl RunningCall<'_> {
-    /// Waits for the result of a call to a client's only endpoint. After [`GIVE_UP`], it waits only
-    /// while that node makes progress, so that a frozen node does not take the whole timeout.
-    async fn result_while_progressing(mut self) -> CallResult {
+    /// Waits for the result of a call to a client's only endpoint. Returns `None` once that node
+    /// has made no progress for [`MAX_SILENCE`].
+    async fn wait_while_progressing(&mut self) -> Option<CallResult> {
         let mut until = self.began + GIVE_UP;
         loop {
             if let Some(result) = self.wait(until).await {
-                return result;
+                return Some(result);
             }
             let progress = self.client.shared().lock().driver.dispatcher.first_progress();
-            match progress {
-                Some(at) if until < at + GIVE_UP => until = at + GIVE_UP,
-                _ => return Err(Error::TimedOut),
+            match progress.map(|at| at.max(self.began) + MAX_SILENCE) {
+                Some(later) if until < later => until = later,
+                Some(_) => return None,
+                None => return Some(Err(Error::TimedOut)),
             }
         }
+    }
+
+    /// Returns the status in the `result` of this call, or else the last error of its endpoint.
+    fn status_in(&self, result: Option<CallResult>) -> Result<NodeStatus, LastError> {
+        let status = part!(ResponseBody::Status(status) => *status);
+        let reply = result.and_then(|result| result.and_then(|reply| reply.try_map(status)).ok());
+        let error = || self.client.shared().lock().driver.dispatcher.first_error();
+        reply.map(|reply| reply.value).ok_or_else(error)
     }
 }
 

@@ -53,6 +53,7 @@ impl Dispatcher {
     #[must_use]
     pub fn has_background_work(&self) -> bool {
         self.known.is_dialling()
+            || self.known.has_overdue_dial()
             || !self.watches.is_empty()
             || self.leases.is_renewing()
             || self.member_refresh.is_running

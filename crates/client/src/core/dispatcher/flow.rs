@@ -109,8 +109,9 @@ impl Dispatcher {
     /// Returns each connection that has abandoned attempts, with the time at which they time out.
     fn stalls(&self) -> impl Iterator<Item = (LinkId, Instant)> {
         self.queues.iter().filter_map(|(&link, queue)| {
-            let progress_at = self.known.nodes[self.known.by_link(link)?].progress_at;
-            let stalls_at = queue.abandoned_timeout?.max(progress_at + self.stall_timeout());
+            let index = self.known.by_link(link)?;
+            let progress_at = self.known.nodes[index].progress_at;
+            let stalls_at = queue.abandoned_timeout?.max(progress_at + self.stall_timeout(index));
             Some((link, stalls_at + queue.drain_time() * 2))
         })
     }

@@ -39,7 +39,8 @@
 //! | no node is listening for a status request | the same |
 //! | every node has been tried | pause for [`PAUSE_MIN`] to [`PAUSE_MAX`], then start a new round |
 //! | a request for the leader is overdue by half of [`GIVE_UP`] | ask for the node's status, whose response is progress |
-//! | a connection makes no progress for [`GIVE_UP`] after the hedge delay | close it and redial; [`Dispatcher::use_local_node`] waits longer |
+//! | a dial makes no progress for [`GIVE_UP`] | dial again, but keep the oldest dial open, and use the first that succeeds |
+//! | a connection makes no progress for [`GIVE_UP`] after the hedge delay, or longer if its round trip needs that | close it and redial; [`Dispatcher::use_local_node`] waits longer |
 //!
 //! The hedge delay for the leader is short because hedging is cheap: followers hold the attempt,
 //! and drop it if the leader turns out to be healthy. It is longer for a follower, which may
@@ -461,8 +462,9 @@ impl Dispatcher {
 
     /// Reports that a dial succeeded and the node sent its server hello.
     pub fn on_connected(&mut self, now: Instant, link: LinkId, server_hello: &ServerHello) {
+        self.link_actions.extend(self.known.choose_dial(link).map(|link| Action::Close { link }));
         let Some(index) = self.known.by_link(link) else { return };
-        let Some(is_news) = self.known.on_connected(index, server_hello) else {
+        let Some(is_news) = self.known.on_connected(index, server_hello, now) else {
             let Some(cluster) = server_hello.cluster else { return self.on_empty_node(now, index) };
             let why = LastError::in_other_cluster(cluster, server_hello.revision);
             return self.give_up(now, link, why);
@@ -490,7 +492,13 @@ impl Dispatcher {
 
     /// Reports that a dial failed or a connection was lost.
     pub fn on_lost(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
-        let Some(index) = self.known.by_link(link) else { return };
+        let Some(index) = self.known.by_link(link) else {
+            // Over a long round trip, only an overdue dial lasts until the cause is known.
+            if let Some(index) = self.known.forget_overdue(link) {
+                self.known.nodes[index].last_error = Some(why.into());
+            }
+            return;
+        };
         if self.known.nodes[index].is_up() {
             self.spare_pause = SPARE_PAUSE_MIN;
             self.schedule_spare(now);
@@ -565,6 +573,7 @@ impl Dispatcher {
     /// connection had been full, or that its dial has completed a step. This postpones the
     /// connection's timeout. `arriving` is the request id in that message, or else `None`.
     pub fn on_progress(&mut self, now: Instant, link: LinkId, arriving: Option<u64>) {
+        self.known.on_overdue_progress(link, now);
         if let Some(index) = self.known.by_link(link) {
             let is_of_call =
                 arriving.is_none_or(|request| self.in_flight.contains_key(&(link, request)));
@@ -605,6 +614,7 @@ impl Dispatcher {
         let mut pending = self.calls.take(sent.call).expect("the call is in progress");
         let attempt = pending.attempts.on_answered(response.id, settles).expect("it is in flight");
         self.known.on_not_awaited(link);
+        self.known.nodes[index].on_round_trip(now.since(attempt.sent_at));
         // This node was in no cluster when it sent its server hello. Close the connection, because
         // only a new server hello can show which cluster the node joins.
         if self.known.links_without_cluster().any(|other| other == link) {
@@ -618,7 +628,11 @@ impl Dispatcher {
         self.known.note_slow_dials(now);
         loop {
             while let Some((link, why)) = self.known.next_to_close(now) {
-                self.give_up(now, link, why);
+                if self.known.keep_overdue(link) {
+                    self.on_lost(now, link, why);
+                } else {
+                    self.give_up(now, link, why);
+                }
             }
             // This sets no timer, because a client without calls has no need for the leader.
             if self.calls.next_due() <= now {
@@ -697,9 +711,11 @@ impl Dispatcher {
         self.known.nodes.iter().filter(|node| node.given).map(|node| node.address.clone()).collect()
     }
 
-    /// Returns when the first endpoint last made progress, or `None` if a dial has failed.
+    /// Returns when the first endpoint last made progress, or `None` if its dials are failing.
     pub(crate) fn first_progress(&self) -> Option<Instant> {
-        (!self.known.has_failed_dial()).then_some(self.known.nodes[0].progress_at)
+        let node = &self.known.nodes[0];
+        let is_sound = node.is_up() || !self.known.has_failed_dial();
+        node.overdue_progress_at().or(is_sound.then_some(node.progress_at))
     }
 
     /// Returns the error from the last failed dial or request to the first endpoint.

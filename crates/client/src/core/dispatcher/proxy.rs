@@ -10,7 +10,7 @@ use kvstore_protocol::client::RequestBody;
 use kvstore_protocol::client::load::{GatewayMessage, LoadReport};
 use kvstore_protocol::hello::MemberAddress;
 
-use super::{Absence, DEFAULT_TIMEOUT, Dispatcher, GIVE_UP, LinkId};
+use super::{Absence, DEFAULT_TIMEOUT, Dispatcher, LinkId};
 
 impl Dispatcher {
     /// Changes four rules of a dispatcher that has not connected yet:
@@ -52,9 +52,14 @@ impl Dispatcher {
         self.watches.is_node_local = true;
     }
 
-    /// Returns how long a connection with an overdue attempt may make no progress.
-    pub(super) fn stall_timeout(&self) -> Duration {
-        if self.watches.is_node_local { DEFAULT_TIMEOUT } else { GIVE_UP }
+    /// Returns how long the connection to node `index` may make no progress while an attempt is
+    /// overdue.
+    pub(super) fn stall_timeout(&self, index: usize) -> Duration {
+        if self.watches.is_node_local {
+            DEFAULT_TIMEOUT
+        } else {
+            self.known.nodes[index].stall_timeout()
+        }
     }
 
     /// Makes all further stale reads and new watches reflect the log up to `index`, or a higher one

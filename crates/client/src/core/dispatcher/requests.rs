@@ -398,7 +398,7 @@ impl Dispatcher {
                     self.known.avoid(index, now);
                 }
             }
-            let stalls_at = attempt.hedge_at.max(progress_at) + self.stall_timeout();
+            let stalls_at = attempt.hedge_at.max(progress_at) + self.stall_timeout(index);
             attempt.give_up_at = attempt.give_up_at.max(stalls_at + delivery * 2);
             if attempt.give_up_at <= now {
                 stalled = Some(attempt.link);

@@ -8,6 +8,7 @@
 //! All calls share this view. Each call remembers in a [`Round`] which nodes it has tried.
 
 mod detour;
+mod overdue_dials;
 mod recheck;
 mod replacement;
 mod round;
@@ -19,6 +20,7 @@ pub(super) use kvstore_protocol::client::properties::Route;
 use kvstore_protocol::hello::{MemberAddress, ServerHello};
 
 use self::detour::Detour;
+use self::overdue_dials::OverdueDial;
 pub use self::replacement::REPLACEMENT_DELAY;
 pub(super) use self::round::Round;
 use super::error::Error;
@@ -35,9 +37,11 @@ pub(super) const DIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// attempts are cheap only if the leader is down. They would slow a busy leader further, which
 /// would cause even more extra attempts.
 pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
-/// How long a dial, or a connection with an overdue response, may go without any progress before
-/// the dispatcher closes it.
+/// How long a dial, or a connection to a nearby node with an overdue response, may go without any
+/// progress before the dispatcher dials again.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
+/// The longest round trip that the timeout of a connection allows for.
+const MAX_ROUND_TRIP: Duration = Duration::from_secs(2);
 
 /// The error text for when the leader's advertised address connects to a node with a different id.
 pub(super) const WRONG_NODE: &str = "another node responds at that address";
@@ -86,6 +90,12 @@ pub(super) struct KnownNode {
     replaces_endpoints: bool,
     pub(super) id: Option<NodeId>,
     pub(super) link: LinkState,
+    /// A dial that has timed out, but stays open beside the later ones because it may only be slow.
+    /// The first of them to succeed becomes `link`, so this is `None` while the node is connected.
+    overdue_dial: Option<OverdueDial>,
+    /// An upper limit of the connection's round trip: the shortest time that its dial or any
+    /// response has taken.
+    round_trip: Duration,
     /// Whether the node's latest server hello contained a cluster id. A node that has not joined a
     /// cluster sends none.
     named_cluster: bool,
@@ -275,7 +285,12 @@ impl KnownNodes {
     /// Records a completed handshake, and returns whether it revealed a newer leader. Returns
     /// `None` if the node is not in the client's cluster, in which case the caller must close the
     /// link.
-    pub(super) fn on_connected(&mut self, index: usize, hello: &ServerHello) -> Option<bool> {
+    pub(super) fn on_connected(
+        &mut self,
+        index: usize,
+        hello: &ServerHello,
+        now: Instant,
+    ) -> Option<bool> {
         let KnownNode { address, needs_check, .. } = &self.nodes[index];
         match (&self.cluster, hello.cluster) {
             (Some((ours, first)), Some(theirs))
@@ -296,6 +311,8 @@ impl KnownNodes {
         self.displaced_since = None;
         let node = &mut self.nodes[index];
         node.needs_check = false;
+        node.round_trip = now.since(node.link.dialling_since().unwrap_or(now)).min(MAX_ROUND_TRIP);
+        node.progress_at = now;
         node.link = LinkState::Up { link: node.link.id().expect("the node has been dialled") };
         node.id = Some(hello.node);
         node.named_cluster = hello.cluster.is_some();
@@ -389,10 +406,13 @@ impl KnownNodes {
         self.nodes[index].closing.get_or_insert(Closing::Draining(why));
     }
 
-    /// Returns a connection that must be closed now, and why: its dial has timed out, or it has
+    /// Returns a connection that must be given up now, and why: its dial has timed out, or it has
     /// been drained.
     pub(super) fn next_to_close(&self, now: Instant) -> Option<(LinkId, &'static str)> {
         self.nodes.iter().find_map(|node| match (node.link, node.closing) {
+            _ if node.overdue_dial_timeout() <= now => {
+                Some((node.overdue_dial?.link, "no response"))
+            }
             (LinkState::Dialling { link, .. }, _) if node.dial_timeout() <= now => {
                 Some((link, "no response"))
             }
@@ -452,7 +472,9 @@ impl KnownNodes {
 
     /// Returns the earliest time at which a pending dial times out.
     pub(super) fn next_dial_timeout(&self) -> Instant {
-        self.nodes.iter().map(KnownNode::dial_timeout).min().unwrap_or(Instant::MAX)
+        let timeouts =
+            self.nodes.iter().map(|node| node.dial_timeout().min(node.overdue_dial_timeout()));
+        timeouts.min().unwrap_or(Instant::MAX)
     }
 
     /// Returns the earliest time at which a pending dial reaches `DIAL_HEDGE_DELAY` or times out.
@@ -639,7 +661,9 @@ impl KnownNodes {
                 }
             };
             let is_listed = |node: &KnownNode| members.iter().any(|member| is_it(member, node));
-            self.nodes.retain(|node| node.given || node.link != LinkState::Down || is_listed(node));
+            let is_open =
+                |node: &KnownNode| node.link != LinkState::Down || node.overdue_dial.is_some();
+            self.nodes.retain(|node| node.given || is_open(node) || is_listed(node));
             // An endpoint that is connected but not listed is another name for a member.
             let is_member = |node: &KnownNode| is_listed(node) || node.is_up();
             let has_endpoint = self.nodes.iter().any(|node| node.given && is_member(node));
@@ -693,6 +717,17 @@ impl KnownNode {
     fn dial_timeout(&self) -> Instant {
         let since = self.link.dialling_since();
         since.map_or(Instant::MAX, |since| since.max(self.progress_at) + GIVE_UP)
+    }
+
+    /// Records that the node has responded to a request within `took`.
+    pub(super) fn on_round_trip(&mut self, took: Duration) {
+        self.round_trip = self.round_trip.min(took);
+    }
+
+    /// Returns how long the connection may make no progress while a response is overdue. A check
+    /// for a sign of life is sent after half of [`GIVE_UP`], and needs a round trip.
+    pub(super) fn stall_timeout(&self) -> Duration {
+        GIVE_UP.max(GIVE_UP / 2 + self.round_trip * 2)
     }
 
     /// Returns when the pending dial began, if it has taken at least `DIAL_HEDGE_DELAY`.

@@ -7,7 +7,7 @@ use super::*;
 use crate::core::{ConnectFailure, Rejection};
 
 fn failure(address: &str, cause: &str) -> ConnectFailure {
-    ConnectFailure { address: address.into(), cause: cause.into(), is_other_cluster: false }
+    ConnectFailure { address: address.into(), cause: cause.into(), absence: None }
 }
 
 #[test]
@@ -49,7 +49,7 @@ fn authentication_error_is_reported_once_no_other_node_is_left() {
         "b may still respond, and a would reject the client again"
     );
     script.advance(900);
-    assert_eq!(script.pull(), "close b, failed");
+    assert_eq!(script.pull(), "failed");
     assert_eq!(script.error(), Error::Unauthenticated(failure("a:1", "revoked: ask for another")));
     script.put();
     script.pull();
@@ -536,7 +536,11 @@ fn dial_that_outlasts_its_request_is_closed_once() {
     script.respond(B, 10, ResponseBody::Value(None));
     script.done();
     script.advance(900);
-    assert_eq!(script.pull(), "close a, wait 1100");
+    assert_eq!(script.pull(), "wait 1100");
+    script.advance(100);
+    assert_eq!(script.pull(), "wait 12000");
+    script.advance(10_900);
+    assert_eq!(script.pull(), "close a, wait 12100");
     script.advance(100);
     assert_eq!(script.pull(), format!("close c, wait {}", Instant::MAX.as_millis()));
 }

@@ -376,5 +376,51 @@ fn dial_lasts_while_it_makes_progress() {
         assert!(script.pull().starts_with("wait "));
     }
     script.advance(1_000);
-    assert!(script.pull().starts_with("close a"));
+    script.pull();
+    script.advance(20);
+    assert!(script.pull().starts_with("dial a"));
+}
+
+/// Returns a dispatcher with a put whose first dial is overdue and whose second has begun, and the
+/// link of the first.
+fn with_overdue_dial() -> (Script, LinkId) {
+    let mut script = Script::new(&[A]);
+    script.put();
+    script.pull();
+    let first = script.links[A];
+    script.advance(1_000);
+    assert!(script.pull().starts_with("wait "));
+    script.advance(20);
+    assert!(script.pull().starts_with("dial a"));
+    (script, first)
+}
+
+#[test]
+fn overdue_dial_that_succeeds_is_used_and_its_round_trip_allowed_for() {
+    let (mut script, first) = with_overdue_dial();
+    script.advance(480);
+    let second = std::mem::replace(&mut script.links[A], first);
+    script.server_hello_of(A, &[A]);
+    assert!(matches!(script.dispatcher.pull(script.now), Action::Close { link } if link == second));
+    assert!(script.pull().starts_with("put a"));
+    let put = script.sent[A].clone();
+    for _ in 0..15 {
+        script.advance(100);
+        assert!(!script.pull().contains("close"));
+    }
+    script.sent[A] = put;
+    script.written(A, 11, false);
+    script.done();
+}
+
+#[test]
+fn node_has_at_most_two_dials_and_a_later_one_that_succeeds_closes_the_first() {
+    let (mut script, first) = with_overdue_dial();
+    script.advance(1_000);
+    assert!(script.pull().starts_with("close a"), "the second dial is not kept");
+    script.advance(20);
+    assert!(script.pull().starts_with("dial a"));
+    script.server_hello_of(A, &[A]);
+    assert!(matches!(script.dispatcher.pull(script.now), Action::Close { link } if link == first));
+    assert!(script.pull().starts_with("put a"));
 }
