@@ -47,7 +47,8 @@ fn first_success<T>(attempts: impl IntoIterator<Item = Result<T>>) -> Result<T> 
 }
 
 /// Sends the output of `stream`, and returns the payload of its next frame. Fails unless a frame of
-/// the `expected` kind arrives within `timeout`. Every event of `poll` must be for `stream`.
+/// the `expected` kind arrives. The connect, the first bytes and the rest each have `timeout`,
+/// because each can take a round trip. Every event of `poll` must be for `stream`.
 pub(crate) fn receive(
     poll: &mut Poll,
     stream: &mut Stream<impl Socket>,
@@ -56,9 +57,13 @@ pub(crate) fn receive(
 ) -> Result<Bytes> {
     let mut events = Events::with_capacity(4);
     let mut began = Instant::now();
+    let mut steps = 0;
     loop {
         if stream.finish_connect()? {
-            stream.read(&mut [0; 16 << 10])?;
+            let done = if stream.read(&mut [0; 16 << 10])? == 0 { 1 } else { 2 };
+            if steps < done {
+                (steps, began) = (done, Instant::now());
+            }
             if let Some(frame) = frame::cut(&mut stream.input, MAX_PEER_FRAME_BYTES)? {
                 ensure!(frame.kind == expected, Reject::decode(&mut Reader::new(frame.payload))?);
                 return Ok(frame.payload);

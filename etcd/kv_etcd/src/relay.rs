@@ -27,7 +27,7 @@ use crate::peer_port::{self, REMOTE, receive};
 
 /// The pause between two checks of the host and of this member's recorded addresses.
 const PERIOD: Duration = Duration::from_millis(250);
-/// The time that another process has for each of its frames in the handshake.
+/// The time that another process has for each of its steps in the handshake.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// A connection is not read while its counterpart has this many unsent bytes.
 const BACKLOG_BYTES: usize = 256 << 10;

@@ -17,7 +17,7 @@ use kvstore_protocol::hello::MemberAddress;
 use mio::Token;
 use rustc_hash::FxHashSet;
 
-use super::knowledge::{Knowledge, PROBE_TIMEOUT, SharedKnowledge};
+use super::knowledge::{Knowledge, LEADERLESS_AFTER, PROBE_TIMEOUT, SharedKnowledge};
 use super::succession::Succession;
 use super::{DEFAULT_TIMEOUT, LocalMember, ServiceConfig};
 use crate::api::ResponseHeader;
@@ -126,6 +126,10 @@ pub(super) struct Cluster {
     /// When a read of the local node timed out, until the next probe shows whether the node only
     /// lags.
     timed_out_at: Option<Instant>,
+    /// When the latest probe for availability began.
+    probed_at: Instant,
+    /// The timeout of the next probes. Over a long round trip, a fixed one would end them all.
+    probe_timeout: Duration,
 }
 
 impl Cluster {
@@ -151,6 +155,8 @@ impl Cluster {
             voters: Vec::new(),
             succession: Succession::default(),
             timed_out_at: None,
+            probed_at: Instant::ZERO,
+            probe_timeout: PROBE_TIMEOUT,
         }
     }
 
@@ -342,7 +348,11 @@ impl Cluster {
                 && *at <= now
             {
                 let request = NodeRequest::Other(body.clone());
-                let started = self.start(now, now + PROBE_TIMEOUT, Requester::default(), request);
+                if index == AVAILABILITY {
+                    self.probed_at = now;
+                }
+                let deadline = now + self.probe_timeout;
+                let started = self.start(now, deadline, Requester::default(), request);
                 self.probes[index] = Probe::Running(started.expect("a probe is within the limits"));
             }
         }
@@ -393,6 +403,9 @@ impl Cluster {
     /// linearizable read of the history's size then shows that it has a majority. A member needs no
     /// addresses of other nodes, so it repeats only the read until that fails or the term changes.
     fn on_probed(&mut self, now: Instant, probe: Started, result: &CallResult) {
+        let may_be_distant = matches!(result, Ok(_) | Err(Error::TimedOut));
+        let needed = if may_be_distant { now.since(self.probed_at) * 2 } else { Duration::ZERO };
+        self.probe_timeout = needed.clamp(PROBE_TIMEOUT, LEADERLESS_AFTER);
         let was_identified = self.is_identified();
         // A lag counts as an outage once it makes ordinary calls time out.
         let may_lag = self.local.is_some()

@@ -18,11 +18,11 @@ use super::succession::Successor;
 use super::verdicts::Verdicts;
 use crate::api::ResponseHeader;
 
-/// How long a probe waits for its response.
+/// How long a probe waits for its response, unless recent probes were slow.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again
 /// after that error, so an ordinary election must not cause it.
-const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
+pub(super) const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
 
 pub(super) type SharedKnowledge = Arc<Mutex<Knowledge>>;
 
