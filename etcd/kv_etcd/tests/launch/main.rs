@@ -22,6 +22,8 @@ mod peers;
 mod process;
 mod relay;
 mod settings;
+#[cfg(target_os = "linux")]
+mod slow_networks;
 mod snapshots;
 mod start;
 mod top;
