@@ -28,6 +28,8 @@ mod process;
 mod relay;
 mod resource_flags;
 mod settings;
+#[cfg(target_os = "linux")]
+mod slow_networks;
 mod snapshots;
 mod start;
 mod top;
