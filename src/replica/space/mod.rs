@@ -241,8 +241,8 @@ impl Space {
             Operation::SetHistoryLimit { max_bytes } => max_bytes > state.history().max_bytes,
             _ => operation.has(Effect::AddsData),
         };
-        if adds_data && let Some(alarm) = self.memory_alarm(raft, state, names) {
-            return Err(RequestError::NoSpace(alarm));
+        if adds_data {
+            self.check_memory(raft, state, names)?;
         }
         let needed = if adds_data { SpaceLevel::Enough } else { SpaceLevel::Low };
         if let Some((member, space)) = self.blocking_disk(raft, |space| space.level >= needed) {

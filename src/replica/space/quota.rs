@@ -14,12 +14,13 @@
 //! low on space: writes that add data need the leader and a majority of the voters to have enough.
 
 use kvstore_core::raft::{Priority, Raft};
-use kvstore_core::time::Instant;
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, Term, mebibytes};
 use kvstore_core::wire::entry::Member;
 use kvstore_process::LineLimit;
 use kvstore_protocol::client::{
-    Command, MemberNames, QuotaStatus, StorageLimits, Warning, WarningKind,
+    Command, MemberNames, QuotaStatus, RequestError, RequestResult, StorageLimits, Warning,
+    WarningKind,
 };
 use kvstore_protocol::peer::Capacity;
 use kvstore_store::StateMachine;
@@ -38,6 +39,8 @@ const SMALL_DIVISOR: u64 = 8;
 /// A member is too small if its limit is below this percentage of the quota. Machines of one type
 /// differ slightly in their memory, and the default limit has a margin for that.
 const TOO_SMALL_PERCENT: u64 = 90;
+/// A voter that lags by more than this, beyond what its writes explain, does not count as present.
+const MAX_LAG: Duration = Duration::from_secs(1);
 /// A lack of space never limits the history to less than this, which would free little and end
 /// watches.
 const MIN_HISTORY_BYTES: u64 = 1 << 20;
@@ -213,16 +216,17 @@ impl Space {
         raft.log().voters().iter().map(|voter| (voter, self.capacity_of(raft, voter)))
     }
 
-    /// Returns the voters that have reported and still respond, each with its capacity. A frozen
-    /// follower keeps its link, and never withdraws its report.
+    /// Returns the voters that have reported and can help to commit, each with its capacity. A
+    /// follower that is frozen or far behind keeps its link, and never withdraws its report.
     fn present_voters(&self, raft: &Raft) -> impl Iterator<Item = (Member, Capacity)> {
         let now = self.looked_at.unwrap_or_default();
         self.voter_capacities(raft).filter_map(move |(voter, capacity)| {
             let status = raft.status();
-            let is_responsive = status
-                .progress_of(voter)
-                .is_none_or(|progress| now.since(progress.heard_at) < status.election_max());
-            Some((voter, capacity.filter(|_| is_responsive)?))
+            let keeps_up = status.progress_of(voter).is_none_or(|progress| {
+                now.since(progress.heard_at) < status.election_max()
+                    && progress.least_excess_lag <= MAX_LAG
+            });
+            Some((voter, capacity.filter(|_| keeps_up)?))
         })
     }
 
@@ -241,25 +245,32 @@ impl Space {
     }
 
     /// Describes the voter whose lack of memory blocks writes, if there is one.
-    pub(super) fn memory_alarm(
+    fn memory_alarm(
         &self,
         raft: &Raft,
         state: &StateMachine,
         names: &MemberNames,
     ) -> Option<String> {
+        let member = self.needed_voter_without_memory(raft).filter(|_| is_large(state))?;
+        Some(describe_low(member, names))
+    }
+
+    /// Rejects a write that adds data if this leader, or too many voters, are low on memory.
+    pub(super) fn check_memory(
+        &self,
+        raft: &Raft,
+        state: &StateMachine,
+        names: &MemberNames,
+    ) -> RequestResult {
+        if let Some(alarm) = self.memory_alarm(raft, state, names) {
+            return Err(RequestError::NoSpace(alarm));
+        }
         // The leader also holds the writes in flight, so a writer would exhaust its memory first.
-        let is_local = self.capacity().is_low_on_memory
-            && raft.is_leader()
-            && !raft.status().is_transferring();
-        let member =
-            is_local.then(|| raft.member()).or_else(|| self.needed_voter_without_memory(raft))?;
-        // Deleting all keys must always end the rejections.
-        (state.key_bytes() > state.max_live_bytes() / SMALL_DIVISOR).then(|| {
-            format!(
-                "node {} is nearly out of memory: delete keys, or add memory to it",
-                names.label(member.id)
-            )
-        })
+        // It is about to transfer leadership, so the client should retry.
+        if self.capacity().is_low_on_memory && is_large(state) && !raft.status().is_transferring() {
+            return Err(RequestError::busy(describe_low(raft.member(), names)));
+        }
+        Ok(())
     }
 
     /// Returns the memory in bytes that this node needs for the quota, if it is too small for it.
@@ -306,6 +317,19 @@ fn held_by_majority(raft: &Raft, limits: impl Iterator<Item = u64>) -> Option<u6
     let mut limits: Vec<u64> = limits.collect();
     limits.sort_unstable();
     limits.into_iter().nth_back(raft.log().voters().majority() - 1)
+}
+
+/// Returns whether the keys can be the reason for a lack of memory. Deleting all of them must always
+/// end the rejections.
+fn is_large(state: &StateMachine) -> bool {
+    state.key_bytes() > state.max_live_bytes() / SMALL_DIVISOR
+}
+
+fn describe_low(member: Member, names: &MemberNames) -> String {
+    format!(
+        "node {} is nearly out of memory: delete keys, or add memory to it",
+        names.label(member.id)
+    )
 }
 
 fn is_too_small(capacity: Capacity, state: &StateMachine) -> bool {

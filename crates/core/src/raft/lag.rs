@@ -67,8 +67,13 @@ impl Lag {
     /// Returns by how much the follower lags more than writes of the duration `write` explain, or
     /// `None` if it has not finished a lap yet.
     pub(super) fn excess(&self, config: &Config, write: Duration) -> Option<Duration> {
-        let lap = self.recent[STEADY_LAPS - 1]?.max(self.current);
-        Some((config.heartbeat * lap).saturating_sub(longest_lap(write)))
+        self.recent[STEADY_LAPS - 1].map(|_| self.least_excess(config, write))
+    }
+
+    /// Like [`Self::excess`], but returns what the first lap has shown so far instead of `None`.
+    pub(super) fn least_excess(&self, config: &Config, write: Duration) -> Duration {
+        let lap = self.recent[STEADY_LAPS - 1].unwrap_or(0).max(self.current);
+        (config.heartbeat * lap).saturating_sub(longest_lap(write))
     }
 }
 

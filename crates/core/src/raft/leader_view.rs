@@ -22,6 +22,8 @@ pub struct MemberProgress {
     /// By how much the member lags more than the duration of its writes explains, or `None` if that
     /// is not known yet.
     pub excess_lag: Option<Duration>,
+    /// The same or, while it is not known, as much of it as the leader has observed.
+    pub least_excess_lag: Duration,
     /// How long the member takes to acknowledge entries on its current connection.
     pub latency: WriteLatency,
     /// The shortest round trip on that connection, or zero if none has been measured yet.
@@ -50,6 +52,9 @@ impl<'a> Status<'a> {
             heard_at: progress.seen_at,
             is_ready: progress.lag.is_steady(),
             excess_lag: progress.lag.excess(&self.core.config, progress.latency.typical()),
+            least_excess_lag: progress
+                .lag
+                .least_excess(&self.core.config, progress.latency.typical()),
             latency: progress.latency,
             round_trip: progress.window.fastest_heartbeat(),
             in_flight_bytes: progress.window.in_flight_bytes() + progress.chunk_bytes,

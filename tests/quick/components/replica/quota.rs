@@ -101,6 +101,28 @@ fn small_voter_limits_the_data_only_while_the_majority_needs_it() {
 }
 
 #[test]
+fn small_voter_is_needed_while_a_large_one_responds_but_does_not_catch_up() {
+    let mut world = World::with_max_data_mib(&[4, 4, 1]);
+    world.cut_off.insert(1);
+    world.pass(600);
+    assert_eq!(world.put_kib(1, "a", 800), written(false));
+    world.cut_off.clear();
+    for _ in 0..2_000 {
+        world.now += Duration::from_millis(1);
+        for node in 0..3 {
+            world.turn(node);
+        }
+        world.network.queue.retain(|(_, to, message)| {
+            *to != member(2) || !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
+        });
+        world.deliver_all();
+    }
+    assert_eq!(world.node(0).state().max_live_bytes(), MIB);
+    world.pass(2_000);
+    assert_eq!(world.node(0).state().max_live_bytes(), 4 * MIB);
+}
+
+#[test]
 fn member_that_is_clearly_too_small_for_the_quota_says_how_much_memory_it_needs() {
     let mut world = World::with_max_data_mib(&[288, 288, 57]);
     world.pass(450);
@@ -205,7 +227,11 @@ fn follower_that_is_low_on_memory_stops_no_put_and_drops_no_history() {
 fn leader_that_alone_is_low_on_memory_transfers_leadership() {
     let mut world = filled();
     let history_bytes = world.node(0).state().changes().bytes();
-    world.set_memory_percent(0, 90);
+    let limit = world.node(0).reports().memory_bytes();
+    world.node(0).on_memory_measured(limit / 100 * 90);
+    let first = world.put_kib(10, "small", 0);
+    assert!(matches!(first, ResponseBody::Error(RequestError::Busy { .. })), "{first:?}");
+    world.pass(450);
     assert!(matches!(world.leader(), Some(1 | 2)));
     assert_eq!(world.put_kib(10, "small", 0), written(false));
     assert!(world.node(0).state().changes().bytes() >= history_bytes);
