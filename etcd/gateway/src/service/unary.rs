@@ -31,7 +31,7 @@
 //!
 //! Reads that take turns page by page could fill [`Limit::ResultBytes`] together before any of them
 //! is complete. So while the results take more than a [part](CROWDED_DIVISOR) of that limit, only
-//! one read gets further pages. The others are *deferred*, and follow in the order of their arrival.
+//! one read gets further pages. The others are *deferred*, and their callers take turns.
 //!
 //! # Streamed ranges
 //!
@@ -46,7 +46,6 @@
 //! would miss its own writes, because reads and writes go to different nodes. A member's node
 //! serves them from its local state, if that reflects every response of this gateway.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use kvstore_client::nonblocking::{CallResult, Instant};
@@ -224,8 +223,8 @@ pub(super) struct UnaryCalls {
     /// The places that all lanes for writes share.
     write_places: Places,
     started: FxHashMap<RequestId, CallKey>,
-    /// The deferred reads, in the order of their arrival.
-    deferred: BTreeSet<(Instant, CallKey)>,
+    /// The deferred reads. None of them starts from this lane, which only decides whose turn it is.
+    deferred: Lane,
     /// The read that was resumed last. It is not deferred again, and may have ended.
     resumed: Option<CallKey>,
     /// The requests of calls that have ended, which a node may still be working on.
@@ -245,7 +244,7 @@ impl UnaryCalls {
             lanes: Class::ALL.map(|class| class.new_lane(limits)),
             write_places: Places::new(limits.pools.join("writes"), limits.started_writes),
             started: FxHashMap::default(),
-            deferred: BTreeSet::new(),
+            deferred: Lane::new(&limits.pools, "deferred", MAX_STARTED, usize::MAX),
             resumed: None,
             abandoned: Vec::new(),
             call_quota: limits.quota(Limit::Calls),
@@ -359,7 +358,7 @@ impl UnaryCalls {
     /// Returns the deferred read that may continue now. A read that waits for its caller holds up
     /// no other.
     fn next_to_resume(&self) -> Option<CallKey> {
-        let &(_, key) = self.deferred.first()?;
+        let key = self.deferred.next(usize::MAX)?;
         let resumed = self.resumed.and_then(|key| self.calls.get(&key));
         let is_taken =
             resumed.is_some_and(|call| matches!(call.stage, Stage::Queued | Stage::Started(_)));
@@ -390,6 +389,7 @@ impl UnaryCalls {
         let Turn { now, ref mut cluster, ref mut out } = *turn;
         while let Some(key) = self.next_to_resume() {
             let call = self.take(key);
+            self.deferred.pass_turn(call.claim.caller);
             self.put(key, call, Stage::Queued);
             self.resumed = Some(key);
         }
@@ -667,7 +667,7 @@ impl UnaryCalls {
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
             Stage::Queued => lane.add_queued(call.claim.caller, key),
-            Stage::Deferred => _ = self.deferred.insert((call.arrived_at, key)),
+            Stage::Deferred => self.deferred.add_queued(call.claim.caller, key),
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.insert(started.id, key);
@@ -682,7 +682,7 @@ impl UnaryCalls {
         let lane = &mut self.lanes[call.class as usize];
         match call.stage {
             Stage::Queued => lane.remove_queued(call.claim.caller, key),
-            Stage::Deferred => _ = self.deferred.remove(&(call.arrived_at, key)),
+            Stage::Deferred => self.deferred.remove_queued(call.claim.caller, key),
             Stage::Blocked(_) | Stage::Paused => {}
             Stage::Started(started) => {
                 self.started.remove(&started.id);

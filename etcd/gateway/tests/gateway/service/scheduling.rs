@@ -297,6 +297,21 @@ fn lists_that_do_not_fit_together_take_turns_even_if_a_caller_does_not_read() ->
 }
 
 #[test]
+fn list_does_not_wait_for_all_earlier_lists_of_another_connection() -> Result<()> {
+    let mut fixture = Fixture::with_limits(&["result-bytes=28000000"])?;
+    for key in 0..16 {
+        fixture.native.put(key.to_string(), vec![0; 600 << 10])?;
+    }
+    let earlier = [(); 16].map(|()| fixture.call(get_all()));
+    fixture.connection = 1;
+    let list = fixture.call(get_all());
+    fixture.wait_for(list)??;
+    let finished = earlier.iter().filter(|call| fixture.result(**call).is_some()).count();
+    assert!(finished <= 3, "{finished} lists were served first");
+    Ok(())
+}
+
+#[test]
 fn writes_between_the_pages_of_a_range_are_not_seen() -> Result<()> {
     let mut fixture = Fixture::start()?;
     fixture.fill()?;
