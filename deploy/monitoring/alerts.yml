@@ -189,7 +189,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "The nearly full disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B of data that was set aside. To remove it, run: {{ $labels.command }}"
+          summary: "The nearly full disk of {{ $labels.instance }} has {{ $value | humanize1024 }}B of data that was set aside. If the cluster has all the data that you need, remove it with: {{ $labels.command }}"
           runbook_url: docs/operating/alerts.md#kvstoresetasidedatafillsdisk
       - alert: KvstoreQuotaNearlyReached
         expr: kvstore_live_bytes > 0.8 * kvstore_quota_bytes

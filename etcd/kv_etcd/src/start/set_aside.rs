@@ -48,7 +48,11 @@ impl SetAside {
 impl Display for SetAside {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (size, command) = (mebibytes(self.bytes), &self.command);
-        write!(out, "data that was set aside takes {size}. To remove it, run: {command}")
+        write!(
+            out,
+            "data that was set aside takes {size}. If the cluster has all the data that you need, \
+             remove it with: {command}"
+        )
     }
 }
 

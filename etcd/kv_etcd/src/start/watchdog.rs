@@ -74,7 +74,9 @@ impl Watchdog {
     /// Updates the metric of the data that was set aside, and logs it if the disk is as full as the
     /// alert `KvstoreDiskNearlyFull` requires.
     fn report_set_aside(&self) {
-        let data = SetAside::measure(&self.directory.path);
+        // The live data may have been moved to a name that looks set aside.
+        let is_lost = self.surveyor.node.has_lost_directory();
+        let data = SetAside::measure(&self.directory.path).filter(|_| !is_lost);
         if let Some(data) = &data
             && let Some(metrics) = self.surveyor.node.metrics()
             && metrics.status.disk.free_bytes / 2 < metrics.status.disk.reserve_bytes

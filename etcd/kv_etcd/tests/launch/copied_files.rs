@@ -81,7 +81,10 @@ fn size_of_the_data_that_was_set_aside_and_its_removal_are_reported_on_a_full_di
     spawn_on_small_disk(&mut member, 64)?;
     member.wait_for_exit()?;
     let error = member.exit_reason().unwrap_or_default();
-    assert!(error.ends_with(&format!("takes 64.0 MiB. To remove it, run: {command}")), "{error}");
+    assert!(
+        error.contains("takes 64.0 MiB. If the cluster has") && error.ends_with(&command),
+        "{error}"
+    );
 
     spawn_on_small_disk(&mut member, 48)?;
     let warning = member.wait_for_log("the disk is nearly full, and data that was set aside")?;

@@ -113,7 +113,7 @@ fn small_voter_is_needed_while_a_large_one_responds_but_does_not_catch_up() {
             world.turn(node);
         }
         world.network.queue.retain(|(_, to, message)| {
-            *to != member(2) || !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
+            *to != NodeId(2) || !matches!(message, PeerMessage::Raft(Message::AppendEntries(_)))
         });
         world.deliver_all();
     }
