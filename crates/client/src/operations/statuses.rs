@@ -47,8 +47,9 @@ impl AsyncClient {
         let deadline = self.now() + self.timeout;
         let mut responses = StatusResults::new();
         let mut unasked = self.shared().lock().driver.dispatcher.endpoints();
+        let mut allowance = Duration::ZERO;
         while !unasked.is_empty() && self.now() < deadline {
-            self.ask_for_statuses(unasked, deadline, &mut responses).await;
+            self.ask_for_statuses(unasked, deadline, &mut allowance, &mut responses).await;
             // Next, query the members that the responses list and that have not been queried yet.
             let members = responses.values().flatten().flat_map(|status| &status.members);
             let addresses = members.map(|member| &member.address);
@@ -66,13 +67,18 @@ impl AsyncClient {
     }
 
     /// Adds the status of the node at each address to `responses`.
+    ///
+    /// A call gets `allowance` even if it makes no progress. That is raised if the first response
+    /// was slow, because the cause may be one that all calls share, such as the name server.
     async fn ask_for_statuses(
         &self,
         addresses: BTreeSet<String>,
         deadline: Instant,
+        allowance: &mut Duration,
         responses: &mut StatusResults,
     ) {
         let timeout = (self.timeout / 2).min(deadline.since(self.now()));
+        let began = self.now();
         let tls = self.shared().lock().driver.tls().cloned();
         let connect = |address| {
             Self::connect(Options::new([address]).with_timeout(timeout).with_tls(tls.clone()))
@@ -105,9 +111,10 @@ impl AsyncClient {
                 None => silent.push((address, call)),
                 result => _ = responses.insert(address, call.status_in(result)),
             }
+            *allowance = self.now().since(began) + MAX_SILENCE;
         }
         for (address, mut call) in silent {
-            let result = call.wait(self.now()).await;
+            let result = call.wait(self.now().max(began + *allowance)).await;
             responses.insert(address, call.status_in(result));
         }
     }

@@ -494,8 +494,12 @@ impl Dispatcher {
     pub fn on_lost(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
         let Some(index) = self.known.by_link(link) else {
             // Over a long round trip, only an overdue dial lasts until the cause is known.
+            // The later dial would time out and hide that cause, so it fails with it.
             if let Some(index) = self.known.forget_overdue(link) {
-                self.known.nodes[index].last_error = Some(why.into());
+                match self.known.nodes[index].link.id() {
+                    Some(later) => self.give_up(now, later, why),
+                    None => self.known.nodes[index].last_error = Some(why.into()),
+                }
             }
             return;
         };
