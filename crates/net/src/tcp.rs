@@ -39,6 +39,8 @@ const KEEPALIVE_PROBES: u32 = 9;
 /// How long data may stay unacknowledged on a dialled connection. This end sees the close and dials
 /// again, which is quicker than waiting for TCP's backoff after an outage.
 const DIALLED_USER_TIMEOUT: Duration = Duration::from_secs(16);
+/// That timeout also ends the keep-alive probes, so a dialled connection sends three before it.
+const DIALLED_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The number of descriptors that [`reserve_descriptors`] has reserved. It is global because all
 /// event loops of a process share one table of descriptors.
@@ -235,6 +237,7 @@ impl TcpSocket {
     /// The attempt can fail immediately, with the same errors as `finish_connect`.
     pub fn connect(registry: &Registry, token: Token, address: SocketAddr) -> io::Result<Self> {
         let socket = Self::new(TcpStream::connect(address)?)?.register(registry, token)?;
+        socket.set_keepalive(DIALLED_KEEPALIVE_INTERVAL)?;
         socket.set_user_timeout(DIALLED_USER_TIMEOUT)?;
         Ok(socket)
     }
@@ -281,13 +284,16 @@ impl TcpSocket {
     }
 
     fn set_tcp_options(&self) -> io::Result<()> {
-        let options = SockRef::from(&self.stream);
-        ignore_if_reset(options.set_tcp_nodelay(true))?;
+        ignore_if_reset(SockRef::from(&self.stream).set_tcp_nodelay(true))?;
+        self.set_keepalive(KEEPALIVE_INTERVAL)
+    }
+
+    fn set_keepalive(&self, interval: Duration) -> io::Result<()> {
         let keepalive = TcpKeepalive::new()
-            .with_time(KEEPALIVE_INTERVAL)
-            .with_interval(KEEPALIVE_INTERVAL)
+            .with_time(interval)
+            .with_interval(interval)
             .with_retries(KEEPALIVE_PROBES);
-        ignore_if_reset(options.set_tcp_keepalive(&keepalive))
+        ignore_if_reset(SockRef::from(&self.stream).set_tcp_keepalive(&keepalive))
     }
 }
 
@@ -536,18 +542,18 @@ mod tests {
     }
 
     #[test]
-    fn keepalives_allow_five_minutes_and_only_dialled_sockets_have_a_user_timeout() {
+    fn accepted_sockets_outlast_five_minutes_and_only_dialled_ones_have_a_user_timeout() {
         let mut this = Loop::new();
         let id = this.next_id();
         let dialled = TcpSocket::connect(this.poll.registry(), id.token(), this.address).unwrap();
         let accepted = this.accept();
         let accepted = this.streams[accepted].socket();
-        for stream in [&dialled.stream, &accepted.stream] {
+        for (stream, seconds) in [(&dialled.stream, 40), (&accepted.stream, 300)] {
             let options = SockRef::from(stream);
             assert!(options.tcp_nodelay().unwrap() && options.keepalive().unwrap());
             let probing = options.tcp_keepalive_interval().unwrap()
                 * options.tcp_keepalive_retries().unwrap();
-            assert_eq!((options.tcp_keepalive_time().unwrap() + probing).as_secs(), 300);
+            assert_eq!((options.tcp_keepalive_time().unwrap() + probing).as_secs(), seconds);
         }
         #[cfg(target_os = "linux")]
         assert_eq!(
