@@ -13,6 +13,8 @@
 //! replaces no link, and its boot number is not trusted. One dial-back covers many claims and
 //! dial-backs are rate-limited, so a flood of claims is cheap.
 
+use std::net::SocketAddr;
+
 use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
@@ -152,6 +154,19 @@ impl Peers {
         let may_be_at = dialler.expected().is_none() && !dialler.is_local() && !is_another;
         let is_elsewhere = !view.is_member() && book.iter().any(is_at);
         is_at(dialler) || may_be_at && !is_elsewhere
+    }
+
+    /// Returns the socket addresses at which an unverified connection is being verified.
+    pub(super) fn dial_back_addresses(
+        &self,
+        claim: ConnectionId,
+    ) -> impl Iterator<Item = SocketAddr> {
+        let member = self.claims.get(&claim).map(|claim| claim.hello.member());
+        let is_asked = move |entry: &usize| member.is_some_and(|it| self.may_respond(*entry, it));
+        self.book
+            .entries()
+            .filter(is_asked)
+            .filter_map(|entry| self.book[entry].addresses.next(&[]))
     }
 
     /// Returns the member that an unverified connection names, if it advertises the address that

@@ -505,8 +505,10 @@ impl Links {
         if self.peers.is_handshaken(id) {
             self.become_peer(connections, id);
         } else if self.peers.is_claim(id) {
-            // Only this node's dials are measured, so the claimant cannot extend its own time.
-            let timeout = self.timeouts.allowing(self.round_trips.longest()).confirmation();
+            // Only these addresses count, so that a nearby node gets its rejection before it gives up.
+            let round_trips = self.peers.dial_back_addresses(id).map(|to| self.round_trips.get(to));
+            let timeout =
+                self.timeouts.allowing(round_trips.max().unwrap_or_default()).confirmation();
             if let Some(oldest) = connections.recognise_claimant(id, timeout) {
                 self.end(connections, oldest, CloseCause::Limit("unconfirmed_nodes"));
             }

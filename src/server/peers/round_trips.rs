@@ -32,7 +32,8 @@ struct Connect {
 #[derive(Debug, Default)]
 pub(super) struct RoundTrips {
     connects: LiteMap<ConnectionId, Connect>,
-    measured: LiteMap<SocketAddr, Duration>,
+    /// The round trip to each address, and when it was measured.
+    measured: LiteMap<SocketAddr, (Duration, Instant)>,
 }
 
 impl RoundTrips {
@@ -43,7 +44,7 @@ impl RoundTrips {
         id: ConnectionId,
         address: SocketAddr,
     ) -> Duration {
-        let expected = self.measured.get(&address).copied().unwrap_or_default();
+        let expected = self.get(address);
         self.connects.insert(id, Connect { address, began: now, expected, is_overdue: false });
         expected
     }
@@ -60,11 +61,11 @@ impl RoundTrips {
             return (Duration::ZERO, None);
         };
         let took = now.since(began).min(MAX_ROUND_TRIP);
-        self.measured.insert(address, took);
+        self.measured.insert(address, (took, now));
         if self.measured.len() > MAX_MEMBERS
-            && let Some((&nearest, _)) = self.measured.iter().min_by_key(|(_, took)| **took)
+            && let Some((&oldest, _)) = self.measured.iter().min_by_key(|(_, (_, at))| *at)
         {
-            self.measured.remove(&nearest);
+            self.measured.remove(&oldest);
         }
         (took, self.overdue().find(|(_, to)| *to == address).map(|(id, _)| id))
     }
@@ -76,7 +77,7 @@ impl RoundTrips {
     /// and would then delay the recovery from this outage.
     pub(super) fn on_timeout(&mut self, now: Instant, id: ConnectionId) -> Option<Instant> {
         let connect = *self.connects.get(&id).filter(|connect| !connect.is_overdue)?;
-        if self.measured.get(&connect.address) == Some(&connect.expected) {
+        if self.get(connect.address) == connect.expected {
             self.measured.remove(&connect.address);
         }
         let until = connect.began + MAX_ROUND_TRIP;
@@ -92,9 +93,9 @@ impl RoundTrips {
         self.connects.remove(&id);
     }
 
-    /// Returns the longest round trip to any address, or zero.
-    pub(super) fn longest(&self) -> Duration {
-        self.measured.values().copied().max().unwrap_or_default()
+    /// Returns the round trip to `address`, or zero if it is not known.
+    pub(super) fn get(&self, address: SocketAddr) -> Duration {
+        self.measured.get(&address).map_or(Duration::ZERO, |(took, _)| *took)
     }
 
     fn overdue(&self) -> impl Iterator<Item = (ConnectionId, SocketAddr)> {
@@ -119,6 +120,6 @@ mod tests {
         round_trips.on_timeout(at(610), id(2));
         assert_eq!(round_trips.on_connect(at(620), id(3), address).as_millis(), 400);
         assert_eq!(round_trips.on_timeout(at(1_820), id(3)), None, "one is overdue already");
-        assert_eq!(round_trips.longest(), Duration::ZERO);
+        assert_eq!(round_trips.get(address), Duration::ZERO);
     }
 }
