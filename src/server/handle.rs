@@ -13,6 +13,7 @@ use kvstore_core::wire::cluster_version::{OLDER_BUILD_ADVICE, Release, VersionRa
 use kvstore_core::wire::entry::Member;
 use kvstore_core::worker::Wake;
 use kvstore_net::{PassedConnection, PipeSocket};
+use kvstore_protocol::client::Warning;
 use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest, SurveyResponse};
 
@@ -44,6 +45,7 @@ struct Shared {
     /// The node's latest report, and a clock that started then.
     report: Option<(Report, Clock)>,
     guest: Option<Guest>,
+    warning: Option<Warning>,
 }
 
 /// What other threads have asked of the node since its last turn.
@@ -137,6 +139,15 @@ impl NodeHandle {
     /// Returns whether the node's data directory has been deleted, moved or replaced.
     pub fn has_lost_directory(&self) -> bool {
         self.lock().report.as_ref().is_some_and(|(report, _)| report.has_lost_directory)
+    }
+
+    /// Sets or clears a warning that the node adds to its status.
+    pub fn set_warning(&self, warning: Option<Warning>) {
+        self.lock().warning = warning;
+    }
+
+    pub(super) fn warning(&self) -> Option<Warning> {
+        self.lock().warning.clone()
     }
 
     /// Sets the response to surveys that arrive before the event loop starts. Until this call, they

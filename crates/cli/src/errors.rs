@@ -39,8 +39,8 @@ fn hint(error: &Error) -> &'static str {
             " with kvstore's --max-watches, or with more memory"
         }
         Error::Store(StoreError::QuotaExceeded { .. }) => {
-            ", or raise it on every voter with kvstore's --max-data-bytes or kv_etcd's \
-             --quota-backend-bytes"
+            ", start any voter that is down, or raise the quota on every voter with kvstore's \
+             --max-data-bytes or kv_etcd's --quota-backend-bytes"
         }
         Error::Store(StoreError::Auth(AuthError::NoUser)) => " with --user NAME",
         _ => "",
@@ -66,8 +66,8 @@ mod tests {
         let error = Error::Store(StoreError::QuotaExceeded { quota_bytes: 9 });
         let plain = "the write would exceed the cluster's quota of 9 bytes; delete keys";
         let hinted = format!(
-            "{plain}, or raise it on every voter with kvstore's --max-data-bytes or kv_etcd's \
-             --quota-backend-bytes"
+            "{plain}, start any voter that is down, or raise the quota on every voter with \
+             kvstore's --max-data-bytes or kv_etcd's --quota-backend-bytes"
         );
         assert_eq!((error.to_string().as_str(), &with_hint(&error)), (plain, &hinted));
         assert_eq!(

@@ -58,6 +58,7 @@ pub fn warning(warning: &Warning) -> Value {
         WarningKind::Corrupt => "corrupt",
         WarningKind::LostDirectory => "lost_directory",
         WarningKind::Small => "small",
+        WarningKind::UnusedFiles => "unused_files",
     };
     json!({ "kind": kind, "member": id(warning.member), "message": warning.message })
 }

@@ -68,7 +68,7 @@ pub trait Transport {
     fn security(&self) -> SecurityStatus {
         SecurityStatus::default()
     }
-    /// Returns the problems with the connections to other members, for `status`.
+    /// Returns the problems that the replica cannot see, such as with connections, for `status`.
     fn warnings(&self) -> Vec<Warning> {
         Vec::new()
     }

@@ -819,7 +819,9 @@ impl Transport for MessageBus {
     }
 
     fn warnings(&self) -> Vec<Warning> {
-        self.links.warnings(self.connections.now())
+        let mut warnings = self.links.warnings(self.connections.now());
+        warnings.extend(self.handle.as_ref().and_then(NodeHandle::warning));
+        warnings
     }
 
     fn waiting_for(&self) -> String {

@@ -41,7 +41,7 @@ const NO: u8 = 1;
 const DONE: u8 = 0;
 const NOT_DONE: u8 = 4;
 
-/// The longest time for which a command that has timed out asks the nodes for their warnings.
+/// The longest time for which a command that has failed asks the nodes for their warnings.
 const MAX_DIAGNOSIS_TIME: Duration = Duration::from_millis(500);
 
 /// Runs `command`, and returns its exit status. `definition` returns the command line that
@@ -77,9 +77,15 @@ pub(crate) fn run(
     let mut runner = Runner { settings, options: &options, client, output };
     let result = runner.run(command);
     if let Err(Failure::Client(error) | Failure::Preparation { error, .. }) = &result
-        && matches!(error, Error::NoLeader | Error::TimedOut | Error::Unknown { .. })
+        && matches!(
+            error,
+            Error::NoLeader
+                | Error::TimedOut
+                | Error::Unknown { .. }
+                | Error::Rejected { reason: Rejection::NoSpace, .. }
+        )
     {
-        // A slow member looks like a stopped one from here. Only the nodes know the difference.
+        // Only the nodes know whether a member is slow or stopped, and what fills its disk.
         runner.client.set_timeout((options.timeout / 10).min(MAX_DIAGNOSIS_TIME));
         for line in warning_lines(&runner.client.cluster_status().unwrap_or_default()) {
             print_error(line);

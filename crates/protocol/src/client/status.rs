@@ -129,6 +129,8 @@ pub enum WarningKind {
     LostDirectory,
     /// The member cannot hold the cluster's quota, so it may run out of memory.
     Small,
+    /// The member's disk is nearly full, and holds files that the member no longer uses.
+    UnusedFiles,
 }
 
 /// A summary of a named session.
@@ -160,5 +162,5 @@ layout! {
 }
 layout! { sized struct ResourceUsage { name, used, limit } }
 layout! { sized struct Warning { kind, member, message: Line } }
-layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt, 3 => LostDirectory, 4 => Small } }
+layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt, 3 => LostDirectory, 4 => Small, 5 => UnusedFiles } }
 layout! { sized struct SessionInfo { name, last_sequence, kept_results, last_write } }

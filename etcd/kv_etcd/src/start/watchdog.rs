@@ -11,6 +11,8 @@ use std::{mem, thread};
 use anyhow::{Error, anyhow};
 
 use super::LOG_PERIOD;
+use kvstore_protocol::client::{NodeStatus, Warning, WarningKind};
+
 use super::directory::{Directory, Marker};
 use super::local::Local;
 use super::report::Report;
@@ -71,18 +73,24 @@ impl Watchdog {
         }
     }
 
-    /// Updates the metric of the data that was set aside, and logs it if the disk is as full as the
-    /// alert `KvstoreDiskNearlyFull` requires.
+    /// Updates the metric of the data that was set aside, and warns of it if the disk is as full as
+    /// the alert `KvstoreDiskNearlyFull` requires.
     fn report_set_aside(&self) {
         // The live data may have been moved to a name that looks set aside.
         let is_lost = self.surveyor.node.has_lost_directory();
         let data = SetAside::measure(&self.directory.path).filter(|_| !is_lost);
-        if let Some(data) = &data
-            && let Some(metrics) = self.surveyor.node.metrics()
-            && metrics.status.disk.free_bytes / 2 < metrics.status.disk.reserve_bytes
-        {
-            log::warn!("the disk is nearly full, and {data}");
+        let node = &self.surveyor.node;
+        let warning = data.as_ref().zip(node.metrics()).and_then(|(data, metrics)| {
+            let NodeStatus { id, disk, names, .. } = &metrics.status;
+            let message =
+                format!("the disk of node {} is nearly full, and {data}", names.label(*id));
+            let warning = Warning { kind: WarningKind::UnusedFiles, member: *id, message };
+            (disk.free_bytes / 2 < disk.reserve_bytes).then_some(warning)
+        });
+        if let Some(warning) = &warning {
+            log::warn!("{}", warning.message);
         }
+        node.set_warning(warning);
         *SET_ASIDE.lock().unwrap_or_else(PoisonError::into_inner) =
             data.map(|data| (data.bytes, data.command));
     }

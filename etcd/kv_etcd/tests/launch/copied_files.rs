@@ -2,6 +2,7 @@
 //! was set aside is reported.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
@@ -87,8 +88,13 @@ fn size_of_the_data_that_was_set_aside_and_its_removal_are_reported_on_a_full_di
     );
 
     spawn_on_small_disk(&mut member, 48)?;
-    let warning = member.wait_for_log("the disk is nearly full, and data that was set aside")?;
+    let warning = member.wait_for_log("is nearly full, and data that was set aside")?;
     assert!(warning.contains("48.0 MiB") && warning.contains(&command), "{warning}");
+    let mut put = Command::new(Path::new(KV_ETCD).with_file_name("kv_client"));
+    put.args(["--port", &member.client_port.number().to_string(), "put", "key", "value"]);
+    eventually("a rejected put that names the command", || {
+        output_of(&mut put).err().filter(|error| error.to_string().contains(&command))
+    })?;
     let sample = format!("kvstore_set_aside_bytes{{command=\"{command}\"}} {}", 48 << 20);
     eventually("the metric", || {
         http_get(member.client_port.number(), "/metrics").ok()?.1.contains(&sample).then_some(())

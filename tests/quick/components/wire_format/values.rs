@@ -803,7 +803,8 @@ fn warning() -> impl Strategy<Value = Warning> {
         Just(WarningKind::Slow),
         Just(WarningKind::Corrupt),
         Just(WarningKind::LostDirectory),
-        Just(WarningKind::Small)
+        Just(WarningKind::Small),
+        Just(WarningKind::UnusedFiles)
     ];
     (kind, any::<u64>(), "[a-z ]{0,9}").prop_map(|(kind, id, message)| Warning {
         kind,
