@@ -145,6 +145,8 @@ fn node_that_restarts_alone_shows_neither_old_keys_nor_an_old_revision() -> Resu
     let serializable = RangeRequest { serializable: true, ..get("k") };
     client.call_with(&serializable, &[("grpc-timeout", "1500m")]).unwrap_err();
     cluster.start(1)?;
+    // The election can take longer than the 7 s for which a call waits during an outage.
+    cluster.wait_until_whole()?;
     assert_eq!(client.call(&serializable)?.kvs[0].value, "v");
     Ok(())
 }
