@@ -20,7 +20,7 @@
 //!    including those that already wait for their round.
 //! 5. **Only the first election after a renewal restarts a TTL.** A new leader resumes from the last
 //!    timestamp in the log, so an election also loses the time since that entry. While any deadline
-//!    is replicated, an idle leader appends timestamps often enough to lose little.
+//!    is replicated, an idle leader therefore keeps appending timestamps, which limits that loss.
 //! 6. **An outage expires nothing.** [`ClusterClock`] stops while the leader cannot renew leases.
 //!    After an outage, the holders of renewed leases also get some time to redial.
 //! 7. **A slow majority expires nothing.** The clock's grace period covers a client whose last

@@ -239,6 +239,8 @@ impl Space {
 
     /// Returns a voter that is low on memory, if the other present voters are no majority.
     pub(super) fn needed_voter_without_memory(&self, raft: &Raft) -> Option<Member> {
+        // Every put comes here, and finding the present voters costs more than this check.
+        self.voter_capacities(raft).find(|(_, it)| it.is_some_and(|it| it.is_low_on_memory))?;
         let (voter, _) = self.present_voters(raft).find(|(_, it)| it.is_low_on_memory)?;
         let others = self.present_voters(raft).filter(|(_, it)| !it.is_low_on_memory);
         (others.count() < raft.log().voters().majority()).then_some(voter)
