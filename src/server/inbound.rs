@@ -46,7 +46,7 @@ pub enum Inbound {
     UnrecordedKeys(Vec<(Member, PublicKey)>, ClusterSecret),
     /// The link to a member was lost.
     LinkDown(Member),
-    /// The process of a member whose link was lost is known to have exited.
+    /// The process of a member whose link was lost is presumed to have exited.
     PeerDead(Member),
     /// This node must bootstrap a new cluster with this configuration.
     Bootstrap(Configuration),

@@ -193,7 +193,7 @@ pub fn reserve_descriptors(count: u16) {
 /// Linux closes a killed process's descriptors from the highest number down. If the listener were
 /// closed last, peers would lose their connections first and redial immediately. A SYN that reaches
 /// a closing listener is dropped silently and only retransmitted after one second. If the listener
-/// is closed first, the redial is refused, and peers know immediately that the process is dead.
+/// is closed first, the redial is refused, and peers immediately presume the process dead.
 fn above_connections(file: impl AsFd) -> Option<OwnedFd> {
     LISTENER_DESCRIPTORS.iter().find_map(|least| fcntl_dupfd_cloexec(&file, *least).ok())
 }
@@ -349,8 +349,8 @@ impl Socket for TcpSocket {
 }
 
 /// Ignores the errors with which macOS rejects any option on a connection that was already refused
-/// or reset. The next use of the socket reports the real cause, which matters: a refused dial shows
-/// that a leader is dead.
+/// or reset. The next use of the socket reports the real cause, which matters: a refused dial
+/// suggests that a leader is dead.
 fn ignore_if_reset(result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| match error.kind() {
         io::ErrorKind::InvalidInput | io::ErrorKind::ConnectionReset

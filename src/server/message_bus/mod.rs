@@ -615,8 +615,8 @@ impl MessageBus {
                 links.on_guest_proof(connections, id, payload)?
             }
             // A node that is still loading its data directory is a new process, so the previous
-            // process at this address has exited. Report that as "connection refused", which proves
-            // the same.
+            // process at this address has exited. Report that as "connection refused", which leads
+            // to the same conclusion.
             (ConnectionKind::Dialled(_) | ConnectionKind::DialBack(_), FrameKind::Reject)
                 if is_loading(&payload) =>
             {

@@ -24,7 +24,7 @@ pub(super) enum ProbeResult {
     Unknown,
     /// The given node responded. It is not necessarily a member of the cluster.
     Node(Member),
-    /// The connection was refused, so no node listens there.
+    /// The connection was refused, so probably no node listens there.
     ConnectionRefused,
     /// The address did not respond, for example because the connection timed out.
     NoResponse,

@@ -1,12 +1,13 @@
-//! The dial state of one address book entry: when to redial, and what a failed dial proves.
+//! The dial state of one address book entry: when to redial, and what a failed dial suggests.
 //!
 //! After a link is lost, a fast failover depends on learning whether the remote process has exited:
 //!
-//! * *Connection refused* proves it: the machine is up, and nothing listens on the port.
-//! * A connection that is *accepted and then closed* before the handshake proves nothing, because
+//! * *Connection refused* counts as evidence of it, because it usually means that nothing listens
+//!   on the port. A firewall can refuse too, but Raft is safe even if the evidence is wrong.
+//! * A connection that is *accepted and then closed* before the handshake is no evidence, because
 //!   an exiting process may close its listener last. The dial is repeated immediately a few times,
 //!   and then every few milliseconds for one heartbeat interval.
-//! * A timeout proves nothing either.
+//! * A timeout is no evidence either.
 //!
 //! In all other cases the pause between dials grows to [`MAX_PAUSE`], so that a restarted node is
 //! found quickly and a dead one costs little. If an entry has several addresses, all are tried
@@ -44,7 +45,7 @@ pub(super) fn min_pause(heartbeat: Duration) -> Duration {
 /// How a dial failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DialFailure {
-    /// The connection was refused, so the process that listened at this address has exited.
+    /// The connection was refused, so the process that listened here has probably exited.
     ConnectionRefused,
     /// The connection was accepted, but closed before the handshake finished.
     ClosedEarly,

@@ -114,8 +114,8 @@ impl Peers {
         if dialler.dial().is_some_and(|dial| dial.connection != connection) {
             return;
         }
-        // A refused connection proves that a node has exited only if that node was seen at this
-        // exact socket address.
+        // A refused connection is evidence that a node has exited only if that node was seen at
+        // this exact socket address.
         if failure == DialFailure::ConnectionRefused
             && !dialler.is_linked_elsewhere
             && let Some(node) = dialler.found()

@@ -358,7 +358,7 @@ impl LinkTable {
     }
 
     /// Handles a refused connection to `node`'s address. If the link to `node` was lost, reports
-    /// that its process has exited.
+    /// that its process has probably exited.
     pub(super) fn on_connection_refused(&mut self, node: Member, effects: &mut Vec<Effect>) {
         if self.suspects.remove(&node).is_some() {
             effects.push(Effect::Dead(node));

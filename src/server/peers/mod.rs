@@ -23,7 +23,8 @@
 //!   The remote node would dial again only if it had lost the link without this node noticing.
 //!
 //! Both ends redial a lost link immediately. If the connection is refused, or a later boot
-//! responds, the previous process is known to be **dead**.
+//! responds, the previous process is presumed **dead**. A firewall can refuse a connection too, so
+//! this may speed up an election, but nothing may rely on it for safety.
 //!
 //! [`Peers`] is a state machine without sockets or timers: connection events go in, and [`Effect`]s
 //! come out.
@@ -119,7 +120,7 @@ pub enum Effect {
     Up(Member, BootNumber, String, VersionRange),
     /// The link to a member was lost.
     Down(Member),
-    /// The process of a member whose link was lost is known to have exited.
+    /// The process of a member whose link was lost is presumed to have exited.
     Dead(Member),
     /// Bootstrap a new cluster with this configuration.
     Bootstrap(Configuration),

@@ -2,8 +2,8 @@
 //!
 //! `/livez` responds with 200, so that a liveness probe does not kill the node. Every other page
 //! responds with 503. Clients and other nodes are rejected with [`RejectReason::Loading`], which
-//! they treat like a refused connection: a client moves on to the next node, and a follower knows
-//! that the previous process at this address is dead.
+//! they treat like a refused connection: a client moves on to the next node, and a follower
+//! presumes that the previous process at this address is dead.
 //!
 //! The main thread is busy loading, so a worker thread serves the ports. It shares no state with
 //! the event loop.

@@ -38,7 +38,7 @@ pub(crate) enum Input {
     HelloAgain { hello: Hello, connection: Connection },
     /// The peer has rejected the link.
     Unwanted(LinkRejection),
-    /// A dial was refused, so the peer's process is dead.
+    /// A dial was refused, so the peer's process is presumed dead.
     Rejected { peer: usize, dial: u64 },
     /// A client has connected.
     ClientHello { connection: Connection },
@@ -68,7 +68,7 @@ pub(crate) struct MessageNode {
     /// The clients that wait for this node's hello.
     ungreeted: Vec<Connection>,
     pub(crate) links: BTreeMap<usize, LinkEnd>,
-    /// Lost links whose peer process is not yet known to be dead or alive.
+    /// Lost links whose peer process is not yet presumed dead or found alive.
     suspects: BTreeMap<usize, LinkEnd>,
     /// Whether this node has announced its membership to its peers.
     is_member: bool,

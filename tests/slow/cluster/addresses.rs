@@ -14,8 +14,8 @@ use testkit::setup::{
     bootstrapped, bootstrapped_with, eventually, kv, prepared_with, program, voters,
 };
 
-/// Short election timeouts, so that failover is quick even when no refused redial proves that the
-/// leader is dead.
+/// Short election timeouts, so that failover is quick even when no refused redial suggests that
+/// the leader is dead.
 const SOON: [&str; 4] = ["--heartbeat-ms", "100", "--election-ms", "1000-2000"];
 
 fn kill(cluster: &mut Cluster, node: usize) -> Result<()> {

@@ -86,7 +86,7 @@ impl Config {
     }
 
     /// The maximum time that a follower delays its response to a pre-vote while it reconnects to
-    /// the leader to find out whether the leader is dead.
+    /// the leader to look for evidence that the leader is dead.
     pub(super) const HOLD: Duration = Duration::from_millis(10);
 
     /// The longest sync with which a cluster is designed to serve.

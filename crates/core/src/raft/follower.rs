@@ -40,10 +40,10 @@ pub(super) struct Follower {
     /// [resume](Self::resume).
     pub(super) may_resume: bool,
     /// The time until which responses to pre-votes are delayed. Set while this node is reconnecting
-    /// to the leader and does not know yet whether the leader is dead.
+    /// to the leader and has no evidence yet that the leader is dead.
     undecided_until: Option<Instant>,
-    /// Pre-vote requests whose responses are delayed until a reconnection attempt shows whether the
-    /// leader is dead.
+    /// Pre-vote requests whose responses are delayed until the attempt to reconnect to the leader
+    /// has a result.
     held: Vec<(Member, PreVote)>,
     /// The last pre-vote that this node rejected because it still trusted its leader, and when.
     rejected: Option<(Member, PreVote, Instant)>,
@@ -130,7 +130,7 @@ impl Follower {
     }
 
     /// Returns whether responses to pre-votes should be delayed: the connection to the leader is
-    /// down, and a reconnection attempt will soon show whether the leader is dead.
+    /// down, and an attempt to reconnect will soon have a result.
     pub(super) fn is_undecided(&self) -> bool {
         self.undecided_until.is_some()
     }

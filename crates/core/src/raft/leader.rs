@@ -457,7 +457,7 @@ impl Leader {
         }
     }
 
-    /// Records that a follower's process has died.
+    /// Records evidence that a follower's process has died.
     pub(super) fn on_peer_dead(&mut self, peer: Member) {
         if let Some(progress) = self.progress.get_mut(&peer) {
             progress.on_dead();

@@ -223,8 +223,8 @@ impl Progress {
         self.responded_at = Some(now);
     }
 
-    /// Records that the follower's process has died, so that the leader stops retaining entries for
-    /// it.
+    /// Records evidence that the follower's process has died, so that the leader stops retaining
+    /// entries for it.
     pub(super) fn on_dead(&mut self) {
         self.responded_at = None;
     }

@@ -1,11 +1,16 @@
 //! Leader stickiness and fast failure detection: when a node supports an election against its
 //! leader.
 //!
-//! A lost connection does not prove that the leader has died. The follower tries to reconnect (a
-//! redial), and delays its responses to pre-votes until the attempt has a result. If the connection
-//! is refused, or the peer reports a higher boot number (it has restarted), the leader's process is
-//! dead. Its followers then forget it and start pre-votes one after another, without waiting for
-//! the election timeout. An early election is safe because no read relies on a clock lease.
+//! A lost connection says little about the leader. The follower tries to reconnect (a redial), and
+//! delays its responses to pre-votes until the attempt has a result. If the connection is refused,
+//! or the peer reports a higher boot number (it has restarted), the follower presumes that the
+//! leader's process is dead. The followers then forget it and start pre-votes one after another,
+//! without waiting for the election timeout.
+//!
+//! The presumption can be wrong, because a firewall can refuse a connection too. That is safe: the
+//! winner still needs the votes of a majority, and the old leader needs a majority for every commit
+//! and every read, because no read relies on a clock lease. A voter that still hears from the
+//! leader rejects the pre-vote, so a wrong presumption of a minority does not even change the term.
 //!
 //! The first follower's pre-vote can fail in two ways, and neither should cost a whole turn. If it
 //! arrives before the voter has noticed anything, the voter rejects it, and responds again once it
@@ -24,9 +29,10 @@ pub enum LinkEvent {
     /// A new link is available, possibly in place of an earlier one. Only a linked peer can receive
     /// a leadership transfer, or extend this node's election timeouts by stalling.
     Up,
-    /// The link is down. The caller reconnects to find out whether the peer's process has died.
+    /// The link is down. The caller reconnects to look for evidence that the peer has died.
     Down,
-    /// The peer's process has died, as a refused attempt to reconnect shows, for example.
+    /// The peer's process has probably died, for example because an attempt to reconnect was
+    /// refused. A false report can cause an unnecessary election, but cannot violate safety.
     PeerDead,
 }
 

@@ -55,7 +55,7 @@
 //!
 //! | rule or pitfall | script or test |
 //! |---|---|
-//! | a refused redial or a higher boot number proves a death, but a lost link does not | `evidence_requires_more_than_a_lost_link`, `refused_redial_reports_the_peer_dead_once`, `redial_that_reaches_a_later_boot_reports_the_peer_dead`, `restarted_node_is_linked_again_and_its_previous_boot_reported_dead` |
+//! | a refused redial or a higher boot number counts as evidence of a death, but a lost link does not | `evidence_requires_more_than_a_lost_link`, `refused_redial_reports_the_peer_dead_once`, `redial_that_reaches_a_later_boot_reports_the_peer_dead`, `restarted_node_is_linked_again_and_its_previous_boot_reported_dead` |
 //! | an exiting node may still accept a connection and then reset it | `exiting_node_is_reported_dead_once_its_listener_closes`, `redial_closed_early_is_retried_immediately_then_quickly_then_with_backoff` |
 //! | followers detect the leader's death at the same time | `evidence_of_a_dead_leader_starts_staggered_pre_votes` |
 //! | the first follower has the shorter log, or asks before the others have evidence | `evidence_and_a_longer_log_start_the_pre_vote_early`, `evidence_keeps_the_turns_if_the_rejected_candidate_can_win`, `evidence_turns_a_recent_rejection_into_a_grant`, `evidence_does_not_revive_an_old_pre_vote` |
