@@ -1,10 +1,10 @@
-//! Step 5 of `docs/learning/small-node.md`: pretends to be a candidate in term 1, and asks the
+//! Step 3 of `docs/learning/small-node.md`: pretends to be a candidate in term 1, and asks the
 //! first peer that it reaches for its vote. It takes the options of `small_node`.
 
 use std::io;
 
 use kvstore_core::raft::{Instant, LinkEvent, LogIndex, Message, RequestVote, Term};
-use small_node::network::{Event, Network};
+use small_node::network::{Event, IDLE_TIMEOUT, Network};
 use small_node::options::Options;
 
 const REQUEST: Message = Message::RequestVote(RequestVote {
@@ -17,7 +17,7 @@ const REQUEST: Message = Message::RequestVote(RequestVote {
 fn main() -> io::Result<()> {
     let options = Options::from_command_line();
     let id = options.members.id();
-    let mut network = Network::listen(options.members)?;
+    let mut network = Network::listen(options.members, IDLE_TIMEOUT)?;
     let mut has_asked = false;
     loop {
         for event in network.wait(Instant::MAX)? {

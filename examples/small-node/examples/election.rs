@@ -1,17 +1,17 @@
-//! Step 4 of `docs/learning/small-node.md`: runs Raft on the network, without a disk or clients. It
+//! Step 2 of `docs/learning/small-node.md`: runs Raft on the network, without a disk or clients. It
 //! takes the options of `small_node`.
 
 use std::io;
 
 use kvstore_core::raft::{Envelope, HardState, NodeId, Raft};
 use small_node::members::member;
-use small_node::network::{Event, Network};
+use small_node::network::{Event, IDLE_TIMEOUT, Network};
 use small_node::node::log_events;
 use small_node::options::Options;
 
 fn main() -> io::Result<()> {
     let Options { members, raft: config, .. } = Options::from_command_line();
-    let mut network = Network::listen(members.clone())?;
+    let mut network = Network::listen(members.clone(), IDLE_TIMEOUT)?;
     let mut raft = Raft::new(config, HardState::default(), None, &[], Vec::new(), network.now());
     let mut voters = (members.id() == NodeId(1)).then(|| members.voters());
 
@@ -36,7 +36,7 @@ fn main() -> io::Result<()> {
         raft.tick(now);
 
         // Send what Raft wants to send. `advance` claims that `ready` is on the disk, but this
-        // example has no disk. Step 5 adds it.
+        // example has no disk. Step 3 adds it.
         let ready = raft.ready(now);
         let promises = raft.advance(now, ready.mark);
         for Envelope { to, message } in ready.messages.into_iter().chain(promises) {

@@ -12,7 +12,7 @@ use mio::{Interest, Registry, Token};
 pub const MAX_FRAME_BYTES: u32 = 64 << 10;
 /// The most bytes of output that may wait for a receiver that does not read.
 pub const MAX_UNSENT_BYTES: usize = 1 << 20;
-/// The most bytes that one call reads, so that a fast sender cannot starve the other connections.
+/// The most bytes that one `read` returns.
 const READ_BYTES: usize = 16 << 10;
 
 /// Returns a frame whose payload is the encoding of `value`.
@@ -23,67 +23,73 @@ pub fn encode(kind: FrameKind, value: &impl Field) -> Bytes {
 }
 
 /// A socket and its buffers. No method blocks. After any error, drop the connection.
+///
+/// Invariant: the socket is read only while `input` holds no whole frame. So `input` never exceeds
+/// one frame and one read, and `is_readable` stays set as long as a frame waits in it.
 pub struct Connection {
-    socket: TcpStream,
+    stream: TcpStream,
     /// Bytes that have arrived, but have not been returned in a frame yet.
     input: BytesMut,
     /// Bytes that the kernel has not accepted yet.
     output: Vec<u8>,
     /// Whether the socket may be ready. The poll reports readiness only once, so each flag stays
     /// set until a call fails with `WouldBlock`.
-    may_read: bool,
-    may_write: bool,
+    is_readable: bool,
+    is_writable: bool,
 }
 
 impl Connection {
-    /// Registers `socket`, which may still be connecting. Its events will carry `token`.
-    pub fn new(mut socket: TcpStream, registry: &Registry, token: Token) -> io::Result<Self> {
-        registry.register(&mut socket, token, Interest::READABLE | Interest::WRITABLE)?;
+    /// Registers `stream`, which may still be connecting. Its events will carry `token`.
+    pub fn new(mut stream: TcpStream, registry: &Registry, token: Token) -> io::Result<Self> {
+        registry.register(&mut stream, token, Interest::READABLE | Interest::WRITABLE)?;
         // By default, TCP delays a small message in the hope of sending it with the next one.
-        socket.set_nodelay(true)?;
+        stream.set_nodelay(true)?;
         Ok(Self {
-            socket,
+            stream,
             input: BytesMut::new(),
             output: Vec::new(),
-            may_read: false,
-            may_write: false,
+            is_readable: false,
+            is_writable: false,
         })
     }
 
     /// Records that the poll has reported an event for this socket. The next read and write find
     /// out what the event was, so errors and a closed socket need no code of their own.
     pub fn mark_ready(&mut self) {
-        self.may_read = true;
-        self.may_write = true;
+        self.is_readable = true;
+        self.is_writable = true;
     }
 
-    /// Returns whether the socket may hold input that no further event will announce.
-    pub fn may_read(&self) -> bool {
-        self.may_read
+    /// Returns whether [`Connection::receive`] may find a frame that no event will announce.
+    pub fn is_readable(&self) -> bool {
+        self.is_readable
     }
 
-    // ANCHOR: receive
-    /// Reads from the socket once, and returns the frames that are now complete.
+    /// Returns whether the kernel has accepted all queued output.
+    pub fn is_flushed(&self) -> bool {
+        self.output.is_empty()
+    }
+
+    /// Returns the next frame, or `None` if it has not arrived completely.
     ///
     /// # Errors
-    /// Fails if the connection was refused, has broken or was closed, or if a frame is invalid.
-    pub fn receive(&mut self) -> io::Result<Vec<Frame>> {
-        if self.may_read {
+    /// Fails if the connection was refused or has broken, if the frame is invalid, or if the other
+    /// end has finished sending and all of its frames have been returned.
+    pub fn receive(&mut self) -> io::Result<Option<Frame>> {
+        while self.is_readable {
+            if let Some(frame) = frame::cut(&mut self.input, MAX_FRAME_BYTES)? {
+                return Ok(Some(frame));
+            }
             let mut buffer = [0; READ_BYTES];
-            match self.socket.read(&mut buffer) {
+            match self.stream.read(&mut buffer) {
                 Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
                 Ok(count) => self.input.extend_from_slice(&buffer[..count]),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => self.may_read = false,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => self.is_readable = false,
                 Err(error) => return Err(error),
             }
         }
-        let mut frames = Vec::new();
-        while let Some(frame) = frame::cut(&mut self.input, MAX_FRAME_BYTES)? {
-            frames.push(frame);
-        }
-        Ok(frames)
+        Ok(None)
     }
-    // ANCHOR_END: receive
 
     /// Queues a frame, which [`Connection::flush`] writes to the socket.
     pub fn send(&mut self, kind: FrameKind, value: &impl Field) {
@@ -96,10 +102,10 @@ impl Connection {
     /// Fails if the connection was refused or has broken, or if more than [`MAX_UNSENT_BYTES`]
     /// remain.
     pub fn flush(&mut self) -> io::Result<()> {
-        while self.may_write && !self.output.is_empty() {
-            match self.socket.write(&self.output) {
+        while self.is_writable && !self.output.is_empty() {
+            match self.stream.write(&self.output) {
                 Ok(count) => drop(self.output.drain(..count)),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => self.may_write = false,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => self.is_writable = false,
                 Err(error) => return Err(error),
             }
         }

@@ -3,6 +3,9 @@
 //! A *link* is a connection on which two nodes have exchanged hellos. A node dials each peer to
 //! which it has no connection. If two nodes dial each other at the same moment, they get two links,
 //! which does no harm: they read from both, and send on one.
+//!
+//! A client that does not read gets back-pressure: the node stops reading its requests. A link is
+//! always read, and is closed if its output piles up, because Raft sends lost messages again.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -10,7 +13,7 @@ use std::mem;
 
 use kvstore_core::raft::{LinkEvent, Message, NodeId};
 use kvstore_core::time::{Clock, Duration, Instant};
-use kvstore_core::timer_wheel::TimerWheel;
+use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::wire::frame::{Frame, FrameKind};
 use kvstore_core::wire::layout::take_whole;
 use log::warn;
@@ -24,8 +27,13 @@ use crate::protocol::{Request, Response};
 const LISTENER: Token = Token(0);
 /// The pause before a peer is dialled again.
 const REDIAL_DELAY: Duration = Duration::from_millis(50);
-/// How long a connection may stay open, unless it is a link.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the node keeps the connection of a client that makes no progress.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The pause after an error of `accept`, such as a lack of file descriptors.
+const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+/// The most frames that one turn takes from a connection, and the most connections that it accepts.
+/// The rest waits for the next turn, so that one busy socket cannot starve the others.
+pub const TURN_LIMIT: usize = 16;
 /// The limit on connections. It keeps the node within the usual limits on open files.
 pub const MAX_CONNECTIONS: usize = 200;
 
@@ -37,7 +45,8 @@ pub enum Event {
     Link(NodeId, LinkEvent),
     /// A peer has sent one of Raft's messages.
     Message(NodeId, Message),
-    /// A client has sent a request on the connection with this token.
+    /// A client has sent a request on the connection with this token. Its next request is not
+    /// reported until this one has had its response.
     Request(Token, Request),
 }
 // ANCHOR_END: event
@@ -47,8 +56,10 @@ pub enum Event {
 enum Remote {
     /// It has connected to this node, and has not sent a frame yet.
     Unknown,
-    /// It is a client, and has sent its one request.
+    /// It is a client, and its last request has had its response.
     Client,
+    /// It is a client, and waits for a response.
+    WaitingClient,
     /// This node has dialled this peer, and waits for its hello.
     Dialled(NodeId),
     /// It is this peer, and has sent its hello.
@@ -59,12 +70,31 @@ enum Remote {
 struct Slot {
     connection: Connection,
     remote: Remote,
+    /// When the connection was opened, or when its latest frame was taken.
+    active_at: Instant,
+    /// The timer that closes the connection once it is idle.
+    idle_timer: TimerKey,
+}
+
+impl Slot {
+    // ANCHOR: has_work
+    /// Returns whether this connection may have a frame, and the node is ready to take it.
+    fn has_work(&self) -> bool {
+        let is_paused = match self.remote {
+            Remote::WaitingClient => true,
+            Remote::Client => !self.connection.is_flushed(),
+            Remote::Unknown | Remote::Dialled(_) | Remote::Linked(_) => false,
+        };
+        self.connection.is_readable() && !is_paused
+    }
+    // ANCHOR_END: has_work
 }
 
 enum Timer {
     /// Dials a peer, unless there is a connection to it.
     Dial(NodeId),
-    /// Closes a connection, unless it has become a link.
+    /// Closes an idle connection, unless it is a link. Two followers have nothing to send to each
+    /// other, and Raft's own timers notice an unresponsive leader.
     Expire(Token),
 }
 
@@ -73,12 +103,17 @@ enum Timer {
 /// Invariants:
 /// 1. A token is never reused, so a late timer or response cannot reach the wrong connection.
 /// 2. Each peer has a connection or a `Dial` timer, so a broken link is always re-established.
+/// 3. A client is read only while the node owes it nothing. So its responses are in order, at most
+///    one of them is in memory, and the end of its input is noticed only after the last of them.
 pub struct Network {
     members: Members,
     clock: Clock,
     poll: Poll,
     listener: TcpListener,
-    /// The open connections, oldest first.
+    /// When to call `accept` next. The poll does not report a waiting connection twice, so this is
+    /// `Instant::MAX` only once `accept` has failed with `WouldBlock`.
+    accept_at: Instant,
+    idle_timeout: Duration,
     slots: BTreeMap<Token, Slot>,
     last_token: Token,
     timers: TimerWheel<Timer>,
@@ -87,11 +122,12 @@ pub struct Network {
 }
 
 impl Network {
-    /// Opens this node's port. The first call of [`Network::wait`] dials its peers.
+    /// Opens this node's port. The first call of [`Network::wait`] dials its peers. A connection
+    /// other than a link is closed once no frame has been taken from it for `idle_timeout`.
     ///
     /// # Errors
     /// Fails if the port is in use.
-    pub fn listen(members: Members) -> io::Result<Self> {
+    pub fn listen(members: Members, idle_timeout: Duration) -> io::Result<Self> {
         let mut listener = TcpListener::bind(address(members.port()))?;
         let poll = Poll::new()?;
         poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
@@ -105,6 +141,8 @@ impl Network {
             clock,
             poll,
             listener,
+            accept_at: Instant::MAX,
+            idle_timeout,
             slots: BTreeMap::new(),
             last_token: LISTENER,
             timers,
@@ -134,10 +172,11 @@ impl Network {
         }
     }
 
-    /// Queues the response to a request, unless the client has closed its connection.
+    /// Queues the response to a request, unless its connection has been closed.
     pub fn respond(&mut self, client: Token, response: &Response) {
         if let Some(slot) = self.slots.get_mut(&client) {
             slot.connection.send(FrameKind::Response, response);
+            slot.remote = Remote::Client;
         }
     }
 
@@ -155,14 +194,18 @@ impl Network {
     pub fn wait(&mut self, deadline: Instant) -> io::Result<Vec<Event>> {
         self.flush();
         for ready in &self.sleep(deadline)? {
-            if ready.token() == LISTENER {
-                self.accept();
+            if ready.token() == LISTENER && self.accept_at == Instant::MAX {
+                self.accept_at = self.now();
             } else if let Some(slot) = self.slots.get_mut(&ready.token()) {
                 slot.connection.mark_ready();
             }
         }
+        let now = self.now();
         self.for_each_connection(Self::receive);
-        self.fire_timers();
+        if self.accept_at <= now {
+            self.accept();
+        }
+        self.fire_timers(now);
         Ok(mem::take(&mut self.events))
     }
     // ANCHOR_END: wait
@@ -170,9 +213,8 @@ impl Network {
     /// Sleeps until a socket is ready, a timer is due or `deadline` has come, and returns the ready
     /// sockets. Does not sleep if work is left that the poll would not report.
     fn sleep(&mut self, deadline: Instant) -> io::Result<Events> {
-        let has_work =
-            !self.events.is_empty() || self.slots.values().any(|slot| slot.connection.may_read());
-        let next_timer = self.timers.next_wake().unwrap_or(Instant::MAX);
+        let has_work = !self.events.is_empty() || self.slots.values().any(Slot::has_work);
+        let next_timer = self.timers.next_wake().unwrap_or(Instant::MAX).min(self.accept_at);
         let wake = if has_work { self.now() } else { deadline.min(next_timer) };
         let mut ready = Events::with_capacity(MAX_CONNECTIONS + 1);
         loop {
@@ -184,9 +226,9 @@ impl Network {
         }
     }
 
-    fn fire_timers(&mut self) {
+    fn fire_timers(&mut self, now: Instant) {
         let mut fired = Vec::new();
-        self.timers.advance(self.now(), &mut fired);
+        self.timers.advance(now, &mut fired);
         for (_, timer) in fired {
             match timer {
                 Timer::Dial(peer) => self.dial(peer),
@@ -198,14 +240,19 @@ impl Network {
         }
     }
 
-    /// Accepts all waiting connections, because one event may stand for many.
+    /// Accepts up to [`TURN_LIMIT`] waiting connections. One event may stand for many.
     fn accept(&mut self) {
-        loop {
-            match self.listener.accept().and_then(|(socket, _)| self.add(socket, Remote::Unknown)) {
-                Ok(()) => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                // The others stay queued until a further connection raises the next event.
-                Err(error) => return warn!("cannot accept a connection: {error}"),
+        for _ in 0..TURN_LIMIT {
+            let stream = self.listener.accept();
+            if let Err(error) = stream.and_then(|(stream, _)| self.add(stream, Remote::Unknown)) {
+                self.accept_at = if error.kind() == ErrorKind::WouldBlock {
+                    Instant::MAX
+                } else {
+                    // No event will announce that a file descriptor has become free.
+                    warn!("cannot accept a connection: {error}");
+                    self.now() + ACCEPT_RETRY
+                };
+                return;
             }
         }
     }
@@ -216,39 +263,52 @@ impl Network {
         }
         let port = self.members.port_of(peer).expect("every peer has a port");
         // `connect` does not wait. If the peer refuses the connection, the first read fails.
-        let socket = TcpStream::connect(address(port));
-        if let Err(error) = socket.and_then(|socket| self.add(socket, Remote::Dialled(peer))) {
+        let stream = TcpStream::connect(address(port));
+        if let Err(error) = stream.and_then(|stream| self.add(stream, Remote::Dialled(peer))) {
             self.on_closed(Remote::Dialled(peer), &error);
         }
     }
 
-    /// Adds a connection. At the limit, closes the oldest one that is not a link, so that idle
-    /// connections cannot lock out a new client or a peer.
-    fn add(&mut self, socket: TcpStream, remote: Remote) -> io::Result<()> {
+    /// Adds a connection. At the limit, closes the one that has been idle longest and is not a
+    /// link, so that idle connections cannot lock out a new client or a peer.
+    fn add(&mut self, stream: TcpStream, remote: Remote) -> io::Result<()> {
         self.last_token.0 += 1;
-        let mut connection = Connection::new(socket, self.poll.registry(), self.last_token)?;
+        let mut connection = Connection::new(stream, self.poll.registry(), self.last_token)?;
         if remote != Remote::Unknown {
             connection.send(FrameKind::PeerHello, &self.members);
         }
-        self.slots.insert(self.last_token, Slot { connection, remote });
-        self.timers.insert(self.now() + CONNECTION_TIMEOUT, Timer::Expire(self.last_token));
+        let now = self.now();
+        let idle_timer =
+            self.timers.insert(now + self.idle_timeout, Timer::Expire(self.last_token));
+        self.slots.insert(self.last_token, Slot { connection, remote, active_at: now, idle_timer });
         if self.slots.len() > MAX_CONNECTIONS {
-            let oldest = self.slots.keys().find(|token| self.is_expendable(**token));
-            let oldest = *oldest.expect("the new connection is not a link yet");
-            self.close(oldest, &ErrorKind::QuotaExceeded.into());
+            let expendable = self.slots.keys().filter(|token| self.is_expendable(**token));
+            let idlest = expendable.min_by_key(|token| self.slots[token].active_at);
+            let idlest = *idlest.expect("the new connection is not a link yet");
+            self.close(idlest, &ErrorKind::QuotaExceeded.into());
         }
         Ok(())
     }
 
-    /// Reads from one connection, and turns its frames into events.
+    /// Takes up to [`TURN_LIMIT`] frames from one connection, and turns them into events.
     fn receive(&mut self, token: Token) -> io::Result<()> {
-        let frames = self.connection(token).receive()?;
-        frames.into_iter().try_for_each(|frame| self.on_frame(token, frame))
+        for _ in 0..TURN_LIMIT {
+            let slot = self.slots.get_mut(&token).expect("it is open");
+            if !slot.has_work() {
+                break;
+            }
+            let Some(frame) = slot.connection.receive()? else { break };
+            // Only a whole frame counts, or a sender could hold a connection with a byte at a time.
+            slot.active_at = self.clock.now();
+            self.timers.reschedule(slot.idle_timer, slot.active_at + self.idle_timeout);
+            self.on_frame(token, frame)?;
+        }
+        Ok(())
     }
 
     // ANCHOR: on_frame
     fn on_frame(&mut self, token: Token, Frame { kind, payload }: Frame) -> io::Result<()> {
-        let Slot { connection, remote } = self.slots.get_mut(&token).expect("it is open");
+        let Slot { connection, remote, .. } = self.slots.get_mut(&token).expect("it is open");
         match (*remote, kind) {
             (Remote::Unknown, FrameKind::PeerHello) => {
                 let peer = self.members.check(&take_whole(payload)?)?;
@@ -265,8 +325,8 @@ impl Network {
             (Remote::Linked(peer), FrameKind::Message) => {
                 self.events.push(Event::Message(peer, take_whole(payload)?));
             }
-            (Remote::Unknown, FrameKind::Request) => {
-                *remote = Remote::Client;
+            (Remote::Unknown | Remote::Client, FrameKind::Request) => {
+                *remote = Remote::WaitingClient;
                 self.events.push(Event::Request(token, take_whole(payload)?));
             }
             _ => return Err(io::Error::new(ErrorKind::InvalidData, "unexpected frame")),
@@ -290,6 +350,7 @@ impl Network {
         }
         // Dropping the socket closes it, and removes it from the poll.
         if let Some(slot) = self.slots.remove(&token) {
+            self.timers.cancel(slot.idle_timer);
             self.on_closed(slot.remote, error);
         }
     }
@@ -299,7 +360,8 @@ impl Network {
     fn on_closed(&mut self, remote: Remote, error: &io::Error) {
         let (Remote::Dialled(peer) | Remote::Linked(peer)) = remote else { return };
         if error.kind() == ErrorKind::ConnectionRefused {
-            // No process listens on the port, so Raft need not wait for the election timeout.
+            // The peer has probably exited, so Raft does not wait for the election timeout. If a
+            // firewall has refused instead, the election is unnecessary, but still safe.
             self.events.push(Event::Link(peer, LinkEvent::PeerDead));
         } else if remote == Remote::Linked(peer) && !self.has_connection(remote) {
             // This was the last link to the peer.

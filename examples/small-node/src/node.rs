@@ -16,7 +16,7 @@ use mio::Token;
 
 use crate::log_file::{LogFile, Recovered, START_AGAIN};
 use crate::members::{Members, member};
-use crate::network::{Event, Network};
+use crate::network::{Event, IDLE_TIMEOUT, Network};
 use crate::options::Options;
 use crate::protocol::{Request, Response};
 use crate::store::{Store, WriteRequest};
@@ -48,7 +48,7 @@ impl Node {
     /// # Errors
     /// Fails if the port or the log file cannot be opened, or if the log is from another cluster.
     pub fn start(options: &Options) -> io::Result<Self> {
-        let network = Network::listen(options.members.clone())?;
+        let network = Network::listen(options.members.clone(), IDLE_TIMEOUT)?;
         let (log_file, Recovered { hard_state, entries }) = LogFile::open(&options.log_path)?;
         // `None` and `&[]` say that there is no snapshot, so `entries` is the whole log.
         let raft = Raft::new(options.raft, hard_state, None, &[], entries, network.now());

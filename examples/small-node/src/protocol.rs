@@ -1,7 +1,9 @@
 //! The messages between a client and a node.
 //!
-//! A client opens a connection for each [`Request`], and closes it once it has the [`Response`]. It
-//! gets no response if it shuts down its side of the connection earlier.
+//! A client may send many [`Request`]s on one connection without waiting, and may then shut down
+//! its sending side. The node serves them one after another, and sends one [`Response`] for each.
+//! A session remembers only its latest write, so writes that are in flight together need different
+//! client ids.
 
 use kvstore_core::layout;
 

@@ -1,16 +1,26 @@
-"""Follows the six steps of docs/learning/small-node.md, first as written and then with each edit."""
+"""Follows the four steps of docs/learning/small-node.md, first as written and then with each edit."""
 
 import contextlib
 import re
 
-from outputs import is_similar, replay, wait_for_calls, without_numbers
+from outputs import replay, wait_for_calls
 
 
 def follow(user, page):
+    ensure_no_solution_is_shown(user, page)
     [build] = page.commands("Tutorial, part 2: the small node")
     user.run(build)
-    for step in [frames, timers, links, election, log_and_sync, retried_write]:
+    for step in [links, election, log_and_sync, retried_write]:
         step(user, page)
+
+
+def ensure_no_solution_is_shown(user, page):
+    """Fails if the page shows a line that the patch of one of its exercises removes."""
+    text = page.path.read_text()
+    for patch in re.findall(r"^patch -p1 < (.*)", text, re.M):
+        # A shorter line, such as a closing brace, gives nothing away.
+        for line in re.findall(r"^- +(\S.{20,})", (user.clone / patch).read_text(), re.M):
+            assert line not in text, f"{page.path} shows a line of the solution in {patch}: {line}"
 
 
 def broken(user, page, heading):
@@ -49,25 +59,6 @@ def cluster(user, commands):
         yield nodes
 
 
-def frames(user, page):
-    heading = "1. Frames"
-    replay(user, page.session(heading))
-    with broken(user, page, heading):
-        [(command, shown)] = page.session(heading)
-        output = user.run(command, status=1)
-        assert output == shown, f"`{command}` printed\n{output}but the page shows\n{shown}"
-
-
-def timers(user, page):
-    def is_busy(output, shown):
-        return without_numbers(output) == without_numbers(shown) and re.search(r"\d{3} turns", output)
-
-    heading = "2. Timers"
-    replay(user, page.session(heading), is_similar)
-    with broken(user, page, heading):
-        replay(user, page.session(heading), is_busy)
-
-
 def links(user, page):
     def experiment():
         lines = page.take(heading, "text").splitlines()
@@ -79,7 +70,7 @@ def links(user, page):
                     peer.close()
                 node.wait_for("^" + log_pattern(lines[:count]))
 
-    heading = "3. Links between peers"
+    heading = "1. Links between peers"
     first, second = page.commands(heading)
     experiment()
     with broken(user, page, heading):
@@ -87,7 +78,7 @@ def links(user, page):
 
 
 def election(user, page):
-    heading = "4. An election"
+    heading = "2. An election"
     commands = page.commands(heading)
     with cluster(user, commands) as (leader, *followers):
         leader.wait_for(log_pattern(page.take(heading, "text").splitlines()))
@@ -103,7 +94,7 @@ def log_and_sync(user, page):
         with user.start(crash_once):
             replay(user, page.session(heading))
 
-    heading = "5. The log and its sync"
+    heading = "3. The log and its sync"
     reset, traced = page.commands(heading)
     user.run(reset)
     with user.start(traced) as node:
@@ -125,7 +116,7 @@ def retried_write(user, page):
             leader.close()
             replay(user, page.session(heading))
 
-    heading = "6. A retried write"
+    heading = "4. A retried write"
     [reset] = page.commands(heading)
     commands = page.commands(heading)
     writes = page.session(heading)

@@ -1,28 +1,20 @@
-//! Clients that send garbage, do not read, or send nothing. None may stop the node.
+//! Clients that send garbage, disappear, or open too many connections. None may stop the node.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::time::Instant;
 
 use anyhow::Result;
 use kvstore_core::wire::frame::FrameKind;
-use kvstore_local_cluster::{Cluster, TIMEOUT};
-use mio::{Poll, Token};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
-use small_node::connection::{Connection, encode};
-use small_node::members::address;
+use small_node::connection::encode;
 use small_node::network::MAX_CONNECTIONS;
 use small_node::protocol::Request;
 
-use crate::setup::{client, members, running};
-
-fn connect(cluster: &Cluster) -> Result<TcpStream> {
-    let socket = TcpStream::connect(cluster.endpoint(0))?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    socket.set_write_timeout(Some(TIMEOUT))?;
-    Ok(socket)
-}
+use crate::setup::{
+    client, connect, get, members, prepared, receive, running, send, start_limited,
+};
 
 /// Waits until the node has closed `socket`.
 fn assert_closed(mut socket: TcpStream) {
@@ -48,7 +40,7 @@ fn garbage_closes_only_its_connection() -> Result<()> {
     }
     for input in inputs {
         let sent = Instant::now();
-        let mut socket = connect(&cluster)?;
+        let mut socket = connect(cluster.port(0))?;
         socket.write_all(&input)?;
         cluster.wait_for_line(0, sent, |line| line.contains("closing a connection"))?;
         assert_closed(socket);
@@ -58,45 +50,46 @@ fn garbage_closes_only_its_connection() -> Result<()> {
 }
 
 #[test]
-fn client_that_does_not_read_is_closed_at_its_second_request() -> Result<()> {
-    let cluster = running(3)?;
-    client(&cluster, 0, &format!("put key {}", "x".repeat(256)))?;
-    let requests = encode(FrameKind::Request, &Request::Get("key".to_owned())).repeat(1 << 16);
-    let mut socket = connect(&cluster)?;
-    let error = (0..100).try_for_each(|_| socket.write_all(&requests)).unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset), "{error}");
+fn client_that_resets_its_connection_does_not_stop_the_node() -> Result<()> {
+    let cluster = running(1)?;
+    let mut socket = connect(cluster.port(0))?;
+    socket.write_all(&get("key").repeat(1_000))?;
+    // Closing a socket that has unread input sends a reset.
+    socket.read_exact(&mut [0])?;
+    drop(socket);
     assert_eq!(client(&cluster, 0, "put key value")?, "OK\n");
     Ok(())
 }
 
 #[test]
-fn output_for_a_receiver_that_does_not_read_is_limited() -> Result<()> {
-    let listener = TcpListener::bind(address(0))?;
-    let socket = TcpStream::connect(listener.local_addr()?)?;
-    socket.set_nonblocking(true)?;
-    let poll = Poll::new()?;
-    let socket = mio::net::TcpStream::from_std(socket);
-    let mut connection = Connection::new(socket, poll.registry(), Token(1))?;
-    connection.mark_ready();
-    // 256 MiB is far more than the kernel buffers.
-    let flushed = (0..8 << 10).try_for_each(|_| {
-        connection.send(FrameKind::Message, &[0; 32 << 10]);
-        connection.flush()
-    });
-    assert_eq!(flushed.unwrap_err().to_string(), "the receiver does not read");
-    Ok(())
+fn connection_that_has_been_idle_longest_is_closed_at_the_limit() -> Result<()> {
+    let cluster = running(1)?;
+    let ask = |mut socket: &TcpStream| {
+        socket.write_all(&get("key"))?;
+        receive(socket)
+    };
+    let mut sockets = Vec::new();
+    for _ in 0..MAX_CONNECTIONS {
+        let socket = connect(cluster.port(0))?;
+        ask(&socket)?;
+        sockets.push(socket);
+    }
+    ask(&sockets[0])?;
+    assert_eq!(client(&cluster, 0, "put key value")?, "OK\n");
+    assert_closed(sockets.remove(1));
+    // The others are still open, so the limit has closed that connection, and not a timeout.
+    sockets.iter().try_for_each(|socket| ask(socket).map(drop))
 }
 
 #[test]
-fn idle_connections_do_not_lock_out_a_client() -> Result<()> {
-    let cluster = running(3)?;
-    let mut idle: Vec<_> =
-        (0..MAX_CONNECTIONS).map(|_| connect(&cluster)).collect::<Result<_>>()?;
-    assert_eq!(client(&cluster, 0, "put key value")?, "OK\n");
-    assert_closed(idle.remove(0));
-    // The newest is still open, so the limit has closed the oldest, and not a timeout.
-    let mut newest = idle.pop().expect("there are many");
-    newest.write_all(&encode(FrameKind::Request, &Request::Get("key".to_owned())))?;
-    newest.read_exact(&mut [0])?;
-    Ok(())
+fn waiting_connection_is_accepted_once_a_file_descriptor_is_free() -> Result<()> {
+    let mut cluster = prepared(1)?;
+    let since = Instant::now();
+    start_limited(&mut cluster, 0, "-n 32")?;
+    let idle: Vec<_> = (0..40).map(|_| connect(cluster.port(0))).collect::<Result<_>>()?;
+    let waiting = send(&cluster, 0, &Request::Get("key".to_owned()))?;
+    cluster.wait_for_line(0, since, |line| line.contains("cannot accept a connection"))?;
+    // No further connection arrives, so the listener raises no further event.
+    drop(idle);
+    receive(&waiting).map(drop)
 }

@@ -1,50 +1,21 @@
 //! Crashes and pauses of nodes.
 
 use std::fs::File;
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::process::Command;
+use std::io::Write;
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kvstore_core::raft::{
     AppendEntries, ClusterTime, Entry, LinkEvent, LogIndex, Message, NodeId, Payload,
     ReadIndexResponse, RequestVote, Term,
 };
-use kvstore_core::wire::BytesMut;
-use kvstore_core::wire::frame::{self, FrameKind};
-use kvstore_core::wire::layout::{take_whole, to_bytes};
-use kvstore_local_cluster::{Cluster, TIMEOUT};
-use small_node::connection::{MAX_FRAME_BYTES, encode};
+use kvstore_core::wire::layout::to_bytes;
+use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others};
+use rustix::process::Signal;
 use small_node::network::{Event, Network};
 use small_node::protocol::{Request, Response};
-use small_node::store::{Command::Put, WriteRequest};
 
-use crate::setup::{client, kill, members, prepared, running};
-
-/// Sends a request without waiting for the response.
-fn send(cluster: &Cluster, node: usize, request: &Request) -> Result<TcpStream> {
-    let mut socket = TcpStream::connect(cluster.endpoint(node))?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    socket.write_all(&encode(FrameKind::Request, request))?;
-    Ok(socket)
-}
-
-fn receive(mut socket: TcpStream) -> Result<Response> {
-    let mut input = BytesMut::new();
-    loop {
-        if let Some(frame) = frame::cut(&mut input, MAX_FRAME_BYTES)? {
-            return Ok(take_whole(frame.payload)?);
-        }
-        let mut byte = [0];
-        socket.read_exact(&mut byte)?;
-        input.extend_from_slice(&byte);
-    }
-}
-
-fn put(key: &str, value: &str) -> WriteRequest {
-    let command = Put { key: key.to_owned(), value: value.to_owned() };
-    WriteRequest { client: key.to_owned(), sequence: 1, command }
-}
+use crate::setup::{client, kill, members, prepared, put, receive, running, send, start_limited};
 
 #[test]
 fn keys_and_sessions_survive_a_crash_of_all_nodes_with_torn_records() -> Result<()> {
@@ -70,8 +41,20 @@ fn leader_without_a_majority_serves_neither_a_write_nor_a_read() -> Result<()> {
     kill(&mut cluster, 2)?;
     let write = send(&cluster, 0, &Request::Write(put("colour", "red")))?;
     let read = send(&cluster, 0, &Request::Get("colour".to_owned()))?;
-    assert!(matches!(receive(write)?, Response::Retry(None)));
-    assert!(matches!(receive(read)?, Response::Retry(None)));
+    assert!(matches!(receive(&write)?, Response::Retry(None)));
+    assert!(matches!(receive(&read)?, Response::Retry(None)));
+    Ok(())
+}
+
+#[test]
+fn frozen_leader_is_replaced_although_its_links_stay_open() -> Result<()> {
+    // This test waits for an election timeout, so it keeps the short default.
+    let mut cluster = Cluster::new(env!("CARGO_BIN_EXE_small_node").into(), 3, list_of_others)?;
+    let since = Instant::now();
+    (0..3).try_for_each(|node| cluster.start(node))?;
+    let first = cluster.wait_for(since, |line| line.text.contains("elected leader"))?.node;
+    cluster.signal(first, Signal::STOP)?;
+    cluster.wait_for(since, |line| line.node != first && line.text.contains("elected leader"))?;
     Ok(())
 }
 
@@ -84,7 +67,7 @@ fn follower_that_is_far_behind_catches_up() -> Result<()> {
         let write = |key| Request::Write(put(&format!("{round:128}{key:128}"), &"x".repeat(256)));
         let sockets: Vec<_> = (0..64).map(|number| send(&cluster, 0, &write(number))).collect();
         for socket in sockets {
-            assert!(matches!(receive(socket?)?, Response::Written(_)));
+            assert!(matches!(receive(&socket?)?, Response::Written(_)));
         }
     }
     client(&cluster, 0, "put last write")?;
@@ -109,7 +92,7 @@ fn wait_for<T>(network: &mut Network, pick: impl Fn(Event) -> Option<T>) -> Resu
 
 /// Pretends to be `node`, and waits for its link to the real node.
 fn pretend(cluster: &Cluster, node: usize) -> Result<Network> {
-    let mut network = Network::listen(members(cluster, node))?;
+    let mut network = Network::listen(members(cluster, node), TIMEOUT)?;
     let is_up = |event| matches!(event, Event::Link(REAL, LinkEvent::Up)).then_some(());
     wait_for(&mut network, is_up)?;
     Ok(network)
@@ -146,7 +129,7 @@ fn follower_serves_a_read_only_after_it_has_applied_the_read_index() -> Result<(
     // The acknowledgement of entry 2 shows that the follower has run a turn with the read index.
     append(&mut leader, 2, Term::ZERO, Term(1), Payload::NoOp { leader: NodeId(1) })?;
     append(&mut leader, 3, Term(1), Term(1), Payload::Command(to_bytes(&put("colour", "red"))))?;
-    assert!(matches!(receive(read)?, Response::Value(Some(value)) if value == "red"));
+    assert!(matches!(receive(&read)?, Response::Value(Some(value)) if value == "red"));
     Ok(())
 }
 
@@ -171,11 +154,7 @@ fn ask_for_vote(cluster: &Cluster, node: usize) -> Result<Option<bool>> {
 fn vote_is_sent_only_after_it_is_stored() -> Result<()> {
     let mut cluster = prepared(3)?;
     // With this limit, the kernel kills the node when it first writes to a file.
-    let node = cluster.command(2);
-    let mut limited = Command::new("sh");
-    limited.args(["-c", r#"ulimit -c 0; ulimit -f 0; exec "$0" "$@""#]);
-    limited.arg(node.get_program()).args(node.get_args()).env("RUST_LOG", "info");
-    cluster.start_as(2, limited)?;
+    start_limited(&mut cluster, 2, "-f 0")?;
     assert_eq!(ask_for_vote(&cluster, 0)?, None);
     cluster.wait_for_exit(2)?;
 
