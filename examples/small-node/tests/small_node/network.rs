@@ -95,8 +95,13 @@ fn busy_client_gets_one_request_per_turn_like_any_other() -> Result<()> {
     busy.write_all(&get("busy").repeat(1_000))?;
     other.write_all(&get("other").repeat(10))?;
     let deadline = network.now() + TIMEOUT;
-    while serve(&mut network, missing)? != ["busy", "other"] {
-        ensure!(network.now() < deadline, "no turn has taken one request from each client");
+    let mut left = 10;
+    while left > 0 {
+        ensure!(network.now() < deadline, "{left} requests of the other client were never taken");
+        let keys = serve(&mut network, missing)?;
+        let taken = |client: &str| keys.iter().filter(|key| *key == client).count();
+        assert!(taken("busy") <= 1, "one turn has taken {keys:?}");
+        left -= taken("other");
     }
     Ok(())
 }
