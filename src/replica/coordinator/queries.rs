@@ -89,6 +89,11 @@ impl Replica {
         self.timers.next_wake()
     }
 
+    /// Returns the deadline and name of each pending timer, roughly the earliest first.
+    pub fn pending_timers(&self) -> impl Iterator<Item = (Instant, &'static str)> {
+        self.timers.pending()
+    }
+
     /// Returns whether `process_ready` has work that it can do immediately.
     pub fn has_work(&self, now: Instant) -> bool {
         let has_work_on_state = self.raft.log().peek_to_apply().is_some()

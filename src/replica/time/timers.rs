@@ -70,6 +70,11 @@ impl Timers {
         self.wheel.next_wake()
     }
 
+    /// Returns the deadline and name of each pending timer, in the order of [`TimerWheel::iter`].
+    pub(crate) fn pending(&self) -> impl Iterator<Item = (Instant, &'static str)> {
+        self.wheel.iter().map(|(deadline, timer)| (deadline, timer.name()))
+    }
+
     /// Removes and returns the timers that are due, ordered by deadline.
     pub(crate) fn advance(&mut self, now: Instant) -> Vec<(TimerKey, ReplicaTimer)> {
         let mut fired = Vec::new();

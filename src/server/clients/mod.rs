@@ -298,6 +298,11 @@ impl Clients {
         }
     }
 
+    /// Returns the clients whose unsent output counts towards the shared limit, the largest first.
+    pub(super) fn by_output(&self) -> impl Iterator<Item = ConnectionId> {
+        self.output.largest_first()
+    }
+
     /// Returns how many bytes may be read from a client in this turn of the event loop.
     pub(super) fn input_allowance(&self, connections: &Connections, id: ConnectionId) -> usize {
         if !self.is_input_scarce()

@@ -9,7 +9,7 @@ use kvstore_protocol::hello::MemberAddress;
 use serde_json::{Value, json};
 
 use super::pages::STATE_CHECK_PERIOD;
-use crate::server::metrics::NodeRef;
+use crate::server::metrics::{LoopState, NodeRef, PendingTimer, SAMPLED_TIMERS, SocketState};
 
 /// The number of most recent log entries whose terms are sent to the view.
 const LAST_ENTRIES: u64 = 12;
@@ -17,7 +17,12 @@ const LAST_ENTRIES: u64 = 12;
 /// chosen.
 const FULLEST_RESOURCES: usize = 5;
 
-/// Returns everything that the live view shows about a node as JSON, except the election steps.
+/// Returns whether the node's heartbeats are rare enough for the view to show each of them.
+pub(super) fn is_slowed_down(node: &NodeRef<'_>) -> bool {
+    node.replica.raft().config().heartbeat >= STATE_CHECK_PERIOD
+}
+
+/// Returns what the live view shows about a node as JSON, except its elections and its event loop.
 pub(super) fn state(node: &NodeRef<'_>) -> Value {
     let status = node.status();
     let raft = node.replica.raft();
@@ -25,7 +30,7 @@ pub(super) fn state(node: &NodeRef<'_>) -> Value {
     let terms =
         (first..=status.last_index.0).filter_map(|index| raft.log().term_at(LogIndex(index)));
     // The election timer is not shown if it resets faster than the view is updated.
-    let is_timed = status.role != RoleName::Leader && raft.config().heartbeat >= STATE_CHECK_PERIOD;
+    let is_timed = status.role != RoleName::Leader && is_slowed_down(node);
     let deadline = Some(raft.next_deadline()).filter(|at| is_timed && *at < Instant::MAX);
     let warnings = node.replica.reports().warnings(node.now);
     let commits = &node.replica.reports().counters().commits;
@@ -38,6 +43,7 @@ pub(super) fn state(node: &NodeRef<'_>) -> Value {
         "role": status.role.as_str(),
         "term": status.term.0,
         "leader": status.leader.map(status_json::id),
+        "voted_for": raft.status().hard_state().voted_for.map(|member| status_json::id(member.id)),
         "snapshot": node.replica.snapshot_index().0,
         "applied": status.applied.0,
         "commit": status.commit.0,
@@ -51,6 +57,34 @@ pub(super) fn state(node: &NodeRef<'_>) -> Value {
         "warnings": warnings.iter().map(status_json::warning).collect::<Value>(),
         "quota": quota(&status.quota),
         "bounds": fullest(status.resources),
+    })
+}
+
+/// Returns a sample of the node's sockets and pending timers as JSON.
+pub(super) fn event_loop(node: &NodeRef<'_>) -> Value {
+    let LoopState { open, sockets, mut timers } = node.network.loop_state();
+    let of_replica = node.replica.pending_timers().take(SAMPLED_TIMERS);
+    timers.extend(of_replica.map(|(due, name)| PendingTimer { name, slot: None, due }));
+    timers.retain(|timer| timer.due < Instant::MAX);
+    timers.sort_by_key(|timer| timer.due);
+    let timer = |PendingTimer { name, slot, due }| json!({ "name": name, "slot": slot, "due_us": node.steps.micros_at(due) });
+    let takes_requests = node.replica.takes_requests(node.now);
+    let socket = |socket: SocketState| {
+        json!({
+            "slot": socket.slot,
+            "kind": socket.kind,
+            "node": socket.node.map(status_json::id),
+            "readable": socket.is_readable,
+            "writable": socket.is_writable,
+            "paused": socket.is_paused || socket.kind == "client" && !takes_requests,
+            "input_bytes": socket.input_bytes,
+            "output_bytes": socket.output_bytes,
+        })
+    };
+    json!({
+        "open": open,
+        "sockets": sockets.into_iter().map(socket).collect::<Value>(),
+        "timers": timers.into_iter().map(timer).collect::<Value>(),
     })
 }
 

@@ -95,8 +95,8 @@ impl Pages {
         }
     }
 
-    /// Returns the node's state and latest turns as JSON if the live view is due an update: at most
-    /// every 100 ms while the node does more than routine work, and otherwise once a second.
+    /// Returns the node's state, event loop and latest turns as JSON if the live view is due an
+    /// update: at most every 100 ms while the node has news, and otherwise once a second.
     pub(crate) fn news(&mut self, now: Instant, node: &NodeRef<'_>) -> Option<String> {
         if now < self.next_look {
             return None;
@@ -110,15 +110,18 @@ impl Pages {
         let is_reported = |(then, reported): &(Instant, _)| {
             *reported == state && now.since(*then) < VIEWER_UPDATE_PERIOD
         };
-        if !node.trace.has_news() && self.last_sent.as_ref().is_some_and(is_reported) {
+        let has_news = node.trace.has_news(overview::is_slowed_down(node));
+        if !has_news && self.last_sent.as_ref().is_some_and(is_reported) {
             return None;
         }
         let (_, state) = self.last_sent.insert((now, state));
         // The browser uses the timestamp `at_us` to estimate this node's clock offset. The
-        // timestamp is kept outside `state`, because `state` would otherwise differ at every check.
+        // timestamp and the event loop are kept outside `state`, because `state` would otherwise
+        // differ at every check.
         let at_us = node.steps.micros_at(node.now);
         let turns = serde_json::Value::from(node.trace.unsent(node.replica.reports().names()));
-        Some(format!("{{\"at_us\":{at_us},\"state\":{state},\"turns\":{turns}}}"))
+        let sample = overview::event_loop(node);
+        Some(format!("{{\"at_us\":{at_us},\"state\":{state},\"loop\":{sample},\"turns\":{turns}}}"))
     }
 
     /// Returns whether the snapshot `index` has changed since the previous call.

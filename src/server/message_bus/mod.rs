@@ -19,6 +19,8 @@
 //! The bus never polls. The server's event loop or a simulator passes in readiness events and the
 //! time.
 
+mod sample;
+
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
@@ -47,7 +49,7 @@ use super::handle::NodeHandle;
 use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES, Visitor};
 pub use super::inbound::Inbound;
 use super::inbound::Inbox;
-use super::metrics::{Activity, ElectionSteps, MessageKind, NetworkMetrics, TurnTrace};
+use super::metrics::{Activity, ElectionSteps, LoopState, MessageKind, NetworkMetrics, TurnTrace};
 use super::peers::{Links, MembershipView, Peers};
 use crate::replica::{ClientConnection, Transport, resource_usage};
 
@@ -836,6 +838,10 @@ impl NetworkMetrics for MessageBus {
 
     fn unreachable_members(&self) -> Vec<(NodeId, &str)> {
         self.links.unreachable_members(self.connections.now()).collect()
+    }
+
+    fn loop_state(&self) -> LoopState {
+        self.sample()
     }
 }
 

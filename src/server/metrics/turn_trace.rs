@@ -267,9 +267,10 @@ impl TurnTrace {
         self.unsent.push_back(turn);
     }
 
-    /// Returns whether the viewers have not received a turn that did more than routine work.
-    pub(crate) fn has_news(&self) -> bool {
-        self.unsent.iter().any(|turn| turn.interest() == Interest::Notable)
+    /// Returns whether the viewers have not received a turn. One that did only routine work counts
+    /// only if `counts_routine` is set.
+    pub(crate) fn has_news(&self, counts_routine: bool) -> bool {
+        self.unsent.iter().any(|turn| counts_routine || turn.interest() == Interest::Notable)
     }
 
     /// Returns the turns that the viewers have not received. Each step is an array of its name, its
@@ -339,9 +340,10 @@ mod tests {
             trace.end_turn(at(0), true, &MemberNames::default());
         }
         assert_eq!(Vec::from_iter(trace.unsent.iter().map(|turn| turn.number)), [2, 50, 51, 52]);
-        assert!(trace.has_news());
+        assert!(trace.has_news(false));
         trace.unsent.pop_front();
-        assert!(!trace.has_news(), "an idle node must not send ten updates per second");
+        assert!(!trace.has_news(false), "an idle node must not send ten updates per second");
+        assert!(trace.has_news(true));
     }
 
     #[test]

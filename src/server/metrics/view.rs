@@ -6,7 +6,7 @@ use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
 use kvstore_protocol::client::NodeStatus;
 use litemap::LiteMap;
 
-use super::{ElectionSteps, HandshakeCounts, PeerTraffic, RequestCounts, TurnTrace};
+use super::{ElectionSteps, HandshakeCounts, LoopState, PeerTraffic, RequestCounts, TurnTrace};
 use crate::replica::{Replica, Transport};
 use crate::server::turns::Turns;
 
@@ -19,6 +19,8 @@ pub(crate) trait NetworkMetrics: Transport {
     /// Returns the members that dial this node but do not respond at their addresses, each with
     /// that address.
     fn unreachable_members(&self) -> Vec<(NodeId, &str)>;
+    /// Returns a sample of the sockets and their timers.
+    fn loop_state(&self) -> LoopState;
 }
 
 /// Borrows the parts of a node that the metrics and HTTP pages report on.

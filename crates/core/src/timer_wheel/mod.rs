@@ -36,6 +36,8 @@
 //! The wheel never reads a clock. It follows scheme 7 of G. Varghese and T. Lauck, "Hashed and
 //! Hierarchical Timing Wheels" (SOSP 1987), and selects the level by digits as tokio does.
 
+use std::iter::successors;
+
 use slab::Slab;
 
 use crate::time::Instant;
@@ -131,6 +133,16 @@ impl<T> TimerWheel<T> {
     /// Returns whether no timers are pending.
     pub fn is_empty(&self) -> bool {
         self.timers.is_empty()
+    }
+
+    /// Returns the deadline and value of each pending timer. Earlier slots come first, but the
+    /// timers within a slot are unordered. Taking a few timers does not visit the others.
+    pub fn iter(&self) -> impl Iterator<Item = (Instant, &T)> {
+        let timer = |slot: Option<u32>| slot.map(|slot| &self.timers[slot as usize]);
+        let lists = [OVERDUE].into_iter().chain(0..OVERDUE).chain([FAR]);
+        lists
+            .flat_map(move |list| successors(timer(self.heads[list]), move |last| timer(last.next)))
+            .map(|timer| (timer.deadline, &timer.value))
     }
 
     /// Adds a timer. It fires on the first advance to a time at or after `deadline` rounded up to a

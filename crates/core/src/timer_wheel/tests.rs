@@ -396,3 +396,15 @@ proptest! {
         pair.compare();
     }
 }
+
+#[test]
+fn iter_lists_the_pending_timers_of_earlier_slots_first() {
+    let mut wheel = TimerWheel::new(Instant::from_millis(10));
+    for millis in [5_000, 1 << 40, 20, 3, 100, 20] {
+        wheel.insert(Instant::from_millis(millis), millis);
+    }
+    let cancelled = wheel.insert(Instant::from_millis(50), 50);
+    wheel.cancel(cancelled);
+    let listed = Vec::from_iter(wheel.iter().map(|(due, value)| (due.as_millis(), *value)));
+    assert_eq!(listed, [3, 20, 20, 100, 5_000, 1 << 40].map(|millis| (millis, millis)));
+}

@@ -21,6 +21,12 @@ pub(super) enum Action {
     Write { node: usize, key: String },
     /// Sends the latest write to a node again, with the same id.
     Repeat(usize),
+    /// Sends a read to a node. A local read takes the node's value without asking other nodes.
+    Read { node: usize, key: String, is_local: bool },
+    /// Starts a client that keeps requesting a large value from a node, in place of an earlier one.
+    Download(usize),
+    /// Makes that client read its responses, or stop reading them.
+    SetReading(bool),
     /// Kills a node with SIGKILL.
     Kill(usize),
     /// Starts a dead node with its data.
@@ -46,10 +52,20 @@ impl Action {
     pub(super) fn parse(body: &[u8]) -> Result<Self> {
         let json: Value = serde_json::from_slice(body).context("the body is not JSON")?;
         let node = |name| number(&json, name, 1..=MAX_NODES).map(|id| id as usize - 1);
+        let key = || match text(&json, "key")? {
+            "" => bail!("the key is empty; type one first"),
+            key => Ok(key.to_owned()),
+        };
         Ok(match text(&json, "action")? {
             "reset" => Self::Reset(number(&json, "nodes", 3..=MAX_NODES)? as usize),
-            "write" => Self::Write { node: node("node")?, key: text(&json, "key")?.to_owned() },
+            "write" => Self::Write { node: node("node")?, key: key()? },
             "repeat" => Self::Repeat(node("node")?),
+            name @ ("read" | "read locally") => {
+                Self::Read { node: node("node")?, key: key()?, is_local: name != "read" }
+            }
+            "download" => Self::Download(node("node")?),
+            "stop reading" => Self::SetReading(false),
+            "resume reading" => Self::SetReading(true),
             "kill" => Self::Kill(node("node")?),
             "restart" => Self::Restart(node("node")?),
             name @ ("freeze" | "thaw") => {

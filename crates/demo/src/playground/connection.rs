@@ -9,7 +9,7 @@ use bytes::BytesMut;
 /// How long the main thread waits for the kernel to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A connection on which one request has been sent. A stopped node may never respond to it.
+/// A connection on which a request has been sent. A stopped node may never respond to it.
 pub(super) struct Connection {
     stream: TcpStream,
     /// The bytes that have arrived and that the owner has not removed yet.
@@ -24,9 +24,15 @@ impl Connection {
             &address.parse().map_err(io::Error::other)?,
             CONNECT_TIMEOUT,
         )?;
+        stream.set_nodelay(true)?;
         stream.write_all(request)?;
         stream.set_nonblocking(true)?;
         Ok(Self { stream, input: BytesMut::new() })
+    }
+
+    /// Sends another request. Fails if the socket cannot take all of it immediately.
+    pub(super) fn send(&mut self, request: &[u8]) -> io::Result<()> {
+        self.stream.write_all(request)
     }
 
     /// Appends bytes that have arrived to `input`. Returns whether the connection is still open.

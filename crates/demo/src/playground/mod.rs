@@ -6,11 +6,12 @@
 
 mod action;
 mod connection;
+mod downloader;
 mod http;
 mod network;
 mod reports;
+mod requests;
 mod stage;
-mod writes;
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpListener;

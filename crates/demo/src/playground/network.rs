@@ -6,14 +6,19 @@
 //!
 //! Other frames are not shown and take no time. A cut link drops the nodes' status messages too,
 //! but not their handshakes, so it carries messages again as soon as it is healed.
+//!
+//! A node's live view shows no keys or values, so the network notes the command of each entry that
+//! it carries.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::{self, Receiver, SyncSender};
 use std::time::Duration;
 
+use kvstore_core::wire::entry::{Entry, Payload};
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::raft::{AppendResult, Message};
 use kvstore_local_cluster::proxy::Packet;
+use kvstore_protocol::client::{Command, Operation, Write};
 use kvstore_protocol::peer::PeerMessage;
 use serde_json::{Map, Value, json};
 
@@ -21,6 +26,10 @@ use serde_json::{Map, Value, json};
 const MIDPOINT: f64 = 0.5;
 /// The most messages in flight. Like a full router, the network drops any more.
 const MAX_MESSAGES: usize = 256;
+/// The most entries whose commands are kept for a page that connects later.
+const KEPT_COMMANDS: usize = 32;
+/// The longest value that is shown in a command, in bytes.
+const SHOWN_VALUE_BYTES: usize = 8;
 /// The initial travel time, in percent of the heartbeat interval. The nodes expect a round trip to
 /// fit into one interval.
 const TRAVEL_PERCENT: u64 = 40;
@@ -67,6 +76,8 @@ pub(super) struct Network {
     /// Each has the id of the first message after it.
     closes: Vec<(u64, Packet)>,
     cuts: BTreeSet<[usize; 2]>,
+    /// The commands of the latest entries, by index and term, which together identify an entry.
+    commands: BTreeMap<(u64, u64), String>,
     next_id: u64,
 }
 
@@ -83,6 +94,7 @@ impl Network {
             messages: Vec::new(),
             closes: Vec::new(),
             cuts: BTreeSet::new(),
+            commands: BTreeMap::new(),
             next_id: 0,
         }
     }
@@ -135,6 +147,14 @@ impl Network {
             }
             return;
         };
+        if let Message::AppendEntries(append) = &message {
+            for entry in &append.entries {
+                self.commands.insert((entry.index.0, entry.term.0), command_of(entry));
+                if self.commands.len() > KEPT_COMMANDS {
+                    self.commands.pop_first();
+                }
+            }
+        }
         if self.messages.len() < MAX_MESSAGES {
             let mut description = describe(&message);
             description["kind"] = message.name().into();
@@ -178,6 +198,11 @@ impl Network {
         self.heartbeat.mul_f64(self.travel_percent as f64 / 100.0)
     }
 
+    /// Returns the index, term and command of each of the latest entries.
+    pub(super) fn commands(&self) -> Value {
+        self.commands.iter().map(|((index, term), command)| json!([index, term, command])).collect()
+    }
+
     /// Describes the network for the page.
     pub(super) fn describe(&self) -> Value {
         let messages = self.messages.iter().map(|message| {
@@ -202,6 +227,29 @@ impl Network {
 /// Returns the same pair for both directions of a link.
 fn link(one: usize, other: usize) -> [usize; 2] {
     [one.min(other), one.max(other)]
+}
+
+/// Returns the command of an entry, in few enough letters for a cell of the page's logs.
+fn command_of(entry: &Entry) -> String {
+    let command = match &entry.payload {
+        Payload::NoOp { .. } => return "no-op".to_owned(),
+        Payload::Configuration(_) => return "config".to_owned(),
+        Payload::Command(command) => Command::decode(command.clone()),
+    };
+    match command {
+        Ok(Command::Write {
+            write: Write { operation: Operation::Put { key, value }, .. },
+            ..
+        }) => {
+            let value = if value.len() > SHOWN_VALUE_BYTES { "…".as_bytes() } else { &value[..] };
+            format!("{}={}", String::from_utf8_lossy(&key), String::from_utf8_lossy(value))
+        }
+        Ok(Command::SetStorageLimits(_)) => "quota".to_owned(),
+        Ok(Command::Timestamp) => "time".to_owned(),
+        Ok(Command::ExpireSessions) => "expiry".to_owned(),
+        // The playground's controls do not cause the other commands.
+        _ => "other".to_owned(),
+    }
 }
 
 /// Returns the fields of a message as a JSON object. Entries appear without their commands.

@@ -1,4 +1,4 @@
-//! The playground's cluster: its processes, their network and their client.
+//! The playground's cluster: its processes, their network and their clients.
 
 use std::time::{Duration, Instant};
 
@@ -11,9 +11,10 @@ use serde_json::{Value, json};
 
 use super::action::Action;
 use super::connection::Connection;
+use super::downloader::Downloader;
 use super::network::Network;
 use super::reports::{self, Reports};
-use super::writes::Writes;
+use super::requests::Requests;
 use crate::{DefaultTiming, current_program};
 
 /// A node that has not been killed.
@@ -49,7 +50,8 @@ pub(super) struct Stage {
     _cleaner: Cleaner,
     proxy_ports: Vec<Port>,
     network: Network,
-    writes: Writes,
+    requests: Requests,
+    downloader: Option<Downloader>,
     reports: Reports,
     playback: Playback,
     ticked_at: Instant,
@@ -75,7 +77,8 @@ impl Stage {
             _cleaner: cleaner,
             proxy_ports,
             network: Network::new(timing.heartbeat * slow),
-            writes: Writes::default(),
+            requests: Requests::default(),
+            downloader: None,
             reports: Reports::default(),
             playback: Playback::Running { may_pause_at: Instant::now() },
             ticked_at: Instant::now(),
@@ -99,8 +102,18 @@ impl Stage {
                 self.reports = old.reports;
                 self.reports.clear();
             }
-            Action::Write { node, key } => self.writes.write(node, &self.address(node)?, key)?,
-            Action::Repeat(node) => self.writes.repeat(node, &self.address(node)?)?,
+            Action::Write { node, key } => self.requests.write(node, &self.address(node)?, key)?,
+            Action::Repeat(node) => self.requests.repeat(node, &self.address(node)?)?,
+            Action::Read { node, key, is_local } => {
+                self.requests.read(node, &self.address(node)?, key, is_local);
+            }
+            Action::Download(node) => {
+                self.downloader = Some(Downloader::start(node, &self.address(node)?)?);
+            }
+            Action::SetReading(is_reading) => {
+                self.downloader.as_mut().context("no client is downloading")?.is_reading =
+                    is_reading;
+            }
             Action::Kill(node) => self.kill(node)?,
             Action::Restart(node) => self.start_node(node)?,
             Action::Freeze { node, is_frozen } => {
@@ -138,8 +151,12 @@ impl Stage {
             self.stop_or_continue()?;
         }
         let elapsed = std::mem::replace(&mut self.ticked_at, Instant::now()).elapsed();
-        self.network.advance(if self.is_paused() { Duration::ZERO } else { elapsed });
-        self.writes.receive();
+        let elapsed = if self.is_paused() { Duration::ZERO } else { elapsed };
+        self.network.advance(elapsed);
+        self.requests.receive();
+        if let Some(downloader) = &mut self.downloader {
+            downloader.advance(elapsed);
+        }
         for node in 0..self.processes.len() {
             let Some(Process { events, .. }) = &mut self.processes[node] else { continue };
             if events.receive() {
@@ -166,7 +183,9 @@ impl Stage {
             "is_paused": self.is_paused(),
             "conditions": conditions.collect::<Value>(),
             "network": self.network.describe(),
-            "writes": self.writes.describe(),
+            "commands": self.network.commands(),
+            "requests": self.requests.describe(),
+            "downloader": self.downloader.as_ref().map(Downloader::describe),
             "reports": self.reports.since(next_report),
         })
     }

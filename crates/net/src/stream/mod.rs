@@ -172,6 +172,11 @@ impl<S: Socket> Stream<S> {
         self.is_connected && self.readable
     }
 
+    /// Returns whether the socket may accept output.
+    pub fn is_writable(&self) -> bool {
+        self.is_connected && self.writable
+    }
+
     /// Returns whether the peer has closed its sending direction. Earlier data may still be unread.
     pub fn is_read_closed(&self) -> bool {
         self.read_closed

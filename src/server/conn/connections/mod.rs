@@ -159,6 +159,17 @@ impl Connections {
         self.now = now;
     }
 
+    /// Returns the number of open connections.
+    pub(crate) fn len(&self) -> usize {
+        self.slots.len()
+    }
+
+    /// Returns the connections in the first `count` slots. Searching for occupied slots instead
+    /// could scan the whole table.
+    pub(crate) fn in_first_slots(&self, count: usize) -> impl Iterator<Item = ConnectionId> {
+        (0..count).filter_map(|slot| Some(self.slots.get(slot)?.id))
+    }
+
     /// Returns the connection with this ID, or `None` if it was closed.
     pub(crate) fn get(&self, id: ConnectionId) -> Option<&ConnectionSlot> {
         self.slots.get(id.slot as usize).filter(|connection| connection.id == id)
@@ -353,10 +364,6 @@ mod tests {
     impl Connections {
         pub(crate) fn iter(&self) -> impl Iterator<Item = (ConnectionId, &ConnectionSlot)> {
             self.slots.iter().map(|(_, connection)| (connection.id, connection))
-        }
-
-        pub(crate) fn len(&self) -> usize {
-            self.slots.len()
         }
     }
 

@@ -52,11 +52,12 @@ class Feed {
       if (this.source.readyState === EventSource.CLOSED) setTimeout(() => this.open(), 2000);
     };
   }
-  onState({ at_us, state, turns = [] }) {
+  onState({ at_us, state, loop, turns = [] }) {
     // Estimate the offset between the node's clock and the browser's as the smallest delay seen.
     this.offset = Math.min(this.offset, clock() - at_us / 1000);
     this.updatedAt = clock();
     this.state = state;
+    this.loop = loop && { ...loop, at_us };
     this.turns = latestTurns([...this.turns, ...turns]);
     if (!feeds.has(state.node)) feeds.set(state.node, this);
     // Use the member list of the node with the highest commit index, which is the most up to date.
@@ -203,12 +204,12 @@ function matchesOf(state) {
   return new Map(known.map(({ id, match }) => [id, match]));
 }
 
-function drawEntry(state, index, isMatch) {
+function drawEntry(state, index, isMatch, commandOf) {
   const term = termAt(state, index);
   if (term === undefined) return html("i");
   const look = `entry${index <= state.commit ? " committed" : ""}${isMatch ? " match" : ""}`;
   const style = `--term:var(--t${term % 6})`, title = `entry ${index}, term ${term}`;
-  return html("i", { class: look, style, title }, abbreviate(term));
+  return html("i", { class: look, style, title }, abbreviate(term), commandOf ? html("small", {}, commandOf(index, term)) : []);
 }
 
 function describeLog({ last, commit, applied, snapshot }, match) {
@@ -221,9 +222,10 @@ function describeLog({ last, commit, applied, snapshot }, match) {
   ].filter(Boolean).join(" · ");
 }
 
-function drawLogs(nodes = liveNodes()) {
-  const last = Math.max(LOG_COLUMNS, ...nodes.map(({ state }) => state?.last ?? 0));
-  const indexes = Array.from({ length: LOG_COLUMNS }, (_, place) => last - LOG_COLUMNS + 1 + place);
+// Nodes do not report their commands, but the playground knows them and passes `commandOf`.
+function drawLogs(nodes = liveNodes(), columns = LOG_COLUMNS, commandOf = null) {
+  const last = Math.max(columns, ...nodes.map(({ state }) => state?.last ?? 0));
+  const indexes = Array.from({ length: columns }, (_, place) => last - columns + 1 + place);
   // A deposed leader may not have noticed its successor yet, so use the one with the highest term.
   const leaders = nodes.filter(({ state, absence }) => !absence && state.role === "leader");
   const matches = matchesOf(leaders.sort((a, b) => b.state.term - a.state.term)[0]?.state);
@@ -232,7 +234,7 @@ function drawLogs(nodes = liveNodes()) {
   const head = indexes.map((index) => html("span", { title: index }, abbreviate(index)));
   fill(byId("logs"), row("log indexes", "index", head), nodes.map(({ id, name, state, absence }) =>
     row(absence ? "log gone" : "log", `node ${name}`,
-      indexes.map((index) => drawEntry(state, index, matches.get(id) === index)),
+      indexes.map((index) => drawEntry(state, index, matches.get(id) === index, commandOf)),
       html("div", { class: "numbers" }, state ? describeLog(state, matches.get(id)) : absence))));
 }
 
@@ -331,10 +333,41 @@ function drawLoopChoice(node) {
     option("Show heartbeats", loop.showsRoutine, { showsRoutine: !loop.showsRoutine }));
 }
 
-function drawLoop(turnsOf = (id) => feeds.get(id)?.turns) {
+// A node stops reading from a client that has more unsent output than this.
+const PAUSING_BYTES = 1 << 20;
+const TIMER_CELLS = 6;
+
+function drawSocket({ slot, kind, node, readable, writable, paused, input_bytes, output_bytes }) {
+  const who = `#${slot} ${node ? `node ${nameOf(node)}` : kind}`;
+  const readiness = [readable && "read", writable && "write"].filter(Boolean).join(", ") || "nothing";
+  const cells = [who, readiness, paused ? "paused" : "on", formatBytes(input_bytes), formatBytes(output_bytes)];
+  const style = `--filled:${Math.min(100, 100 * output_bytes / PAUSING_BYTES)}%`;
+  return html("tr", { class: paused && "paused", style }, cells.map((text) => html("td", {}, text)));
+}
+
+function formatDelay(ms) {
+  if (ms <= 0) return "due";
+  return `in ${ms < 1000 ? `${Math.ceil(ms)} ms` : ms < 100e3 ? `${(ms / 1000).toFixed(1)} s` : `${formatInteger(ms / 60e3)} min`}`;
+}
+
+// Draws a node's sample of its sockets and timers. The delays count from `now_us` on that node's clock.
+function drawSample(sample, now_us = sample?.at_us) {
+  const { open = 0, sockets = [], timers = [] } = sample ?? {};
+  const head = html("tr", {}, ["Socket", "Ready for", "Reading", "Read buffer", "Write buffer"].map((title) => html("th", {}, title)));
+  const omitted = open - sockets.length;
+  fill(byId("sockets"), html("table", {}, head, sockets.map(drawSocket)), omitted ? html("p", {}, `and ${formatInteger(omitted)} more`) : []);
+  fill(byId("timers"), html("b", {}, "Next timers"), timers.slice(0, TIMER_CELLS).map(({ name, slot, due_us }) =>
+    html("div", {}, slot === null ? name : `${name} #${slot}`, html("time", {}, formatDelay((due_us - now_us) / 1000)))));
+}
+
+function drawLoop() {
   const node = loop.held?.node ?? loop.node ?? fresh().find(({ role }) => role === "leader")?.node ?? members[0]?.id;
+  drawSample(stateOf(node) && feeds.get(node).loop);
+  drawTurns(node, feeds.get(node)?.turns);
+}
+
+function drawTurns(node, all = []) {
   drawLoopChoice(node);
-  const all = turnsOf(node) ?? [];
   const listed = loop.held?.listed ?? all.filter(({ routine }) => loop.showsRoutine || !routine).slice(-TURN_ROWS).reverse();
   const shown = loop.held?.turn ?? all.findLast(hasWritten) ?? listed[0] ?? all.at(-1);
   turnRows.forEach((row, place) => {
@@ -347,7 +380,7 @@ function drawLoop(turnsOf = (id) => feeds.get(id)?.turns) {
   });
   if (!shown) return fill(byId("turn"), html("p", {}, "This node has not reported a turn yet."));
   const note = loop.held ? " (click it again to resume)" : hasWritten(shown) ? ", the last that wrote the log" : "";
-  fill(byId("turn"), html("h3", {}, `Turn ${formatInteger(shown.number)}${note}`), shown.steps.map(([name, micros, activities], place) => html("div", { class: "phase" },
+  fill(byId("turn"), html("h3", {}, `Turn ${formatInteger(shown.number)}${note}`), shown.steps.map(([name, micros, activities], place) => html("div", { class: activities.length ? "phase" : "phase idle" },
     html("code", {}, name), html("time", {}, `${millis(micros / 1000)} ms`),
     html("i", { style: `width:${place ? 100 * micros / Math.max(1, busyMicros(shown)) : 0}%` }),
     html("span", {}, activities.join(", ")))));
@@ -401,7 +434,7 @@ function messages(group) {
 
 const CAUSE_TEXT = {
   "timeout": "its election timer expired",
-  "lost connection": "the leader is dead",
+  "lost connection": "the leader appears to be dead",
   "leadership transfer": "the leader is transferring leadership to it",
   "bootstrap": "the cluster is new",
   "only voter": "it is the only voter",
@@ -410,7 +443,7 @@ const STEP_TEXT = {
   "last heard": (s) => `Node ${nameOf(s.node)} hears nothing from a leader after this moment.`,
   "detected": (s) => `Node ${nameOf(s.node)} suspects that the leader has failed: its election timer expired after ${s.waited.toFixed(1)} ms.`,
   "link lost": (s) => `Node ${nameOf(s.node)} has lost its connection to node ${nameOf(s.member)}.`,
-  "known dead": (s) => `Node ${nameOf(s.node)} knows that node ${nameOf(s.member)} is dead: its process is no longer listening.`,
+  "known dead": (s) => `Node ${nameOf(s.node)} presumes that node ${nameOf(s.member)} is dead: it cannot reconnect to that process.`,
   "pre-vote asked": (s) => `Node ${nameOf(s.from)} asks node ${nameOf(s.to)} for a pre-vote: would you vote for me?`,
   "pre-vote answered": (s) => `Node ${nameOf(s.from)} ${s.granted ? "grants" : "rejects"} the pre-vote.`,
   "vote asked": (s) => `Node ${nameOf(s.from)} asks node ${nameOf(s.to)} for its vote.`,

@@ -7,6 +7,8 @@ const REPLAY_SPEED = .25;
 let cursor = null, drawnCursor = null;
 let isReplaying = false;
 let selected = "node 1";
+// The node whose event loop is shown: the one that was selected last.
+let inspected = 1;
 
 const shownMoment = () => cursor === null ? present : moments[Math.floor(cursor)];
 
@@ -35,8 +37,7 @@ function intervene(action, fields) {
 // Returns the title, the fields and the buttons of a node. A button is [label, action, fields].
 function describeNode({ nodes }, node) {
   const { state, absence } = nodes[node - 1];
-  const matches = [...matchesOf(absence ? null : state)]
-    .map(([id, index]) => [`match index of ${id}`, index]);
+  const request = { node, key: byId("key").value };
   const toggle = absence === "frozen" ? ["Unfreeze", "thaw"] : ["Freeze", "freeze"];
   const buttons = absence === "dead" ? [["Restart", "restart"]] : [["Kill", "kill"], toggle];
   return {
@@ -46,11 +47,13 @@ function describeNode({ nodes }, node) {
       "term": state?.term,
       "last index": state?.last,
       "commit index": state?.commit,
-      ...Object.fromEntries(matches),
+      "applied": state?.applied,
     },
     buttons: [
       ...buttons.map((button) => [...button, { node }]),
-      ["Write to it", "write", { node, key: byId("key").value }],
+      ["Write to it", "write", request],
+      ["Read from it", "read", request],
+      ["Read locally", "read locally", request],
     ],
   };
 }
@@ -72,7 +75,8 @@ function describeMessage(moment, id) {
   const message = find(moment) ?? find(moments.findLast(find) ?? moment);
   if (!message) return { title: "No longer in flight", fields: {}, buttons: [] };
   const { kind, from, to, ...fields } = message.fields;
-  const entries = fields.entries?.map(({ index, term }) => `${index} (term ${term})`);
+  const entries = fields.entries?.map(({ index, term }) =>
+    `${index} (term ${term}, ${commandOf(index, term)})`);
   if (entries) fields.entries = entries.join(", ") || "none";
   const title = `${kind} ${from} → ${to}`;
   return find(moment)
@@ -109,10 +113,11 @@ function drawSelection(moment) {
   });
   const { fields, buttons } = describeTarget(moment, selected);
   drawIfChanged("fields", fields, () => fill(byId("fields"), Object.entries(fields)
-    .flatMap(([name, value]) => [html("dt", {}, name), html("dd", {}, String(value ?? "none"))])));
+    .map(([name, value]) =>
+      html("div", {}, html("dt", {}, name), html("dd", {}, String(value ?? "none"))))));
   // The past cannot be changed.
   const disabled = cursor !== null;
-  byId("write").disabled = byId("repeat").disabled = disabled;
+  for (const id of ["write", "repeat", "read"]) byId(id).disabled = disabled;
   drawIfChanged("actions", [buttons, disabled], () => fill(byId("actions"),
     buttons.map(([label, ...action]) => makeButton(label, () => intervene(...action), { disabled }))));
 }
@@ -141,7 +146,13 @@ function drawPlayground() {
   drawTime(moment);
   // A scene's rules outlive it if the page is reloaded.
   byId("leave").hidden = !Scene.current && !present.network.has_rules;
-  if (isDirty || cursor !== drawnCursor) drawLoop((id) => moment.nodes[id - 1]?.turns);
+  drawEventLoop(moment.nodes[inspected - 1] ?? moment.nodes[0]);
+}
+
+function drawEventLoop({ id, absence, sample, now_us, turns }) {
+  byId("loop-title").textContent = `Event loop of node ${id}${absence ? ` (${absence})` : ""}`;
+  drawSample(sample, now_us);
+  if (isDirty || cursor !== drawnCursor) drawTurns(id, turns);
   drawnCursor = cursor;
   isDirty = false;
 }
@@ -175,19 +186,24 @@ function togglePause() {
   send(present.is_paused ? "resume" : "pause");
 }
 
+// Selects a node, and shows its event loop.
+function inspect(node) {
+  selected = `node ${node}`;
+  inspected = node;
+  loop.held = null;
+  isDirty = true;
+}
+
 // A message would arrive before its fields could be read, so selecting it pauses the cluster.
 function select(target) {
   if (target?.startsWith("message") && !present.is_paused) send("pause");
+  const [kind, id] = (target ?? selected).split(" ");
+  if (kind === "node") inspect(Number(id));
   selected = target ?? selected;
-  const [kind, id] = selected.split(" ");
-  if (kind === "node") Object.assign(loop, { node: Number(id), held: null });
-  isDirty = true;
   drawPlayground();
-  // On a phone, the buttons are below the logs.
-  byId("actions").scrollIntoView({ block: "nearest" });
 }
 
-// Sends a write to the leader. Without one, a running node shows how it responds.
+// Sends a request to the leader. Without one, a running node shows how it responds.
 function submit(action) {
   const node = leaderOf(present) ?? present.nodes.find(({ absence }) => !absence);
   intervene(action, { node: node?.id ?? 1, key: byId("key").value });
@@ -195,7 +211,7 @@ function submit(action) {
 
 function markScene(title) {
   returnToPresent();
-  selected = "node 1";
+  inspect(1);
   for (const button of byId("scene-buttons").children) {
     button.setAttribute("aria-pressed", button.textContent === title);
   }
@@ -227,6 +243,7 @@ function connectControls() {
     five: () => startCluster(5),
     write: () => submit("write"),
     repeat: () => submit("repeat"),
+    read: () => submit("read"),
   };
   for (const [id, onclick] of Object.entries(clicks)) byId(id).onclick = onclick;
   byId("timeline").oninput = ({ target }) => goTo(target.valueAsNumber);
@@ -253,6 +270,10 @@ function startPlayground() {
   const kept = "header, #nodes, #replication, #loop";
   document.querySelectorAll(`main > :not(${kept}), #warnings`).forEach((part) => part.remove());
   byId("nodes").before(byId("controls").content);
+  byId("nodes").append(byId("panel"));
+  byId("replication").append(byId("ballots"), byId("client"));
+  document.querySelector("#replication > p").textContent = "An entry shows its term and command, "
+    + "and is filled once it is committed. ▲ marks the leader's match index for a follower.";
   addOverlay();
   connectControls();
   endScene();

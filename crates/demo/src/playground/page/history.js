@@ -8,6 +8,9 @@ const MAX_MOMENTS = 8000;
 const moments = [];
 // The latest moment. Unlike the last one in `moments`, it also changes during a pause.
 let present = null;
+// The command of each entry, by "index term". The first entry is never sent in an AppendEntries.
+const commands = new Map();
+const commandOf = (index, term) => index === 1 ? "config" : commands.get(`${index} ${term}`) ?? "?";
 
 // The demo relays the events of all nodes, so this feed opens no connection.
 class RelayedFeed extends Feed {
@@ -27,8 +30,9 @@ function updateFeeds({ cluster, conditions, reports }) {
     feeds.clear();
     members = [];
     moments.length = 0;
+    commands.clear();
     returnToPresent();
-    Object.assign(loop, { node: null, held: null });
+    loop.held = null;
   }
   conditions.forEach((condition, place) => {
     const feed = feeds.get(place + 1), hasRestarted = feed?.isDead && condition !== "dead";
@@ -44,22 +48,42 @@ function nodesOf({ conditions, is_paused }) {
     const absence = condition !== "running" ? condition : feed.state ? null : "starting";
     // The browser's clock keeps running during a pause, but the timer must appear to stand still.
     const timer = absence ? 0 : (is_paused && present?.nodes[place]?.timer) || timerOf(feed);
-    const { state, turns } = feed;
-    return { id, name: String(id), votes: true, state, turns, absence, timer };
+    const now_us = (is_paused && present?.nodes[place]?.now_us) || (clock() - feed.offset) * 1000;
+    const { state, turns } = feed, sample = feed.isDead ? null : feed.loop;
+    return { id, name: String(id), votes: true, state, turns, sample, now_us, absence, timer };
   });
 }
 
+// Returns the `earlier` votes together with those that the nodes report now. A node reports only
+// the vote of its current term.
+function votesOf(nodes, earlier) {
+  const added = nodes.filter(({ state }) => state?.voted_for)
+    .map(({ id, state }) => ({ term: state.term, voter: id, candidate: state.voted_for }))
+    .filter(({ term, voter }) => !earlier.some((old) => old.term === term && old.voter === voter));
+  return added.length ? [...earlier, ...added] : earlier;
+}
+
+// Returns the nodes that have voted for `candidate` in `term`.
+const votersOf = ({ votes }, candidate, term) => votes
+  .filter((vote) => vote.term === term && vote.candidate === candidate)
+  .map(({ voter }) => voter).sort();
+
+const pausedSocketOf = ({ sample }) => sample?.sockets.find(({ paused }) => paused);
+
 // Returns a text that differs between two moments if more than a position or a timer has changed.
-function outlineOf({ nodes, network, writes }) {
+function outlineOf({ nodes, network, requests, votes, downloader }) {
   const states = nodes.map(({ state, absence }) =>
     [absence, state?.role, state?.term, state?.last, state?.commit]);
-  return JSON.stringify([states, network.cuts, writes]);
+  const pauses = nodes.map((node) => pausedSocketOf(node)?.slot);
+  return JSON.stringify([states, pauses, network.cuts, requests, votes, downloader?.is_reading]);
 }
 
 function record(snapshot) {
   updateFeeds(snapshot);
-  const { cluster, is_paused, network, writes } = snapshot;
-  present = { cluster, is_paused, network, writes, nodes: nodesOf(snapshot) };
+  const { cluster, is_paused, network, requests, downloader } = snapshot, nodes = nodesOf(snapshot);
+  for (const [index, term, command] of snapshot.commands) commands.set(`${index} ${term}`, command);
+  const votes = votesOf(nodes, cluster === present?.cluster ? present.votes : []);
+  present = { cluster, is_paused, network, requests, downloader, nodes, votes };
   if (is_paused && moments.length) return;
   // Count only the time in which the cluster ran.
   const previous = moments.at(-1), receivedAt = clock();

@@ -1,5 +1,5 @@
 
-// Draws a moment: the live view's nodes and logs, and over them the cuts and the messages.
+// Draws a moment: the live view's nodes and logs, and over them the cuts, votes and messages.
 //
 // Everything that can be selected has a target, such as "node 1", "link 1 2" or "message 17".
 
@@ -12,6 +12,7 @@ const MESSAGE_KINDS = [
 ];
 // Messages keep this far to their right, so that opposite directions do not overlap.
 const LANE_OFFSET = 7;
+const SHOWN_ENTRIES = 7, SHOWN_TERMS = 3;
 
 // Unlike the live view, the playground knows which nodes are dead and which links are cut.
 function summarise(moment) {
@@ -63,6 +64,17 @@ function drawMessage({ id, position, is_held, fields }, centres, selected) {
     drawTarget("circle", { r: 12 }, `message ${id}`, selected));
 }
 
+const colourOf = (candidate) => `--candidate:var(--t${candidate})`;
+
+// Draws a badge with the vote that a node has cast in its current term.
+function drawBallot({ state }, { x, y }, radius) {
+  if (!state?.voted_for) return [];
+  const transform = `translate(${x} ${y + radius - 2})`;
+  return svg("g", { class: "ballot", style: colourOf(state.voted_for), transform },
+    svg("rect", { x: -24, y: -8, width: 48, height: 16, rx: 8 }),
+    svg("text", { y: 4 }, `vote: ${state.voted_for}`));
+}
+
 function drawOverlay({ nodes, network }, selected) {
   const centres = ringCentres(nodes.length), radius = nodeRadius(nodes.length);
   const links = pairsOf(nodes.map(({ id }) => id)).map(([one, other]) => {
@@ -82,6 +94,7 @@ function drawOverlay({ nodes, network }, selected) {
   const isRoutine = ({ fields }) => fields.kind.startsWith("Heartbeat");
   const messages = network.messages.toSorted((a, b) => isRoutine(b) - isRoutine(a));
   fill(byId("overlay"), links, crosses, circles,
+    nodes.flatMap((node, place) => drawBallot(node, centres[place], radius)),
     messages.map((message) => drawMessage(message, centres, selected)));
 }
 
@@ -94,13 +107,31 @@ function drawIfChanged(part, data, draw) {
   drawnData.set(part, text);
 }
 
-function drawWrites(writes) {
-  fill(byId("writes"), writes.toReversed().map(({ node, key, value, result }) =>
-    html("p", {}, html("b", {}, `${key} = ${value}`), ` to node ${node}: ${result ?? "waiting"}`)));
+function drawVotes(moment) {
+  const terms = [...new Set(moment.votes.map(({ term }) => term))].sort((a, b) => b - a);
+  const drawTally = (candidate, term) => {
+    const voters = votersOf(moment, candidate, term);
+    const text = `${voters.join(", ")} for node ${candidate}`;
+    return voters.length ? [" · ", html("span", { style: colourOf(candidate) }, text)] : [];
+  };
+  fill(byId("votes"), terms.slice(0, SHOWN_TERMS).map((term) => html("p", {},
+    html("b", {}, `Term ${term}`), moment.nodes.flatMap(({ id }) => drawTally(id, term)))));
+}
+
+function describeDownload({ node, is_connected, is_reading, requests, responses }) {
+  const condition = !is_connected ? "disconnected" : is_reading ? "reading" : "not reading";
+  const result = `${condition}, ${responses} of ${requests} responses`;
+  return { node, title: "download", result };
+}
+
+function drawRequests({ requests, downloader }) {
+  const rows = [...downloader ? [describeDownload(downloader)] : [], ...requests.toReversed()];
+  fill(byId("requests"), rows.map(({ node, title, result }) =>
+    html("p", {}, html("b", {}, title), ` at node ${node}: ${result ?? "waiting"}`)));
 }
 
 function drawMoment(moment, selected) {
-  const { nodes, writes } = moment, [severity, sentence] = summarise(moment);
+  const { nodes, requests, downloader, votes } = moment, [severity, sentence] = summarise(moment);
   drawIfChanged("sentence", sentence, () => {
     fill(byId("sentence"), sentence).className = severity;
   });
@@ -109,8 +140,9 @@ function drawMoment(moment, selected) {
   drawOverlay(moment, selected);
   const logs = nodes.map(({ state, absence }) =>
     [absence, state?.terms, state && describeLog(state), [...matchesOf(state)]]);
-  drawIfChanged("logs", logs, () => drawLogs(nodes));
-  drawIfChanged("writes", writes, () => drawWrites(writes));
+  drawIfChanged("logs", [logs, commands.size], () => drawLogs(nodes, SHOWN_ENTRIES, commandOf));
+  drawIfChanged("votes", votes, () => drawVotes(moment));
+  drawIfChanged("requests", [requests, downloader], () => drawRequests(moment));
 }
 
 function addOverlay() {

@@ -53,19 +53,28 @@ class Scene {
 
   settle(ids = allIds()) { return this.until(() => agreedLeader(ids)); }
 
-  // Sends a write, or repeats the last one, and waits until the snapshots include it.
+  // Sends a request for the key x, and waits until the snapshots include it.
   async submit(action, node) {
-    const before = present.writes.at(-1)?.id;
+    const before = present.requests.at(-1)?.id;
     await this.act(action, { node, key: "x" });
-    await this.until(() => present.writes.at(-1)?.id !== before);
+    await this.until(() => present.requests.at(-1)?.id !== before);
+  }
+
+  // Waits for the response to the latest request.
+  response() { return this.until(() => present.requests.at(-1).result && present.requests.at(-1)); }
+
+  // Like a real client, reads from `node` until it succeeds, and returns the response.
+  async read(node, action = "read") {
+    await this.submit(action, node);
+    const { result, has_succeeded } = await this.response();
+    return has_succeeded ? result : this.read(node, action);
   }
 
   // Like a real client, sends a write to the leader of the nodes `ids` until it succeeds. Returns
   // the response once all of them have committed the write.
   async write(ids, action = "write") {
     await this.submit(action, await this.settle(ids));
-    await this.until(() => present.writes.at(-1).result);
-    const { result, has_succeeded } = present.writes.at(-1);
+    const { result, has_succeeded } = await this.response();
     if (!has_succeeded) return this.write(ids, "repeat");
     await this.settle(ids);
     return result;
@@ -100,8 +109,9 @@ async function killLeader(scene) {
   await scene.ask("The followers are connected to the leader.", "Kill the leader");
   const old = await scene.settle();
   await scene.act("kill", { node: old });
-  scene.explain("Connections to the dead leader are refused, so no follower waits for its timer. "
-    + "One asks for a pre-vote, and then for a vote.");
+  inspect(othersThan(old)[0]);
+  scene.explain("New connections to the leader are refused, so the followers presume that it is dead "
+    + "and do not wait for their timers. One asks for a pre-vote, and then for a vote.");
   const leader = await scene.settle(othersThan(old));
   return `Node ${leader} has won term ${stateNow(leader).term} and committed an empty entry. `
     + "Press ◀ to go back through the election.";
@@ -123,10 +133,12 @@ async function freezeLeader(scene) {
   await scene.ask("Each heartbeat resets the followers' election timers.", "Freeze the leader");
   const old = await scene.settle();
   await scene.act("freeze", { node: old });
+  inspect(othersThan(old)[0]);
   scene.explain("The leader's connections stay open, so the followers must wait for their timers.");
   const leader = await scene.settle(othersThan(old));
   await scene.ask(`Node ${leader} has won. Node ${old} does not know that yet.`, "Unfreeze it");
   scene.explain(`Node ${old} reads the messages that have waited in its sockets.`);
+  inspect(old);
   await scene.act("thaw", { node: old });
   await scene.settle();
   return `Node ${old} has seen the higher term and stepped down.`;
@@ -136,6 +148,7 @@ async function cutFollower(scene) {
   await scene.ask("All three nodes are in the same term.", "Cut off a follower");
   const [follower] = othersThan(await scene.settle());
   await scene.setLinks("cut", follower);
+  inspect(follower);
   scene.explain(`No heartbeat reaches node ${follower}, so its election timer runs down.`);
   await scene.until(() => stateNow(follower).role === "pre-candidate");
   await scene.ask(`Node ${follower} asks for pre-votes in vain, and stays in term `
@@ -186,9 +199,7 @@ const responsesTo = (candidate, term) => [...feeds.get(candidate).steps.values()
   .filter((step) => step.what === "vote answered" && step.way === "in" && step.term === term);
 
 function describeVotes(candidate, term) {
-  const voters = responsesTo(candidate, term).filter(({ granted }) => granted);
-  const ids = [candidate, ...voters.map(({ member }) => member)];
-  return `${formatList(ids, "and")} voted for node ${candidate}`;
+  return `${formatList(votersOf(present, candidate, term), "and")} voted for node ${candidate}`;
 }
 
 // Random timeouts make a split vote rare, so rules choose the two candidates and their voters.
@@ -207,6 +218,7 @@ async function splitVote(scene) {
     voters.map((to) => rule("deliver", { kind: "PreVote", from, to, term })));
   await scene.act("rules", { rules: [...preVotes, noPreVotes, holdVotes] });
   await scene.act("kill", { node: old });
+  inspect(one);
   await scene.until(() => allTerm(candidates));
 
   const firstRequests = candidates.map((from, place) =>
@@ -224,6 +236,69 @@ async function splitVote(scene) {
   return `Node ${leader} has won term ${stateNow(leader).term}. The split vote only cost time.`;
 }
 
+// A leader that is only cut off steps down at about the time at which its successor is elected. One
+// that was also frozen wakes up afterwards, and still acts as the leader.
+async function staleRead(scene) {
+  scene.explain("Setting up: the client writes x=1.");
+  await scene.write(allIds());
+  await scene.ask("All three nodes have x=1.", "Freeze and cut off the leader");
+  const old = await scene.settle();
+  await scene.act("freeze", { node: old });
+  await scene.setLinks("cut", old);
+  scene.explain("The other two nodes elect a leader, and the client writes x=2 there.");
+  await scene.write(othersThan(old));
+  await scene.ask(`The write of x=2 is acknowledged. Node ${old} knows nothing of it.`,
+    "Unfreeze it, and read x");
+  inspect(old);
+  await scene.act("thaw", { node: old });
+  const local = await scene.read(old, "read locally");
+  await scene.submit("read", old);
+  scene.explain(`In the local copy of node ${old}, ${local}. Before it responds to an ordinary `
+    + "read, a majority must confirm that it still leads. Its heartbeats are lost, so the read waits.");
+  await scene.until(() => stateNow(old).role !== "leader");
+  await scene.ask(`No majority has confirmed node ${old}, so it has stepped down without returning `
+    + `a value. Its local copy is stale: there, ${local}.`, "Heal the links");
+  scene.explain(`Node ${old} finds the new leader, and catches up.`);
+  await scene.setLinks("heal", old);
+  await scene.settle();
+  const { result, has_succeeded } = await scene.response();
+  return `Now ${has_succeeded ? result : await scene.read(old)}. `
+    + "The read took longer, but it did not return the overwritten value.";
+}
+
+// The node closes a connection whose output makes no progress for 10 s, and `--slow` does not extend
+// that. The scene therefore has two endings.
+async function slowClient(scene) {
+  const node = await scene.settle(), { last } = stateNow(node);
+  const paused = () => pausedSocketOf(present.nodes[node - 1]);
+  const isClosed = () => !present.downloader.is_connected;
+  inspect(node);
+  scene.explain("Setting up: a client writes a large value.");
+  await scene.act("download", { node });
+  await scene.until(() => present.downloader && stateNow(node).last > last);
+  await scene.settle();
+  await scene.ask(`A client keeps requesting a value of 32 KiB from node ${node}. It reads each `
+    + "response, so the write buffer of its socket stays empty.", "Stop reading");
+  await scene.act("stop reading");
+  scene.explain("The client still sends requests. The responses first fill the kernel's buffers. "
+    + "The socket is then no longer ready for a write, and the node's write buffer grows.");
+  const { slot } = await scene.until(paused);
+  scene.explain(`The buffer has passed 1 MiB, so node ${node} stops reading from socket #${slot}. `
+    + "Another client now sends a write.");
+  await scene.write(allIds());
+  const pressed = scene.ask(`Reading from socket #${slot} is paused, but the other client was served. `
+    + `The node closes the socket when the timer "connection #${slot}" fires.`, "Read again");
+  await Promise.race([pressed, scene.until(isClosed)]);
+  scene.explain("The client reads, so the buffer drains and the node reads the waiting requests.");
+  await scene.act("resume reading");
+  const { requests } = present.downloader;
+  await scene.until(() => isClosed() || present.downloader.responses > requests && !paused());
+  return isClosed()
+    ? "The client read nothing for 10 s, so the node has closed its connection and freed the buffer. "
+      + "To see it recover instead, play the scene again."
+    : "The client has caught up, and has lost no response. Back-pressure delayed only this client.";
+}
+
 const SCENES = [
   { title: "1. Replicate", nodes: 3, play: replicate },
   { title: "2. Kill", nodes: 3, play: killLeader },
@@ -233,6 +308,8 @@ const SCENES = [
   { title: "6. No majority", nodes: 3, play: loseMajority },
   { title: "7. Uncommitted entry", nodes: 3, play: overwriteEntry },
   { title: "8. Split vote", nodes: 5, play: splitVote },
+  { title: "9. Stale read", nodes: 3, play: staleRead },
+  { title: "10. Slow client", nodes: 3, play: slowClient },
 ];
 const INVITATION = "Choose a scene, or click a node, a link or a message.";
 

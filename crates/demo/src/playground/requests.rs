@@ -1,10 +1,11 @@
-//! The playground's client. It sends each write once, to one node, and shows that node's response.
+//! The playground's client. It sends each request once, to one node, and shows that node's response.
 //!
 //! The client library would retry on other nodes, and so hide what a class is meant to see.
 
 use std::collections::VecDeque;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
+use bytes::Bytes;
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Writer};
@@ -21,8 +22,10 @@ const KEPT_ATTEMPTS: usize = 3;
 
 /// The latest attempts, oldest first.
 #[derive(Default)]
-pub(super) struct Writes {
+pub(super) struct Requests {
     attempts: VecDeque<Attempt>,
+    /// The number and key of the latest write. The number is also its value, and names its session.
+    latest_write: Option<(u64, String)>,
 }
 
 /// One request to one node.
@@ -30,36 +33,44 @@ struct Attempt {
     /// The attempt's sequence number, with which the page distinguishes a retry from its original.
     id: u64,
     node: usize,
-    /// The number of the write, which is also its value and names its session.
-    number: u64,
-    key: String,
+    /// The request as the page shows it, such as `write x=1`.
+    title: String,
     progress: Progress,
 }
 
 enum Progress {
     Waiting(Connection),
-    /// The write is committed. The text describes the response.
+    /// The request has succeeded. The text describes the response.
     Succeeded(String),
-    /// The attempt has ended for this reason. The write may still have been committed.
+    /// The attempt has ended for this reason. A write may still have been committed.
     Failed(String),
 }
 
-impl Writes {
+impl Requests {
     /// Sends a new write of `key` to the node with the index `node`, which listens on `address`.
     pub(super) fn write(&mut self, node: usize, address: &str, key: String) -> Result<()> {
-        ensure!(!key.is_empty(), "the key is empty; type one first");
-        let number = self.attempts.back().map_or(1, |latest| latest.number + 1);
-        self.send(node, address, number, key)
+        let number = self.latest_write.as_ref().map_or(1, |(number, _)| number + 1);
+        self.latest_write = Some((number, key));
+        self.repeat(node, address)
     }
 
     /// Sends the latest write again, with the same session and sequence number.
     pub(super) fn repeat(&mut self, node: usize, address: &str) -> Result<()> {
-        let latest = self.attempts.back().context("there is no write to repeat yet")?;
-        self.send(node, address, latest.number, latest.key.clone())
+        let (number, key) = self.latest_write.clone().context("there is no write to repeat yet")?;
+        let title = format!("write {key}={number}");
+        let body = put(&format!("write-{number}"), key.into(), number.to_string().into())?;
+        self.send(node, address, title, body);
+        Ok(())
     }
 
-    fn send(&mut self, node: usize, address: &str, number: u64, key: String) -> Result<()> {
-        let progress = match Connection::open(address, &encode(number, &key)?) {
+    /// Sends a read of `key`, which is linearizable unless `is_local` is set.
+    pub(super) fn read(&mut self, node: usize, address: &str, key: String, is_local: bool) {
+        let title = format!("read {key}{}", if is_local { " locally" } else { "" });
+        self.send(node, address, title, RequestBody::Get { key: key.into(), stale: is_local });
+    }
+
+    fn send(&mut self, node: usize, address: &str, title: String, body: RequestBody) {
+        let progress = match Connection::open(address, &[hello(), encode(1, body)].concat()) {
             Ok(connection) => Progress::Waiting(connection),
             Err(error) => Progress::Failed(error.kind().to_string()),
         };
@@ -67,8 +78,7 @@ impl Writes {
         if self.attempts.len() == KEPT_ATTEMPTS {
             self.attempts.pop_front();
         }
-        self.attempts.push_back(Attempt { id, node, number, key, progress });
-        Ok(())
+        self.attempts.push_back(Attempt { id, node, title, progress });
     }
 
     /// Reads the responses that have arrived.
@@ -84,13 +94,13 @@ impl Writes {
 
     /// Describes the attempts for the page. The result of one that is still waiting is `null`.
     pub(super) fn describe(&self) -> Value {
-        let describe = |Attempt { id, node, number, key, progress }: &Attempt| {
+        let describe = |Attempt { id, node, title, progress }: &Attempt| {
             let result = match progress {
                 Progress::Waiting(_) => None,
                 Progress::Succeeded(text) | Progress::Failed(text) => Some(text),
             };
             json!({
-                "id": id, "node": node + 1, "key": key, "value": number, "result": result,
+                "id": id, "node": node + 1, "title": title, "result": result,
                 "has_succeeded": matches!(progress, Progress::Succeeded(_)),
             })
         };
@@ -98,21 +108,30 @@ impl Writes {
     }
 }
 
-/// Encodes a client's hello, followed by the write with this `number`.
-fn encode(number: u64, key: &str) -> Result<Vec<u8>> {
-    let name = ClientName::new(format!("write-{number}").as_bytes()).context("invalid name")?;
-    let write = Write {
+/// Returns a put that is the first write of the session with this name.
+pub(super) fn put(session: &str, key: Bytes, value: Bytes) -> Result<RequestBody> {
+    let name = ClientName::new(session.as_bytes()).context("invalid name")?;
+    Ok(RequestBody::Write(Write {
         client: ClientId::Named(name),
         sequence: Sequence(1),
         acknowledged: Sequence(0),
-        operation: Operation::Put { key: key.to_owned().into(), value: number.to_string().into() },
-    };
-    let body = RequestBody::Write(write);
-    let request = Request { id: 1, time_left_ms: u32::MAX, options: Default::default(), body };
+        operation: Operation::Put { key, value },
+    }))
+}
+
+/// Returns the frame with which a client begins its connection.
+pub(super) fn hello() -> Bytes {
     let mut out = Writer::new();
     frame::encode(FrameKind::ClientHello, &mut out, |out| ClientHello::CURRENT.encode(out));
+    out.into_bytes()
+}
+
+/// Returns the frame of a request that has this `id` and no deadline.
+pub(super) fn encode(id: u64, body: RequestBody) -> Bytes {
+    let request = Request { id, time_left_ms: u32::MAX, options: Default::default(), body };
+    let mut out = Writer::new();
     frame::encode(FrameKind::Request, &mut out, |out| request.encode(out));
-    Ok(out.into_bytes().to_vec())
+    out.into_bytes()
 }
 
 /// Returns the result of an attempt, or `None` while its response is outstanding.
@@ -134,6 +153,13 @@ fn explain(Response { body, revision, .. }: Response) -> Progress {
         ResponseBody::Written { cached, .. } => {
             let how = if cached { "cached result," } else { "applied as" };
             return Progress::Succeeded(format!("{how} revision {revision}"));
+        }
+        ResponseBody::Value(None) => return Progress::Succeeded("no such key".to_owned()),
+        ResponseBody::Value(Some(value)) => {
+            return Progress::Succeeded(format!(
+                "the value is {}",
+                String::from_utf8_lossy(&value)
+            ));
         }
         ResponseBody::Error(RequestError::NotLeader { leader: Some(leader), .. }) => {
             format!("not the leader, try node {}", leader.id)
