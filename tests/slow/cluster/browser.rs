@@ -86,7 +86,7 @@ impl Browser {
     }
 
     /// Emulates a screen with this colour scheme and size.
-    fn imitate(&self, scheme: &str, width: u32, height: u32) -> Result<()> {
+    pub(crate) fn imitate(&self, scheme: &str, width: u32, height: u32) -> Result<()> {
         let colours = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
         let metrics =
             json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
@@ -158,7 +158,7 @@ fn view_outlives_the_node_that_served_it_and_shows_an_election() -> Result<()> {
     let leader = cluster.wait_until_whole()? + 1;
     browser.wait_for(&format!("Node {leader} leads term 2. 2 of 3 nodes are connected;"))?;
     for reported in [
-        format!("Node {leader} knows that node 1 is dead"),
+        format!("Node {leader} presumes that node 1 is dead"),
         format!("votes for node {leader}."),
         format!("Node {leader} wins a majority and leads term 2."),
     ] {
@@ -301,6 +301,9 @@ fn event_loop_panel_shows_the_turn_of_a_write_on_the_chosen_node() -> Result<()>
     for expected in ["sent AppendEntries to node 2", "passed 1 entry to the log's thread"] {
         ensure!(turn.contains(expected), "{turn}");
     }
+    browser.wait_for_text("sockets", "node 2")?;
+    browser.wait_for_text("sockets", "client")?;
+    browser.wait_for_text("timers", "Raft")?;
     browser.ensure_legible()?;
 
     browser.run("byId('loop-choice').children[1].click()")?;

@@ -5,6 +5,13 @@ window.textOf = (id) => byId(id).textContent;
 window.count = (selector) => all(selector).length;
 window.uncommitted = () => count("#logs .entry:not(.committed)");
 
+window.cellsOf = (row) => all(`${row} td`).map((cell) => cell.textContent);
+window.hiddenPixels = () => document.documentElement.scrollHeight - innerHeight;
+
+// Returns the commands in the log of a node.
+window.commandsOf = (id) =>
+  all("small", all("#logs .log")[id]).map((command) => command.textContent).join(" ");
+
 // Returns the number of the turn whose steps the event-loop panel shows.
 window.shownTurn = () => Number(textOf("turn").match(/[\d,]+/)[0].replaceAll(",", ""));
 

@@ -71,6 +71,7 @@ struct Playground {
 impl Playground {
     fn open() -> Result<Self> {
         let playground = Self { browser: Browser::open()?, demo: Demo::start()? };
+        playground.browser.imitate("light", 1280, 720)?;
         playground.browser.visit(&format!("http://127.0.0.1:{}/", playground.demo.port))?;
         playground.browser.run(include_str!("playground.js"))?;
         playground.wait_for("present && agreedLeader([1, 2, 3])")?;
@@ -96,15 +97,19 @@ impl Playground {
         self.wait_for(&format!("pointAt({target:?})")).map(drop)
     }
 
-    /// Presses each button in turn, and waits for a caption that contains `caption`.
+    /// Presses each button in turn, and waits for a caption that contains `caption`. Fails if the
+    /// page then needs to be scrolled.
     fn play(&self, buttons: &[&str], caption: &str) -> Result<()> {
         buttons.iter().try_for_each(|label| self.press(label))?;
-        self.wait_for(&format!("textOf('caption').includes({caption:?})")).map(drop)
+        self.wait_for(&format!("textOf('caption').includes({caption:?})"))?;
+        let hidden = self.browser.run("return hiddenPixels()")?;
+        ensure!(hidden == 0, "{hidden} pixels are off the screen at {caption:?}");
+        Ok(())
     }
 }
 
 #[test]
-fn every_scene_reaches_its_outcome() -> Result<()> {
+fn every_scene_about_replication_reaches_its_outcome() -> Result<()> {
     let page = Playground::open()?;
     // A scene must not depend on what the class has left behind.
     page.play(&["8. Split vote", "Kill the leader"], "has no leader")?;
@@ -112,6 +117,7 @@ fn every_scene_reaches_its_outcome() -> Result<()> {
 
     page.play(&["1. Replicate", "Write a key", "Repeat the write"], "cached result, revision 2")?;
     page.wait_for("equalLogs() === 3 && count('#logs .match') === 2")?;
+    page.wait_for("commandsOf(1).startsWith('config no-op') && commandsOf(3).endsWith('x=1')")?;
 
     page.play(&["2. Kill", "Kill the leader"], "has won term")?;
     page.wait_for("roles() === 'dead follower leader' && equalLogs() === 2")?;
@@ -144,22 +150,59 @@ fn every_scene_reaches_its_outcome() -> Result<()> {
     page.play(&["6. No majority", "Kill both followers"], "has stepped down")?;
     page.wait_for("textOf('sentence').startsWith('No majority') && uncommitted() === 1")?;
     page.play(&["Restart a follower"], "the write is committed")?;
-    page.wait_for("textOf('writes').includes('revision 2') && uncommitted() === 0")?;
+    page.wait_for("textOf('requests').includes('revision 2') && uncommitted() === 0")?;
 
     page.play(&["7. Uncommitted entry", "Write, and cut off the leader"], "is not committed")?;
     page.wait_for("equalLogs() === 2 && uncommitted() === 1")?;
+    page.wait_for("[1, 2, 3].filter((id) => commandsOf(id).includes('x=1')).length === 1")?;
     page.play(&["Heal the links"], "has been overwritten")?;
     page.wait_for("equalLogs() === 3 && uncommitted() === 0")?;
     // The write has had no effect, so a retry applies it for the first time.
     page.press("Repeat")?;
-    page.wait_for("textOf('writes').includes('applied as revision 2')")?;
+    page.wait_for("textOf('requests').includes('applied as revision 2')")?;
 
     page.play(&["8. Split vote", "Kill the leader"], "has no leader")?;
     page.wait_for(r"textOf('caption').match(/Nodes \d and \d voted for/g).length === 2")?;
-    page.wait_for("!roles().includes('leader')")?;
+    page.wait_for(r"/^Term \d+( · \d, \d for node \d){2}Term/.test(textOf('votes'))")?;
+    page.wait_for("!roles().includes('leader') && count('.ballot') >= 4")?;
     page.play(&["Let them retry"], "The split vote only cost time")?;
     page.wait_for("roles() === 'dead follower follower follower leader' && equalLogs() === 4")?;
     Ok(())
+}
+
+#[test]
+fn deposed_leader_has_a_stale_value_and_does_not_return_it() -> Result<()> {
+    let page = Playground::open()?;
+    let buttons = ["9. Stale read", "Freeze and cut off the leader", "Unfreeze it, and read x"];
+    page.play(&buttons, "has stepped down")?;
+    let requests = page.wait_for("present.requests")?;
+    let (local, ordinary) = (&requests[1], &requests[2]);
+    ensure!(local["title"] == "read x locally" && local["result"] == "the value is 1", "{local}");
+    ensure!(ordinary["title"] == "read x" && ordinary["has_succeeded"] == false, "{ordinary}");
+    page.play(&["Heal the links"], "Now the value is 2.")
+}
+
+#[test]
+fn client_that_stops_reading_is_paused_and_then_recovers_or_is_closed() -> Result<()> {
+    let page = Playground::open()?;
+    page.play(&["10. Slow client"], "stays empty")?;
+    page.wait_for("textOf('sockets').includes('client') && count('#sockets .paused') === 0")?;
+    // The page presses the button itself, so that no delay of the test uses up the node's 10 s.
+    page.browser.run("window.presser = setInterval(() => press('Read again'), 50)")?;
+    page.play(&["Stop reading"], "has caught up")?;
+    page.wait_for("count('#sockets .paused') === 0")?;
+    // The other client's write has succeeded while the socket was paused.
+    page.wait_for(
+        "cursor = moments.findLastIndex((moment) => !moment.downloader?.is_reading),
+         drawPlayground(), textOf('requests').includes('applied as revision')",
+    )?;
+    let row = page.wait_for("cellsOf('#sockets .paused').slice(1).join()")?;
+    let row = row.as_str().context("no row")?;
+    ensure!(row.starts_with("read,paused,") && row.ends_with(" MiB"), "{row}");
+
+    page.browser.run("clearInterval(presser)")?;
+    page.play(&["10. Slow client", "Stop reading"], "has closed it")?;
+    page.wait_for("!textOf('sockets').includes('client')").map(drop)
 }
 
 #[test]
@@ -187,7 +230,7 @@ fn controls_act_on_processes_links_and_history() -> Result<()> {
     page.press("Kill")?;
     page.wait_for("roles().includes('dead')")?;
     page.press("Write to it")?;
-    page.wait_for("textOf('writes').includes('node 3: connection refused')")?;
+    page.wait_for("textOf('requests').includes('node 3: connection refused')")?;
 
     // The history shows node 3 before it was killed, and offers no actions.
     page.wait_for("press('◀') && !roles().includes('dead')")?;
@@ -294,6 +337,8 @@ fn bad_requests_are_rejected_and_quit_cleans_up() -> Result<()> {
         (r#"{"action": "restart", "node": 1}"#, "already running"),
         (r#"{"action": "cut", "node": 1, "other": 5}"#, "there is no node 5"),
         (r#"{"action": "write", "node": 1, "key": ""}"#, "the key is empty"),
+        (r#"{"action": "read", "node": 1, "key": ""}"#, "the key is empty"),
+        (r#"{"action": "stop reading"}"#, "no client is downloading"),
         (r#"{"action": "repeat", "node": 1}"#, "no write to repeat"),
         (r#"{"action": "reset", "nodes": 1000}"#, "must be from 3 to 5"),
         (r#"{"action": "travel", "percent": 0}"#, "must be from 10 to 80"),

@@ -272,8 +272,8 @@ function startPlayground() {
   byId("nodes").before(byId("controls").content);
   byId("nodes").append(byId("panel"));
   byId("replication").append(byId("ballots"), byId("client"));
-  document.querySelector("#replication > p").textContent = "An entry shows its term and command, "
-    + "and is filled once it is committed. ▲ marks the leader's match index for a follower.";
+  document.querySelector("#replication > p").textContent = "Each entry shows its term and "
+    + "command, and is filled once committed. ▲ marks a follower's match index.";
   addOverlay();
   connectControls();
   endScene();

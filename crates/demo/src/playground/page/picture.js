@@ -71,7 +71,7 @@ function drawBallot({ state }, { x, y }, radius) {
   if (!state?.voted_for) return [];
   const transform = `translate(${x} ${y + radius - 2})`;
   return svg("g", { class: "ballot", style: colourOf(state.voted_for), transform },
-    svg("rect", { x: -24, y: -8, width: 48, height: 16, rx: 8 }),
+    svg("rect", { x: -26, y: -8, width: 52, height: 16, rx: 8 }),
     svg("text", { y: 4 }, `vote: ${state.voted_for}`));
 }
 
@@ -90,11 +90,11 @@ function drawOverlay({ nodes, network }, selected) {
   });
   const circles = centres.map(({ x, y }, place) =>
     drawTarget("circle", { cx: x, cy: y, r: radius + 9 }, `node ${place + 1}`, selected));
+  const ballots = nodes.flatMap((node, place) => drawBallot(node, centres[place], radius));
   // Heartbeats come first, so that they do not hide a message that was sent at the same time.
   const isRoutine = ({ fields }) => fields.kind.startsWith("Heartbeat");
   const messages = network.messages.toSorted((a, b) => isRoutine(b) - isRoutine(a));
-  fill(byId("overlay"), links, crosses, circles,
-    nodes.flatMap((node, place) => drawBallot(node, centres[place], radius)),
+  fill(byId("overlay"), links, crosses, ballots, circles,
     messages.map((message) => drawMessage(message, centres, selected)));
 }
 

@@ -272,6 +272,8 @@ async function slowClient(scene) {
   const node = await scene.settle(), { last } = stateNow(node);
   const paused = () => pausedSocketOf(present.nodes[node - 1]);
   const isClosed = () => !present.downloader.is_connected;
+  const closed = "The socket took no output for 10 s, so the node has closed it and freed the buffer. "
+    + "To see the client recover instead, play the scene again.";
   inspect(node);
   scene.explain("Setting up: a client writes a large value.");
   await scene.act("download", { node });
@@ -282,21 +284,21 @@ async function slowClient(scene) {
   await scene.act("stop reading");
   scene.explain("The client still sends requests. The responses first fill the kernel's buffers. "
     + "The socket is then no longer ready for a write, and the node's write buffer grows.");
-  const { slot } = await scene.until(paused);
+  const { slot } = await scene.until(() => paused() ?? isClosed());
+  if (isClosed()) return closed;
   scene.explain(`The buffer has passed 1 MiB, so node ${node} stops reading from socket #${slot}. `
     + "Another client now sends a write.");
   await scene.write(allIds());
   const pressed = scene.ask(`Reading from socket #${slot} is paused, but the other client was served. `
-    + `The node closes the socket when the timer "connection #${slot}" fires.`, "Read again");
+    + "After 10 s without progress, the node will close the socket.", "Read again");
   await Promise.race([pressed, scene.until(isClosed)]);
   scene.explain("The client reads, so the buffer drains and the node reads the waiting requests.");
   await scene.act("resume reading");
   const { requests } = present.downloader;
   await scene.until(() => isClosed() || present.downloader.responses > requests && !paused());
-  return isClosed()
-    ? "The client read nothing for 10 s, so the node has closed its connection and freed the buffer. "
-      + "To see it recover instead, play the scene again."
-    : "The client has caught up, and has lost no response. Back-pressure delayed only this client.";
+  if (isClosed()) return closed;
+  return "The client has caught up. Back-pressure limited the node's memory, and delayed only the "
+    + "client that caused it.";
 }
 
 const SCENES = [

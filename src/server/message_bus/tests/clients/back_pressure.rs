@@ -29,6 +29,29 @@ fn client_at_the_request_limit_is_paused_until_half_are_complete() {
 }
 
 #[test]
+fn sample_of_many_connections_is_small_and_includes_a_paused_client() {
+    let limits = Limits { clients: 100, ..LIMITS };
+    let mut world = World { limits, ..World::new() }.bootstrap(2);
+    let mut clients = Vec::from_iter((0..100).map(|_| world.connected(1)));
+    let (mut last, name) = clients.pop().unwrap();
+    world.node(1).bus.reply(name, &response(1, 1_500_000));
+    world.settle();
+    last.send_get(2);
+    world.settle();
+
+    let sample = world.node(1).bus.loop_state();
+    assert!(sample.open > 100 && sample.sockets.len() <= 12 && sample.timers.len() <= 12);
+    assert_eq!(sample.sockets[0].node, Some(NodeId(2)));
+    let paused = Vec::from_iter(sample.sockets.iter().filter(|socket| socket.is_paused));
+    let [socket] = paused[..] else { panic!("{sample:?}") };
+    assert_eq!(socket.slot, ConnectionId::from_u64(name.0).slot);
+    assert!(socket.is_readable && !socket.is_writable && socket.output_bytes > 1 << 20);
+
+    read_responses(&mut world, &mut last, 1);
+    assert!(!world.node(1).bus.loop_state().sockets.iter().any(|socket| socket.is_paused));
+}
+
+#[test]
 fn client_that_has_stopped_reading_is_closed_when_a_response_needs_its_memory() {
     let (mut world, mut clients) = small_node(5);
     let (mut healthy, name) = clients.pop().unwrap();
