@@ -41,7 +41,7 @@ book:
 # Records the README's animation, docs/pictures/failover.gif. Needs the Debian packages chromium,
 # chromium-driver and python3-pil.
 animation:
-	cargo build --bin kvstore
+	cargo build --profile test --bin kvstore
 	docs/pictures/record $(TARGET)/debug/kvstore
 
 # Builds build/kvstore_VERSION_ARCH.deb. Needs debhelper. See docs/operating/deploy/debian.md.

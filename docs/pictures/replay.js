@@ -9,9 +9,7 @@ const REPLAY_STYLE = `
   #clock { font-size: 16px; color: var(--soft); }
   #clock b { font-size: 28px; color: var(--text); font-variant-numeric: tabular-nums; }
   #nodes { display: flex; align-items: center; }
-  .step { grid-template-columns: 56px 108px minmax(0, 1fr); min-height: 24px; font-size: 13px; }
-  .step.later { visibility: hidden; }
-  .step { transition: none; }
+  .step { grid-template-columns: 56px 108px minmax(0, 1fr); min-height: 24px; font-size: 13px; transition: none; }
   main > :not(header, #nodes, #elections), #nodes > :not(#ring), #elections > :not(#steps) { display: none; }
 `;
 let replay = null;
@@ -19,7 +17,8 @@ let replay = null;
 // Lays out the page for a failover, and returns the time of its last frame in ms since the kill.
 function prepareReplay({ before, steps, took }) {
   members = before.members;
-  const events = steps.filter(({ what }) => !MESSAGES.includes(what) && what !== "snapshot");
+  // A winner records its victory at the end of that turn, so a follower could appear to know first.
+  const events = steps.filter(({ what }) => ![...MESSAGES, "snapshot", "new leader"].includes(what));
   const exchanged = messages(steps).filter(({ sent, received }) => sent && received);
   const rows = [...events, ...exchanged.map((message) => ({ ...message, at: message.sent }))]
     .filter(({ at }) => at <= took).sort((a, b) => a.at - b.at);
@@ -29,6 +28,7 @@ function prepareReplay({ before, steps, took }) {
   const lanes = members.map(({ name }, place) => svg("text", { x: 14 + laneWidth() * place, y: 16 }, name));
   const head = html("div", { class: "step" }, html("time"), html("div", {}, svg("svg", {}, lanes)));
   fill(byId("steps"), head, rows.map((row) => drawStep(row, 0)));
+  drawReplay(took);
   return took;
 }
 
