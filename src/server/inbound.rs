@@ -69,7 +69,7 @@ impl Inbound {
             Self::ClientGone(_) => Activity::Changed("a client disconnected"),
             Self::LinkUp(..) => Activity::Changed("a link to a member was established"),
             Self::LinkDown(_) => Activity::Changed("a link to a member was lost"),
-            Self::PeerDead(_) => Activity::Changed("a member is known to be dead"),
+            Self::PeerDead(_) => Activity::Changed("a member is presumed to be dead"),
             // The rest is bookkeeping, or HTTP, which would fill the live view with its own turns.
             _ => return None,
         })

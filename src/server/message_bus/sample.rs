@@ -9,8 +9,8 @@ use crate::server::metrics::{
 };
 
 impl MessageBus {
-    /// Returns the earliest timers and some sockets: first the connections to other nodes, then the
-    /// clients with the most unsent output, and then those at the start of the connection table.
+    /// Returns some of the earliest timers, and some sockets: first the connections to other nodes,
+    /// then the clients with the most unsent output, and then those in the first slots.
     pub(super) fn sample(&self) -> LoopState {
         let candidates = (self.links.peers.connections().take(SAMPLED_SOCKETS / 2))
             .chain(self.clients.by_output().take(SAMPLED_SOCKETS / 2))

@@ -27,7 +27,7 @@ pub(crate) enum Direction {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepKind {
     LinkLost,
-    /// The peer's process is known to be dead: reconnecting to its address was refused or reached a
+    /// The peer's process is presumed dead: reconnecting to its address was refused or reached a
     /// newer process.
     KnownDead,
     PreVoteRequest(Direction),
