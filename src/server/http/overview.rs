@@ -67,7 +67,10 @@ pub(super) fn event_loop(node: &NodeRef<'_>) -> Value {
     timers.extend(of_replica.map(|(due, name)| PendingTimer { name, slot: None, due }));
     timers.retain(|timer| timer.due < Instant::MAX);
     timers.sort_by_key(|timer| timer.due);
-    let timer = |PendingTimer { name, slot, due }| json!({ "name": name, "slot": slot, "due_us": node.steps.micros_at(due) });
+    let timer = |PendingTimer { name, slot, due }| {
+        let due_us = node.steps.micros_at(due);
+        json!({ "name": name, "slot": slot, "due_us": due_us })
+    };
     let takes_requests = node.replica.takes_requests(node.now);
     let socket = |socket: SocketState| {
         json!({

@@ -254,7 +254,8 @@ async function staleRead(scene) {
   const local = await scene.read(old, "read locally");
   await scene.submit("read", old);
   scene.explain(`In the local copy of node ${old}, ${local}. Before it responds to an ordinary `
-    + "read, a majority must confirm that it still leads. Its heartbeats are lost, so the read waits.");
+    + "read, a majority must confirm that it still leads. Its heartbeats are lost, so the "
+    + "read waits.");
   await scene.until(() => stateNow(old).role !== "leader");
   await scene.ask(`No majority has confirmed node ${old}, so it has stepped down without returning `
     + `a value. Its local copy is stale: there, ${local}.`, "Heal the links");
@@ -272,8 +273,8 @@ async function slowClient(scene) {
   const node = await scene.settle(), { last } = stateNow(node);
   const paused = () => pausedSocketOf(present.nodes[node - 1]);
   const isClosed = () => !present.downloader.is_connected;
-  const closed = "The socket took no output for 10 s, so the node has closed it and freed the buffer. "
-    + "To see the client recover instead, play the scene again.";
+  const closed = "The socket took no output for 10 s, so the node has closed it and freed the "
+    + "buffer. To see the client recover instead, play the scene again.";
   inspect(node);
   scene.explain("Setting up: a client writes a large value.");
   await scene.act("download", { node });
@@ -289,8 +290,8 @@ async function slowClient(scene) {
   scene.explain(`The buffer has passed 1 MiB, so node ${node} stops reading from socket #${slot}. `
     + "Another client now sends a write.");
   await scene.write(allIds());
-  const pressed = scene.ask(`Reading from socket #${slot} is paused, but the other client was served. `
-    + "After 10 s without progress, the node will close the socket.", "Read again");
+  const pressed = scene.ask(`Reading from socket #${slot} is paused, but the other client was `
+    + "served. After 10 s without progress, the node will close the socket.", "Read again");
   await Promise.race([pressed, scene.until(isClosed)]);
   scene.explain("The client reads, so the buffer drains and the node reads the waiting requests.");
   await scene.act("resume reading");
