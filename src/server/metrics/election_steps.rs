@@ -29,7 +29,7 @@ pub(crate) enum StepKind {
     LinkLost,
     /// The peer's process is presumed dead: reconnecting to its address was refused or reached a
     /// newer process.
-    KnownDead,
+    PresumedDead,
     PreVoteRequest(Direction),
     /// A response to a pre-vote request. The `bool` is true if the pre-vote was granted.
     PreVoteResponse(Direction, bool),
@@ -65,7 +65,7 @@ impl StepKind {
     fn name(self) -> &'static str {
         match self {
             Self::LinkLost => "link lost",
-            Self::KnownDead => "known dead",
+            Self::PresumedDead => "presumed dead",
             Self::PreVoteRequest(..) => "pre-vote asked",
             Self::PreVoteResponse(..) => "pre-vote answered",
             Self::VoteRequest(..) => "vote asked",
@@ -257,7 +257,7 @@ mod tests {
         let timeline = Timeline { cause: Cause::Timeout, last_heard: at, noticed: at, won: at };
         for what in [
             StepKind::LinkLost,
-            StepKind::KnownDead,
+            StepKind::PresumedDead,
             StepKind::PreVoteRequest(Direction::In),
             StepKind::PreVoteResponse(Direction::In, true),
             StepKind::VoteRequest(Direction::In),

@@ -181,7 +181,7 @@ impl Links {
                 inbox.push_back(Inbound::LinkDown(node));
             }
             Effect::Dead(node) => {
-                steps.note(connections.now(), StepKind::KnownDead, Some(node.id), Term::ZERO);
+                steps.note(connections.now(), StepKind::PresumedDead, Some(node.id), Term::ZERO);
                 inbox.push_back(Inbound::PeerDead(node));
             }
             Effect::Bootstrap(configuration) => inbox.push_back(Inbound::Bootstrap(configuration)),

@@ -389,7 +389,7 @@ fn surviving_nodes_report_the_election_steps_in_order() -> Result<()> {
     let term = line.text.split(' ').find_map(|word| word.strip_prefix("term="));
     let term: u64 = term.context("no term")?.parse()?;
     let of_winner = [
-        "known dead",
+        "presumed dead",
         "pre-vote asked out",
         "pre-vote answered in",
         "vote asked out",
@@ -406,7 +406,7 @@ fn surviving_nodes_report_the_election_steps_in_order() -> Result<()> {
             let what = step["what"].as_str().context("no name")?;
             let way = step["way"].as_str().map(|way| format!(" {way}")).unwrap_or_default();
             // Skip the bootstrap election. The death of a peer belongs to no term.
-            if step["term"] == term || what == "known dead" {
+            if step["term"] == term || what == "presumed dead" {
                 reported.push((step["at_us"].as_u64().context("no time")?, format!("{what}{way}")));
             }
         }
