@@ -126,9 +126,11 @@ impl Server {
     /// left work. Returns the time at which the wait ended.
     fn poll(&mut self) -> Result<Instant, RunError> {
         let now = self.clock.now();
+        // ANCHOR: timeout
         let deadlines = [self.node.end_turn(now), self.housekeeping.next_wake(now)];
         let timeout = deadlines.into_iter().flatten().min().map(|deadline| deadline.since(now));
         self.reactor.poll(&mut self.node, &self.clock, timeout)
+        // ANCHOR_END: timeout
     }
 
     /// Reads the input, fires the timers and carries out the effects, and then starts any

@@ -43,6 +43,7 @@ impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> 
         let is_awaited = Arc::new(Mutex::new(false));
         let worker = Self { jobs, done, is_awaited: Arc::clone(&is_awaited) };
         thread::Builder::new().name(name.to_owned()).spawn(move || {
+            // ANCHOR: work
             for job in waiting {
                 if results.send(work(job)).is_err() {
                     return;
@@ -51,6 +52,7 @@ impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> 
                     wake();
                 }
             }
+            // ANCHOR_END: work
         })?;
         Ok(worker)
     }

@@ -284,8 +284,10 @@ impl TcpSocket {
     }
 
     fn set_tcp_options(&self) -> io::Result<()> {
+        // ANCHOR: options
         ignore_if_reset(SockRef::from(&self.stream).set_tcp_nodelay(true))?;
         self.set_keepalive(KEEPALIVE_INTERVAL)
+        // ANCHOR_END: options
     }
 
     fn set_keepalive(&self, interval: Duration) -> io::Result<()> {

@@ -36,6 +36,7 @@ const CRATES: &[(&str, &str)] = &[
     ("etcd_api", ""),
     ("etcd", "core protocol tls process net http storage store client cli etcd_api gateway node"),
     ("small-node", "core"),
+    ("sockets", ""),
     ("testkit", "core protocol tls net storage client local-cluster"),
     ("etcd-testkit", "core protocol tls net client local-cluster testkit etcd_api"),
     ("same-features", ""),

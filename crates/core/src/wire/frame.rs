@@ -203,11 +203,13 @@ fn header(bytes: &[u8], limit: u32) -> Result<Option<(FrameKind, usize)>, FrameE
         return Ok(None);
     }
     let kind = FrameKind::from_byte(bytes[3]).ok_or(FrameError::Kind(bytes[3]))?;
+    // ANCHOR: length
     let length = LittleEndian::read_u32(&bytes[4..8]);
     if length > limit {
         return Err(FrameError::TooLarge { length, limit });
     }
     Ok(Some((kind, length as usize)))
+    // ANCHOR_END: length
 }
 
 #[cfg(test)]

@@ -200,10 +200,12 @@ impl<S: Socket> Stream<S> {
             }
             Ok(0) => Err(end()),
             Ok(count) => {
+                // ANCHOR: read
                 // A read that does not fill the buffer has drained the socket. If the peer has
                 // closed, stay readable anyway, because no further event would report the end of
                 // the stream.
                 self.readable = count == buffer.len() || self.read_closed;
+                // ANCHOR_END: read
                 self.append_input(&buffer[..count])?;
                 Ok(count)
             }
@@ -303,6 +305,7 @@ impl<S: Socket> Stream<S> {
                 Some(secured) => &mut secured.records,
                 None => &mut self.output,
             };
+            // ANCHOR: flush
             match self.socket.write(leaving.left()) {
                 Ok(0) => return self.on_broken(ErrorKind::WriteZero.into()),
                 Ok(count) => {
@@ -316,6 +319,7 @@ impl<S: Socket> Stream<S> {
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 Err(error) => return self.on_broken(error),
             }
+            // ANCHOR_END: flush
         }
         Ok(taken)
     }

@@ -138,8 +138,10 @@ impl Connections {
                 // waiting raise no new event, so accepting is retried after a pause, or as soon as
                 // a socket is closed.
                 Err(error) => {
+                    // ANCHOR: pause
                     self.is_paused = true;
                     self.timers.insert(self.now + net::ACCEPT_PAUSE, ConnectionTimer::Accept);
+                    // ANCHOR_END: pause
                     let hint = if net::is_exhausted(&error) {
                         " (raise the limit on open files)"
                     } else {

@@ -1,0 +1,418 @@
+//! The clients that check a server from outside.
+//!
+//! A slow machine cannot make a correct server fail, unless it exceeds `SOCKETS_WAIT_SECONDS`. Where
+//! a client pauses, a pause that is too short can only let a wrong server pass.
+
+use std::io::{self, ErrorKind, Write};
+use std::net::Shutdown;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use socket2::SockRef;
+
+use crate::Result;
+use crate::client::{Client, describe, frame};
+use crate::process::{Limits, Program, Server, wait_until};
+
+/// The first step whose server speaks in frames. Earlier ones echo.
+const FRAMES_STEP: usize = 4;
+const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+const OPEN_FILES: usize = 32;
+/// This is more than the kernel's buffers of one connection hold.
+const FLOOD_BYTES: usize = 128 << 20;
+
+struct Check {
+    /// The step that introduces the check. It applies to all later steps too.
+    step: usize,
+    name: &'static str,
+    run: fn(&mut Trial) -> Result<Outcome>,
+    limits: Limits,
+    /// The usual cause of a failure.
+    hint: &'static str,
+}
+
+enum Outcome {
+    Passed,
+    /// This system cannot run the check, for the given reason.
+    Skipped(&'static str),
+}
+
+use Outcome::{Passed, Skipped};
+
+const fn check(
+    step: usize,
+    name: &'static str,
+    run: fn(&mut Trial) -> Result<Outcome>,
+    hint: &'static str,
+) -> Check {
+    Check { step, name, run, limits: Limits::WIDE, hint }
+}
+
+const CHECKS: &[Check] = &[
+    check(
+        1,
+        "an idle client does not block another",
+        idle_client,
+        "The server is probably still waiting in a `read` from the first client.",
+    ),
+    check(
+        2,
+        "100 connections share a few threads",
+        few_threads,
+        "One thread must read from each socket that the poll reports as readable.",
+    ),
+    check(
+        2,
+        "a burst of 32 KiB gets its whole response",
+        burst,
+        "The kernel reports input only once. Do not sleep until a `read` has returned `WouldBlock`.",
+    ),
+    check(
+        3,
+        "a client that reads late is slowed down, and loses nothing",
+        late_reader,
+        "Keep what `write` did not accept until a writable event, and stop reading while that is much.",
+    ),
+    check(
+        4,
+        "a request may arrive in pieces",
+        split_request,
+        "A `read` can end anywhere. Leave the input alone until it holds the whole frame.",
+    ),
+    check(
+        4,
+        "pipelined requests get their responses in order",
+        pipelined_requests,
+        "One `read` can bring many frames. Handle each of them, and finish a put before the next.",
+    ),
+    check(
+        4,
+        "a length of 4 GiB ends the connection",
+        lying_length,
+        "Compare the length with the limit as soon as the header is complete.",
+    ),
+    Check {
+        limits: Limits { idle_timeout: IDLE_TIMEOUT, ..Limits::WIDE },
+        ..check(
+            5,
+            "a connection is closed when it is idle, and no sooner",
+            idle_timeout,
+            "Activity must restart the timer, and `poll` must wake up when a timer is due.",
+        )
+    },
+    check(
+        6,
+        "a put that waits for the disk delays no other client",
+        slow_disk,
+        "Only a worker thread may wait for the disk. It must wake the poll after each put.",
+    ),
+    check(
+        7,
+        "a client that has finished sending gets its responses",
+        half_close,
+        "A `read` of 0 bytes ends only the input. Close once all responses have been written.",
+    ),
+    check(
+        7,
+        "a reset ends only its own connection",
+        reset,
+        "An error of `read` or `write` must close that connection, and nothing else.",
+    ),
+    check(
+        7,
+        "a client that vanishes is noticed",
+        vanished_client,
+        "TCP sends nothing on a quiet connection, unless keep-alive probes are turned on.",
+    ),
+    Check {
+        limits: Limits { open_files: Some(OPEN_FILES), ..Limits::WIDE },
+        ..check(
+            8,
+            "the server outlasts a lack of file descriptors",
+            out_of_descriptors,
+            "Survive the error of `accept`, and call it again without waiting for an event.",
+        )
+    },
+    check(
+        8,
+        "a signal lets the put in flight finish",
+        graceful_shutdown,
+        "Close the listener first, end each connection after its last response, and then exit.",
+    ),
+];
+
+/// Runs the checks of `step` and then those of the earlier steps, until one fails.
+pub(crate) fn run(step: usize, program: Program) -> Result {
+    println!("Checking {program}");
+    for check in
+        (1..=step).rev().flat_map(|step| CHECKS.iter().filter(move |check| check.step == step))
+    {
+        print!("step {}: {:<60}", check.step, check.name);
+        io::stdout().flush()?;
+        let server = Server::start(program, check.limits)?;
+        match (check.run)(&mut Trial { server, has_frames: step >= FRAMES_STEP }) {
+            Ok(Passed) => println!("ok"),
+            Ok(Skipped(reason)) => println!("skipped, because {reason}"),
+            Err(seen) => {
+                println!("FAILED");
+                return Err(format!("{seen}\nHint: {}", check.hint).into());
+            }
+        }
+    }
+    println!("Step {step} is done.");
+    Ok(())
+}
+
+/// A fresh server, and the protocol that its clients speak.
+struct Trial {
+    server: Server,
+    has_frames: bool,
+}
+
+impl Trial {
+    /// Makes one request, and checks its response.
+    fn ping(&self, client: &mut Client) -> Result {
+        client.call("get nothing", if self.has_frames { "none" } else { "get nothing" })
+    }
+
+    /// Returns a client that the server has accepted and served.
+    fn client(&self) -> Result<Client> {
+        let mut client = Client::connect(&self.server)?;
+        self.ping(&mut client)?;
+        Ok(client)
+    }
+
+    /// Lets the server run a few turns, so that it sees what other clients have sent.
+    fn let_turns_pass(&self, client: &mut Client) -> Result {
+        (0..3).try_for_each(|_| self.ping(client))
+    }
+
+    /// Returns a request of 1 KiB that `client` can repeat, and its response.
+    fn repeatable(&self, client: &mut Client) -> Result<(Vec<u8>, Vec<u8>)> {
+        let letters = |count| ('a'..='z').cycle().take(count).collect::<String>();
+        let (key, value) = (letters(1016), letters(1014));
+        let request = frame(&format!("get {key}"));
+        if !self.has_frames {
+            return Ok((request.clone(), request));
+        }
+        client.call(&format!("put {key} {value}"), "ok")?;
+        Ok((request, frame(&format!("value {value}"))))
+    }
+}
+
+fn idle_client(trial: &mut Trial) -> Result<Outcome> {
+    let mut first = trial.client()?;
+    trial
+        .client()
+        .map_err(|seen| format!("A second client connected and sent a request. {seen}"))?;
+    trial.ping(&mut first)?;
+    Ok(Passed)
+}
+
+fn few_threads(trial: &mut Trial) -> Result<Outcome> {
+    let mut clients = (0..100).map(|_| trial.client()).collect::<Result<Vec<_>>>()?;
+    clients.iter_mut().try_for_each(|client| trial.ping(client))?;
+    if !cfg!(target_os = "linux") {
+        return Ok(Skipped("only Linux has /proc"));
+    }
+    match trial.server.status("Threads")? {
+        ..=20 => Ok(Passed),
+        threads => Err(format!("The server has {threads} threads.").into()),
+    }
+}
+
+fn burst(trial: &mut Trial) -> Result<Outcome> {
+    let mut client = trial.client()?;
+    let (request, response) = trial.repeatable(&mut client)?;
+    client.send(&request.repeat(32))?;
+    client.expect(&response.repeat(32))?;
+    Ok(Passed)
+}
+
+fn late_reader(trial: &mut Trial) -> Result<Outcome> {
+    let mut client = trial.client()?;
+    let (request, response) = trial.repeatable(&mut client)?;
+    let requests = request.repeat(64);
+    client.stream.set_write_timeout(Some(Duration::from_millis(200)))?;
+    let mut sent = 0;
+    while sent < FLOOD_BYTES {
+        match client.stream.write(&requests[sent % requests.len()..]) {
+            Ok(count) => sent += count,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                // A server that waits for this client's socket cannot serve another.
+                trial.client()?;
+                client.expect(&response.repeat(sent / request.len()))?;
+                return Ok(Passed);
+            }
+            Err(error) => {
+                let seen = describe(&error);
+                return Err(format!(
+                    "The client sent {} MiB without reading, and then {seen}.",
+                    sent >> 20
+                )
+                .into());
+            }
+        }
+    }
+    let memory =
+        trial.server.status("VmRSS").map(|kib| format!(" The server uses {} MiB.", kib >> 10));
+    let (sent, memory) = (sent >> 20, memory.unwrap_or_default());
+    Err(format!("The client sent {sent} MiB without reading, and was never blocked.{memory}")
+        .into())
+}
+
+fn split_request(trial: &mut Trial) -> Result<Outcome> {
+    let (mut client, mut other) = (trial.client()?, trial.client()?);
+    for piece in frame("put colour blue").chunks(3) {
+        client.send(piece)?;
+        trial.let_turns_pass(&mut other)?;
+    }
+    client.expect(&frame("ok"))?;
+    client.call("get colour", "value blue")?;
+    Ok(Passed)
+}
+
+fn pipelined_requests(trial: &mut Trial) -> Result<Outcome> {
+    let mut client = trial.client()?;
+    client.send(&["put a 1", "get a", "put a 2", "get a", "get b"].map(frame).concat())?;
+    client.expect(&["ok", "value 1", "ok", "value 2", "none"].map(frame).concat())?;
+    Ok(Passed)
+}
+
+fn lying_length(trial: &mut Trial) -> Result<Outcome> {
+    let mut client = trial.client()?;
+    client.send(&u32::MAX.to_le_bytes())?;
+    client.expect_end()?;
+    trial.client()?;
+    Ok(Passed)
+}
+
+fn idle_timeout(trial: &mut Trial) -> Result<Outcome> {
+    // The server may read its clock just before a request arrives. So only the time of the last
+    // request but one is certain to precede the start of the timer.
+    let mut sent = [Instant::now(); 2];
+    let mut client = Client::connect(&trial.server)?;
+    for _ in 0..8 {
+        let now = Instant::now();
+        if trial.ping(&mut client).is_err() {
+            break;
+        }
+        sent = [sent[1], now];
+        thread::sleep(IDLE_TIMEOUT / 5);
+    }
+    client.expect_end()?;
+    if sent[0].elapsed() < IDLE_TIMEOUT {
+        return Err(format!(
+            "The server closed a connection that had not been idle for {IDLE_TIMEOUT:?}."
+        )
+        .into());
+    }
+    // A connection that never sends anything needs a timer too.
+    drop(Client::connect(&trial.server)?);
+    Client::connect(&trial.server)?.expect_end()?;
+    Ok(Passed)
+}
+
+fn slow_disk(trial: &mut Trial) -> Result<Outcome> {
+    let (mut writer, mut reader) = (trial.client()?, trial.client()?);
+    let stall = trial.server.stall_disk()?;
+    writer.send(&frame("put colour blue"))?;
+    let served = trial.let_turns_pass(&mut reader);
+    served.map_err(|seen| format!("Another client sent a get during the put. {seen}"))?;
+    if writer.has_input()? {
+        return Err("The server responded to a put that was not on disk.".into());
+    }
+    reader.call("get colour", "none")?;
+    drop(stall);
+    writer.expect(&frame("ok")).map_err(|seen| format!("The disk finished the put. {seen}"))?;
+    reader.call("get colour", "value blue")?;
+    Ok(Passed)
+}
+
+fn half_close(trial: &mut Trial) -> Result<Outcome> {
+    let (mut client, mut other) = (trial.client()?, trial.client()?);
+    let stall = trial.server.stall_disk()?;
+    client.send(&frame("put colour blue"))?;
+    client.stream.shutdown(Shutdown::Write)?;
+    trial.let_turns_pass(&mut other)?;
+    drop(stall);
+    client.expect(&frame("ok"))?;
+    client.expect_end()?;
+    Ok(Passed)
+}
+
+fn reset(trial: &mut Trial) -> Result<Outcome> {
+    let (mut client, mut other) = (trial.client()?, trial.client()?);
+    let stall = trial.server.stall_disk()?;
+    client.send(&frame("put colour blue"))?;
+    trial.let_turns_pass(&mut other)?;
+    // With a linger time of zero, closing sends a reset.
+    SockRef::from(&client.stream).set_linger(Some(Duration::ZERO))?;
+    drop(client);
+    trial.let_turns_pass(&mut other)?;
+    // This client must not get the response to the put, even if it has the same token.
+    let mut next = trial.client()?;
+    drop(stall);
+    other.call("put shape round", "ok")?;
+    trial.ping(&mut next)?;
+    Ok(Passed)
+}
+
+fn vanished_client(trial: &mut Trial) -> Result<Outcome> {
+    if !cfg!(target_os = "linux") {
+        return Ok(Skipped("only Linux has socket filters"));
+    }
+    let before = trial.server.open_files()?;
+    let mut client = trial.client()?;
+    // The server's kernel would retransmit an unacknowledged response instead of probing. This part
+    // of a header carries the acknowledgement, and gets no response.
+    client.send(&[0])?;
+    #[cfg(target_os = "linux")]
+    {
+        // This program of one instruction, "return 0", makes the kernel drop each incoming packet.
+        let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
+        if SockRef::from(&client.stream).attach_filter(&drop_all).is_err() {
+            return Ok(Skipped("this kernel does not allow a socket filter"));
+        }
+    }
+    let problem = "the server still had the socket of a client that acknowledges nothing";
+    wait_until(problem, || Ok(trial.server.open_files()? <= before))?;
+    trial.client()?;
+    Ok(Passed)
+}
+
+fn out_of_descriptors(trial: &mut Trial) -> Result<Outcome> {
+    let mut first = trial.client()?;
+    let crowd = (0..OPEN_FILES).map(|_| Client::connect(&trial.server)).collect::<Result<Vec<_>>>();
+    let last = Client::connect(&trial.server);
+    let served = trial.let_turns_pass(&mut first);
+    served.map_err(
+        |_| "A crowd of clients connected, and the server stopped serving an earlier one.",
+    )?;
+    drop(crowd?);
+    trial
+        .ping(&mut last?)
+        .map_err(|seen| format!("The crowd left, but one client stayed. {seen}"))?;
+    Ok(Passed)
+}
+
+fn graceful_shutdown(trial: &mut Trial) -> Result<Outcome> {
+    let (mut writer, mut idle) = (trial.client()?, trial.client()?);
+    let stall = trial.server.stall_disk()?;
+    writer.send(&frame("put colour blue"))?;
+    trial.let_turns_pass(&mut idle)?;
+    trial.server.terminate()?;
+    idle.expect_end()?;
+    wait_until("the server still accepted connections", || {
+        Ok(Client::connect(&trial.server).is_err())
+    })?;
+    drop(stall);
+    writer.expect(&frame("ok")).map_err(|seen| format!("SIGTERM came during a put. {seen}"))?;
+    writer.expect_end()?;
+    drop((writer, idle));
+    wait_until("the server had not exited", || Ok(trial.server.exit_status()?.is_some()))?;
+    match trial.server.exit_status()? {
+        Some(status) if !status.success() => Err(format!("The server ended with {status}.").into()),
+        _ => Ok(Passed),
+    }
+}

@@ -1,0 +1,67 @@
+//! The file in which the servers of steps 6 to 8 keep their puts.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::path::Path;
+
+type Values = HashMap<Vec<u8>, Vec<u8>>;
+
+/// A file of keys and values in turn, each after its length in four bytes. It has no checksums, so
+/// it detects a put that a crash has cut short, but no other damage.
+pub(crate) struct LogFile(File);
+
+impl LogFile {
+    /// Opens or creates the file, and returns it with the latest value of each key.
+    pub(crate) fn open(path: &Path) -> io::Result<(Self, Values)> {
+        let mut file = File::options().read(true).append(true).create(true).open(path)?;
+        let mut bytes = Vec::new();
+        file.read_to_end(&mut bytes)?;
+        let mut values = Values::new();
+        let mut rest = &bytes[..];
+        while let Some((key, after_key)) = field(rest)
+            && let Some((value, after_value)) = field(after_key)
+        {
+            values.insert(key.to_vec(), value.to_vec());
+            rest = after_value;
+        }
+        file.set_len((bytes.len() - rest.len()) as u64)?;
+        Ok((Self(file), values))
+    }
+
+    /// Appends a put, and blocks until it is on disk.
+    ///
+    /// It holds the file's lock meanwhile. Another process can take that lock to copy the file
+    /// between two puts, or to play a slow disk, as the checks do.
+    pub(crate) fn append(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        let length = |field: &[u8]| (field.len() as u32).to_le_bytes();
+        self.0.lock()?;
+        self.0.write_all(&[&length(key), key, &length(value), value].concat())?;
+        self.0.sync_data()?;
+        self.0.unlock()
+    }
+}
+
+/// Splits `bytes` into its first key or value and the rest.
+fn field(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let (length, rest) = bytes.split_first_chunk()?;
+    rest.split_at_checked(u32::from_le_bytes(*length) as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn put_that_was_cut_short_is_dropped_and_later_puts_survive() {
+        let path = std::env::temp_dir().join(format!("sockets-test-{}", std::process::id()));
+        let (mut log, _) = LogFile::open(&path).unwrap();
+        log.append(b"a", b"1").unwrap();
+        log.append(b"a", b"2").unwrap();
+        log.0.set_len(19).unwrap();
+        LogFile::open(&path).unwrap().0.append(b"b", b"3").unwrap();
+        let (_, values) = LogFile::open(&path).unwrap();
+        std::fs::remove_file(path).unwrap();
+        assert_eq!(values, Values::from([(b"a".into(), b"1".into()), (b"b".into(), b"3".into())]));
+    }
+}
