@@ -141,8 +141,10 @@ impl Server {
                 Ok((stream, _)) => _ = self.add(stream),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
                 // EXERCISE: Survive the error, and try again later.
-                Err(_) => std::process::exit(1),
-                // END OF EXERCISE
+                Err(error) => {
+                    eprintln!("accept failed: {error}");
+                    std::process::exit(1);
+                } // END OF EXERCISE
             }
         }
     }

@@ -308,7 +308,6 @@ fn idle_timeout(trial: &mut Trial) -> Result<Outcome> {
         .into());
     }
     // A connection that never sends anything needs a timer too.
-    drop(Client::connect(&trial.server)?);
     Client::connect(&trial.server)?.expect_end()?;
     Ok(Passed)
 }
@@ -360,25 +359,34 @@ fn reset(trial: &mut Trial) -> Result<Outcome> {
 
 fn vanished_client(trial: &mut Trial) -> Result<Outcome> {
     if !cfg!(target_os = "linux") {
-        return Ok(Skipped("only Linux has socket filters"));
+        return Ok(Skipped("only Linux has /proc"));
     }
+    let mut other = trial.client()?;
     let before = trial.server.open_files()?;
-    let mut client = trial.client()?;
-    // The server's kernel would retransmit an unacknowledged response instead of probing. This part
-    // of a header carries the acknowledgement, and gets no response.
-    client.send(&[0])?;
-    #[cfg(target_os = "linux")]
-    {
-        // This program of one instruction, "return 0", makes the kernel drop each incoming packet.
-        let drop_all = [socket2::SockFilter::new(0x06, 0, 0, 0)];
-        if SockRef::from(&client.stream).attach_filter(&drop_all).is_err() {
-            return Ok(Skipped("this kernel does not allow a socket filter"));
-        }
+    // This client sends no data, because its kernel would retransmit what it never sees acknowledged.
+    let client = Client::connect(&trial.server)?;
+    trial.let_turns_pass(&mut other)?;
+    if drop_incoming_packets(&client).is_err() {
+        return Ok(Skipped("this system does not allow a socket filter"));
     }
     let problem = "the server still had the socket of a client that acknowledges nothing";
     wait_until(problem, || Ok(trial.server.open_files()? <= before))?;
-    trial.client()?;
+    trial.ping(&mut other)?;
     Ok(Passed)
+}
+
+/// Makes the kernel discard each packet for `client` before TCP sees it.
+fn drop_incoming_packets(client: &Client) -> io::Result<()> {
+    cfg_select! {
+        target_os = "linux" => {
+            // A filter returns how many bytes to keep. This one is the instruction "return 0".
+            SockRef::from(&client.stream).attach_filter(&[socket2::SockFilter::new(0x06, 0, 0, 0)])
+        }
+        _ => {
+            _ = client;
+            Err(ErrorKind::Unsupported.into())
+        }
+    }
 }
 
 fn out_of_descriptors(trial: &mut Trial) -> Result<Outcome> {

@@ -169,13 +169,14 @@ fn timers() -> Result<Plot> {
     macro_rules! nanoseconds_per_turn {
         ($timers:expr, $count:expr) => {{
             let (mut timers, mut now, mut turns) = ($timers, Instant::now(), 0);
-            let mut turn = || {
+            let mut turn = || -> Result {
                 turns += 1;
                 now += Duration::from_secs(30) / $count as u32;
                 timers.set(turns % $count, now + Duration::from_secs(60));
                 black_box((timers.pop_due(now), timers.next_wake()));
                 Ok(())
             };
+            (0..$count).try_for_each(|_| turn())?;
             seconds_per_call($count.max(50_000), &mut turn)? * 1e9
         }};
     }

@@ -11,6 +11,7 @@ const SLOTS: usize = 1024;
 pub(crate) struct Wheel {
     start: Instant,
     cursor: usize,
+    count: usize,
     /// The tick and the key of each timer, in no order.
     slots: Vec<Vec<(usize, usize)>>,
     /// The slot of each key, and its index in that slot.
@@ -20,19 +21,21 @@ pub(crate) struct Wheel {
 impl Wheel {
     pub(crate) fn new() -> Self {
         let slots = vec![Vec::new(); SLOTS];
-        Self { start: Instant::now(), cursor: 0, slots, place_of: Vec::new() }
+        Self { start: Instant::now(), cursor: 0, count: 0, slots, place_of: Vec::new() }
     }
 
-    /// Sets the timer of `key`, in place of any that it had.
     // ANCHOR: set
+    /// Sets the timer of `key`, in place of any that it had.
     pub(crate) fn set(&mut self, key: usize, deadline: Instant) {
         self.cancel(key);
         // Round up, so that no timer fires early.
-        let tick = (self.tick_at(deadline) + 1).max(self.cursor);
+        let tick = self.tick_at(deadline) + 1;
         let slot = tick % SLOTS;
         self.place_of.resize(self.place_of.len().max(key + 1), None);
         self.place_of[key] = Some((slot, self.slots[slot].len()));
         self.slots[slot].push((tick, key));
+        self.cursor = self.cursor.min(tick);
+        self.count += 1;
     }
     // ANCHOR_END: set
 
@@ -40,16 +43,15 @@ impl Wheel {
     pub(crate) fn cancel(&mut self, key: usize) {
         let Some((slot, index)) = self.place_of.get_mut(key).and_then(Option::take) else { return };
         self.slots[slot].swap_remove(index);
+        self.count -= 1;
         if let Some(&(_, moved)) = self.slots[slot].get(index) {
             self.place_of[moved] = Some((slot, index));
         }
     }
 
-    /// Returns the time of the next slot that holds a timer.
+    /// Returns when to call `pop_due`. It may find nothing then, if timers have been cancelled.
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        let mut ticks = self.cursor..self.cursor + SLOTS;
-        let tick = ticks.find(|tick| !self.slots[tick % SLOTS].is_empty())?;
-        Some(self.start + TICK * tick as u32)
+        (self.count > 0).then(|| self.start + TICK * self.cursor as u32)
     }
 
     /// Removes a timer that is due at `now`, and returns its key.
@@ -60,7 +62,10 @@ impl Wheel {
                 self.cancel(key);
                 return Some(key);
             }
-            self.cursor += 1;
+            // Skip the empty slots now, so that `next_wake` need not search.
+            let (next, end) = (self.cursor + 1, self.cursor + SLOTS);
+            self.cursor =
+                (next..end).find(|tick| !self.slots[tick % SLOTS].is_empty()).unwrap_or(end);
         }
         None
     }
