@@ -130,11 +130,11 @@ impl Server {
 
     /// Restarts the timers of active connections, and marks idle connections for closing.
     fn run_timers(&mut self, now: Instant) {
-        // EXERCISE: Restart the timer of each ready connection. Then handle the timers that are due.
+        // EXERCISE: Restart the timer of each ready connection. Then handle those that are due.
         // END OF EXERCISE
     }
 
-    /// Writes the output, and closes the connections that are done. Those with work left stay ready.
+    /// Writes the output, and closes finished connections. Those with work left stay ready.
     fn flush_and_close(&mut self) {
         for key in mem::take(&mut self.ready) {
             let connection = &mut self.connections[key];

@@ -144,7 +144,7 @@ impl Server {
     /// Applies the puts that have reached the disk, and responds to them.
     fn finish_puts(&mut self) -> io::Result<()> {
         while let Some(result) = self.disk.next_done() {
-            // After a failed write or sync, the content of the file is unknown, so the server exits.
+            // After a failed write or sync, the file's content is unknown, so the server exits.
             let put = result?;
             self.values.insert(put.key, put.value);
             let connection = &mut self.connections[put.connection];
@@ -169,7 +169,7 @@ impl Server {
         }
     }
 
-    /// Writes the output, and closes the connections that are done. Those with work left stay ready.
+    /// Writes the output, and closes finished connections. Those with work left stay ready.
     fn flush_and_close(&mut self) {
         for key in mem::take(&mut self.ready) {
             let connection = &mut self.connections[key];
@@ -236,7 +236,7 @@ impl Connection {
 
     /// Returns whether the connection can be closed now.
     fn is_done(&self) -> bool {
-        // EXERCISE: A connection whose input has ended is done once the client has been sent everything.
+        // EXERCISE: If the input has ended, close once the client has been sent everything.
         self.must_close && !self.is_waiting
         // END OF EXERCISE
     }

@@ -180,7 +180,7 @@ impl Server {
     /// Applies the puts that have reached the disk, and responds to them.
     fn finish_puts(&mut self) -> io::Result<()> {
         while let Some(result) = self.disk.next_done() {
-            // After a failed write or sync, the content of the file is unknown, so the server exits.
+            // After a failed write or sync, the file's content is unknown, so the server exits.
             let put = result?;
             self.values.insert(put.key, put.value);
             let connection = &mut self.connections[put.connection];
@@ -205,7 +205,7 @@ impl Server {
         }
     }
 
-    /// Writes the output, and closes the connections that are done. Those with work left stay ready.
+    /// Writes the output, and closes finished connections. Those with work left stay ready.
     fn flush_and_close(&mut self) {
         for key in mem::take(&mut self.ready) {
             let connection = &mut self.connections[key];
@@ -229,7 +229,7 @@ impl Server {
     fn on_signals(&mut self, now: Instant) {
         for _ in self.signals.pending() {
             // EXERCISE: Close the listener, set `stop_at`, and make all connections ready.
-            std::process::exit(1);
+            self.stop_at = Some(now);
             // END OF EXERCISE
         }
     }

@@ -131,7 +131,7 @@ impl Server {
 
     /// Restarts the timers of active connections, and marks idle connections for closing.
     fn run_timers(&mut self, now: Instant) {
-        // EXERCISE: Restart the timer of each ready connection. Then handle the timers that are due.
+        // EXERCISE: Restart the timer of each ready connection. Then handle those that are due.
         // This comes first, so that a client whose request has just arrived does not count as idle.
         for &key in &self.ready {
             self.timers.set(key, now + self.idle_timeout);
@@ -143,7 +143,7 @@ impl Server {
         // END OF EXERCISE
     }
 
-    /// Writes the output, and closes the connections that are done. Those with work left stay ready.
+    /// Writes the output, and closes finished connections. Those with work left stay ready.
     fn flush_and_close(&mut self) {
         for key in mem::take(&mut self.ready) {
             let connection = &mut self.connections[key];

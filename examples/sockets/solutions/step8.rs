@@ -181,7 +181,7 @@ impl Server {
     /// Applies the puts that have reached the disk, and responds to them.
     fn finish_puts(&mut self) -> io::Result<()> {
         while let Some(result) = self.disk.next_done() {
-            // After a failed write or sync, the content of the file is unknown, so the server exits.
+            // After a failed write or sync, the file's content is unknown, so the server exits.
             let put = result?;
             self.values.insert(put.key, put.value);
             let connection = &mut self.connections[put.connection];
@@ -206,7 +206,7 @@ impl Server {
         }
     }
 
-    /// Writes the output, and closes the connections that are done. Those with work left stay ready.
+    /// Writes the output, and closes finished connections. Those with work left stay ready.
     fn flush_and_close(&mut self) {
         for key in mem::take(&mut self.ready) {
             let connection = &mut self.connections[key];
@@ -353,8 +353,8 @@ impl Connection {
     /// Ends the connection of a stopping server without losing a response.
     fn wind_down(&mut self) -> io::Result<()> {
         // EXERCISE: Discard the input. After the last response, shut down the sending direction.
-        // Closing a socket that has unread input resets the connection, which can destroy responses.
-        // So the server reads on, and leaves it to the client to close first.
+        // Closing a socket that has unread input resets the connection, which can destroy
+        // responses. So the server reads on, and leaves it to the client to close first.
         self.input.clear();
         self.has_backlog = false;
         if !self.is_waiting && self.output.is_empty() {

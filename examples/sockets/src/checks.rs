@@ -204,7 +204,7 @@ fn idle_client(trial: &mut Trial) -> Result<Outcome> {
     let mut first = trial.client()?;
     trial
         .client()
-        .map_err(|seen| format!("A second client connected and sent a request. {seen}"))?;
+        .map_err(|seen| format!("A second client connected and sent a request.\n{seen}"))?;
     trial.ping(&mut first)?;
     Ok(Passed)
 }
@@ -317,13 +317,13 @@ fn slow_disk(trial: &mut Trial) -> Result<Outcome> {
     let stall = trial.server.stall_disk()?;
     writer.send(&frame("put colour blue"))?;
     let served = trial.let_turns_pass(&mut reader);
-    served.map_err(|seen| format!("Another client sent a get during the put. {seen}"))?;
+    served.map_err(|seen| format!("Another client sent a get during the put.\n{seen}"))?;
     if writer.has_input()? {
         return Err("The server responded to a put that was not on disk.".into());
     }
     reader.call("get colour", "none")?;
     drop(stall);
-    writer.expect(&frame("ok")).map_err(|seen| format!("The disk finished the put. {seen}"))?;
+    writer.expect(&frame("ok")).map_err(|seen| format!("The disk finished the put.\n{seen}"))?;
     reader.call("get colour", "value blue")?;
     Ok(Passed)
 }
@@ -400,7 +400,7 @@ fn out_of_descriptors(trial: &mut Trial) -> Result<Outcome> {
     drop(crowd?);
     trial
         .ping(&mut last?)
-        .map_err(|seen| format!("The crowd left, but one client stayed. {seen}"))?;
+        .map_err(|seen| format!("The crowd left, but one client stayed.\n{seen}"))?;
     Ok(Passed)
 }
 
@@ -415,7 +415,7 @@ fn graceful_shutdown(trial: &mut Trial) -> Result<Outcome> {
         Ok(Client::connect(&trial.server).is_err())
     })?;
     drop(stall);
-    writer.expect(&frame("ok")).map_err(|seen| format!("SIGTERM came during a put. {seen}"))?;
+    writer.expect(&frame("ok")).map_err(|seen| format!("SIGTERM came during a put.\n{seen}"))?;
     writer.expect_end()?;
     drop((writer, idle));
     wait_until("the server had not exited", || Ok(trial.server.exit_status()?.is_some()))?;

@@ -103,6 +103,6 @@ pub(crate) fn describe(error: &io::Error) -> String {
 }
 
 fn excerpt(bytes: &[u8]) -> String {
-    let more = if bytes.len() > 24 { "..." } else { "" };
-    format!("\"{}{more}\"", bytes[..bytes.len().min(24)].escape_ascii())
+    let more = if bytes.len() > 16 { "..." } else { "" };
+    format!("\"{}{more}\"", bytes[..bytes.len().min(16)].escape_ascii())
 }
