@@ -1,7 +1,7 @@
 //! The clients that check a server from outside.
 //!
-//! A slow machine cannot make a correct server fail, unless it exceeds `SOCKETS_WAIT_SECONDS`. Where
-//! a client pauses, a pause that is too short can only let a wrong server pass.
+//! A slow machine cannot make a correct server fail, unless it exceeds `SOCKETS_WAIT_SECONDS`.
+//! Where a client pauses, a pause that is too short can only let a wrong server pass.
 
 use std::io::{self, ErrorKind, Write};
 use std::net::Shutdown;
@@ -363,7 +363,8 @@ fn vanished_client(trial: &mut Trial) -> Result<Outcome> {
     }
     let mut other = trial.client()?;
     let before = trial.server.open_files()?;
-    // This client sends no data, because its kernel would retransmit what it never sees acknowledged.
+    // This client sends no data, because its kernel would retransmit what it never sees
+    // acknowledged.
     let client = Client::connect(&trial.server)?;
     trial.let_turns_pass(&mut other)?;
     if drop_incoming_packets(&client).is_err() {

@@ -1,5 +1,6 @@
 //! Checks each solution, and that it is its exercise with the gaps filled. The long suite checks
-//! that each unfinished exercise fails, so that these tests still pass once a student has solved it.
+//! that each unfinished exercise fails, so that these tests still pass once a student has solved
+//! it.
 
 use std::fs;
 use std::process::Command;

@@ -1,5 +1,5 @@
-//! Two collections of timers with the same four methods. A timer is named by a small number, such as
-//! the slab key of a connection.
+//! Two collections of timers with the same four methods. A timer is named by a small number, such
+//! as the slab key of a connection.
 
 mod heap;
 mod wheel;
