@@ -17,36 +17,37 @@ def set_programs(user):
 
 def follow(user):
     set_programs(user)
-    for path in sorted((user.clone / FOLDER).glob("*.md")):
-        page = Page(path)
-        if path.name[0].isdigit():
-            step(user, page, path.name[0])
-        elif path.name == "README.md":
-            for command in page.commands("How a step works"):
-                user.run(command)
-        page.ensure_all_taken()
+    with contextlib.ExitStack() as solved:
+        for path in sorted((user.clone / FOLDER).glob("*.md")):
+            page = Page(path)
+            if path.name[0].isdigit():
+                step(user, page, path.name[0], solved)
+            elif path.name == "README.md":
+                for command in page.commands("How a step works"):
+                    user.run(command)
+            page.ensure_all_taken()
 
 
-def step(user, page, number):
-    """Runs the blocks of a page in order. Those below the section "Exercise" see the solution."""
+def step(user, page, number, solved):
+    """Runs the blocks of a page in order. After the section "Exercise", puts the solution in place
+    until the exit stack `solved` closes."""
     path = f"examples/sockets/exercises/step{number}.rs"
     check = f"cargo run -qp sockets -- check {number}"
     has_failed = False
-    with contextlib.ExitStack() as solved:
-        for heading in re.findall(r"^## (.*)", page.prose, re.M):
-            if heading == "Watch the system calls":
-                trace(user, page, heading)
-            elif heading.startswith("Break it"):
-                old, new = re.search(r"replace `(.+?)` with `(.+?)`", page.prose_below(heading), re.I).groups()
-                with rewritten(user.clone / path, old, new):
-                    assert check in sessions(user, page, heading), f"{page.path}: the edit breaks nothing"
-            else:
-                has_failed |= check in sessions(user, page, heading)
-            if heading == "Exercise":
-                assert has_failed, f"{page.path} does not show the unfinished step failing"
-                solution = (user.clone / path.replace("exercises", "solutions")).read_text()
-                solved.enter_context(user.edit(path, (user.clone / path).read_text(), solution))
-                user.run(check)
+    for heading in re.findall(r"^#+ (.*)", page.prose, re.M):
+        if heading == "Watch the system calls":
+            trace(user, page, heading)
+        elif heading.startswith("Break it"):
+            old, new = re.search(r"replace `(.+?)` with `(.+?)`", page.prose_below(heading), re.I).groups()
+            with rewritten(user.clone / path, old, new):
+                assert check in sessions(user, page, heading), f"{page.path}: the edit breaks nothing"
+        else:
+            has_failed |= check in sessions(user, page, heading)
+        if heading == "Exercise":
+            assert has_failed, f"{page.path} does not show the unfinished step failing"
+            solution = (user.clone / path.replace("exercises", "solutions")).read_text()
+            solved.enter_context(user.edit(path, (user.clone / path).read_text(), solution))
+            user.run(check)
 
 
 @contextlib.contextmanager
