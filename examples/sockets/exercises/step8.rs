@@ -255,6 +255,8 @@ struct Connection {
     is_waiting: bool,
     /// Whether the client has said that it will send nothing more.
     input_ended: bool,
+    /// Whether the server has said that it will send nothing more.
+    output_ended: bool,
     must_close: bool,
 }
 
@@ -268,6 +270,7 @@ impl Connection {
             has_backlog: false,
             is_waiting: false,
             input_ended: false,
+            output_ended: false,
             must_close: false,
         }
     }

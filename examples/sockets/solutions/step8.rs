@@ -258,6 +258,8 @@ struct Connection {
     is_waiting: bool,
     /// Whether the client has said that it will send nothing more.
     input_ended: bool,
+    /// Whether the server has said that it will send nothing more.
+    output_ended: bool,
     must_close: bool,
 }
 
@@ -271,6 +273,7 @@ impl Connection {
             has_backlog: false,
             is_waiting: false,
             input_ended: false,
+            output_ended: false,
             must_close: false,
         }
     }
@@ -357,8 +360,10 @@ impl Connection {
         // responses. So the server reads on, and leaves it to the client to close first.
         self.input.clear();
         self.has_backlog = false;
-        if !self.is_waiting && self.output.is_empty() {
+        // Each call of `shutdown` causes an event, so repeating it would keep the loop awake.
+        if !self.is_waiting && self.output.is_empty() && !self.output_ended {
             self.stream.shutdown(Shutdown::Write)?;
+            self.output_ended = true;
         }
         // END OF EXERCISE
         Ok(())

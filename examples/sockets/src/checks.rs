@@ -68,6 +68,12 @@ const CHECKS: &[Check] = &[
         "The kernel reports input only once. Do not sleep until a `read` has returned `WouldBlock`.",
     ),
     check(
+        2,
+        "the server sleeps while its clients are quiet",
+        quiet_client,
+        "Clear `is_readable` at `WouldBlock`, and let `poll` sleep while no connection has work.",
+    ),
+    check(
         3,
         "a client that reads late is slowed down, and loses nothing",
         late_reader,
@@ -137,7 +143,7 @@ const CHECKS: &[Check] = &[
         8,
         "a signal lets the put in flight finish",
         graceful_shutdown,
-        "Close the listener first, end each connection after its last response, and then exit.",
+        "Close the listener, half-close each connection once after its last response, and then exit.",
     ),
 ];
 
@@ -187,6 +193,13 @@ impl Trial {
         (0..3).try_for_each(|_| self.ping(client))
     }
 
+    /// Stores a value of a megabyte, and returns the response to `get large`.
+    fn store_large_value(&self) -> Result<Vec<u8>> {
+        let value = "x".repeat(1_000_000);
+        self.client()?.call(&format!("put large {value}"), "ok")?;
+        Ok(frame(&format!("value {value}")))
+    }
+
     /// Returns a request of 1 KiB that `client` can repeat, and its response.
     fn repeatable(&self, client: &mut Client) -> Result<(Vec<u8>, Vec<u8>)> {
         let letters = |count| ('a'..='z').cycle().take(count).collect::<String>();
@@ -226,6 +239,17 @@ fn burst(trial: &mut Trial) -> Result<Outcome> {
     let (request, response) = trial.repeatable(&mut client)?;
     client.send(&request.repeat(32))?;
     client.expect(&response.repeat(32))?;
+    Ok(Passed)
+}
+
+fn quiet_client(trial: &mut Trial) -> Result<Outcome> {
+    if !cfg!(target_os = "linux") {
+        return Ok(Skipped("only Linux has /proc"));
+    }
+    let _stays = trial.client()?;
+    trial.server.expect_sleep()?;
+    drop(trial.client()?);
+    trial.server.expect_sleep().map_err(|seen| format!("A client disconnected.\n{seen}"))?;
     Ok(Passed)
 }
 
@@ -337,6 +361,17 @@ fn half_close(trial: &mut Trial) -> Result<Outcome> {
     drop(stall);
     client.expect(&frame("ok"))?;
     client.expect_end()?;
+    // With one of these counts, the kernel's buffers fill up during the last response.
+    let response = trial.store_large_value()?;
+    for count in 1..=6 {
+        let mut client = trial.client()?;
+        client.send(&frame("get large").repeat(count))?;
+        client.stream.shutdown(Shutdown::Write)?;
+        trial.let_turns_pass(&mut other)?;
+        trial.server.expect_sleep()?;
+        let received = client.expect(&response.repeat(count));
+        received.map_err(|seen| format!("The client was slow to read its responses.\n{seen}"))?;
+    }
     Ok(Passed)
 }
 
@@ -398,6 +433,7 @@ fn out_of_descriptors(trial: &mut Trial) -> Result<Outcome> {
     served.map_err(
         |_| "A crowd of clients connected, and the server stopped serving an earlier one.",
     )?;
+    trial.server.expect_sleep()?;
     drop(crowd?);
     trial
         .ping(&mut last?)
@@ -406,7 +442,9 @@ fn out_of_descriptors(trial: &mut Trial) -> Result<Outcome> {
 }
 
 fn graceful_shutdown(trial: &mut Trial) -> Result<Outcome> {
-    let (mut writer, mut idle) = (trial.client()?, trial.client()?);
+    let (mut writer, mut idle, mut slow) = (trial.client()?, trial.client()?, trial.client()?);
+    let response = trial.store_large_value()?;
+    slow.send(&frame("get large"))?;
     let stall = trial.server.stall_disk()?;
     writer.send(&frame("put colour blue"))?;
     trial.let_turns_pass(&mut idle)?;
@@ -415,10 +453,15 @@ fn graceful_shutdown(trial: &mut Trial) -> Result<Outcome> {
     wait_until("the server still accepted connections", || {
         Ok(Client::connect(&trial.server).is_err())
     })?;
+    trial.server.expect_sleep()?;
+    // Most of the response is still in the server's kernel, which a reset would discard.
+    slow.send(&frame("get nothing"))?;
+    let received = slow.expect(&response);
+    received.map_err(|seen| format!("A slow reader sent a request after SIGTERM.\n{seen}"))?;
     drop(stall);
     writer.expect(&frame("ok")).map_err(|seen| format!("SIGTERM came during a put.\n{seen}"))?;
     writer.expect_end()?;
-    drop((writer, idle));
+    drop((writer, idle, slow));
     wait_until("the server had not exited", || Ok(trial.server.exit_status()?.is_some()))?;
     match trial.server.exit_status()? {
         Some(status) if !status.success() => Err(format!("The server ended with {status}.").into()),

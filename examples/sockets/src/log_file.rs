@@ -9,7 +9,11 @@ type Values = HashMap<Vec<u8>, Vec<u8>>;
 
 /// A file of keys and values in turn, each after its length in four bytes. It has no checksums, so
 /// it detects a put that a crash has cut short, but no other damage.
-pub(crate) struct LogFile(File);
+pub(crate) struct LogFile {
+    file: File,
+    /// Whether a write has failed, so that the file may end in the middle of a put.
+    has_failed: bool,
+}
 
 impl LogFile {
     /// Opens or creates the file, and returns it with the latest value of each key.
@@ -26,19 +30,27 @@ impl LogFile {
             rest = after_value;
         }
         file.set_len((bytes.len() - rest.len()) as u64)?;
-        Ok((Self(file), values))
+        // An earlier process may have written a put without syncing it. And a new file survives a
+        // power cut only once its directory has been synced.
+        file.sync_all()?;
+        File::open(path.canonicalize()?.parent().expect("a file has a directory"))?.sync_all()?;
+        Ok((Self { file, has_failed: false }, values))
     }
 
-    /// Appends a put, and blocks until it is on disk.
+    /// Appends a put, and blocks until it is on disk. After one failure, every call fails.
     ///
     /// It holds the file's lock meanwhile. Another process can take that lock to copy the file
     /// between two puts, or to play a slow disk, as the checks do.
     pub(crate) fn append(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         let length = |field: &[u8]| (field.len() as u32).to_le_bytes();
-        self.0.lock()?;
-        self.0.write_all(&[&length(key), key, &length(value), value].concat())?;
-        self.0.sync_data()?;
-        self.0.unlock()
+        if self.has_failed {
+            return Err(io::Error::other("an earlier write to the file has failed"));
+        }
+        self.file.lock()?;
+        let written = self.file.write_all(&[&length(key), key, &length(value), value].concat());
+        let synced = written.and_then(|()| self.file.sync_data());
+        self.has_failed = synced.is_err();
+        self.file.unlock().and(synced)
     }
 }
 
@@ -58,7 +70,7 @@ mod tests {
         let (mut log, _) = LogFile::open(&path).unwrap();
         log.append(b"a", b"1").unwrap();
         log.append(b"a", b"2").unwrap();
-        log.0.set_len(19).unwrap();
+        log.file.set_len(19).unwrap();
         LogFile::open(&path).unwrap().0.append(b"b", b"3").unwrap();
         let (_, values) = LogFile::open(&path).unwrap();
         std::fs::remove_file(path).unwrap();

@@ -99,6 +99,15 @@ impl Server {
         Ok(words.find_map(|word| word.parse().ok()).ok_or(format!("{path} lacks {name}"))?)
     }
 
+    /// Waits until the server's main thread sleeps. Only Linux shows that, so on other systems it
+    /// returns immediately.
+    pub(crate) fn expect_sleep(&self) -> Result {
+        let path = format!("/proc/{}/status", self.child.id());
+        wait_until("the server was still running, although it had nothing to do", || {
+            Ok(!cfg!(target_os = "linux") || fs::read_to_string(&path)?.contains("(sleeping)"))
+        })
+    }
+
     /// Returns the number of open file descriptors. This works only on Linux.
     pub(crate) fn open_files(&self) -> Result<usize> {
         Ok(fs::read_dir(format!("/proc/{}/fd", self.child.id()))?.count())
