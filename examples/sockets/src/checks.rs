@@ -3,11 +3,12 @@
 //! A slow machine cannot make a correct server fail, unless it exceeds `SOCKETS_WAIT_SECONDS`.
 //! Where a client pauses, a pause that is too short can only let a wrong server pass.
 
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::net::Shutdown;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
 use socket2::SockRef;
 
 use crate::Result;
@@ -71,19 +72,19 @@ const CHECKS: &[Check] = &[
         2,
         "the server sleeps while its clients are quiet",
         quiet_client,
-        "Clear `is_readable` at `WouldBlock`, and let `poll` sleep while no connection has work.",
+        "Clear `is_readable` at `WouldBlock`, close at `Ok(0)`, and let `poll` sleep without work.",
     ),
     check(
         3,
         "a client that reads late is slowed down, and loses nothing",
         late_reader,
-        "Keep what `write` did not accept until a writable event, and stop reading while that is much.",
+        "Keep the bytes that `write` did not accept for a later turn. Stop reading while they pile up.",
     ),
     check(
         4,
         "a request may arrive in pieces",
         split_request,
-        "A `read` can end anywhere. Leave the input alone until it holds the whole frame.",
+        "Decode the length as little-endian, and leave the input alone until it holds the whole frame.",
     ),
     check(
         4,
@@ -103,14 +104,23 @@ const CHECKS: &[Check] = &[
             5,
             "a connection is closed when it is idle, and no sooner",
             idle_timeout,
-            "Activity must restart the timer, and `poll` must wake up when a timer is due.",
+            "Activity must restart the timer. `poll` must wake up for it, and the turn must visit its key.",
+        )
+    },
+    Check {
+        limits: Limits { idle_timeout: IDLE_TIMEOUT, ..Limits::WIDE },
+        ..check(
+            5,
+            "a stall of the server does not make a client idle",
+            stalled_server,
+            "Restart the timers of the ready connections before you look for timers that are due.",
         )
     },
     check(
         6,
         "a put that waits for the disk delays no other client",
         slow_disk,
-        "Only a worker thread may wait for the disk. It must wake the poll after each put.",
+        "The loop must wait neither for the disk nor for the worker, which wakes it after each put.",
     ),
     check(
         7,
@@ -136,7 +146,7 @@ const CHECKS: &[Check] = &[
             8,
             "the server outlasts a lack of file descriptors",
             out_of_descriptors,
-            "Survive the error of `accept`, and call it again without waiting for an event.",
+            "Return from `accept` after the error, and call it again a little later, even without an event.",
         )
     },
     check(
@@ -144,6 +154,12 @@ const CHECKS: &[Check] = &[
         "a signal lets the put in flight finish",
         graceful_shutdown,
         "Close the listener, half-close each connection once after its last response, and then exit.",
+    ),
+    check(
+        8,
+        "a second signal ends the grace period",
+        second_signal,
+        "If `stop_at` is already set, move it to `now`.",
     ),
 ];
 
@@ -161,7 +177,11 @@ pub(crate) fn run(step: usize, program: Program) -> Result {
             Ok(Skipped(reason)) => println!("skipped, because {reason}"),
             Err(seen) => {
                 println!("FAILED");
-                return Err(format!("{seen}\nHint: {}", check.hint).into());
+                let mut hint = check.hint.to_owned();
+                if check.step < program.step {
+                    hint += "\nThat check is from an earlier step, so suspect your latest change first.";
+                }
+                return Err(format!("{seen}\nHint: {hint}").into());
             }
         }
     }
@@ -248,7 +268,10 @@ fn quiet_client(trial: &mut Trial) -> Result<Outcome> {
     }
     let _stays = trial.client()?;
     trial.server.expect_sleep()?;
+    let before = trial.server.open_files()?;
     drop(trial.client()?);
+    let problem = "the server still had the socket of a client that had disconnected";
+    wait_until(problem, || Ok(trial.server.open_files()? <= before))?;
     trial.server.expect_sleep().map_err(|seen| format!("A client disconnected.\n{seen}"))?;
     Ok(Passed)
 }
@@ -264,7 +287,7 @@ fn late_reader(trial: &mut Trial) -> Result<Outcome> {
             Ok(count) => sent += count,
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
                 // A server that waits for this client's socket cannot serve another.
-                trial.client()?;
+                trial.client().map_err(|seen| format!("A second client connected.\n{seen}"))?;
                 client.expect(&response.repeat(sent / request.len()))?;
                 return Ok(Passed);
             }
@@ -307,7 +330,8 @@ fn lying_length(trial: &mut Trial) -> Result<Outcome> {
     let mut client = trial.client()?;
     client.send(&u32::MAX.to_le_bytes())?;
     client.expect_end()?;
-    trial.client()?;
+    let served = trial.client()?.call(&format!("get {}", "x".repeat((1 << 20) - 4)), "none");
+    served.map_err(|seen| format!("A payload of exactly 1 MiB is within the limit.\n{seen}"))?;
     Ok(Passed)
 }
 
@@ -333,6 +357,23 @@ fn idle_timeout(trial: &mut Trial) -> Result<Outcome> {
     }
     // A connection that never sends anything needs a timer too.
     Client::connect(&trial.server)?.expect_end()?;
+    Ok(Passed)
+}
+
+fn stalled_server(trial: &mut Trial) -> Result<Outcome> {
+    let began = Instant::now();
+    let client = trial.client();
+    trial.server.expect_sleep()?;
+    trial.server.freeze()?;
+    if began.elapsed() > IDLE_TIMEOUT / 2 {
+        return Ok(Skipped("this machine is too busy"));
+    }
+    let mut client = client?;
+    client.send(&frame("get nothing"))?;
+    thread::sleep(IDLE_TIMEOUT * 2);
+    trial.server.signal(Signal::CONT)?;
+    let served = client.expect(&frame("none"));
+    served.map_err(|seen| format!("The request arrived while the server was stopped.\n{seen}"))?;
     Ok(Passed)
 }
 
@@ -445,10 +486,13 @@ fn graceful_shutdown(trial: &mut Trial) -> Result<Outcome> {
     let (mut writer, mut idle, mut slow) = (trial.client()?, trial.client()?, trial.client()?);
     let response = trial.store_large_value()?;
     slow.send(&frame("get large"))?;
+    let mut greedy = trial.client()?;
+    greedy.send(&frame("get large").repeat(16))?;
     let stall = trial.server.stall_disk()?;
     writer.send(&frame("put colour blue"))?;
     trial.let_turns_pass(&mut idle)?;
-    trial.server.terminate()?;
+    trial.server.expect_sleep()?;
+    trial.server.signal(Signal::TERM)?;
     idle.expect_end()?;
     wait_until("the server still accepted connections", || {
         Ok(Client::connect(&trial.server).is_err())
@@ -458,13 +502,24 @@ fn graceful_shutdown(trial: &mut Trial) -> Result<Outcome> {
     slow.send(&frame("get nothing"))?;
     let received = slow.expect(&response);
     received.map_err(|seen| format!("A slow reader sent a request after SIGTERM.\n{seen}"))?;
+    // The server need not handle all of these requests, but must finish each response.
+    let mut bytes = Vec::new();
+    if greedy.stream.read_to_end(&mut bytes).is_err() || bytes.len() % response.len() != 0 {
+        return Err("After SIGTERM, a slow reader received only a part of a response.".into());
+    }
     drop(stall);
     writer.expect(&frame("ok")).map_err(|seen| format!("SIGTERM came during a put.\n{seen}"))?;
     writer.expect_end()?;
-    drop((writer, idle, slow));
-    wait_until("the server had not exited", || Ok(trial.server.exit_status()?.is_some()))?;
-    match trial.server.exit_status()? {
-        Some(status) if !status.success() => Err(format!("The server ended with {status}.").into()),
-        _ => Ok(Passed),
-    }
+    drop((writer, idle, slow, greedy));
+    trial.server.expect_exit()?;
+    Ok(Passed)
+}
+
+fn second_signal(trial: &mut Trial) -> Result<Outcome> {
+    let mut client = trial.client()?;
+    trial.server.signal(Signal::TERM)?;
+    client.expect_end()?;
+    trial.server.signal(Signal::TERM)?;
+    trial.server.expect_exit()?;
+    Ok(Passed)
 }

@@ -44,7 +44,10 @@ impl Client {
                 )
             })?;
             if buffer[..count] != rest[..count] {
-                let (wanted, got) = (excerpt(rest), excerpt(&buffer[..count]));
+                let same =
+                    buffer.iter().zip(rest).take_while(|(got, wanted)| got == wanted).count();
+                let (wanted, got) = (excerpt(&rest[same..]), excerpt(&buffer[same..count]));
+                let received = received + same;
                 return Err(format!(
                     "At byte {received}, the client expected {wanted} but received {got}."
                 )

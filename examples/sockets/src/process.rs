@@ -4,11 +4,11 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{env, fmt, thread};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 use crate::{Result, settings};
 
@@ -81,14 +81,25 @@ impl Server {
         Ok(file)
     }
 
-    /// Sends SIGTERM.
-    pub(crate) fn terminate(&self) -> Result {
-        Ok(kill_process(Pid::from_child(&self.child), Signal::TERM)?)
+    /// Sends `signal` to the server.
+    pub(crate) fn signal(&self, signal: Signal) -> Result {
+        Ok(kill_process(Pid::from_child(&self.child), signal)?)
     }
 
-    /// Returns the exit status, or `None` if the server still runs.
-    pub(crate) fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
-        Ok(self.child.try_wait()?)
+    /// Stops the server until it gets SIGCONT, and waits until it has stopped.
+    pub(crate) fn freeze(&self) -> Result {
+        self.signal(Signal::STOP)?;
+        waitpid(Some(Pid::from_child(&self.child)), WaitOptions::UNTRACED)?;
+        Ok(())
+    }
+
+    /// Waits until the server has exited successfully.
+    pub(crate) fn expect_exit(&mut self) -> Result {
+        wait_until("the server had not exited", || Ok(self.child.try_wait()?.is_some()))?;
+        match self.child.wait()? {
+            status if status.success() => Ok(()),
+            status => Err(format!("The server ended with {status}.").into()),
+        }
     }
 
     /// Returns a number from Linux's status file of the process, such as `Threads` or `VmRSS`.
