@@ -96,6 +96,14 @@ impl Connection {
         self.output.extend_from_slice(&encode(kind, value));
     }
 
+    /// Returns whether the receiver has read anything since the kernel's buffer was last full. The
+    /// poll reports that only once much of the buffer is free, so this tries a write.
+    pub fn is_draining(&mut self) -> bool {
+        let unsent = self.output.len();
+        self.is_writable = true;
+        self.flush().is_ok() && self.output.len() < unsent
+    }
+
     /// Writes as much of the queued output as the kernel accepts, and keeps the rest.
     ///
     /// # Errors

@@ -123,7 +123,7 @@ pub struct Network {
 
 impl Network {
     /// Opens this node's port. The first call of [`Network::wait`] dials its peers. A connection
-    /// other than a link is closed once no frame has been taken from it for `idle_timeout`.
+    /// other than a link is closed once it has made no progress for `idle_timeout`.
     ///
     /// # Errors
     /// Fails if the port is in use.
@@ -232,10 +232,12 @@ impl Network {
         for (_, timer) in fired {
             match timer {
                 Timer::Dial(peer) => self.dial(peer),
-                Timer::Expire(token) if self.is_expendable(token) => {
-                    self.close(token, &ErrorKind::TimedOut.into());
+                Timer::Expire(token) if !self.is_expendable(token) => {}
+                Timer::Expire(token) if self.connection(token).is_draining() => {
+                    let slot = self.slots.get_mut(&token).expect("it is open");
+                    slot.idle_timer = self.timers.insert(now + self.idle_timeout, timer);
                 }
-                Timer::Expire(_) => {}
+                Timer::Expire(token) => self.close(token, &ErrorKind::TimedOut.into()),
             }
         }
     }

@@ -166,9 +166,15 @@ impl Server {
             self.timers.set(key, now + self.idle_timeout);
         }
         while let Some(key) = self.timers.pop_due(now) {
-            // A client that waits for the disk is not idle.
+            // A client that waits for the disk is not idle. Nor is one that reads too slowly to
+            // cause a writable event, which only a `write` can show.
             let connection = &mut self.connections[key];
-            connection.must_close |= !connection.is_waiting;
+            let unsent = connection.output.len();
+            if connection.flush().is_ok() && connection.output.len() < unsent {
+                self.timers.set(key, now + self.idle_timeout);
+            } else {
+                connection.must_close |= !connection.is_waiting;
+            }
             self.ready.insert(key);
         }
     }

@@ -361,14 +361,18 @@ fn idle_timeout(trial: &mut Trial) -> Result<Outcome> {
 }
 
 fn stalled_server(trial: &mut Trial) -> Result<Outcome> {
-    let began = Instant::now();
-    let client = trial.client();
-    trial.server.expect_sleep()?;
-    trial.server.freeze()?;
-    if began.elapsed() > IDLE_TIMEOUT / 2 {
-        return Ok(Skipped("this machine is too busy"));
-    }
-    let mut client = client?;
+    // The server must be stopped well before this client's timer is due. On a busy machine, that
+    // can take several attempts.
+    let mut client = loop {
+        let began = Instant::now();
+        let client = trial.client();
+        trial.server.expect_sleep()?;
+        trial.server.freeze()?;
+        if began.elapsed() < IDLE_TIMEOUT / 2 {
+            break client?;
+        }
+        trial.server.signal(Signal::CONT)?;
+    };
     client.send(&frame("get nothing"))?;
     thread::sleep(IDLE_TIMEOUT * 2);
     trial.server.signal(Signal::CONT)?;

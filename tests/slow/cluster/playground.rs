@@ -179,7 +179,7 @@ fn deposed_leader_has_a_stale_value_and_does_not_return_it() -> Result<()> {
     let (local, ordinary) = (&requests[1], &requests[2]);
     ensure!(local["title"] == "read x locally" && local["result"] == "the value is 1", "{local}");
     ensure!(ordinary["title"] == "read x" && ordinary["has_succeeded"] == false, "{ordinary}");
-    page.play(&["Heal the links"], "Now the value is 2.")
+    page.play(&["Heal the links"], "the value is 2. No ordinary read")
 }
 
 #[test]

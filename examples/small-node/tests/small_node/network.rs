@@ -182,3 +182,20 @@ fn output_for_a_peer_that_does_not_read_is_limited() -> Result<()> {
     assert_eq!(flushed.unwrap_err().to_string(), "the receiver does not read");
     Ok(())
 }
+
+#[test]
+fn slow_reader_is_noticed_without_a_writable_event() -> Result<()> {
+    let (mut connection, _, listener) = connection()?;
+    let (mut reader, _) = listener.accept()?;
+    loop {
+        connection.send(FrameKind::Message, &[0; 32 << 10]);
+        if !connection.is_draining() {
+            break;
+        }
+    }
+    reader.set_read_timeout(Some(TIMEOUT))?;
+    while !connection.is_draining() {
+        reader.read_exact(&mut [0; 1 << 10])?;
+    }
+    Ok(())
+}

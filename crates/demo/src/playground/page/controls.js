@@ -146,6 +146,9 @@ function drawPlayground() {
   drawTime(moment);
   // A scene's rules outlive it if the page is reloaded.
   byId("leave").hidden = !Scene.current && !present.network.has_rules;
+  if ([INVITATION, RULES_REMAIN].includes(byId("caption").textContent)) {
+    narrate(present.network.has_rules ? RULES_REMAIN : INVITATION, null);
+  }
   drawEventLoop(moment.nodes[inspected - 1] ?? moment.nodes[0]);
 }
 

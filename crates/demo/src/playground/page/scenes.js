@@ -263,8 +263,9 @@ async function staleRead(scene) {
   await scene.setLinks("heal", old);
   await scene.settle();
   const { result, has_succeeded } = await scene.response();
-  return `Now ${has_succeeded ? result : await scene.read(old)}. `
-    + "The read took longer, but it did not return the overwritten value.";
+  const outcome = has_succeeded ? `The read has waited, and ${result}`
+    : `The read has failed, so the client has repeated it, and ${await scene.read(old)}`;
+  return `${outcome}. No ordinary read returned the overwritten value.`;
 }
 
 // The node closes a connection whose output makes no progress for 10 s, and `--slow` does not extend
@@ -315,6 +316,7 @@ const SCENES = [
   { title: "10. Slow client", nodes: 3, play: slowClient },
 ];
 const INVITATION = "Choose a scene, or click a node, a link or a message.";
+const RULES_REMAIN = "An unfinished scene still drops or holds messages. Press Leave the scene.";
 
 function narrate(text, button) {
   byId("caption").textContent = text;
