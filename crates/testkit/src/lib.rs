@@ -22,6 +22,7 @@ pub mod mesh;
 pub mod network_lab;
 pub mod old_format;
 pub mod percentile;
+pub mod released;
 pub mod setup;
 pub mod sim_disk;
 pub mod slow_disks;

@@ -39,6 +39,7 @@ mod power_cuts;
 mod quota;
 mod raw;
 mod recipes;
+mod released;
 mod restores;
 mod second_cluster;
 mod signals;

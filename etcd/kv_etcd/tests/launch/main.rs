@@ -26,6 +26,7 @@ mod peer_port;
 mod peers;
 mod process;
 mod relay;
+mod released;
 mod resource_flags;
 mod settings;
 #[cfg(target_os = "linux")]

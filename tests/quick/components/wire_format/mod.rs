@@ -5,6 +5,7 @@
 mod golden;
 mod inspection;
 mod limits;
+mod released;
 mod store_values;
 mod stream;
 mod transactions;
@@ -264,11 +265,16 @@ fn damaged<F: Format>(value: &F, overwritten: &[(Index, u8)], appended: &[u8]) -
     bytes.into()
 }
 
-/// Generates the same five property tests for each format.
+/// Generates the same tests for each format.
 macro_rules! promises {
     ($($name:ident: $format:ty = $values:expr;)*) => {$(
         mod $name {
             use super::*;
+
+            #[test]
+            fn released_samples_keep_their_meaning() -> anyhow::Result<()> {
+                released::check::<$format>(stringify!($name), $values)
+            }
 
             proptest! {
                 #[test]
