@@ -66,6 +66,8 @@ pub(super) enum Marker {
     /// The value of [`Note::rejoins_as`]. The file is empty in a store that is set aside, so that
     /// each instance of it that is put back draws another value.
     Unverified,
+    /// The lowest revision at which a restored cluster may start, as this store has proposed it.
+    MinRevision,
 }
 
 impl Marker {
@@ -76,6 +78,7 @@ impl Marker {
             Self::Forced => "forced",
             Self::Yielded => "yielded",
             Self::Unverified => "unverified",
+            Self::MinRevision => "min-revision",
         }
     }
 
@@ -526,9 +529,8 @@ fn check_formats(data_dir: &Path, member: &Path) -> Result<()> {
                 "{error}. To keep the keys, leases and users: (1) stop all clients; (2) start the \
                  old build on all members, and run `etcdctl snapshot save FILE`; (3) stop all \
                  members, and move each whole data directory aside, here with `{}`; (4) run \
-                 `etcdutl snapshot restore FILE` for each member, with --bump-revision and \
-                 --mark-compacted, and start this release. See \"Data of an older build\" in \
-                 docs/operating/operations.md",
+                 `etcdutl snapshot restore FILE` for each member, and start this release. See \
+                 \"Data of an older build\" in docs/operating/operations.md",
                 move_aside(data_dir)
             );
         }

@@ -139,9 +139,10 @@ impl Start<'_> {
                  added this member"
             );
         }
-        if let Some(plan) = &plan {
+        if let Some(plan) = &mut plan {
             let store = self.directory.empty_store(self.store.take(), plan.local)?;
             self.directory.supersede_etcd()?;
+            plan.pin_min_revision(&self.directory)?;
             report = self.store.insert(store).report();
             report.note.proposal = Some(plan.proposal(report.note.sender));
             peers = plan.peers();

@@ -7,9 +7,11 @@
 //! it. So the first write already needs a majority.
 
 use std::collections::BTreeMap;
+use std::time::SystemTime;
 
 use anyhow::{Context, Result};
 use kv_gateway::url::Url;
+use kvstore::server::revision_at;
 use kvstore_core::types::{NodeId, Revision, Term, mebibytes};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord, MemberRole};
@@ -19,12 +21,12 @@ use kvstore_store::StateMachine;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::comparison::{Summary, Verdict};
-use super::directory::Marker;
+use super::directory::{Directory, Marker};
 use super::etcd_files::{self, EtcdFiles, EtcdLog};
 use super::progress::with_progress;
 use super::proposal::{Proposal, compare_data};
 use super::report::{History, Report};
-use super::successor::skip_ahead;
+use super::successor::{skip_ahead, term_at};
 use super::{Start, cluster_id, main_address, new_cluster_id};
 
 /// The cluster that this member wants to form.
@@ -43,13 +45,17 @@ pub(super) struct Plan {
     pub(super) source: String,
     /// The highest term that etcd has seen on this member.
     term: Term,
+    /// The revision that this machine's clock gives for a restored snapshot, and otherwise zero.
+    /// The cluster starts at the highest value that any member proposes, so that it repeats no
+    /// revision that was used after the snapshot.
+    pub(super) min_revision: Revision,
     data: Option<Import>,
 }
 
 /// The local copy of etcd's data.
 struct Import {
     state: StateMachine,
-    /// The revision at which the new cluster starts.
+    /// The revision at which the new cluster starts, unless a `min_revision` is higher.
     revision: Revision,
     /// The digest of the pairs after each recent change.
     key_digests: BTreeMap<Revision, u64>,
@@ -129,7 +135,9 @@ impl Start<'_> {
             quota_bytes: self.settings.max_data_bytes,
         };
         let data = Some(Import { state, revision, key_digests: database.key_digests, summary });
-        Plan { cluster, local: local.id, is_forced, left_out, members, source, term, data }
+        let min_revision = if is_restored { revision_at(SystemTime::now()) } else { Revision(0) };
+        let local = local.id;
+        Plan { cluster, local, is_forced, left_out, members, source, term, min_revision, data }
     }
 
     /// Prepares the node to bootstrap with the others or, if `plan` has data, writes the first log
@@ -143,7 +151,7 @@ impl Start<'_> {
         let Plan { local, left_out, .. } = plan;
         let left_out = if is_clone { Vec::new() } else { left_out };
         let history = History { is_alone, discarded: Vec::new(), left_out };
-        let Some(Import { state, revision, .. }) = plan.data else {
+        let Some(Import { state, .. }) = plan.data else {
             self.config.new_cluster = Some(new_cluster_id(plan.cluster));
             return self.directory.write(Marker::History, &history);
         };
@@ -158,7 +166,8 @@ impl Start<'_> {
         for peer in &history.left_out {
             log::warn!("the new cluster does not include {peer}");
         }
-        let (configuration, term) = first_log.context("etcd had too many members")?;
+        let (configuration, term, revision) = first_log.context("etcd had too many members")?;
+        log::info!("the new cluster starts at revision {revision}");
         let member = configuration.member(local).expect("a plan lists the local member");
         let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
         let data = (term, state.into_restored(configuration.cluster, revision));
@@ -203,6 +212,17 @@ impl Plan {
         others.map(|record| record.address.clone()).collect()
     }
 
+    /// Stores `min_revision`, or replaces it by the value that an earlier start has stored. Another
+    /// member may be importing with that value, and both must write the same first log.
+    pub(super) fn pin_min_revision(&mut self, directory: &Directory) -> Result<()> {
+        match directory.read(Marker::MinRevision)? {
+            Some(proposed) => self.min_revision = proposed,
+            None if self.min_revision == Revision(0) => {}
+            None => directory.write(Marker::MinRevision, &self.min_revision)?,
+        }
+        Ok(())
+    }
+
     pub(super) fn proposal(&self, sender: Member) -> Proposal {
         let (ids, addresses) =
             self.members.iter().map(|record| (record.id, record.address.clone())).unzip();
@@ -213,6 +233,7 @@ impl Plan {
             addresses,
             source: self.source.clone(),
             term: self.term,
+            min_revision: self.min_revision,
             summary: self.data.as_ref().map(|data| data.summary.clone()),
         }
     }
@@ -228,9 +249,12 @@ impl Plan {
         summary.key_digests = others.chain([summary.revision]).map(digest_at).collect();
     }
 
-    /// Returns the configuration and the term with which this member would import its data, if they
-    /// are valid.
-    pub(super) fn first_log(&self, proposals: &[Proposal]) -> Option<(Configuration, Term)> {
+    /// Returns the configuration, the term and the revision with which this member would import its
+    /// data, if they are valid.
+    pub(super) fn first_log(
+        &self,
+        proposals: &[Proposal],
+    ) -> Option<(Configuration, Term, Revision)> {
         let data = self.data.as_ref()?;
         let mut members = self.members.clone();
         let version = VersionRange::SUPPORTED.highest;
@@ -246,12 +270,15 @@ impl Plan {
         // Clients such as Patroni reject a term below one that they have seen on any member of the
         // same cluster.
         let term = proposals.iter().map(|proposal| proposal.term).fold(Term(1), Term::max);
+        let min_revision = proposals.iter().map(|proposal| proposal.min_revision).max()?;
+        let term = term.max(term_at(min_revision));
+        let revision = data.revision.max(min_revision);
         // The id is a hash of the first log, so importers get the same id exactly if they write the
         // same log. It is unique, because `members` has the random incarnations of the stores, each
         // of which imports only once.
-        let first_log = to_bytes(&((data.summary.digest, data.revision), (term, members.clone())));
+        let first_log = to_bytes(&((data.summary.digest, revision), (term, members.clone())));
         let cluster = cluster_id(self.cluster, etcd_hash(&first_log));
-        Some((Configuration::new(cluster, version, members)?, term))
+        Some((Configuration::new(cluster, version, members)?, term, revision))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use kvstore_core::layout;
-use kvstore_core::types::{NodeId, Term};
+use kvstore_core::types::{NodeId, Revision, Term};
 use kvstore_core::wire::entry::Member;
 
 use super::comparison::{self, Summary, Verdict};
@@ -17,10 +17,12 @@ pub(super) struct Proposal {
     pub(super) addresses: Vec<String>,
     pub(super) source: String,
     pub(super) term: Term,
+    /// The sender's [`Plan::min_revision`](super::plan::Plan::min_revision).
+    pub(super) min_revision: Revision,
     pub(super) summary: Option<Summary>,
 }
 
-layout! { struct Proposal { sender, cluster, ids, addresses, source, term, summary } }
+layout! { struct Proposal { sender, cluster, ids, addresses, source, term, min_revision, summary } }
 
 impl Proposal {
     /// Returns whether the sender has the data of an etcd cluster that has run with a member at

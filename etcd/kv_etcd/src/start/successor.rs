@@ -99,8 +99,10 @@ impl Start<'_> {
 /// elections keep up with.
 pub(super) fn skip_ahead(term: Term, revision: Revision) -> (Term, Revision) {
     let now = revision_at(SystemTime::now());
-    (
-        Term(term.0.saturating_add(MIN_TERM_JUMP).max(now.0 / REVISIONS_PER_SECOND)),
-        revision.max(now),
-    )
+    (Term(term.0.saturating_add(MIN_TERM_JUMP)).max(term_at(now)), revision.max(now))
+}
+
+/// Returns the term that goes with `revision`, which is a result of [`revision_at`].
+pub(super) fn term_at(revision: Revision) -> Term {
+    Term(revision.0 / REVISIONS_PER_SECOND)
 }

@@ -68,10 +68,8 @@ fn survivor_saves_its_data_without_a_leader_even_after_a_restart() -> Result<()>
 
     let mut restored = Member::new("restored")?;
     start_from(&mut restored, &snapshot, &[])?;
-    assert_eq!(
-        (restored.get("key")?.as_deref(), revision(&restored)?),
-        (Some("saved"), written + 1)
-    );
+    assert_eq!(restored.get("key")?.as_deref(), Some("saved"));
+    assert!(revision(&restored)? > written);
     Ok(())
 }
 

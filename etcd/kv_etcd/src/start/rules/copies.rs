@@ -92,7 +92,7 @@ fn decide_for_intact_store(local: &Local, cluster: &Cluster, survey: &Survey) ->
     if is_outdated(ours, cluster) && !is_accepted {
         Decision::Suspend("another member has seen this one with more data than it has now")
     } else if stranded_voters(cluster).iter().any(|voter| voter.id() == ours.id()) {
-        Decision::Suspend("too many voters run on copies to elect a leader")
+        Decision::Suspend("too many voters have outdated data directories to elect a leader")
     } else {
         find_renewal(ours, survey).unwrap_or(Decision::Run)
     }

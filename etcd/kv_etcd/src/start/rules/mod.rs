@@ -1,7 +1,55 @@
 //! The rules for starting a member, and for letting it keep running. [`decide`] applies them, and
 //! does no I/O.
 //!
-//! `docs/reference/starting.md` has the same rules, with the numbers that the comments here use.
+//! Before its node runs, `kv_etcd` *surveys* the other members: it asks each peer port for its
+//! member list and the end of its log. The watchdog repeats that twice per second for the members
+//! to which the running node has no link. `docs/reference/starting.md` lists the resulting messages
+//! for operators, and the cases that the rules cannot detect.
+//!
+//! # Terms
+//!
+//! - A response is *proven* if it comes from the address that the local log records for a member,
+//!   and is signed with that member's key. A clone of a data directory has the key, but not the
+//!   address.
+//! - A cluster has a *visible id*, which clients see, and a longer *full id*. Two clusters that are
+//!   formed from the same flags have the same visible id, but different full ids.
+//! - A *successor* is a new cluster that continues with the data of one log. It keeps the visible
+//!   id, and gets a new full id, a higher term and a higher revision.
+//! - A *copy* is a data directory that is known to be outdated, such as a restored volume.
+//! - A node *yields* if it exits and writes the file `yielded`, which makes every later start fail
+//!   too. A copy only exits, unless it is its cluster's only voter.
+//!
+//! # The rules
+//!
+//! The first rule that applies wins. No rule deletes data.
+//!
+//! 1. **An unusable directory does not start.** The node exits if it has yielded before, if its
+//!    member was removed, or if its files are damaged. In the last two cases, a new
+//!    `--force-new-cluster` lets it continue with the data that is left.
+//! 2. **A node without a log joins its cluster, or forms one.** If the cluster is running, the node
+//!    joins only after `member add`, and exits otherwise. If no cluster responds, the node forms
+//!    one once *all* initial members propose the same cluster.
+//! 3. **A node yields to a member that was forced.** For example, the operator starts m1 with
+//!    `--force-new-cluster` while m2 and m3 are down. When m2 returns, m1's proven response says
+//!    that m1 has discarded the cluster with m2's full id, so m2 yields.
+//! 4. **A wiped first member yields to its old cluster.** For example, a cluster grows from m1
+//!    alone, whose flags therefore list no other member. m1 loses its disk, and starts an empty
+//!    cluster of one. It yields once a cluster reaches it that has several voters, the same visible
+//!    id, and a member at m1's address. The rule ends when m1's cluster gets a second voter.
+//! 5. **A node yields if it arrives after an unnoticed rollback.** For example, m2 is rolled back
+//!    while m3 is down, and elects m1. When m3 returns, it remembers m2 with entries that m1 lacks.
+//!    m1 may have acknowledged new writes by then, so m3 yields instead of deposing it.
+//! 6. **`--force-new-cluster` acts once or never.** The node forms a successor alone, unless
+//!    another member has a quorum, has a newer log, has the flag too, or may be running but cannot
+//!    be asked. Either outcome writes the file `forced`, which disables the flag until a start
+//!    without it. A node at an unrecorded address may be a clone, so it exits if the flag does not
+//!    act.
+//! 7. **A copy never votes.** If its cluster has a leader, the node sets its data aside and
+//!    receives the leader's. If too many voters are copies to elect a leader, they wait until *all*
+//!    voters respond. The voter with the newest log then forms a successor with the same members.
+//!    The copy of an only voter simply runs, unless another member has a newer log.
+//! 8. **Every other node runs.** If it finds a different cluster at a member's address, it reports
+//!    the conflict and keeps serving, because the other cluster may be unrelated.
 
 mod agreement;
 mod conflicts;
@@ -71,7 +119,7 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
         return if cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT {
             Decision::Fail(advice.yielded(local.is_empty(), address, cluster))
         } else {
-            Decision::Wait("looking for the cluster to which this member has yielded".to_owned())
+            Decision::Wait("looking for the cluster that made this member stop earlier".to_owned())
         };
     }
     if let Some(defect) = local.defect.as_ref().filter(|_| !report.note.is_forcing) {

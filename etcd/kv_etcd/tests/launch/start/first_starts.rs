@@ -188,12 +188,12 @@ fn frozen_peer_does_not_block_a_restart() -> Result<()> {
 }
 
 #[test]
-fn restore_on_all_members_keeps_revision_and_leases() -> Result<()> {
+fn restore_on_all_members_raises_the_revision_and_keeps_leases() -> Result<()> {
     let mut members = running(3)?;
     let granted = members[0].etcdctl(&["lease", "grant", "600"])?;
     let lease = granted.split(' ').nth(1).context("no lease")?;
     members[0].etcdctl(&["put", "leased", "1", "--lease", lease])?;
-    let revision = members[0].put("key", "saved")?;
+    members[0].put("key", "saved")?;
     let snapshot = save(&members[0], "snapshot")?;
     members[0].put("key", "later")?;
 
@@ -202,10 +202,16 @@ fn restore_on_all_members_keeps_revision_and_leases() -> Result<()> {
     fails_with(&mut members[0], "stop all members first")?;
     members[1..].iter_mut().try_for_each(Member::kill)?;
     members[1..].iter().try_for_each(|member| restore(member, &members, &snapshot, &[]))?;
+    // The first member has already read the clock, so the members propose different revisions.
+    let now = kvstore::server::revision_at(std::time::SystemTime::now()).0 as i64;
     start_all(&mut members)?;
     all_have(&members, "key", "saved")?;
-    // A snapshot that kvstore saves ends with one empty revision.
-    assert_eq!(members[1].put("key", "new")?, revision + 2);
+    let revision = header(&members[0])?.2;
+    assert!(revision >= now, "revision {revision} is behind the clock's {now}");
+    for member in &members {
+        assert_eq!(header(member)?.2, revision);
+    }
+    assert_eq!(members[1].put("key", "new")?, revision + 1);
 
     members.iter_mut().try_for_each(Member::kill)?;
     start_all(&mut members)?;
@@ -215,15 +221,52 @@ fn restore_on_all_members_keeps_revision_and_leases() -> Result<()> {
 }
 
 #[test]
-fn restore_on_one_member_takes_a_bumped_revision() -> Result<()> {
+fn restore_on_one_member_takes_a_bump_beyond_the_clock() -> Result<()> {
     let mut members = running(1)?;
     let revision = members[0].put("key", "saved")?;
     let snapshot = save(&members[0], "snapshot")?;
     members[0].kill()?;
-    restore(&members[0], &members, &snapshot, &["--bump-revision=1000", "--mark-compacted"])?;
+    let bump = 1 << 55;
+    let option = format!("--bump-revision={bump}");
+    restore(&members[0], &members, &snapshot, &[&option, "--mark-compacted"])?;
     members[0].start()?;
-    assert_eq!(header(&members[0])?.2, revision + 1000);
+    assert_eq!(header(&members[0])?.2, revision + bump);
     all_have(&members, "key", "saved")
+}
+
+#[test]
+fn second_restore_of_a_snapshot_repeats_no_revision() -> Result<()> {
+    let mut members = running(1)?;
+    let snapshot = save(&members[0], "snapshot")?;
+    let term = |member: &Member| -> Result<u64> {
+        Ok(member.client()?.call(&kv_gateway::api::StatusRequest {})?.raft_term)
+    };
+    let first_term = term(&members[0])?;
+    for _ in 0..2 {
+        let lost = members[0].put("key", "lost")?;
+        members[0].kill()?;
+        restore(&members[0], &members, &snapshot, &[])?;
+        members[0].start()?;
+        assert!(header(&members[0])?.2 > lost);
+        assert!(term(&members[0])? > first_term + 1000);
+    }
+    Ok(())
+}
+
+#[test]
+fn restored_member_proposes_the_same_revision_after_a_restart() -> Result<()> {
+    let snapshot_source = running(1)?.remove(0);
+    let snapshot = save(&snapshot_source, "snapshot")?;
+    let mut members = new_cluster(2, |_| Ok(()))?;
+    restore(&members[0], &members, &snapshot, &[])?;
+    let mut propose = || -> Result<_> {
+        members[0].spawn()?;
+        eventually("a response to a survey", || survey(&members[0]).ok())?;
+        members[0].kill()?;
+        Ok(std::fs::read(members[0].data_dir().join("member/kvstore/min-revision"))?)
+    };
+    assert_eq!(propose()?, propose()?);
+    Ok(())
 }
 
 #[test]

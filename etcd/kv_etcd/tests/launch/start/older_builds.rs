@@ -42,7 +42,6 @@ fn check_old_store_is_rejected(member: &mut Member) -> Result<()> {
             "(1) stop all clients",
             "`etcdctl snapshot save FILE`",
             "`etcdutl snapshot restore FILE`",
-            "--bump-revision",
         ] {
             ensure!(log.contains(expected), "expected {expected:?} in {log}");
         }
