@@ -9,3 +9,4 @@ mod protocol_doc;
 mod public_api;
 mod quotations;
 mod readme;
+mod start_messages;

@@ -16,7 +16,7 @@ use testkit::setup::{ChildGuard, bootstrapped, eventually};
 use crate::http::page;
 use crate::permissions::secured;
 
-const GUIDE: &str = include_str!("../../../docs/reference/operations-reference.md");
+const GUIDE: &str = include_str!("../../../docs/operating/operations.md");
 
 /// Returns the guide's first code block that contains `marker`.
 fn example(marker: &str) -> Result<&'static str> {

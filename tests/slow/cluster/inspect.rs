@@ -161,6 +161,8 @@ fn inspect_shows_entries_sessions_and_where_the_log_ends() -> Result<()> {
     ] {
         ensure!(tables.text().contains(words), "{words:?} is not in\n{}", tables.text());
     }
+    let verdict = tables.text().lines().last().unwrap_or_default().to_owned();
+    ensure!(verdict.contains(" of term ") && !verdict.contains(" of term 0"), "{verdict}");
     ensure!(!tables.text().contains("key3"), "entries that were not asked for:\n{}", tables.text());
     let beyond = inspect(&cluster.data(0), &["--entries", "900.."])?;
     ensure!(

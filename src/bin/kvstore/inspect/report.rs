@@ -53,11 +53,14 @@ impl Findings {
             }
             None => entries,
         };
+        let snapshot_term = recovered.snapshot.as_ref().map(|found| found.snapshot.term);
+        let term = recovered.entries.last().map(|entry| entry.term).or(snapshot_term);
+        let term = term.unwrap_or_default();
         let node = recovered.node;
         let boot = recovered.boot;
         let mut words = format!(
-            "would start as node {node}, with a boot number above {boot}, at index {last}: \
-             {begins}"
+            "would start as node {node}, with a boot number above {boot}, at index {last} of \
+             term {term}: {begins}"
         );
         if let Ok(Some(TornTail { path, offset, bytes })) = &self.inspection.verdict {
             words += &format!(
