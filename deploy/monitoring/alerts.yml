@@ -174,7 +174,7 @@ groups:
         for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} is above 80% of its {{ $labels.bound }} limit: see docs/reference/bounds.md"
+          summary: "{{ $labels.instance }} is above 80% of its {{ $labels.bound }} limit: see docs/reference/limits.md"
           runbook_url: docs/operating/alerts.md#kvstoreboundnearlyreached
       - alert: KvstoreDiskNearlyFull
         expr: kvstore_disk_free_bytes < 2 * kvstore_disk_reserve_bytes
@@ -290,7 +290,7 @@ groups:
         expr: increase(kv_gateway_evicted_connections_total[10m]) > 0 or increase(kv_gateway_evicted_calls_total[10m]) > 0
         labels: { severity: warning }
         annotations:
-          summary: "Gateway {{ $labels.instance }} closed connections or ended calls to stay within a limit: see docs/reference/gateway-limits.md"
+          summary: "Gateway {{ $labels.instance }} closed connections or ended calls to stay within a limit: see docs/reference/limits.md"
           runbook_url: docs/operating/alerts.md#kvstoregatewayevictsconnections
       - alert: KvstoreGatewayCertificateExpires
         expr: kv_gateway_certificate_expiry_timestamp_seconds - time() < 30 * 86400

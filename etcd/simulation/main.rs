@@ -64,6 +64,8 @@ fn a_few_seeds_with_a_gateway_violate_no_rule() {
     suite::assert_seeds_pass(&Gateways::default(), Mode::Gateway, [204, 1024, 6094]);
 }
 
+/// Promise: A single history.
+/// Promise: Availability.
 #[test]
 fn many_seeds_violate_no_rule() {
     suite::assert_many_seeds_pass(&Gateways::default());

@@ -444,6 +444,7 @@ mod tests {
         assert_eq!(member.get(Limit::Watches), 1_500_000);
     }
 
+    /// Promise: No caller harms the others.
     #[test]
     fn greedy_caller_leaves_capacity_for_other_connections_and_other_clients() {
         let quota = parse(&["watches=1", "watches=4096"]).unwrap().quota(Limit::Watches);

@@ -34,7 +34,7 @@ impl QueueLimit {
     pub const SMALL_BYTES: usize = 1 << 10;
 }
 
-/// The limits that depend on a node's memory. `docs/reference/bounds.md` says what happens at each.
+/// The limits that depend on a node's memory. `docs/reference/limits.md` says what happens at each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
     /// The bytes of incomplete frames from all clients.

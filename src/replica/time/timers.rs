@@ -38,7 +38,7 @@ impl ReplicaTimer {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Raft => "Raft",
-            Self::Parked { .. } => "parked request",
+            Self::Parked { .. } => "wait for a leader",
             Self::Expiry => "session expiry",
             Self::Watches => "watch",
             Self::Leases => "lease",

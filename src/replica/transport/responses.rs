@@ -131,7 +131,7 @@ pub(crate) fn busy(cause: &str) -> RequestError {
 }
 
 /// Returns the error for a request that exceeds the limit with this `name` in
-/// `docs/reference/bounds.md`, and can be retried shortly. Sending it logs and counts the name.
+/// `docs/reference/limits.md`, and can be retried shortly. Sending it logs and counts the name.
 pub(crate) fn at_limit(name: &'static str, cause: &str) -> RequestError {
     RequestError::at_limit(
         name,

@@ -232,7 +232,7 @@ pub(crate) enum CloseCause {
     /// This node closed the connection for the given reason, which is only logged.
     #[error("{0}")]
     Local(&'static str),
-    /// This node closed the connection at the limit with this name in `docs/reference/bounds.md`.
+    /// This node closed the connection at the limit with this name in `docs/reference/limits.md`.
     #[error("reached the limit {0}")]
     Limit(&'static str),
 }

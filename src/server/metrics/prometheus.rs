@@ -78,7 +78,7 @@ fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     out.family(
         "gauge",
         "bound_used",
-        "Current usage of each resource limit in docs/reference/bounds.md.",
+        "Current usage of each resource limit in docs/reference/limits.md.",
     );
     for resource in &status.resources {
         out.sample_of("bound", &resource.name, resource.used);
@@ -86,12 +86,12 @@ fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     out.family(
         "gauge",
         "bound_limit",
-        "Maximum of each resource limit in docs/reference/bounds.md.",
+        "Maximum of each resource limit in docs/reference/limits.md.",
     );
     for resource in &status.resources {
         out.sample_of("bound", &resource.name, resource.limit);
     }
-    let help = "Times each limit in docs/reference/bounds.md was reached.";
+    let help = "Times each limit in docs/reference/limits.md was reached.";
     out.family("counter", "bound_reached_total", help);
     // A counter that starts at 0 shows its first increase.
     let mut reached = node.reached_limits.clone();

@@ -15,6 +15,10 @@
 //! node therefore has a [`Veto`], a reason not to bootstrap yet. While the veto applies, the node
 //! also omits itself from the set of nodes that it reports. The reported sets then differ, so no
 //! other node bootstraps either.
+//!
+//! A node without data also does not bootstrap once an incoming connection claims to come from an
+//! existing cluster, although it cannot verify that claim. Ignoring a true claim would create a
+//! second cluster and lose writes. Trusting a false one only delays the bootstrap until a restart.
 
 use std::collections::BTreeSet;
 use std::iter;

@@ -15,7 +15,8 @@
 //!
 //! The host then serves the connection like one from the proxy in its own process. It trusts the
 //! guest to name each caller, as it trusts any member, and checks that caller's permissions. The
-//! guest's boot number is not recorded, so the original of a clone can still return.
+//! guest's boot number is not recorded, so the original of a clone can still return. A guest is
+//! not accepted while the original has a working link, and the host must have a leader.
 
 use bytes::Bytes;
 use kvstore_core::wire::entry::Configuration;
@@ -104,7 +105,7 @@ impl Links {
     /// Closes the connections of guests that are no longer members.
     pub(super) fn close_removed_guests(&self, connections: &mut Connections) {
         let membership = &self.peers.view.membership;
-        connections.fail_adopted("the guest is no longer a member", |adopted| {
+        connections.fail_adopted("the relaying node is no longer a member", |adopted| {
             matches!(adopted, Adopted::Guest(guest) if membership.current_record(*guest).is_none())
         });
     }

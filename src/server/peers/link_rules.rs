@@ -1,5 +1,10 @@
 //! The rules for which nodes may connect to this node as peers, and the rejections sent to those
 //! that may not.
+//!
+//! A clone of a sole voter can elect itself, so its term and its log can overtake the original's.
+//! Each hello therefore names the latest voters that its sender knows to be committed, with their
+//! log index, and the receiver rejects a hello that contradicts its own committed log.
+//! `SECURITY.md` lists the clones that this does not detect.
 
 use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Member, MemberRecord};

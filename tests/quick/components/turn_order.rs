@@ -314,6 +314,7 @@ fn vote_is_sent_after_the_sync() {
     assert_eq!(node.turn(), [Synced, Marked, Sent("RequestVoteResponse")]);
 }
 
+/// Promise: Fail-stop on disk errors.
 #[test]
 fn vote_is_not_sent_if_the_sync_fails() {
     let mut node = Node::bootstrapped(2);

@@ -406,6 +406,7 @@ fn packages_outside_the_etcd_folder_depend_on_none_inside_it() {
     }
 }
 
+/// Promise: No reliance on clocks.
 #[test]
 fn imports_respect_the_layers() {
     let imports = imports(&node_and_libraries());

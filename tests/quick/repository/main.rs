@@ -5,6 +5,7 @@ mod code_names;
 mod docs;
 mod layers;
 mod messages;
+mod promises;
 mod protocol_doc;
 mod public_api;
 mod quotations;

@@ -23,6 +23,8 @@ fn a_few_seeds_with_whole_messages_violate_no_rule() {
     suite::assert_seeds_pass(&NativeClients, Mode::Messages, 1..=5);
 }
 
+/// Promise: A single history.
+/// Promise: Availability.
 #[test]
 #[ignore = "slow: `make check-all` runs it"]
 fn many_seeds_violate_no_rule() {
@@ -115,6 +117,8 @@ fn a_few_seeds_with_users_violate_no_rule() {
 
 /// Runs seeds with flipped bits until one has had a repair under deadlines. `SIM_FLIPS=n` asks for
 /// n such runs, and `SIM_SLOW=1` skips all seeds without slow machines.
+///
+/// Promise: Detection and repair of wrong data.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "flips bits through /proc")]
 fn flipped_bits_are_noticed_and_repaired() {

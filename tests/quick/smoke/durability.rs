@@ -7,6 +7,7 @@ use rustix::process::Signal;
 use testkit::setup::running;
 use testkit::writers::{Writers, check_nothing_is_lost};
 
+/// Promise: Durability.
 #[test]
 fn all_nodes_killed_at_once_right_after_acknowledgements_lose_nothing() -> Result<()> {
     let (mut cluster, _) = running(3)?;

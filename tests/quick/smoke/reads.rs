@@ -39,6 +39,7 @@ fn reads_avoid_the_first_endpoint_while_it_is_cut_off_and_then_return() -> Resul
     Ok(())
 }
 
+/// Promise: Linearizable reads.
 #[test]
 fn read_after_an_acknowledged_write_sees_it_on_every_node() -> Result<()> {
     let cluster = bootstrapped(3)?;

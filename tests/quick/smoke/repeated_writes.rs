@@ -10,6 +10,7 @@ const WRITE: &str = "--client-id shop --seq 3 put stock 10";
 const COMPARE: &str = "--client-id shop --seq 4 cas stock 10 9";
 const DELETE: &str = "--client-id shop --seq 5 delete nothing";
 
+/// Promise: Exactly-once writes.
 #[test]
 fn write_retried_after_failover_and_full_restart_is_applied_once() -> Result<()> {
     let mut cluster = bootstrapped(3)?;

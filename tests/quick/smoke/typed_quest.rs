@@ -51,6 +51,7 @@ await 'first write committed .*: put' log2 log3
 
 const EXPECTED: &str = "OK\nOK\nOK\nOK\nOK\nvalue1\nvalue5\n";
 
+/// Promise: Automatic failover.
 #[test]
 fn typed_quest_passes_ten_times_with_sigterm() -> Result<()> {
     for _ in 0..10 {
@@ -59,6 +60,7 @@ fn typed_quest_passes_ten_times_with_sigterm() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Automatic failover.
 #[test]
 fn typed_quest_passes_ten_times_with_sigkill() -> Result<()> {
     for _ in 0..10 {

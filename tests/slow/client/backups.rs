@@ -97,6 +97,7 @@ fn backup_under_nohup_outlives_its_terminal() {
     assert_eq!(backup.wait().unwrap().signal(), Some(Signal::TERM.as_raw()));
 }
 
+/// Promise: Consistent backups.
 #[test]
 fn backup_with_a_wrong_checksum_or_size_replaces_no_file_and_gets_no_checksum() {
     for (bytes, remaining_bytes) in [(32, 0), (31, 0), (33, 0), (0, 32), (32, 32)] {

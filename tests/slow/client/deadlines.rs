@@ -81,6 +81,7 @@ fn stopped() -> (TcpListener, String) {
     (listener, address)
 }
 
+/// Promise: Deadlines.
 #[test]
 fn write_to_dead_nodes_fails_definitely_at_its_deadline() {
     let dead = [(); 3].map(|()| unused_address());
@@ -89,6 +90,7 @@ fn write_to_dead_nodes_fails_definitely_at_its_deadline() {
     assert!(failures.iter().any(|failure| failure.cause == "connection refused"), "{error}");
 }
 
+/// Promise: Deadlines.
 #[test]
 fn write_to_stopped_or_unreachable_nodes_fails_definitely_at_its_deadline() {
     let stopped = stopped();
@@ -98,6 +100,7 @@ fn write_to_stopped_or_unreachable_nodes_fails_definitely_at_its_deadline() {
     assert!(failures.iter().any(|failure| failure.cause == "no response"), "{error}");
 }
 
+/// Promise: Deadlines.
 #[test]
 fn write_without_a_response_is_unknown_at_its_deadline() {
     let node = FakeNode::alone(Box::new(|_| Reaction::Ignore));

@@ -126,6 +126,7 @@ fn concurrent_snapshot_requests_are_coalesced() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Consistent backups.
 #[test]
 fn backup_from_a_follower_under_load_has_all_earlier_writes() -> Result<()> {
     let cluster = bootstrapped(3)?;

@@ -210,6 +210,7 @@ fn peers_list_that_contradicts_the_log_is_logged_and_harmless() -> Result<()> {
     check_unharmed(&cluster)
 }
 
+/// Promise: Damage detection.
 #[test]
 fn damaged_log_is_reported_with_file_and_offset_and_left_unchanged() -> Result<()> {
     let mut cluster = bootstrapped(3)?;

@@ -277,6 +277,7 @@ fn node_without_a_leader_serves_only_stale_reads() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Accurate errors.
 #[test]
 fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
     // With long timeouts the leader stays in office for a while, and appends writes that it cannot
@@ -306,11 +307,13 @@ fn outcome_is_unknown_only_if_a_log_may_have_taken_the_write() -> Result<()> {
     Ok(())
 }
 
-/// Returns each limit in the table of docs/reference/bounds.md, with its value if that is a plain
-/// number.
+/// Returns each limit in the section "Limits of a node" of docs/reference/limits.md, with its value
+/// if that is a plain number.
 fn documented_limits() -> BTreeMap<&'static str, Option<u64>> {
-    let page = include_str!("../../../docs/reference/bounds.md");
-    let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
+    let page = include_str!("../../../docs/reference/limits.md");
+    let section = page.split("\n## ").find(|section| section.starts_with("Limits of a node"));
+    let lines = section.unwrap_or_default().lines();
+    let rows = lines.filter_map(|line| line.strip_prefix("| `")?.split_once("` | "));
     rows.map(|(name, rest)| {
         let limit = rest.split(" |").next().unwrap_or_default();
         (name, limit.replace(',', "").parse().ok())
@@ -318,6 +321,7 @@ fn documented_limits() -> BTreeMap<&'static str, Option<u64>> {
     .collect()
 }
 
+/// Promise: Resource limits.
 #[test]
 fn status_shows_each_documented_limit() -> Result<()> {
     // The table has the limits of a node with plenty of memory.

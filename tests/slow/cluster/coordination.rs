@@ -261,6 +261,7 @@ fn lease_deadline_counts_from_the_request_and_not_from_a_late_response() -> Resu
     })
 }
 
+/// Promise: Watches.
 #[test]
 fn watch_delivers_every_revision_once_through_kills_and_freezes() -> Result<()> {
     let (mut cluster, leader) = running(3)?;
@@ -299,6 +300,7 @@ fn watch_delivers_every_revision_once_through_kills_and_freezes() -> Result<()> 
     run_through_failures(&mut cluster, &[&step])
 }
 
+/// Promise: Watches.
 #[test]
 fn watch_survives_a_restart_of_all_nodes_and_the_removal_of_its_node() -> Result<()> {
     let (mut cluster, _) = running(3)?;
@@ -383,6 +385,7 @@ fn bank_transfers_never_change_the_total_through_kills_and_freezes() -> Result<(
     Ok(())
 }
 
+/// Promise: Locks and elections.
 #[test]
 fn counter_under_a_lock_loses_no_increment_through_kills_and_freezes() -> Result<()> {
     let (mut cluster, _) = running(3)?;
@@ -413,6 +416,8 @@ fn counter_under_a_lock_loses_no_increment_through_kills_and_freezes() -> Result
 }
 
 /// Jepsen found that etcd 3.4.3 granted the lock to a waiter whose lease had expired.
+///
+/// Promise: Locks and elections.
 #[test]
 fn waiter_whose_lease_has_ended_does_not_get_the_lock_and_its_successor_still_waits() -> Result<()>
 {
@@ -457,6 +462,7 @@ fn waiter_learns_that_its_lease_has_ended_while_the_lock_is_still_held() -> Resu
     Ok(())
 }
 
+/// Promise: Locks and elections.
 #[test]
 fn holder_learns_that_its_key_was_deleted_or_that_it_cannot_renew() -> Result<()> {
     let cluster = bootstrapped(1)?;

@@ -28,6 +28,7 @@ fn flip_value(cluster: &Cluster, node: usize, alignment: usize) -> Result<()> {
     Ok(())
 }
 
+/// Promise: Detection and repair of wrong data.
 #[test]
 fn leader_with_a_flipped_bit_is_repaired_without_a_failed_call() -> Result<()> {
     let (mut cluster, leader) = running(3)?;

@@ -135,6 +135,7 @@ fn with_small_disks(nodes: &[usize]) -> Result<(Cluster, Vec<SmallDisk>)> {
     Ok((cluster, disks))
 }
 
+/// Promise: Full disks.
 #[test]
 fn nodes_with_full_disks_reject_writes_and_recover_automatically() -> Result<()> {
     let (mut cluster, disks) = with_small_disks(&[0, 1])?;
@@ -208,6 +209,8 @@ fn is_low(line: &str) -> bool {
 
 /// The disk has space for only one node's snapshot. Depending on timing, the other nodes abort
 /// their snapshots or never start them. No node may exit.
+///
+/// Promise: Full disks.
 #[test]
 fn nodes_sharing_a_full_disk_survive_and_accept_writes_again() -> Result<()> {
     let mut cluster = prepared_with(3, &CALM)?;

@@ -72,6 +72,7 @@ fn check_rejected(cluster: &Cluster, words: &str, hint: &str) -> Result<()> {
     Ok(())
 }
 
+/// Promise: Online membership changes.
 #[test]
 fn node_that_waits_for_its_invitation_gets_all_data_and_its_vote_under_load() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 4)?;
@@ -110,6 +111,7 @@ fn rollout_may_stop_the_next_node_once_a_replacement_is_ready() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Online membership changes.
 #[test]
 fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 3)?;
@@ -144,6 +146,7 @@ fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Online membership changes.
 #[test]
 fn replacement_with_a_new_id_votes_and_the_old_member_cannot_restart() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 4)?;

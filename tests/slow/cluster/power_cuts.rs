@@ -24,6 +24,7 @@ fn image(cluster: &Cluster, node: usize) -> PathBuf {
     cluster.directory().join(format!("disk-{node}"))
 }
 
+/// Promise: Durability.
 #[test]
 fn power_cut_on_all_nodes_loses_no_acknowledged_write() -> Result<()> {
     let mut cluster = prepared_with(3, &SMALL_LOG)?;

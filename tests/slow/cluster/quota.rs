@@ -117,6 +117,7 @@ fn fill_and_recover(cluster: &mut Cluster, writers: &[Writer], memory_bytes: u64
     cluster.wait_until_whole().map(drop)
 }
 
+/// Promise: The quota.
 #[test]
 fn writer_that_never_stops_kills_no_node_and_deleting_everything_lets_writes_resume() -> Result<()>
 {

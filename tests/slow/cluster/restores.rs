@@ -284,6 +284,7 @@ fn restored_cluster_of_one_has_all_data() -> Result<()> {
     check_nothing_is_lost(&cluster, 0, &before)
 }
 
+/// Promise: Consistent backups.
 #[test]
 fn restored_cluster_keeps_its_leases_and_repeats_no_revision() -> Result<()> {
     let old = bootstrapped(1)?;

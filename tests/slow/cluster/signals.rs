@@ -120,6 +120,8 @@ const BRISK: [&str; 4] = ["--heartbeat-ms", "100", "--election-ms", "1500-2000"]
 
 /// Four seconds is far longer than the election timeout. When the follower resumes, it must read
 /// the heartbeats queued in its sockets before it acts on its election timer.
+///
+/// Promise: Stable leadership.
 #[test]
 fn follower_stopped_for_longer_than_a_timeout_causes_no_election() -> Result<()> {
     let cluster = bootstrapped_with(3, &BRISK)?;
@@ -216,6 +218,7 @@ fn cluster_of_one_serves_and_keeps_what_it_acknowledged() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Availability.
 #[test]
 fn five_nodes_tolerate_two_failures_but_not_three() -> Result<()> {
     let mut cluster = bootstrapped(5)?;

@@ -20,6 +20,7 @@ use crate::raw::frame;
 use crate::stale_directories::{copy, exchange, kill};
 use crate::tls::Secured;
 
+/// Promise: Only members can stop a node.
 #[test]
 fn rolled_back_node_with_a_diverged_log_cannot_remove_the_other_members() -> Result<()> {
     let mut cluster = Cluster::new(program(), 3, |node, ports| {
@@ -129,6 +130,7 @@ fn reject_all_dials(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Promise: Only members can stop a node.
 #[test]
 fn listener_at_the_address_of_a_stopped_member_cannot_stop_the_others() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
@@ -162,6 +164,7 @@ fn empty_node_with_an_older_program_cannot_stop_the_members() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Only members can stop a node.
 #[test]
 fn key_of_a_removed_node_cannot_stop_members_and_is_no_client_once_it_is_revoked() -> Result<()> {
     let mut this = Secured::bootstrapped()?;

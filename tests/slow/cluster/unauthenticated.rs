@@ -67,6 +67,7 @@ impl Forger {
     }
 }
 
+/// Promise: Certificates.
 #[test]
 fn node_rejects_forged_client_certificates() -> Result<()> {
     require_program("openssl");

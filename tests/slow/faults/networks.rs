@@ -173,6 +173,8 @@ fn check_no_unexcused_election(scenario: &mut Scenario, since: Instant) -> Resul
 
 /// Adds 25 to 75 ms of delay in each direction. One chunk in ten waits another 200 ms, like a TCP
 /// retransmission.
+///
+/// Promise: Availability.
 #[test]
 fn links_with_delays_and_stalls_cause_no_election() -> Result<()> {
     let slow = LinkConditions {

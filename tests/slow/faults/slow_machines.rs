@@ -88,6 +88,7 @@ fn wait_until_reported(
     })
 }
 
+/// Promise: Slow machines.
 #[test]
 fn cluster_with_two_slow_followers_serves_and_names_them() -> Result<()> {
     play(ScenarioConfig::new("followers-slow"), |scenario| {
@@ -106,6 +107,7 @@ fn cluster_with_two_slow_followers_serves_and_names_them() -> Result<()> {
     })
 }
 
+/// Promise: Slow machines.
 #[test]
 fn abandoned_lease_ends_within_its_ttl_and_a_few_slow_syncs() -> Result<()> {
     const SYNC: Duration = Duration::from_millis(600);

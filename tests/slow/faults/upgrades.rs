@@ -85,6 +85,7 @@ fn without_failures(name: &'static str) -> ScenarioConfig {
     ScenarioConfig { all_respond: true, ..ScenarioConfig::new(name) }
 }
 
+/// Promise: Rolling upgrades.
 #[test]
 fn cluster_upgrades_to_the_next_release_and_goes_back_under_load_and_fails_no_request() -> Result<()>
 {
@@ -184,6 +185,7 @@ fn ensure_unsupported(response: &ResponseBody, text: &str) -> Result<()> {
     Ok(())
 }
 
+/// Promise: Rolling upgrades.
 #[test]
 fn older_node_ignores_a_displayed_field_and_rejects_a_new_option_without_closing_a_link()
 -> Result<()> {
@@ -216,6 +218,7 @@ fn older_node_ignores_a_displayed_field_and_rejects_a_new_option_without_closing
     })
 }
 
+/// Promise: Rolling upgrades.
 #[test]
 fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_release()
 -> Result<()> {
@@ -252,6 +255,7 @@ fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_r
     })
 }
 
+/// Promise: Rolling upgrades.
 #[test]
 fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<()> {
     let (old, new) = (program(), next_release());
@@ -341,6 +345,7 @@ fn add_state(client: &Client, name: &'static str) -> Result<()> {
     Ok(())
 }
 
+/// Promise: Rolling upgrades.
 #[test]
 fn both_releases_reach_the_same_state_with_users_and_leases() -> Result<()> {
     let (old, new) = (program(), next_release());

@@ -216,7 +216,7 @@ pub enum RequestError {
     Busy {
         /// The cause, for people.
         message: String,
-        /// The name in `docs/reference/bounds.md` of the limit that was reached, if that is the
+        /// The name in `docs/reference/limits.md` of the limit that was reached, if that is the
         /// cause.
         limit: Option<String>,
     },

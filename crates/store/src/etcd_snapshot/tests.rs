@@ -144,6 +144,7 @@ fn ttls_are_rounded_up_to_seconds() {
     }
 }
 
+/// Promise: Snapshots move between etcd and kvstore.
 #[test]
 fn truncated_snapshot_is_rejected_but_a_database_without_a_checksum_is_read() {
     let file = write(state(3));

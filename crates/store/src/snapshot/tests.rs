@@ -68,6 +68,7 @@ fn state_written_and_read_in_slices_of_any_size_has_the_same_digest() {
     }
 }
 
+/// Promise: Transparent snapshots and restarts.
 #[test]
 fn restored_state_behaves_like_the_original() {
     let mut state = example(400);
@@ -186,6 +187,7 @@ fn snapshot_size_estimate_is_a_close_upper_bound() {
     );
 }
 
+/// Promise: Detection and repair of wrong data.
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "flips bits through /proc")]
 fn writer_detects_a_flipped_bit_in_each_part_of_the_state() {

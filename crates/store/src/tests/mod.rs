@@ -157,6 +157,7 @@ fn expired(now_ms: u64, unused: bool) -> Applied {
 
 // Tests of retried writes.
 
+/// Promise: Exactly-once writes.
 #[test]
 fn retried_write_is_applied_once_and_gets_the_same_result() {
     for client in [ephemeral(0, 1), named("one")] {

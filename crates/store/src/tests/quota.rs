@@ -47,6 +47,7 @@ fn replace_prefix(prefix: &'static str, key: &'static str, bytes: usize) -> Oper
     )
 }
 
+/// Promise: The quota.
 #[test]
 fn only_writes_that_grow_the_data_beyond_the_quota_are_rejected() {
     let mut driver = Driver::with_quota();

@@ -62,6 +62,7 @@ pub(super) fn assert_verdicts(found: &[String; 2], expected: [&str; 2]) {
     }
 }
 
+/// Promise: Certificates.
 #[test]
 fn certificate_must_be_current_and_for_its_side_and_a_server_for_the_dialled_host() {
     let ca = TestCa::new();

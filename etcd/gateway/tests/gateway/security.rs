@@ -264,6 +264,7 @@ fn caller_without_a_certificate_from_the_ca_is_rejected() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Certificates of callers.
 #[test]
 fn revocation_closes_open_connections_and_rejects_new_ones() -> Result<()> {
     let secured = Secured::start()?;

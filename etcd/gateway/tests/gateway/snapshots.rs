@@ -135,6 +135,7 @@ fn fill(client: &mut GrpcClient, keys: usize) -> Result<()> {
     Ok(())
 }
 
+/// Promise: Snapshots move between etcd and kvstore.
 #[test]
 fn pairs_and_leases_are_equal_after_a_move_from_etcd_and_back() -> Result<()> {
     require_etcd();
@@ -236,6 +237,7 @@ fn is_backup_reported(cluster: &Cluster) -> Result<bool> {
     Ok(pages.contains("\nkvstore_last_backup_timestamp_seconds "))
 }
 
+/// Promise: Snapshots move between etcd and kvstore.
 #[test]
 fn snapshot_outlives_a_leader_and_later_writes_but_fails_clearly_without_its_node() -> Result<()> {
     let mut cluster = bootstrapped(3)?;

@@ -367,6 +367,7 @@ fn read_revision(stream: &mut WatchStream, fragment: bool) -> Result<Vec<Event>>
     Ok(events)
 }
 
+/// Promise: Large results.
 #[test]
 fn watchers_share_one_copy_of_a_large_revision_and_each_gets_only_its_events() -> Result<()> {
     let count: usize = 20_000;
@@ -526,6 +527,8 @@ fn progress_reports_the_current_revision_although_the_watched_keys_never_change(
 }
 
 /// Casbin's watcher reads the first event of every response, and panics if there is none.
+///
+/// Promise: The same responses as etcd.
 #[test]
 fn idle_watch_of_a_go_client_gets_no_progress_that_it_did_not_ask_for() -> Result<()> {
     let mut store = Store::start(1)?;
@@ -749,6 +752,8 @@ fn unread_ranges_do_not_block_a_watch_on_their_connection() -> Result<()> {
 
 /// Covers etcd issues 15271, 9281 and 19487: a replaced node installs a snapshot, and later serves
 /// the watches.
+///
+/// Promise: A failover fails no call.
 #[test]
 fn no_event_is_lost_or_repeated_when_any_node_is_killed_frozen_or_replaced() -> Result<()> {
     let mut store = Store::start(3)?;

@@ -95,6 +95,7 @@ fn term_exceeds_the_highest_of_all_members_of_etcd() -> Result<()> {
     Ok(())
 }
 
+/// Promise: A conversion loses nothing.
 #[test]
 fn majority_overrules_a_damaged_value_even_under_the_corrupt_alarm() -> Result<()> {
     let mut members = etcd_with(3, &[])?;
@@ -159,6 +160,7 @@ fn killed_members_convert_if_one_database_has_every_committed_write() -> Result<
     all_have(&members, "key", VALUE)
 }
 
+/// Promise: A conversion loses nothing.
 #[test]
 fn write_that_is_only_in_the_logs_is_converted_after_etcd_has_run_again() -> Result<()> {
     for size in [1, 3] {

@@ -79,6 +79,7 @@ fn puts_on_a_follower_are_applied_once_if_the_leader_dies_or_freezes() -> Result
     Ok(())
 }
 
+/// Promise: Local reads of `kv_etcd`.
 #[test]
 fn follower_reads_its_writes_and_serves_them_without_a_leader() -> Result<()> {
     let mut members = leader_first()?;
@@ -121,6 +122,7 @@ fn follower_reads_its_writes_and_serves_them_without_a_leader() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Permissions.
 #[test]
 fn tokens_leases_and_permissions_apply_on_every_member() -> Result<()> {
     let mut members = new_cluster(3, set_root_password)?;

@@ -221,6 +221,7 @@ fn forced_member_keeps_the_users_but_not_their_tokens() -> Result<()> {
     assert_enforced(&members, &log_in(&members[1], APP)?)
 }
 
+/// Promise: Authentication stays on.
 #[test]
 fn member_that_restarts_without_a_quorum_stays_closed() -> Result<()> {
     // The conversion leaves a snapshot of an open store with a key. Only the log after it closes
@@ -290,6 +291,7 @@ fn describe_users(member: &Member) -> Result<String> {
     commands.iter().map(|command| member.etcdctl(command)).collect()
 }
 
+/// Promise: Authentication stays on.
 #[test]
 fn users_of_etcd_3_5_and_3_4_are_converted_and_etcd_serves_them_from_our_snapshot() -> Result<()> {
     testkit::require_etcd();
@@ -369,6 +371,7 @@ fn grants_that_allow_nothing_in_etcd_3_4_are_dropped_with_a_warning() -> Result<
     members[0].wait_for_log("an unknown type (count: 6, first role: ").map(drop)
 }
 
+/// Promise: Authentication stays on.
 #[test]
 fn change_of_users_that_is_only_in_the_log_of_a_killed_etcd_is_never_lost() -> Result<()> {
     let enable = &["auth", "enable"][..];

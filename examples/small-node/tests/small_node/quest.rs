@@ -23,6 +23,7 @@ impl Client for SmallClient {
     }
 }
 
+/// Promise: Automatic failover.
 #[test]
 fn quest_passes_with_sigkill() -> Result<()> {
     check::<SmallClient>(running(3)?, Signal::KILL).map(drop)

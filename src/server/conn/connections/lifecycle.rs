@@ -319,7 +319,7 @@ impl Connections {
     /// suppress other warnings.
     pub(crate) fn on_limit_reached(&mut self, name: &str) {
         *self.reached_limits.entry(name.to_owned()).or_default() += 1;
-        self.warn(format!("reached the limit {name}; see docs/reference/bounds.md"));
+        self.warn(format!("reached the limit {name}; see docs/reference/limits.md"));
     }
 
     /// Logs a warning about this node or one of its peers, unless it was logged recently.

@@ -243,6 +243,7 @@ fn node_without_tls_rejects_a_tls_client_in_plain_text() {
     assert!(world.inbound(1).is_empty());
 }
 
+/// Promise: Certificates.
 #[test]
 fn peer_hello_with_the_certificate_of_a_client_or_of_another_host_is_rejected() {
     let mut world = secured().bootstrap(1);

@@ -111,6 +111,7 @@ fn preferred_voter_does_not_lead_until_its_links_carry_large_messages() {
     }
 }
 
+/// Promise: Stable leadership.
 #[test]
 fn preferred_leader_that_no_large_write_can_reach_is_replaced() {
     let mut world = World::with_priorities(&[2, 1, 1]);

@@ -164,6 +164,7 @@ impl World {
     }
 }
 
+/// Promise: Leases.
 #[test]
 fn lease_expires_right_after_its_ttl_since_the_last_renewal() {
     let mut world = World::leased(3, 500);
@@ -191,6 +192,7 @@ fn renewals_of_one_turn_share_an_entry() {
     }
 }
 
+/// Promise: Leases.
 #[test]
 fn only_the_first_renewal_in_a_term_writes_an_entry() {
     let mut world = World::leased(3, 500);
@@ -260,6 +262,7 @@ fn retry_waits_for_the_log_while_the_first_renewal_is_uncommitted() {
     assert!((1..=3).all(|id| world.response(id).unwrap().1.body == renewed(500)));
 }
 
+/// Promise: Leases.
 #[test]
 fn only_the_first_election_after_a_renewal_restarts_the_ttl() {
     let mut world = World::renewed(3, 2_000);
@@ -360,6 +363,7 @@ fn renewal_that_waited_for_an_election_gets_the_full_ttl() {
     assert_eq!(world.response(leader as u64).unwrap().1.body, renewed(500));
 }
 
+/// Promise: Leases.
 #[test]
 #[ignore = "slow: `make check-all` runs it"]
 fn abandoned_lease_expires_although_the_leader_is_killed_every_second() {
@@ -405,6 +409,7 @@ fn paused_leader_expires_no_lease_when_it_resumes() {
     }
 }
 
+/// Promise: Leases.
 #[test]
 fn leader_that_cannot_commit_expires_no_lease() {
     let mut world = World::leased(3, 500);

@@ -38,6 +38,7 @@ impl World {
     }
 }
 
+/// Promise: Local reads of `kv_etcd`.
 #[test]
 fn relayed_write_is_read_and_watched_locally_as_soon_as_it_is_acknowledged() {
     let mut world = World::bootstrapped(3);
@@ -79,6 +80,7 @@ fn relayed_response_commits_no_entry_of_another_term() {
     }
 }
 
+/// Promise: Local reads of `kv_etcd`.
 #[test]
 fn local_read_needs_the_leader_only_if_the_node_lacks_its_index() {
     let mut world = World::bootstrapped(3);

@@ -35,6 +35,7 @@ fn copy_files(from: &Path, to: &Path) {
     }
 }
 
+/// Promise: Fail-stop on disk errors.
 #[test]
 fn leader_steps_down_however_its_directory_is_lost() {
     let losses: [fn(&Path, &Path); 5] = [

@@ -487,6 +487,7 @@ fn put_retried_after_failover_gets_the_first_response() {
     );
 }
 
+/// Promise: Exactly-once writes.
 #[test]
 fn concurrent_duplicate_put_appends_one_entry() {
     let mut world = World::bootstrapped(3);

@@ -76,6 +76,7 @@ fn arbiter_with_the_longest_log_wins_and_leads_until_a_voter_has_caught_up() {
     assert!(world.node(1).state().get(b"key").is_some());
 }
 
+/// Promise: Stable leadership.
 #[test]
 fn preferred_voter_that_crashes_whenever_it_leads_waits_twice_as_long_each_time() {
     let mut world = World::with_priorities(&[1, 1, 2]);
@@ -180,6 +181,7 @@ fn leader_that_shuts_down_does_not_wait_for_a_preferred_voter_with_a_slow_disk()
     world.time_until_led_by(1, 100);
 }
 
+/// Promise: Stable leadership.
 #[test]
 fn manual_transfer_holds_until_a_priority_changes() {
     for node in [1, 2] {

@@ -75,6 +75,7 @@ fn quota_is_the_most_that_a_majority_can_hold() {
     assert_eq!(world.node(0).durable_index(), last, "unchanged limits are not proposed again");
 }
 
+/// Promise: The quota.
 #[test]
 fn small_voter_limits_the_data_only_while_the_majority_needs_it() {
     let mut world = filled();

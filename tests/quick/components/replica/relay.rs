@@ -65,6 +65,7 @@ fn write(sequence: u64, operation: Operation) -> RequestBody {
     })
 }
 
+/// Promise: A cut link to the leader.
 #[test]
 fn requests_for_the_leader_are_relayed_without_waiting() {
     let mut world = World::bootstrapped(3);
@@ -84,6 +85,7 @@ fn requests_for_the_leader_are_relayed_without_waiting() {
     assert!(matches!(world.relayed(RequestBody::Members), ResponseBody::Members(_)));
 }
 
+/// Promise: A cut link to the leader.
 #[test]
 fn relayed_write_is_in_doubt_if_the_link_the_leader_or_the_response_is_lost() {
     let faults: [fn(&mut World); 4] = [

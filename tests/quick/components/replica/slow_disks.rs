@@ -107,6 +107,7 @@ fn writes_take_one_sync_of_the_majority_and_reads_take_none() {
     }
 }
 
+/// Promise: Slow machines.
 #[test]
 fn write_is_not_acknowledged_before_a_majority_has_synced_it() {
     for syncs in [&[400][..], &[0, 400, 400], &[400, 0, 400]] {

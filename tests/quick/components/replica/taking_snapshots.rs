@@ -105,6 +105,7 @@ fn snapshots_of_the_nodes_are_not_taken_at_the_same_entries() {
     assert_eq!(indexes.len(), 3, "{indexes:?}");
 }
 
+/// Promise: Transparent snapshots and restarts.
 #[test]
 fn full_restart_after_compaction_loses_nothing() {
     let mut world = World::bootstrapped_with(3, TINY);
@@ -124,6 +125,7 @@ fn full_restart_after_compaction_loses_nothing() {
     world.assert_same(160..210);
 }
 
+/// Promise: Transparent snapshots and restarts.
 #[test]
 fn write_retried_after_snapshot_and_restart_gets_the_first_response() {
     let mut world = World::bootstrapped_with(3, TINY);
@@ -269,6 +271,8 @@ impl World {
 /// A sender that resumes a transfer cannot verify the checksum, because it has not read the start
 /// of the file. The receiver detects the damage and requests the whole file again, and then the
 /// sender detects it.
+///
+/// Promise: Damage detection.
 #[test]
 fn resuming_a_damaged_snapshot_stops_the_sender() {
     let mut world = World::bootstrapped_with(3, IMPATIENT);

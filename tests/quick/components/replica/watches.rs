@@ -182,6 +182,7 @@ fn new_watch_overtakes_those_that_replay_large_values() {
     assert_eq!((order.len(), order.iter().position(|id| *id == 101)), (101, Some(1)));
 }
 
+/// Promise: Watches.
 #[test]
 fn watch_on_any_node_gets_its_events_without_waiting_for_a_timer() {
     for node in 0..3 {
@@ -218,6 +219,8 @@ fn watch_from_now_on_a_lagging_follower_starts_after_every_acknowledged_write() 
 }
 
 /// etcd#15220.
+///
+/// Promise: Watches.
 #[test]
 fn progress_does_not_overtake_the_events_of_a_watch_without_credit() {
     let mut world = World::bootstrapped(1);
@@ -327,6 +330,8 @@ fn watches_across_a_snapshot(starts: [u64; 2], last: Operation) -> [Received; 2]
 }
 
 /// etcd#15271, etcd#9281 and etcd#19487.
+///
+/// Promise: Watches.
 #[test]
 fn installing_a_snapshot_repeats_no_event_and_skips_none() {
     let [from_now, from_future] = watches_across_a_snapshot([0, 50], put_of("a", ""));

@@ -23,6 +23,7 @@ impl Client for KvClient {
     }
 }
 
+/// Promise: Automatic failover.
 #[test]
 fn quest_passes_with_sigkill() -> Result<()> {
     check::<KvClient>(bootstrapped(3)?, Signal::KILL).map(drop)

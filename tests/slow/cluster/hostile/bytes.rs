@@ -112,6 +112,7 @@ fn malformed_request_body_gets_an_error_and_the_connection_stays_open() -> Resul
     })
 }
 
+/// Promise: Protection from invalid connections.
 #[test]
 fn random_bytes_close_the_connection() -> Result<()> {
     let target = Target::new()?;

@@ -19,6 +19,7 @@ fn require_descriptors(connections: usize) {
     }
 }
 
+/// Promise: Resource limits.
 #[test]
 fn ten_thousand_idle_clients_are_served_and_take_little_memory() -> Result<()> {
     const IDLE: usize = 10_000;

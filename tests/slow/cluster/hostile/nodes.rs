@@ -127,6 +127,7 @@ fn rejection(raw: &mut Raw) -> Result<RejectReason> {
     Ok(Reject::decode(&mut Reader::new(last.payload.clone()))?.reason)
 }
 
+/// Promise: Protection from invalid connections.
 #[test]
 fn forged_peer_hellos_are_rejected() -> Result<()> {
     let target = Target::new()?;
@@ -232,6 +233,7 @@ fn restart_is_linked(cluster: &mut Cluster, is_running: bool) -> Result<()> {
     are_linked(cluster)
 }
 
+/// Promise: Protection from invalid connections.
 #[test]
 fn forged_or_replayed_hello_of_a_member_has_no_effect() -> Result<()> {
     let mut target = Target::new()?;

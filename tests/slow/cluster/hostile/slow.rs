@@ -208,6 +208,8 @@ fn reset_in_each_state_of_the_protocol_is_cleaned_up() -> Result<()> {
 
 /// Many clients each send most of a frame. At the memory limit, the node closes the connection
 /// whose frame started first.
+///
+/// Promise: Resource limits.
 #[test]
 fn unfinished_frames_stay_within_the_total_input_limit() -> Result<()> {
     const SENT: usize = 2 << 20;

@@ -53,6 +53,7 @@ fn survives_each(seed: u64, end: End, fault: impl Fn(u64) -> Fault) {
     assert!(faults > 100, "the script ran only {faults} operations");
 }
 
+/// Promise: Durability.
 #[test]
 fn crash_at_each_operation_then_power_cut_loses_nothing() {
     for seed in 0..12 {
@@ -67,6 +68,7 @@ fn crash_at_each_operation_then_restart_loses_nothing() {
     }
 }
 
+/// Promise: Fail-stop on disk errors.
 #[test]
 fn failure_of_each_operation_once_ends_the_process_and_loses_nothing() {
     for seed in 0..6 {
@@ -85,6 +87,8 @@ fn permanent_failure_at_each_operation_loses_nothing() {
 
 /// After a failed sync, reads may return data that is not durable. A restart must sync whatever it
 /// recovers from the cache before it returns.
+///
+/// Promise: Fail-stop on disk errors.
 #[test]
 fn failed_sync_then_restart_then_power_cut_keeps_what_the_restart_found() {
     let mut kept = 0;

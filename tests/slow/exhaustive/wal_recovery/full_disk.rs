@@ -70,6 +70,7 @@ fn is_given_up_at_each_byte(mut save: impl FnMut(&mut Storage) -> Option<Snapsho
     }
 }
 
+/// Promise: Full disks.
 #[test]
 fn local_snapshot_is_abandoned_on_a_full_disk() {
     let (_, file) = file_at(INDEX, Term(0));

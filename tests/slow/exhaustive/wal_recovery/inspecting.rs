@@ -176,6 +176,8 @@ fn segments_created_after_joining_name_the_cluster() {
 
 /// All segments are missing, but a snapshot or recycled segment shows that the directory is not
 /// new.
+///
+/// Promise: Damage detection.
 #[test]
 fn log_that_is_missing_beside_its_snapshot_or_its_spares_is_rejected_and_nothing_is_removed() {
     for (name, hint) in

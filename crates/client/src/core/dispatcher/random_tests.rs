@@ -291,6 +291,7 @@ fn check_result(
     }
 }
 
+/// Promise: Accurate errors.
 #[test]
 fn random_events_never_lead_to_a_false_report() {
     run_seeds(3_000, 4, 1);

@@ -132,6 +132,8 @@ fn request_is_marked_as_resumed_only_after_a_stream_was_created() {
 }
 
 /// kubernetes#110210.
+///
+/// Promise: Watches.
 #[test]
 fn watch_interrupted_inside_a_revision_delivers_that_revision_whole_and_once() {
     let mut script = Script::streaming(0);

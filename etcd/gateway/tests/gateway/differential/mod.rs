@@ -33,6 +33,7 @@ const DEFAULT_REQUESTS: u64 = 3000;
 /// The number of random requests during which one watch stream stays open.
 const REQUESTS_PER_STREAM: usize = 250;
 
+/// Promise: The same responses as etcd.
 #[test]
 fn random_requests_get_the_same_responses_as_from_etcd() -> Result<()> {
     testkit::require_etcd();

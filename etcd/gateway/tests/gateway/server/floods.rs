@@ -259,6 +259,7 @@ fn watches_that_wait_for_their_connection_are_all_resumed() {
     assert!(matches!(wire.inputs[..], [(1, Input::Writable), (2, Input::Writable)]));
 }
 
+/// Promise: No caller harms the others.
 #[test]
 fn unread_streams_of_any_method_hold_back_no_other_call() {
     for method in [Method::Watch, Method::Range, Method::RangeStream, Method::Snapshot] {

@@ -41,6 +41,7 @@ fn work(mut client: GrpcClient, key: &str, stop: &AtomicBool) -> Result<Vec<i64>
     Ok(revisions)
 }
 
+/// Promise: A failover fails no call.
 #[test]
 fn no_call_fails_and_no_write_repeats_when_leaders_are_killed_and_frozen() -> Result<()> {
     let (mut cluster, _) = running(3)?;
@@ -72,6 +73,7 @@ fn no_call_fails_and_no_write_repeats_when_leaders_are_killed_and_frozen() -> Re
     Ok(())
 }
 
+/// Promise: A cut link to the leader.
 #[test]
 fn no_call_fails_when_only_the_link_to_the_leader_is_cut() -> Result<()> {
     let mesh = Mesh::new(3)?;

@@ -311,6 +311,7 @@ fn list_does_not_wait_for_all_earlier_lists_of_another_connection() -> Result<()
     Ok(())
 }
 
+/// Promise: The same responses as etcd.
 #[test]
 fn writes_between_the_pages_of_a_range_are_not_seen() -> Result<()> {
     let mut fixture = Fixture::start()?;
@@ -438,6 +439,7 @@ fn caller_that_never_reads_does_not_hold_its_pages_until_its_deadline() -> Resul
     Ok(())
 }
 
+/// Promise: No caller harms the others.
 #[test]
 fn flood_of_calls_is_limited_and_does_not_delay_a_renewal() -> Result<()> {
     let mut fixture = Fixture::with_limits(&["calls=16384"])?;
@@ -494,6 +496,7 @@ fn read_overtakes_the_queued_reads_of_other_connections() -> Result<()> {
     Ok(())
 }
 
+/// Promise: No caller harms the others.
 #[test]
 fn small_reads_overtake_a_burst_of_large_reads_from_many_connections() -> Result<()> {
     let mut fixture = Fixture::start()?;

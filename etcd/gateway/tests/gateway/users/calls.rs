@@ -162,6 +162,7 @@ fn caller_without_a_valid_token_can_use_only_the_public_methods_and_pages() -> R
     Ok(())
 }
 
+/// Promise: Permissions.
 #[test]
 fn limited_user_can_use_no_method_on_the_data_of_others() -> Result<()> {
     let mut store = Protected::start()?;

@@ -55,6 +55,7 @@ fn wrong_password_and_forged_token_are_rejected_and_logged() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Permissions.
 #[test]
 fn revocation_holds_on_every_node_and_ends_only_the_watches_that_it_forbids() -> Result<()> {
     let mut store = Protected::new(start_nodes(3, &[])?, &[])?;

@@ -6,6 +6,7 @@ use super::*;
 
 const SUSPENDED: &str = "checks its log against the others";
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn newest_of_the_restored_volumes_leads() -> Result<()> {
     let mut members = running(3)?;
@@ -32,6 +33,7 @@ fn newest_of_the_restored_volumes_leads() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn data_that_was_set_aside_does_not_vote_after_it_is_put_back() -> Result<()> {
     let mut members = running(3)?;
@@ -59,6 +61,7 @@ fn data_that_was_set_aside_does_not_vote_after_it_is_put_back() -> Result<()> {
     all_have(&members, "key", "old")
 }
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn old_copies_rejoin_without_an_operator() -> Result<()> {
     let mut members = running(3)?;
@@ -150,6 +153,7 @@ fn copy_from_before_the_cluster_grew_or_was_resumed_rejoins() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Old copies of a data directory.
 #[test]
 fn member_that_arrives_after_an_unnoticed_rollback_undoes_nothing() -> Result<()> {
     let mut members = running(3)?;

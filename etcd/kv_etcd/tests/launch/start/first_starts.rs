@@ -342,6 +342,7 @@ fn imported_files_are_never_served_again() -> Result<()> {
     all_have(&members, "key", "kvstore")
 }
 
+/// Promise: A node stops only on proof.
 #[test]
 fn first_member_that_starts_early_without_its_data_yields() -> Result<()> {
     for is_wiped in [true, false] {

@@ -3,6 +3,7 @@
 use super::*;
 use crate::peer_port::signed_survey;
 
+/// Promise: A cluster is forced only once.
 #[test]
 fn force_new_cluster_acts_only_once() -> Result<()> {
     let mut members = running(3)?;
@@ -39,6 +40,7 @@ fn force_new_cluster_acts_only_once() -> Result<()> {
     all_have(&members[..1], "key", "kept")
 }
 
+/// Promise: A cluster is forced only once.
 #[test]
 fn rejected_flag_never_acts_although_the_others_are_down_at_a_later_start() -> Result<()> {
     for (running_others, reason) in [(2, "still has a quorum"), (1, "has a newer log")] {
@@ -63,6 +65,7 @@ fn rejected_flag_never_acts_although_the_others_are_down_at_a_later_start() -> R
     Ok(())
 }
 
+/// Promise: A node stops only on proof.
 #[test]
 fn old_members_yield_to_a_forced_member_in_either_order() -> Result<()> {
     for old_start_first in [false, true] {
@@ -89,6 +92,7 @@ fn old_members_yield_to_a_forced_member_in_either_order() -> Result<()> {
     Ok(())
 }
 
+/// Promise: A node stops only on proof.
 #[test]
 fn forced_clone_at_the_address_of_a_dead_member_only_raises_an_alert() -> Result<()> {
     let mut members = running(3)?;
@@ -116,6 +120,7 @@ fn forced_clone_at_the_address_of_a_dead_member_only_raises_an_alert() -> Result
     all_have(&members[..2], "key", "served")
 }
 
+/// Promise: A node stops only on proof.
 #[test]
 fn replayed_response_of_a_forced_member_stops_no_member() -> Result<()> {
     let mut members = running(3)?;

@@ -19,6 +19,7 @@ fn partly_sent_write_fails_definitely() {
     assert!(error.to_string().contains("b:1: connection refused"), "{error}");
 }
 
+/// Promise: Accurate errors.
 #[test]
 fn write_on_a_broken_connection_stays_unknown_after_rejections() {
     let full = "full".to_owned();

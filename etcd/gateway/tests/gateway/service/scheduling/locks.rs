@@ -84,6 +84,7 @@ impl Fixture {
     }
 }
 
+/// Promise: Locks through the gateway.
 #[test]
 fn waiter_leaves_the_queue_however_it_ends() -> Result<()> {
     let mut fixture = Fixture::with_leases(&[])?;
@@ -184,6 +185,7 @@ fn stale_waiter_does_not_take_the_lock_again_after_its_retry_has_released_it() -
     Ok(())
 }
 
+/// Promise: Locks through the gateway.
 #[test]
 fn waiter_fails_once_its_key_has_gone() -> Result<()> {
     let mut fixture = Fixture::with_leases(&[])?;

@@ -1,0 +1,50 @@
+//! Checks that each promise in `docs/reference/promises.md` has a test, and that each promise that a
+//! test names exists.
+//!
+//! A promise is a heading of that page without subheadings. A test names it with a line in its doc
+//! comment, such as `/// Promise: Durability.` One of Raft's scripts uses `#` instead of `///`.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use crate::docs::{files_below, root};
+
+/// Returns the headings that state a promise.
+fn promises(page: &str) -> BTreeSet<&str> {
+    let headings: Vec<(&str, &str)> = page
+        .lines()
+        .filter(|line| line.starts_with('#'))
+        .filter_map(|line| line.split_once(' '))
+        .collect();
+    // The last heading has no successor, and so is left out.
+    assert_eq!(headings.last(), Some(&("##", "Not guaranteed")));
+    let leaves = headings.windows(2).filter(|pair| pair[0].0.len() >= pair[1].0.len());
+    leaves.map(|pair| pair[0].1).collect()
+}
+
+#[test]
+fn each_promise_has_a_test_and_each_named_promise_exists() {
+    let page = fs::read_to_string(root().join("docs/reference/promises.md")).expect("readable");
+    let promises = promises(&page);
+    let mut untested = promises.clone();
+    let mut paths = Vec::new();
+    files_below(root(), ".rs", &mut paths);
+    files_below(&root().join("crates/core/src/raft/testscripts"), "", &mut paths);
+    for path in paths {
+        let is_script = path.extension().is_none();
+        let prefix = if is_script { "# Promise: " } else { "/// Promise: " };
+        let source = fs::read_to_string(&path).expect("readable");
+        let mut lines = source.lines().map(str::trim);
+        while let Some(line) = lines.next() {
+            let Some(name) = line.strip_prefix(prefix) else { continue };
+            let name = name.trim_end_matches('.');
+            let file = path.display();
+            assert!(promises.contains(name), "{file} names the unknown promise {name:?}");
+            let mut attributes = lines.clone().take_while(|line| line.starts_with(['/', '#']));
+            let is_on_test = is_script || attributes.any(|line| line == "#[test]");
+            assert!(is_on_test, "{file}: {name:?} is not on a test");
+            untested.remove(name);
+        }
+    }
+    assert!(untested.is_empty(), "no test has the line `/// Promise: NAME.` for {untested:?}");
+}
