@@ -50,10 +50,11 @@ impl Pools {
 
 /// One loop's part of an amount that all loops hold together, such as their writes at the nodes.
 ///
-/// A loop may use all of a limit that the others leave, because a proxy or Kubernetes puts a whole
-/// load on one connection. It may also always use an equal part. A loop that has to wait therefore
-/// holds something itself, and needs no other loop to wake it. In return, the total can approach
-/// twice the limit until the loops above their equal parts have released the difference.
+/// One loop may use the whole limit while the other loops use none of it, because a proxy or
+/// Kubernetes puts a whole load on one connection. Each of N loops may also use 1/N of the limit,
+/// however much the other loops hold. A loop therefore waits only while it holds something itself,
+/// and releasing that wakes it without help from another thread. The cost is that the total can
+/// approach twice the limit.
 ///
 /// Invariant: `total` is the sum of `local` over all parts.
 #[derive(Debug)]

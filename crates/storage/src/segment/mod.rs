@@ -6,7 +6,7 @@
 //! header page, 4096 bytes            record, a multiple of 8 bytes
 //! offset bytes                       offset bytes
 //!    0    8  magic "KVSTLOG\n"          0    4  checksum of this header
-//!    8    4  version, 7                 4    4  checksum of the previous record
+//!    8    4  version, 9                 4    4  checksum of the previous record
 //!   12    4  zero                       8    8  number, the previous record's plus 1
 //!   16    8  segment number            16    8  synced up to this number
 //!   24    8  file size                 24    4  payload length
