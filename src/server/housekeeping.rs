@@ -9,6 +9,7 @@ use kvstore_net::{PassedConnection, Socket, Stream};
 use super::Server;
 use super::conn::Adopted;
 use super::journal::JournalUpkeep;
+use crate::replica::Transport;
 
 /// The minimum interval between measurements of the process's memory.
 const MEMORY_PERIOD: Duration = Duration::from_millis(100);
@@ -52,12 +53,20 @@ impl Server {
         }
     }
 
-    /// Starts a check of the data directory, once per [`DIRECTORY_PERIOD`].
-    pub(super) fn check_directory(&mut self, now: Instant) {
-        if now >= self.housekeeping.check_directory_at {
-            self.housekeeping.check_directory_at = now + DIRECTORY_PERIOD;
-            self.node.replica.check_directory();
+    /// Starts a check of the data directory and records the changes of the warnings, once per
+    /// [`DIRECTORY_PERIOD`]. The two share a period, so that an idle node wakes only once for both.
+    pub(super) fn check_health(&mut self, now: Instant) {
+        if now < self.housekeeping.check_directory_at {
+            return;
         }
+        self.housekeeping.check_directory_at = now + DIRECTORY_PERIOD;
+        let (replica, bus) = (&mut self.node.replica, &self.node.bus);
+        replica.check_directory();
+        let mut status = replica.reports().status(now);
+        status.security = bus.security();
+        status.warnings.extend(bus.warnings());
+        let has_caught_up = replica.has_caught_up();
+        replica.journal().check_warnings(now, kvstore_cli::warnings::of(&status), has_caught_up);
     }
 
     /// Starts the DNS lookups that the node has asked for.

@@ -141,7 +141,7 @@ impl Server {
         let Self { clock, reactor, node, .. } = self;
         let poll_again = |node: &mut _| reactor.poll(node, clock, Some(Duration::ZERO)).map(drop);
         node.turn(now, poll_again, &mut || clock.now())?;
-        self.check_directory(now);
+        self.check_health(now);
         self.start_look_ups(now);
         self.serve_handle(now);
         self.housekeeping.journal.step(now, &mut self.node.replica);

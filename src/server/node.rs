@@ -161,7 +161,7 @@ impl Node {
     fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
         let (sampler, id) = (&mut self.bus.clients.sampler, ConnectionId::from_u64(client.0));
         self.replica.on_observed_request(now, client, request, |replica, request, author| {
-            sampler.on_request(id, request, || replica.reports().user_name(author));
+            sampler.on_request(id, request, author, replica.reports());
         });
     }
 

@@ -19,6 +19,7 @@ use kvstore_protocol::client::load::{
     SAMPLING_TIMEOUT, StoredReport, Tally, prefix_of,
 };
 use kvstore_protocol::client::properties::{Flag, Subject};
+use kvstore_protocol::client::users::Author;
 use kvstore_protocol::client::{
     ExportStep, Operation, Request, RequestBody, RequestError, Response, ResponseBody, StoreError,
 };
@@ -33,6 +34,9 @@ const MIN_REPORT_BYTES: usize = 512;
 /// The number of [`OpenCall`]s that all connections together may have memory for, which is about
 /// 10 MB. A further request is counted on arrival, and its response without a user or a prefix.
 const MAX_OPEN_CALLS: usize = 1 << 15;
+/// The most gateways whose callers' work one report divides up. That of further gateways appears
+/// only under the gateway's address.
+const MAX_GATEWAYS: usize = 64;
 
 /// The part of a client connection that the sampler knows.
 #[derive(Debug)]
@@ -63,10 +67,6 @@ impl Client {
         }
     }
 
-    fn count_call(&self, tally: &mut Tally, call: &OpenCall) {
-        self.count(tally, call.user.as_bytes(), call.prefix.as_bytes(), call.load);
-    }
-
     /// Counts the `load` of a watch, which is `None` if it has ended.
     fn count_watch(&self, tally: &mut Tally, watch: Option<OpenWatch>, load: Load) {
         let user = watch.and_then(|watch| watch.user).unwrap_or_default();
@@ -80,6 +80,8 @@ impl Client {
 struct OpenCall {
     id: u64,
     user: Name,
+    /// The address of the caller, if a gateway has named one.
+    caller_address: Option<[u8; 16]>,
     prefix: Name,
     load: Load,
 }
@@ -146,6 +148,9 @@ struct Sampling {
     /// When this node made its latest report.
     reported_at: Instant,
     tally: Tally,
+    /// The work in the store for the callers of each standalone gateway, by the gateway's address.
+    /// The callers' addresses are only claims, so these rows are reported like the gateway's own.
+    gateway_work: BTreeMap<[u8; 16], Tally>,
     census: Census<WatchId>,
     open_calls: ConnectionMap<VecDeque<OpenCall>>,
     /// The sum of the capacities in `open_calls`.
@@ -193,16 +198,17 @@ impl Sampler {
             && let Some(calls) = sampling.open_calls.remove(id)
         {
             sampling.open_capacity -= calls.capacity();
-            calls.iter().for_each(|call| client.count_call(&mut sampling.tally, call));
+            calls.iter().for_each(|call| sampling.count_call(&client, call));
         }
     }
 
-    /// Notes a request. `user` returns its verified user, if it has one.
-    pub(super) fn on_request<'a>(
+    /// Notes a request that claims to be from `author`.
+    pub(super) fn on_request(
         &mut self,
         id: ConnectionId,
         request: &Request,
-        user: impl FnOnce() -> Option<&'a str>,
+        author: &Author,
+        replica: Reports,
     ) {
         let body = &request.body;
         if let RequestBody::Gateway(message) = body {
@@ -210,8 +216,9 @@ impl Sampler {
         }
         let Some(sampling) = &mut self.sampling else { return };
         let Some(client) = self.clients.get(id) else { return };
-        if !client.is_counted() || body.has(Flag::OneWay) || matches!(body, RequestBody::Top { .. })
-        {
+        let store_work = replica.estimate(body);
+        let is_counted = client.is_counted() || store_work > 0;
+        if !is_counted || body.has(Flag::OneWay) || matches!(body, RequestBody::Top { .. }) {
             return;
         }
         let subject = body.properties().subject;
@@ -222,11 +229,17 @@ impl Sampler {
             (is_range || !key.is_empty()).then_some(key)
         });
         let bytes_in = subject.payload_bytes() as u64;
+        // While authentication is off, a gateway counts a caller under the name in its certificate.
+        let user = match author {
+            Author::Name(name) if client.is_gateway => name.as_str(),
+            _ => replica.user_name(author).unwrap_or_default(),
+        };
         let call = OpenCall {
             id: request.id,
-            user: Name::new(user().unwrap_or_default().as_bytes()),
+            user: Name::new(user.as_bytes()),
+            caller_address: request.options.caller_address,
             prefix: Name::new(key.map(prefix_of).unwrap_or_default()),
-            load: Load { calls: calls_in(body), bytes_in, ..Load::default() },
+            load: Load { calls: calls_in(body), bytes_in, store_work, ..Load::default() },
         };
         if sampling.open_calls.get(id).is_none() {
             sampling.open_calls.insert(id, VecDeque::new());
@@ -234,7 +247,7 @@ impl Sampler {
         let calls = sampling.open_calls.get_mut(id).expect("it has just been inserted");
         let capacity = calls.capacity();
         if calls.len() == capacity && sampling.open_capacity >= MAX_OPEN_CALLS {
-            return client.count_call(&mut sampling.tally, &call);
+            return sampling.count_call(client, &call);
         }
         calls.push_back(call);
         sampling.open_capacity += calls.capacity() - capacity;
@@ -268,9 +281,7 @@ impl Sampler {
     /// Counts the request that `response` finishes.
     pub(super) fn on_response(&mut self, id: ConnectionId, response: &Response) {
         let Some(sampling) = &mut self.sampling else { return };
-        let Some(client) = self.clients.get(id).filter(|client| client.is_counted()) else {
-            return;
-        };
+        let Some(client) = self.clients.get(id) else { return };
         let sent = Load::sent(response.body.payload_bytes());
         let call = sampling.open_calls.get_mut(id).and_then(|calls| {
             calls.iter().position(|call| call.id == response.id).and_then(|at| calls.remove(at))
@@ -278,9 +289,9 @@ impl Sampler {
         if let Some(mut call) = call {
             call.load.add(sent);
             if is_extra_attempt(&response.body) {
-                call.load.calls = 0;
+                (call.load.calls, call.load.store_work) = (0, 0);
             }
-            client.count_call(&mut sampling.tally, &call);
+            sampling.count_call(client, &call);
         } else if !matches!(response.body, ResponseBody::Top(_)) {
             client.count(&mut sampling.tally, b"", b"", sent);
         }
@@ -336,6 +347,12 @@ impl Sampler {
             self.last_report += 1;
             let stored = StoredReport { sender: None, encoded: to_bytes(&report) };
             sampling.trusted.push(self.last_report, stored);
+            for (address, mut tally) in std::mem::take(&mut sampling.gateway_work) {
+                let report = LoadReport { gateway: 0, traffic: tally.take_rows(), watches: vec![] };
+                self.last_report += 1;
+                let stored = StoredReport { sender: Some(address), encoded: to_bytes(&report) };
+                sampling.unverified.push(self.last_report, stored);
+            }
             self.reporters.values_mut().for_each(|is_asked| *is_asked = true);
             gateways.extend(self.reporters.keys());
         }
@@ -350,6 +367,28 @@ impl Sampler {
 }
 
 impl Sampling {
+    /// Counts a request of `client`. A gateway reports its callers itself, except for their work in
+    /// the store.
+    fn count_call(&mut self, client: &Client, call: &OpenCall) {
+        let (user, prefix) = (call.user.as_bytes(), call.prefix.as_bytes());
+        client.count(&mut self.tally, user, prefix, call.load);
+        if !client.is_gateway || call.load.store_work == 0 {
+            return;
+        }
+        let tally = if client.is_proxy {
+            &mut self.tally
+        } else if self.gateway_work.len() < MAX_GATEWAYS
+            || self.gateway_work.contains_key(&client.address)
+        {
+            self.gateway_work.entry(client.address).or_default()
+        } else {
+            return;
+        };
+        let address = call.caller_address.unwrap_or(client.address);
+        let load = Load { store_work: call.load.store_work, ..Load::default() };
+        tally.add(Labels { user, address, prefix }, load);
+    }
+
     fn count_watches(&mut self, clients: &ConnectionMap<Client>, replica: Reports) {
         self.census.step(
             |last| replica.watches_after(last),

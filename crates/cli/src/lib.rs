@@ -18,6 +18,7 @@ mod generate;
 mod progress;
 pub mod status_json;
 mod tls;
+pub mod warnings;
 
 use std::env;
 use std::ffi::OsString;

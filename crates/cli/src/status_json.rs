@@ -53,12 +53,24 @@ pub fn id(id: NodeId) -> Value {
 /// Returns a warning as a JSON object.
 #[must_use]
 pub fn warning(warning: &Warning) -> Value {
-    let kind = match warning.kind {
+    let kind = warning_kind(warning.kind);
+    json!({ "kind": kind, "member": id(warning.member), "message": warning.message })
+}
+
+/// Returns the name of a kind of warning in JSON.
+#[must_use]
+pub fn warning_kind(kind: WarningKind) -> &'static str {
+    match kind {
         WarningKind::Slow => "slow",
         WarningKind::Corrupt => "corrupt",
         WarningKind::LostDirectory => "lost_directory",
         WarningKind::Small => "small",
         WarningKind::UnusedFiles => "unused_files",
-    };
-    json!({ "kind": kind, "member": id(warning.member), "message": warning.message })
+        WarningKind::NoLeader => "no_leader",
+        WarningKind::Full => "full",
+        WarningKind::LowDisk => "low_disk",
+        WarningKind::Unreachable => "unreachable",
+        WarningKind::Certificate => "certificate",
+        WarningKind::Unsafe => "unsafe",
+    }
 }

@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::io::{self, Write};
 
-use kvstore_cli::{print_error, status_json, write_table};
+use kvstore_cli::{print_error, status_json, warnings, write_table};
 use kvstore_client::unstable::NodeView;
 use kvstore_core::types::{ClusterId, LogIndex, NodeId, in_words};
-use kvstore_protocol::client::{MemberNames, NodeStatus, RoleName};
-use kvstore_tls::{NOTICE_SECONDS, day, unix_now};
+use kvstore_protocol::client::{MemberNames, NodeStatus, RoleName, Warning, WarningKind};
 use serde_json::{Value, json};
 
 use crate::output::no_fields;
@@ -73,18 +72,14 @@ impl<'a> ClusterStatus<'a> {
             head.push("NAME");
         }
         write_table(out, &head, self.nodes.iter().map(|node| self.row(node)))?;
-        for line in warning_lines(self.nodes) {
+        // The node that has applied the most knows best whether the store is full.
+        let newest =
+            self.statuses().max_by_key(|status| (status.applied, status.role == RoleName::Leader));
+        let is_current = |warning: &Warning| {
+            warning.kind != WarningKind::Full || newest.is_some_and(|it| it.id == warning.member)
+        };
+        for line in warning_lines(self.statuses().flat_map(warnings::of).filter(is_current)) {
             writeln!(out, "{line}")?;
-        }
-        // The node that has applied the most has the most recent view.
-        if let Some(status) =
-            self.statuses().max_by_key(|status| (status.applied, status.role == RoleName::Leader))
-            && !status.quota.alarm.is_empty()
-        {
-            writeln!(out, "{}", warning_line(&status.quota.alarm))?;
-        }
-        for risk in self.statuses().flat_map(|status| risks(status, &self.names)) {
-            writeln!(out, "{}", warning_line(&risk))?;
         }
         Ok(())
     }
@@ -211,15 +206,15 @@ impl<'a> ClusterStatus<'a> {
     }
 
     fn row(&self, node: &NodeView) -> Vec<String> {
-        let or_nothing = |id: Option<NodeId>| id.map(|id| id.to_string()).unwrap_or_default();
-        let mut row = vec![or_nothing(node.id), node.address.clone()];
+        let mut row =
+            vec![node.id.map(|id| id.to_string()).unwrap_or_default(), node.address.clone()];
         match &node.status {
             Err(_) => row.push("unreachable".into()),
             Ok(status) if status.cluster.is_err() => row.push("no-cluster".into()),
             Ok(status) => row.extend([
                 status.role.as_str().into(),
                 status.term.to_string(),
-                or_nothing(status.leader),
+                status.leader.map(|id| self.names.label(id)).unwrap_or_default(),
                 status.commit.to_string(),
                 status.applied.to_string(),
                 status.last_index.to_string(),
@@ -258,46 +253,11 @@ impl<'a> ClusterStatus<'a> {
     }
 }
 
-/// Returns one line for each different warning of `nodes`, without terminal escapes.
-pub(crate) fn warning_lines(nodes: &[NodeView]) -> BTreeSet<String> {
-    let warnings = nodes.iter().flat_map(|node| &node.status).flat_map(|status| &status.warnings);
-    warnings.map(|warning| warning_line(&warning.message)).collect()
-}
-
-/// Formats a warning. Nodes supply part of the text, so terminal escapes are removed.
-fn warning_line(message: &str) -> String {
-    format!("WARNING: {}", message.replace(char::is_control, " "))
-}
-
-/// Describes a node's unsafe settings, and the problems with its certificates.
-fn risks(NodeStatus { id, disk, security, .. }: &NodeStatus, names: &MemberNames) -> Vec<String> {
-    let node = names.label(*id);
-    let mut risks = Vec::new();
-    if !disk.fsync {
-        risks.push(format!(
-            "node {node} runs with --unsafe-no-fsync: a power failure can lose its writes"
-        ));
-    }
-    if security.insecure {
-        risks.push(format!(
-            "node {node} runs with --insecure: any client that can reach it may read and write \
-             everything"
-        ));
-    }
-    if !security.last_error.is_empty() {
-        risks.push(format!("node {node}: {}", security.last_error));
-    }
-    if let Some(Ok(expires)) = security.certificate_expires.map(i64::try_from)
-        && expires < unix_now() + NOTICE_SECONDS
-    {
-        let ends = if expires > unix_now() { "expires on" } else { "expired on" };
-        let certificate = match security.expiring_ca.as_str() {
-            "" => format!("the certificate of node {node}"),
-            ca => format!("{ca} in the chain of node {node}"),
-        };
-        risks.push(format!("{certificate} {ends} {}: replace it with a renewed one", day(expires)));
-    }
-    risks
+/// Returns one line for each different warning, the most severe first. Nodes supply part of the
+/// text, so terminal escapes are removed.
+pub(crate) fn warning_lines(warnings: impl Iterator<Item = Warning>) -> Vec<String> {
+    let line = |it: Warning| format!("WARNING: {}", it.message.replace(char::is_control, " "));
+    BTreeSet::from_iter(warnings).into_iter().map(line).collect()
 }
 
 /// Returns the leader of the newest term, if any of these nodes knows it.

@@ -2,12 +2,16 @@
 
 use std::cmp::Reverse;
 
+use kvstore_protocol::client::prefix::is_separator;
 use kvstore_protocol::client::{SegmentUsage, SpaceUsage};
 
-/// The usage of one prefix, broken down by the next path segment.
+/// The usage of one prefix, broken down by the next segment.
 #[derive(Default)]
 pub(crate) struct Level {
     pub(crate) prefix: Vec<u8>,
+    /// Whether the level has only the keys that continue with a digit, as the row `user` has
+    /// `user17` but not `users/17`.
+    pub(crate) is_numbered: bool,
     /// The largest segments, largest first.
     pub(crate) largest: Vec<SegmentUsage>,
     /// The number of the other segments, and their sum.
@@ -19,9 +23,12 @@ pub(crate) struct Level {
 impl Level {
     /// Adds the next part of the usage, in key order. Keeps at most twice `limit` segments.
     pub(crate) fn add(&mut self, item: SegmentUsage, limit: usize) {
+        if self.is_numbered && !item.segment.first().is_some_and(u8::is_ascii_digit) {
+            return;
+        }
         self.total += item.usage;
-        if let Some(last) = self.largest.last_mut().filter(|last| last.segment == item.segment) {
-            last.usage += item.usage;
+        let last = self.largest.last_mut();
+        if last.is_some_and(|last| last.absorb(&self.prefix, &item.segment, item.usage)) {
             return;
         }
         if self.largest.len() == 2 * limit {
@@ -45,11 +52,17 @@ impl Level {
         [&self.prefix[..], &item.segment].concat()
     }
 
-    /// Returns the longer prefix that has more than half of the bytes, if there is one.
-    pub(crate) fn dominant_prefix(&self) -> Option<Vec<u8>> {
+    /// Returns an empty level for the longer prefix that has more than half of the bytes, if there
+    /// is one.
+    pub(crate) fn dominant(&self) -> Option<Self> {
         let first = self.largest.first()?;
-        let is_dominant = first.usage.bytes() > self.total.bytes() / 2;
-        (is_dominant && first.segment.ends_with(b"/")).then(|| self.path_of(first))
+        let is_numbered = !is_separator(*first.segment.last()?);
+        let is_prefix = !is_numbered || first.usage.keys > 1;
+        (is_prefix && first.usage.bytes() > self.total.bytes() / 2).then(|| Self {
+            prefix: self.path_of(first),
+            is_numbered,
+            ..Self::default()
+        })
     }
 }
 
@@ -59,7 +72,7 @@ mod tests {
 
     #[test]
     fn largest_segments_are_exact_although_they_arrive_in_small_parts() {
-        let mut level = Level::default();
+        let mut level = Level { prefix: b"a/".to_vec(), ..Level::default() };
         for number in 0..1_000 {
             let (parts, live_bytes) = match number {
                 300 => (50, 1),
@@ -77,5 +90,22 @@ mod tests {
         assert_eq!(largest.collect::<Vec<_>>(), [(&b"700"[..], 60), (b"300", 50)]);
         assert_eq!((level.other_count, level.other.bytes()), (998, 9_980));
         assert_eq!(level.total.bytes(), 10_090);
+    }
+
+    #[test]
+    fn dominant_row_is_broken_down_into_exactly_its_own_keys() {
+        let keys = ["/a", "user1", "user2", "user3", "users/1"];
+        let fill = |mut level: Level| {
+            let prefix = level.prefix.clone();
+            for rest in keys.iter().filter_map(|key| key.as_bytes().strip_prefix(&prefix[..])) {
+                let usage = SpaceUsage { keys: 1, live_bytes: 10, ..SpaceUsage::default() };
+                level.add(SegmentUsage { segment: rest.to_vec().into(), usage }, 10);
+            }
+            level.keep_largest(10);
+            level
+        };
+        let below = fill(fill(Level::default()).dominant().unwrap());
+        assert_eq!((&below.prefix[..], below.total.keys), (&b"user"[..], 3));
+        assert!(below.dominant().is_none());
     }
 }

@@ -23,7 +23,7 @@ use super::{Disk, Storage, disk};
 pub(super) const JOURNAL: &str = "events.journal";
 /// The name of the file while it is being written.
 pub(super) const UNFINISHED_JOURNAL: &str = "events.journal.tmp";
-/// A larger file is not read. No journal reaches half of this size.
+/// A larger file is not read. No journal reaches this size.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 impl Storage {

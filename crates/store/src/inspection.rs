@@ -1,8 +1,11 @@
 //! Reads for operators, which walk all keys with a prefix one limited page at a time.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
-use kvstore_core::types::account::Caller;
+use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{ClusterTime, Revision};
+use kvstore_protocol::client::prefix::first_level;
 use kvstore_protocol::client::{
     LeaseOrigin, LeasedKey, LeasedKeysPage, SegmentUsage, SpaceUsage, UsageCursor, UsagePage, quota,
 };
@@ -21,7 +24,7 @@ const CURRENT: Revision = Revision(u64::MAX);
 
 impl StateMachine {
     /// Returns one page of the space that the keys with `prefix` and their history use, by the next
-    /// path segment. Adds the work that this takes to `work_bytes`.
+    /// segment. Adds the work that this takes to `work_bytes`.
     ///
     /// The history is read in key order, so each segment is complete before the next one begins. A
     /// reader can therefore find the largest ones exactly, without remembering the others.
@@ -51,13 +54,9 @@ impl StateMachine {
                 break;
             }
             page_bytes += VERSION_WORK_BYTES + key.len() as u64;
-            let segment = rest.split_inclusive(|byte| *byte == b'/').next().unwrap_or_default();
-            match page.segments.last_mut() {
-                Some(last) if last.segment == segment => last.usage += usage,
-                _ => {
-                    let segment = Bytes::copy_from_slice(segment);
-                    page.segments.push(SegmentUsage { segment, usage });
-                }
+            let level = first_level(rest);
+            if !page.segments.last_mut().is_some_and(|last| last.absorb(prefix, level, usage)) {
+                page.segments.push(SegmentUsage { segment: Bytes::copy_from_slice(level), usage });
             }
         }
         *work_bytes += page_bytes + self.history_search_bytes();
@@ -72,8 +71,9 @@ impl StateMachine {
     /// Returns one page of the keys with `prefix` that have a lease, starting at the key `from`, at
     /// the cluster time `now`. Adds the work that this takes to `work_bytes`.
     ///
-    /// The state does not record who renews a lease, so the keys have no user and no origin. A
-    /// lease whose deadline is local to the leader is shown with its whole TTL.
+    /// The state does not record who renews a lease, so the keys have no origin, and their user is
+    /// the one that the lease is charged to. A lease whose deadline is local to the leader is shown
+    /// with its whole TTL.
     pub fn leased_keys(
         &self,
         prefix: &[u8],
@@ -82,6 +82,7 @@ impl StateMachine {
         work_bytes: &mut u64,
     ) -> LeasedKeysPage {
         let pairs = self.readable().store.starting_at(from.max(prefix));
+        let users = BTreeMap::from_iter(self.users.names().map(|it| (Account::of_user(it), it)));
         let mut page = LeasedKeysPage::default();
         let mut page_bytes = 0;
         for pair in pairs.take_while(|pair| pair.key.starts_with(prefix)) {
@@ -94,6 +95,9 @@ impl StateMachine {
             page_bytes += LeasedKey::OVERHEAD_BYTES as u64;
             let deadline = self.leases.replicated_deadline(lease);
             let known = self.changes().first_timestamp_from(pair.create_revision);
+            // The account of a gateway with a certificate is the gateway's, not that of its caller.
+            let accounts = [lease.payer.caller.client, lease.payer.account];
+            let user = accounts.iter().find_map(|account| users.get(account));
             page.keys.push(LeasedKey {
                 key: Bytes::copy_from_slice(pair.key),
                 create_revision: pair.create_revision,
@@ -105,7 +109,7 @@ impl StateMachine {
                 remaining_ms: deadline.map_or(lease.ttl_ms, |time| time.0.saturating_sub(now.0)),
                 caller_address: lease.payer.caller_address,
                 is_proxied: lease.payer.caller != Caller::NONE,
-                user: None,
+                user: user.map(|name| (*name).to_owned()),
                 origin: LeaseOrigin::Unknown,
             });
         }

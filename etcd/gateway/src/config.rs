@@ -27,62 +27,67 @@ const LOCAL_HOST: &str = "127.0.0.1";
 #[derive(Debug, Args)]
 pub struct Flags {
     /// Ports of nodes on --host. One live node is enough; list more to tolerate failures
-    #[arg(long, value_name = "P[,P...]")]
+    #[arg(long, value_name = "P[,P...]", help_heading = "Connecting to the nodes")]
     port: Vec<String>,
     /// The host that --port refers to [default: 127.0.0.1]
-    #[arg(long)]
+    #[arg(long, help_heading = "Connecting to the nodes")]
     host: Option<String>,
     /// Node addresses or URLs, instead of or in addition to --port [default: $KVSTORE_ENDPOINTS]
-    #[arg(long, value_name = "URL[,...]")]
+    #[arg(long, value_name = "URL[,...]", help_heading = "Connecting to the nodes")]
     endpoints: Vec<String>,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Connecting to the nodes")]
     dial: DialFlags,
     /// The address on which to serve etcd's clients
-    #[arg(long, value_name = "[HOST:]PORT", default_value = "127.0.0.1:2379")]
+    #[arg(
+        long,
+        value_name = "[HOST:]PORT",
+        default_value = "127.0.0.1:2379",
+        help_heading = "Serving clients"
+    )]
     listen: String,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "TLS for clients")]
     listen_tls: ListenFlags,
     /// The URLs in the member list, which some clients use instead of their configured endpoints.
     /// List all gateways that those clients share [default: the URL of --listen]
-    #[arg(long, value_name = "URL[,...]")]
+    #[arg(long, value_name = "URL[,...]", help_heading = "Serving clients")]
     advertise: Vec<String>,
     /// Serve plain text on an address other than loopback. Anyone who can connect can then read and
     /// write keys
-    #[arg(long, conflicts_with = "cert_file")]
+    #[arg(long, conflicts_with = "cert_file", help_heading = "TLS for clients")]
     insecure: bool,
     /// An extra plain-text address for probes and Prometheus that serves only /health, /livez,
     /// /readyz and /metrics
-    #[arg(long, value_name = "ADDR:PORT")]
+    #[arg(long, value_name = "ADDR:PORT", help_heading = "Monitoring")]
     http: Option<String>,
     /// How often an idle watch that asks for progress notifications gets one, from 100ms to 24h
     /// [default: 5s]
     #[arg(long, alias = "experimental-watch-progress-notify-interval", value_name = "DURATION")]
-    #[arg(value_parser = progress_interval)]
+    #[arg(value_parser = progress_interval, help_heading = "Serving clients")]
     watch_progress_notify_interval: Option<Duration>,
     /// The most compares in a transaction, and operations in each of its branches, from 2. The
     /// nodes accept 12288 in total [default: 128]
-    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(2..))]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(2..), help_heading = "Limits")]
     max_txn_ops: Option<u32>,
     /// The most bytes of keys and values in a write, up to 10485760 [default: 1572864]
     #[arg(long, value_name = "BYTES")]
-    #[arg(value_parser = value_parser!(u32).range(1..=MAX_REQUEST_BYTES as i64))]
+    #[arg(value_parser = value_parser!(u32).range(1..=MAX_REQUEST_BYTES as i64), help_heading = "Limits")]
     max_request_bytes: Option<u32>,
     /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none
-    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
+    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS, help_heading = "Monitoring")]
     slow_call_ms: u32,
     /// The memory that this gateway may use, from which its limits follow. Set it if other programs
     /// share the memory [default: the cgroup's limit, or the machine's memory]
     #[arg(long, value_name = "BYTES")]
-    #[arg(default_value_t = memory_limit_bytes(), hide_default_value = true)]
+    #[arg(default_value_t = memory_limit_bytes(), hide_default_value = true, help_heading = "Limits")]
     max_memory_bytes: u64,
     /// The number of event loops, each of which can use one core, up to 64
     #[arg(long, value_name = "N", default_value_t = 1)]
-    #[arg(value_parser = value_parser!(u8).range(1..=MAX_LOOPS as i64))]
+    #[arg(value_parser = value_parser!(u8).range(1..=MAX_LOOPS as i64), help_heading = "Limits")]
     loops: u8,
     /// Change limits that all callers share: connections, calls, request-bytes, result-bytes,
     /// watches, watch-key-bytes, event-bytes, keep-alive-streams, waiters, snapshots or
     /// buffer-bytes
-    #[arg(long, value_name = "NAME=N[,...]")]
+    #[arg(long, value_name = "NAME=N[,...]", help_heading = "Limits")]
     limit: Vec<String>,
 }
 

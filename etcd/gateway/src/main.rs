@@ -26,9 +26,18 @@ const VARIABLES: Variables =
 /// The exit status for a usage error.
 const WRONG_USAGE: u8 = 2;
 
+const EXAMPLES: &str = "\
+Examples:
+  Serve etcd's clients at 127.0.0.1:2379, from three nodes on this machine:
+    kv_gateway --port 9001,9002,9003
+  Use TLS towards both the nodes and the clients:
+    kv_gateway --endpoints https://db1:9001 --cacert ca.crt --listen 10.0.0.5:2379 \\
+      --cert-file gateway.crt --key-file gateway.key";
+
 /// Serves etcd's v3 API, as gRPC and JSON, from a kvstore cluster.
 #[derive(Debug, Parser)]
 #[command(name = "kv_gateway", version, args_conflicts_with_subcommands = true)]
+#[command(after_help = EXAMPLES, max_term_width = 100)]
 struct Cli {
     #[command(flatten)]
     serve: Flags,

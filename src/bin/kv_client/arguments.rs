@@ -15,7 +15,7 @@ use kvstore_client::Secret;
 use kvstore_commands::{ClientSettings, CommandArguments, parse_duration};
 use kvstore_tls::{Credential, unix_now};
 
-use crate::{etcdctl, user};
+use crate::{etcdctl, habits, user};
 
 /// The valid timeouts: 1 ms to 24 hours.
 const TIMEOUT_RANGE_MS: RangeInclusive<u64> = 1..=86_400_000;
@@ -142,7 +142,9 @@ impl Arguments {
     fn read(words: Vec<OsString>, environment: Option<OsString>) -> Result<Self, clap::Error> {
         let last_is_literal =
             words.iter().position(|word| word == "--").is_some_and(|at| at + 1 < words.len());
-        let arguments = Self::try_parse_from(words)?;
+        let arguments = Self::try_parse_from(&words).map_err(|error| {
+            habits::advice(&error, &words, &Self::command()).map_or(error, invalid)
+        })?;
         if let Some(message) = arguments.conflict() {
             return Err(invalid(message));
         }
@@ -297,6 +299,23 @@ mod tests {
         ] {
             let error = read(&format!("kv_client|{options}|status"), environment).unwrap_err();
             assert!(error.starts_with(expected), "{options}: {error}");
+        }
+    }
+
+    #[test]
+    fn habit_from_another_program_points_to_its_replacement() {
+        for (line, expected) in [
+            ("snapshot|save|a.db", "there is no `snapshot save`: use `backup FILE`"),
+            ("--port|1|set|get|v", "there is no `set`: use `put KEY VALUE`"),
+            ("SET|k|v", "there is no `SET`: use `put KEY VALUE`"),
+            ("GET|k", "there is no `GET`: use `get`"),
+            ("endpoint|health", "there is no `endpoint`: use `status`"),
+            ("get|k|--write-out=json", "there is no `get --write-out`: use `--json`"),
+            ("lease|set", "unrecognized subcommand 'set'"),
+            ("get|k|set", "unexpected argument 'set'"),
+        ] {
+            let error = read(&format!("kv_client|{line}"), Some("1")).unwrap_err();
+            assert!(error.starts_with(expected), "{line}: {error}");
         }
     }
 

@@ -9,6 +9,7 @@
 
 mod arguments;
 mod etcdctl;
+mod habits;
 mod user;
 
 use std::process::ExitCode;

@@ -38,9 +38,20 @@ const VARIABLES: Variables = Variables { prefix: "KVSTORE_NODE", alternatives: &
 /// The exit status for a usage error.
 const WRONG_USAGE: u8 = 2;
 
+const EXAMPLES: &str = "\
+Examples:
+  Watch three nodes survive the loss of their leader:
+    kvstore demo
+  Run a cluster of one node:
+    kvstore --id 1 --port 9001
+  Run the first of three nodes on this machine:
+    kvstore --id 1 --port 9001 --peers 9002,9003
+  Check the data directory of a stopped node:
+    kvstore inspect data/node-1";
+
 /// One node of a replicated key-value store.
 #[derive(Debug, Parser)]
-#[command(name = "kvstore", version)]
+#[command(name = "kvstore", version, after_help = EXAMPLES, max_term_width = 100)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 struct Cli {
     #[command(flatten)]

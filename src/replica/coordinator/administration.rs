@@ -5,7 +5,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_core::types::account::Account;
 use kvstore_core::wire::layout::{cluster_version_of, to_bytes};
-use kvstore_protocol::client::journal::{Action, VacancyCause};
+use kvstore_protocol::client::journal::{Action, JournalRequest, VacancyCause};
 use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{
     ExportStep, MemberChange, MemberList, RequestBody, RequestError, RequestResult, ResponseBody,
@@ -51,6 +51,10 @@ impl Replica {
                 let request = TopRequest { client: waiter.client, id: waiter.request, after };
                 self.observations.top_requests.push(request);
                 return Ok(());
+            }
+            R::Journal(JournalRequest::ReadAs { .. }) if !self.authorizer().is_open() => {
+                self.authorizer().check_users_are_known()?;
+                return self.authentication.passwords.push(pending);
             }
             R::Journal(request) => {
                 let user = audit::user_of(&pending.author, self.state.users());

@@ -4,7 +4,8 @@
 use kvstore_core::raft::{Priority, ProposeError};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Caller;
-use kvstore_protocol::client::users::{Secret, UserCommand, UserReport};
+use kvstore_protocol::client::journal::JournalRequest;
+use kvstore_protocol::client::users::{AuthError, Author, Secret, UserCommand, UserReport};
 use kvstore_protocol::client::{Command, RequestBody, RequestResult, ResponseBody};
 use kvstore_protocol::peer::PeerMessage;
 
@@ -92,7 +93,7 @@ impl Replica {
         }
     }
 
-    /// Proposes the token of a login, or responds with the hash of a new password.
+    /// Proposes the token of a login, or responds with the journal or the hash of a new password.
     fn on_password_matched(
         &mut self,
         now: Instant,
@@ -100,6 +101,18 @@ impl Replica {
         hash: Secret,
     ) -> RequestResult {
         let waiter = pending.waiter();
+        if let RequestBody::Journal(JournalRequest::ReadAs { name, .. }) = pending.request.body {
+            // The users may have changed during the check.
+            self.authorizer().check_users_are_known()?;
+            if self.state.users().hash_of(&name) != Some(&hash) {
+                return Err(AuthError::WrongPassword.into());
+            }
+            self.state.require_root(&Author::Name(name))?;
+            let recorder = &mut self.observations.event_log.recorder;
+            let journal = recorder.serve(now, self.raft.term(), JournalRequest::Read, None)?;
+            self.respond(waiter, ResponseBody::Journal(journal));
+            return Ok(());
+        }
         let RequestBody::LogIn { name, token, .. } = pending.request.body else {
             self.respond(waiter, ResponseBody::Users(UserReport::Hash(hash)));
             return Ok(());

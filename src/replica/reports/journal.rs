@@ -3,6 +3,7 @@
 //!
 //! [`EventLog`]: super::event_log::EventLog
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc::Receiver;
 
 use kvstore_core::raft::{Cause, Raft, RaftEvent, StepDown};
@@ -12,7 +13,7 @@ use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::journal::{
     Action, Fact, Journal, JournalRequest, Record, Topic, VacancyCause,
 };
-use kvstore_protocol::client::{MemberNames, RequestResult};
+use kvstore_protocol::client::{MemberNames, RequestResult, Warning, WarningKind};
 use kvstore_storage::Storage;
 
 use crate::replica::leadership::describe_contact;
@@ -21,7 +22,7 @@ use crate::replica::transport::{ClientConnection, Transport, busy};
 
 /// The names of former members are forgotten when the journal has more names than this.
 const MAX_NAMES: usize = 64;
-/// The most reads of the journal in one turn. Each copies and encodes up to 2 MiB.
+/// The most reads of the journal in one turn. Each copies and encodes the whole journal.
 const MAX_READS_PER_TURN: usize = 4;
 /// If a leader exits within this time of a transfer, its shutdown is taken to be the cause.
 const EXIT_AFTER_TRANSFER: Duration = Duration::from_secs(5);
@@ -55,6 +56,10 @@ pub(crate) struct Recorder {
     /// The end and the length of the last pause that was long enough to cause an election.
     stall: Option<(Instant, Duration)>,
     is_stopping: bool,
+    /// The warnings whose beginning is recorded, and whose end is not.
+    warnings: BTreeMap<(WarningKind, NodeId), Warning>,
+    /// The kinds and members of the warnings at the previous check.
+    last_checked: BTreeSet<(WarningKind, NodeId)>,
     /// The number of reads of the journal in this turn.
     reads: usize,
     /// The requests of this turn with their users. Only the transport knows their addresses.
@@ -96,6 +101,46 @@ impl Recorder {
         self.version += 1;
     }
 
+    /// Records how the `current` warnings differ from those of earlier calls. A node that has not
+    /// caught up since its start may not see a problem yet, so it passes `false` as `may_end`.
+    fn on_warnings(&mut self, now: Instant, term: Term, current: Vec<Warning>, may_end: bool) {
+        let mut found: BTreeMap<_, Warning> = BTreeMap::new();
+        for warning in current {
+            found
+                .entry((warning.kind, warning.member))
+                .and_modify(|first| first.message += &format!("; {}", warning.message))
+                .or_insert(warning);
+        }
+        let has_ended = |key: &_, _: &mut _| may_end && !found.contains_key(key);
+        for (_, warning) in Vec::from_iter(self.warnings.extract_if(.., has_ended)) {
+            self.add(now, term, Fact::Warned { warning, has_ended: true });
+        }
+        let previous = std::mem::replace(&mut self.last_checked, found.keys().copied().collect());
+        for (key, warning) in found {
+            // Every election and every start has a moment without a leader or a connection.
+            let may_be_brief = matches!(key.0, WarningKind::NoLeader | WarningKind::Unreachable);
+            if !self.warnings.contains_key(&key) && (!may_be_brief || previous.contains(&key)) {
+                self.warnings.insert(key, warning.clone());
+                self.add(now, term, Fact::Warned { warning, has_ended: false });
+            }
+        }
+    }
+
+    /// Continues the `journal` of an earlier process, including the warnings that had not ended.
+    fn resume(&mut self, journal: Journal) {
+        for record in &journal.records {
+            if let Fact::Warned { warning, has_ended } = &record.fact {
+                let key = (warning.kind, warning.member);
+                if *has_ended {
+                    self.warnings.remove(&key);
+                } else {
+                    self.warnings.insert(key, warning.clone());
+                }
+            }
+        }
+        self.journal = journal;
+    }
+
     /// Notes that `client` has requested `action` in `term`, as `user`.
     pub(crate) fn on_request(
         &mut self,
@@ -116,10 +161,12 @@ impl Recorder {
         user: Option<String>,
     ) -> RequestResult<Journal> {
         match request {
-            JournalRequest::Read if self.reads == MAX_READS_PER_TURN => {
+            JournalRequest::Read | JournalRequest::ReadAs { .. }
+                if self.reads == MAX_READS_PER_TURN =>
+            {
                 Err(busy("too many clients are reading the journal"))
             }
-            JournalRequest::Read => {
+            JournalRequest::Read | JournalRequest::ReadAs { .. } => {
                 self.reads += 1;
                 Ok(self.journal.clone())
             }
@@ -286,11 +333,37 @@ impl JournalFile<'_> {
     /// before the first turn, after [`set_wall_clock`](Self::set_wall_clock).
     pub(crate) fn open(self, now: Instant) {
         let Self { recorder, storage, membership, raft } = self;
-        recorder.journal = storage.read_journal(raft.member().incarnation).unwrap_or_default();
+        recorder.resume(storage.read_journal(raft.member().incarnation).unwrap_or_default());
         recorder.set_names(membership.names(raft));
         membership.members.set_names(recorder.names());
         let version = env!("CARGO_PKG_VERSION").to_owned();
         recorder.add(now, raft.term(), Fact::Started { version });
+    }
+
+    /// Records which warnings have begun or ended since the last call. To those of the node's
+    /// `status`, it adds what `kv_client status` finds by asking all members: that one has no
+    /// leader, or cannot be reached.
+    pub(crate) fn check_warnings(
+        self,
+        now: Instant,
+        mut status: Vec<Warning>,
+        has_caught_up: bool,
+    ) {
+        let Self { recorder, membership, raft, .. } = self;
+        let (local, names) = (raft.member(), recorder.names());
+        let members = raft.log().members();
+        if raft.leader().is_none() && !members.is_empty() {
+            let message = format!("node {} has no leader", names.label(local.id));
+            status.push(Warning { kind: WarningKind::NoLeader, member: local.id, message });
+        }
+        for member in members {
+            if member.id != local.id && !membership.members.is_linked(member) {
+                let (peer, node) = (names.label(member.id), names.label(local.id));
+                let message = format!("node {peer} is unreachable from node {node}");
+                status.push(Warning { kind: WarningKind::Unreachable, member: member.id, message });
+            }
+        }
+        recorder.on_warnings(now, raft.term(), status, has_caught_up);
     }
 
     /// Reports the time since the Unix epoch at `now`.
@@ -328,5 +401,56 @@ mod tests {
         let kept = Vec::from_iter(recorder.journal.records.into_iter().map(|record| record.fact));
         let latest = (2 * Topic::CAPACITY..3 * Topic::CAPACITY).map(change);
         assert_eq!(kept, Vec::from_iter([election].into_iter().chain(latest)));
+    }
+
+    /// Checks the warnings of these `kinds`, and returns the kinds that begin (`true`) or end.
+    fn check(
+        recorder: &mut Recorder,
+        kinds: &[WarningKind],
+        may_end: bool,
+    ) -> Vec<(WarningKind, bool)> {
+        let warning = |&kind| Warning { kind, member: NodeId(1), message: String::new() };
+        let version = recorder.version;
+        recorder.on_warnings(Instant::ZERO, Term(1), kinds.iter().map(warning).collect(), may_end);
+        let added =
+            recorder.journal.records.iter().rev().take((recorder.version - version) as usize);
+        let change = |record: &Record| match &record.fact {
+            Fact::Warned { warning, has_ended } => (warning.kind, !has_ended),
+            other => panic!("{other:?}"),
+        };
+        added.map(change).collect()
+    }
+
+    #[test]
+    fn warning_begins_and_ends_once_even_across_a_restart() {
+        use WarningKind::{Full, NoLeader};
+        let mut recorder = Recorder::default();
+        assert_eq!(check(&mut recorder, &[Full, NoLeader], true), [(Full, true)]);
+        assert_eq!(check(&mut recorder, &[Full, NoLeader], true), [(NoLeader, true)]);
+        assert_eq!(check(&mut recorder, &[Full], true), [(NoLeader, false)]);
+        let mut restarted = Recorder::default();
+        restarted.resume(recorder.journal);
+        assert_eq!(check(&mut restarted, &[], false), []);
+        assert_eq!(check(&mut restarted, &[Full], true), []);
+        assert_eq!(check(&mut restarted, &[], true), [(Full, false)]);
+    }
+
+    #[test]
+    fn flapping_warning_displaces_neither_an_election_nor_a_full_store() {
+        let mut recorder = Recorder::default();
+        recorder.add(
+            Instant::ZERO,
+            Term(1),
+            Fact::Elected { leader: NodeId(1), previous: Term(0) },
+        );
+        check(&mut recorder, &[WarningKind::Full], true);
+        check(&mut recorder, &[], true);
+        let before = recorder.journal.records.clone();
+        for _ in 0..Topic::CAPACITY {
+            check(&mut recorder, &[WarningKind::Slow], true);
+            check(&mut recorder, &[], true);
+        }
+        assert!(recorder.journal.records.starts_with(&before));
+        assert_eq!(recorder.journal.records.len(), before.len() + Topic::CAPACITY);
     }
 }

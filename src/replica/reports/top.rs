@@ -1,6 +1,7 @@
-//! What the server needs from the replica to count the load for `kv_client top`: the user of each
-//! request, the open watches, and the `Top` requests that have passed the check of their user.
+//! What the server needs from the replica to count the load for `kv_client top`: the user and the
+//! work of each request, the open watches, and the permitted `Top` requests.
 
+use kvstore_protocol::client::RequestBody;
 use kvstore_protocol::client::users::Author;
 
 use super::Reports;
@@ -26,6 +27,14 @@ impl<'a> Reports<'a> {
     /// Returns the name of `author`, if authentication is on and this node can verify it.
     pub(crate) fn user_name(self, author: &'a Author) -> Option<&'a str> {
         self.state.users().name_of(author).ok().flatten()
+    }
+
+    /// Returns the estimate of work by which this node would schedule `request`, in bytes.
+    pub(crate) fn estimate(self, request: &RequestBody) -> u64 {
+        match request {
+            RequestBody::Write(write) => self.state.estimate_write(&write.operation, 0),
+            read => self.state.estimate_read(read),
+        }
     }
 
     /// Returns a watch, unless it has ended.

@@ -9,6 +9,7 @@
 //! | an open watch | after each change of the users, before any further event |
 //! | any other request for the leader | on arrival, once inherited user changes are applied |
 //! | a batch of renewals | likewise, but separately for each lease |
+//! | a read of the journal with a password | after bcrypt, against the applied users |
 //! | an export without a leader | after the node has replayed its whole log |
 //!
 //! Writes are also checked on arrival, so that a client without permission cannot fill the log. A
@@ -19,6 +20,7 @@
 //! soon as its log has an entry that turns it on.
 
 use kvstore_core::raft::Raft;
+use kvstore_protocol::client::journal::JournalRequest;
 use kvstore_protocol::client::properties::{Flag, Subject, Timing};
 use kvstore_protocol::client::users::{AuthError, Author};
 use kvstore_protocol::client::{RequestBody, RequestError, RequestResult};
@@ -56,6 +58,20 @@ impl Authorizer<'_> {
         !self.state.users().is_enabled()
             && self.may_miss_commits()
             && self.authentication.switch_search.is_unapplied(self.raft.log())
+    }
+
+    /// Returns whether authentication is off, and nothing suggests that it is about to be on.
+    pub(crate) fn is_open(&self) -> bool {
+        !self.state.users().is_enabled() && !self.awaits_root() && !self.is_closed_only_in_log()
+    }
+
+    /// Checks that the applied users can stand in for a login. After a start they may be as old as
+    /// the last snapshot, and would then bring back passwords that this node has seen replaced.
+    pub(crate) fn check_users_are_known(&self) -> RequestResult {
+        let is_known = self.has_caught_up
+            && self.state.users().is_enabled()
+            && !self.raft.status().is_quarantined();
+        if is_known { Ok(()) } else { Err(AuthError::NotCaughtUp.into()) }
     }
 
     /// Checks a request as if authentication were on, if only the log says so. The node then knows
@@ -134,10 +150,13 @@ pub(crate) fn is_checked_only_by_leader(body: &RequestBody) -> bool {
 }
 
 /// Returns whether a request is served without a user. Clients need the status to find the leader,
-/// before they can log in. A one-way request cannot be rejected.
+/// before they can log in. A one-way request cannot be rejected. A read of the journal with a
+/// password is checked when it is served.
 fn needs_no_user(pending: &PendingRequest) -> bool {
     let body = &pending.request.body;
-    is_status(body) && pending.request.options.requester.proof.is_none() || body.has(Flag::OneWay)
+    is_status(body) && pending.request.options.requester.proof.is_none()
+        || body.has(Flag::OneWay)
+        || matches!(body, RequestBody::Journal(JournalRequest::ReadAs { .. }))
 }
 
 /// Returns whether every user may make a request.

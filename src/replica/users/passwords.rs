@@ -17,6 +17,7 @@ use std::sync::mpsc::Receiver;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::wire::layout::to_bytes;
+use kvstore_protocol::client::journal::JournalRequest;
 use kvstore_protocol::client::users::{AuthError, MAX_PASSWORD_BYTES, MAX_USERS_AND_ROLES, Secret};
 use kvstore_protocol::client::{RequestBody, RequestResult};
 use kvstore_storage::{JobKind, Storage};
@@ -119,7 +120,7 @@ impl Passwords {
         Self { cost, ..Self::default() }
     }
 
-    /// Queues a `LogIn` or a `HashPassword`, unless that would exceed a limit.
+    /// Queues a request that has a password, unless that would exceed a limit.
     pub(crate) fn push(&mut self, pending: PendingRequest) -> RequestResult {
         let caller = caller_of(&pending);
         if self.is_full_for(&pending) {
@@ -220,7 +221,8 @@ impl Passwords {
 /// can crowd them out.
 fn caller_of(pending: &PendingRequest) -> Caller {
     match pending.request.body {
-        RequestBody::LogIn { caller, .. } => caller,
+        RequestBody::LogIn { caller, .. }
+        | RequestBody::Journal(JournalRequest::ReadAs { caller, .. }) => caller,
         _ => Caller::NONE,
     }
 }
@@ -228,7 +230,10 @@ fn caller_of(pending: &PendingRequest) -> Caller {
 /// Returns the user and the password of a request, and its salt unless it is a login.
 fn parts_of(pending: &PendingRequest) -> (&str, &Secret, Option<u128>) {
     match &pending.request.body {
-        RequestBody::LogIn { name, password, .. } => (name, password, None),
+        RequestBody::LogIn { name, password, .. }
+        | RequestBody::Journal(JournalRequest::ReadAs { name, password, .. }) => {
+            (name, password, None)
+        }
         RequestBody::HashPassword { name, password, salt } => (name, password, Some(*salt)),
         _ => unreachable!("only requests with a password are queued"),
     }

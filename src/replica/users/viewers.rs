@@ -33,7 +33,7 @@ impl Authorizer<'_> {
     /// certificate names.
     pub(crate) fn admits_viewer(&self, certified: Option<&str>, ticket: Option<&str>) -> bool {
         let users = self.state.users();
-        !users.is_enabled() && !self.awaits_root() && !self.is_closed_only_in_log()
+        self.is_open()
             || certified.is_some_and(|name| users.exists(name))
             || ticket.is_some_and(|ticket| self.verify_ticket(ticket).is_some())
     }

@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 
 use kvstore_core::types::account::{Account, Caller, Certified};
+use kvstore_protocol::client::journal::JournalRequest;
 use kvstore_protocol::client::users::{Proof, ROOT};
 use kvstore_protocol::client::{Request, RequestBody};
 
@@ -27,7 +28,8 @@ pub(super) fn restrict(request: &mut Request, certified: &Certified, address: Op
             batch.groups.iter_mut().flat_map(|group| &mut group.proof).for_each(restrict_proof);
         }
         // A client could otherwise avoid the pause after a wrong password by inventing hosts.
-        RequestBody::LogIn { caller, .. } => {
+        RequestBody::LogIn { caller, .. }
+        | RequestBody::Journal(JournalRequest::ReadAs { caller, .. }) => {
             // The address is unknown only if the connection has already been reset.
             let address = address.unwrap_or(([0; 4], 0).into());
             let host = certified.holder().unwrap_or_else(|| Account::of_machine(address));

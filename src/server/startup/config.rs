@@ -58,56 +58,56 @@ const MIN_DATA_BYTES: u64 = 1 << 20;
 pub struct Flags {
     /// This node's id: 1 or greater, and unique within the cluster. The name of a StatefulSet's pod
     /// stands for its ordinal plus 1, so kv-0 is node 1.
-    #[arg(long, value_name = "N", value_parser = parse_id)]
+    #[arg(long, value_name = "N", value_parser = parse_id, help_heading = "Cluster")]
     pub id: u64,
     /// The TCP port to listen on, for both clients and other nodes.
-    #[arg(long, value_name = "P")]
+    #[arg(long, value_name = "P", help_heading = "Cluster")]
     pub port: u16,
     /// The other nodes, separated by commas, each as PORT, HOST:PORT or ID=HOST:PORT. Omit it for a
     /// single-node cluster.
-    #[arg(long, value_name = "LIST")]
+    #[arg(long, value_name = "LIST", help_heading = "Cluster")]
     pub peers: Option<String>,
     /// Never bootstrap a new cluster, even if the data directory is empty. Set it on every node
     /// once the cluster exists.
-    #[arg(long)]
+    #[arg(long, help_heading = "Cluster")]
     pub join: bool,
     /// The address to listen on.
-    #[arg(long, value_name = "ADDR", default_value = DEFAULT_HOST)]
+    #[arg(long, value_name = "ADDR", default_value = DEFAULT_HOST, help_heading = "Cluster")]
     pub host: String,
     /// The address that other nodes and clients use to reach this node; required with a wildcard
     /// --host [default: HOST:PORT].
-    #[arg(long, value_name = "HOST:PORT")]
+    #[arg(long, value_name = "HOST:PORT", help_heading = "Cluster")]
     pub advertise: Option<String>,
     /// The directory for the log and snapshots; created if missing and locked while in use
     /// [default: data/node-N].
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", help_heading = "Storage")]
     pub data_dir: Option<PathBuf>,
     /// The heartbeat interval, in milliseconds.
-    #[arg(long, value_name = "MS", default_value_t = DEFAULT_HEARTBEAT_MS)]
+    #[arg(long, value_name = "MS", default_value_t = DEFAULT_HEARTBEAT_MS, help_heading = "Timing")]
     pub heartbeat_ms: u64,
     /// The range of the randomized election timeout, in milliseconds.
-    #[arg(long, value_name = "MIN-MAX", default_value = DEFAULT_ELECTION_MS)]
+    #[arg(long, value_name = "MIN-MAX", default_value = DEFAULT_ELECTION_MS, help_heading = "Timing")]
     pub election_ms: String,
     /// Take a snapshot when the log since the last snapshot reaches this many KiB and at least half
     /// that snapshot's size.
-    #[arg(long, value_name = "KIB", default_value_t = DEFAULT_SNAPSHOT_LOG_KIB)]
+    #[arg(long, value_name = "KIB", default_value_t = DEFAULT_SNAPSHOT_LOG_KIB, help_heading = "Storage")]
     pub snapshot_log_kib: u64,
     /// An extra address for probes and Prometheus that serves only /livez, /readyz and /metrics.
-    #[arg(long, value_name = "ADDR:PORT")]
+    #[arg(long, value_name = "ADDR:PORT", help_heading = "Monitoring")]
     pub http: Option<String>,
     /// Enable a new release's features after all members have run it for this many seconds. Until
     /// then, you can roll back.
-    #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS)]
+    #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS, help_heading = "Cluster")]
     pub upgrade_after_secs: u32,
     /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none.
-    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
+    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS, help_heading = "Monitoring")]
     pub slow_call_ms: u32,
     /// The options for passwords and tokens
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Users")]
     pub users: UserFlags,
     /// The maximum number of watches on this node. Their keys may take 256 bytes per watch on
     /// average [default: 48 per MiB of memory].
-    #[arg(long, value_name = "N")]
+    #[arg(long, value_name = "N", help_heading = "Limits")]
     pub max_watches: Option<u32>,
     /// The memory that this node may use. Set it if other programs share the memory [default: the
     /// cgroup's limit, or the machine's memory].
@@ -115,23 +115,22 @@ pub struct Flags {
         long,
         value_name = "BYTES",
         default_value_t = memory_limit_bytes(),
-        hide_default_value = true
-    )]
+        hide_default_value = true, help_heading = "Limits")]
     pub max_memory_bytes: u64,
     /// The most keys, values and leases that this node can store. The cluster's quota is the most
     /// that a majority of the voters can store [default: 30% of the memory beyond 64 MiB].
-    #[arg(long, value_name = "BYTES")]
+    #[arg(long, value_name = "BYTES", help_heading = "Limits")]
     pub max_data_bytes: Option<u64>,
     /// The options for TLS, which apply to both clients and other nodes
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "TLS")]
     pub tls: ListenFlags,
     /// Accept plain-text connections even on a non-loopback address. Unless authentication is on,
     /// any client that can reach the port then has full access.
-    #[arg(long)]
+    #[arg(long, help_heading = "TLS")]
     pub insecure: bool,
     /// Do not sync writes to disk (for experiments only). A machine crash can lose acknowledged
     /// writes.
-    #[arg(long)]
+    #[arg(long, help_heading = "Storage")]
     pub unsafe_no_fsync: bool,
 }
 

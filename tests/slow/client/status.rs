@@ -193,6 +193,20 @@ fn status_of_a_node_that_does_not_sync_warns() {
 }
 
 #[test]
+fn status_puts_a_full_store_above_slowness_and_names_the_leader() {
+    let node = node(|status| {
+        let message = "a member is slow".into();
+        status.warnings = vec![Warning { kind: WarningKind::Slow, member: NodeId(1), message }];
+        status.quota.alarm = "the store is full".into();
+        status.names = [(NodeId(1), "m1".to_owned())].into_iter().collect();
+    });
+    let (_, stdout, _) = line(&node.address, "status");
+    let lines = Vec::from_iter(stdout.lines());
+    assert_eq!(lines[2].split_whitespace().nth(4), Some("m1"), "{stdout}");
+    assert_eq!(lines[3..], ["WARNING: the store is full", "WARNING: a member is slow"]);
+}
+
+#[test]
 fn status_shows_warnings_and_still_succeeds() {
     let warning =
         Warning { kind: WarningKind::Slow, member: NodeId(2), message: "node 2\nis slow".into() };

@@ -2,9 +2,11 @@
 
 use bytes::Bytes;
 use kvstore_core::types::NodeId;
+use kvstore_core::types::account::Caller;
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_protocol::client::journal::{Journal, JournalRequest};
 use kvstore_protocol::client::load::LoadReports;
+use kvstore_protocol::client::users::Secret;
 use kvstore_protocol::client::{
     ExportId, ExportStep, HistoryInfo, LeasedKeysPage, MemberChange, MemberList, NodeStatus,
     Operation, Outcome, QuotaStatus, RequestBody, ResponseBody, Roster, SessionInfo, UsageCursor,
@@ -81,6 +83,14 @@ pub trait Admin {
     fn journal(&self) -> Result<Reply<Journal>> {
         let take = part!(ResponseBody::Journal(journal) => journal);
         call(self.client(), RequestBody::Journal(JournalRequest::Read), take)
+    }
+
+    /// Returns the journal of the first endpoint that responds, which checks the `password` of the
+    /// user `name` itself. Unlike a login, that needs no leader.
+    fn journal_as(&self, name: String, password: Secret) -> Result<Reply<Journal>> {
+        let request = JournalRequest::ReadAs { name, password, caller: Caller::NONE };
+        let take = part!(ResponseBody::Journal(journal) => journal);
+        call(self.client(), RequestBody::Journal(request), take)
     }
 
     /// Requests a membership change, and returns a message for the operator about its effect or the

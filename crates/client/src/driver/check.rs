@@ -5,6 +5,7 @@ use kvstore_core::wire::{
     MAX_ADDRESS_BYTES, MAX_KEY_BYTES, MAX_MEMBERS, MAX_REQUEST_BYTES, MAX_VALUE_BYTES,
 };
 use kvstore_protocol::address::parse_reachable;
+use kvstore_protocol::client::journal::JournalRequest;
 use kvstore_protocol::client::users::UserQuery;
 use kvstore_protocol::client::{
     DeleteRange, KeyRange, MAX_BOUND_BYTES, MemberChange, Op, Operation, Range, RangeEnd,
@@ -63,6 +64,7 @@ pub(super) fn check_request(body: &RequestBody) -> Result<()> {
         | RequestBody::CancelWatch { .. }
         | RequestBody::WatchProgress => invalid("a watch must be started with Driver::watch"),
         RequestBody::LogIn { name, .. }
+        | RequestBody::Journal(JournalRequest::ReadAs { name, .. })
         | RequestBody::HashPassword { name, .. }
         | RequestBody::Users(UserQuery::RolesOf(name) | UserQuery::GrantsOf(name)) => {
             check_length("name", name.len(), MAX_ADDRESS_BYTES)

@@ -184,7 +184,7 @@ pub(crate) enum ClientCommand {
     },
     /// Show which prefixes fill the store
     ///
-    /// Sums the live keys and their history by the next path segment, largest first. A prefix that
+    /// Sums the live keys and their history by prefix, largest first. A prefix that
     /// has more than half of the bytes is broken down further. Needs the role root if
     /// authentication is on.
     Du {
@@ -220,15 +220,18 @@ pub(crate) enum ClientCommand {
     Status,
     /// Show who causes the load
     ///
-    /// Prints the calls, bytes and open watches of the whole cluster and its gateways, by user, by
+    /// Prints the calls, bytes, open watches and work of the whole cluster and its gateways, by user, by
     /// address and by key prefix. On a terminal, it refreshes until Ctrl-C. Otherwise it prints one
     /// sample. It needs the role root if authentication is on.
     Top(TopArguments),
-    /// Print the recent elections, changes of members and users, and downloads of snapshots
+    /// Print the recent elections, warnings, changes of members and users, and downloads
     ///
     /// Merges the records of all members that respond, and needs no leader. Times are in UTC.
     Events {
-        /// Omit older events. WHEN is an age such as 2h, or a time such as 2027-01-31T03:00
+        /// Omit older events. WHEN is an age such as 2h, or a time in UTC such as 03:12
+        ///
+        /// A time that is still ahead today means yesterday. Add an offset for another time zone,
+        /// as in 03:12+01:00. Also accepted: 3d, today, "yesterday 23:00" and 2027-01-31T03:12.
         #[arg(long, value_name = "WHEN", value_parser = since::parse)]
         since: Option<u64>,
     },

@@ -34,14 +34,14 @@ impl Runner<'_> {
         });
         let mut levels: Vec<Level> = Vec::new();
         let mut lease_bytes = 0;
-        let mut next = Some(self.settings.name(prefix)?);
+        let mut next = Some(Level { prefix: self.settings.name(prefix)?, ..Level::default() });
         for _ in 0..MAX_PASSES {
-            let Some(prefix) = next else { break };
+            let Some(empty) = next else { break };
             // A level with one segment says nothing that the next level does not.
             levels.pop_if(|level| level.largest.len() == 1 && level.other_count == 0);
             let level;
-            (level, lease_bytes) = self.break_down(prefix, limit, &counted)?;
-            next = level.dominant_prefix();
+            (level, lease_bytes) = self.break_down(empty, limit, &counted)?;
+            next = level.dominant();
             levels.push(level);
         }
         let store = self.client.store_size()?;
@@ -49,15 +49,14 @@ impl Runner<'_> {
         done(self.output.usage(&levels, lease_bytes, &store))
     }
 
-    /// Reads all pages of `prefix`, and adds their keys and changes to `counted`. Also returns what
-    /// the leases count towards the quota, in bytes.
+    /// Fills `level` from all its pages, and adds their keys and changes to `counted`. Also returns
+    /// what the leases count towards the quota, in bytes.
     fn break_down(
         &self,
-        prefix: Vec<u8>,
+        mut level: Level,
         limit: usize,
         counted: &AtomicU64,
     ) -> Result<(Level, u64), Error> {
-        let mut level = Level { prefix, ..Level::default() };
         let mut from = UsageCursor::default();
         loop {
             let page = self.client.usage(&level.prefix, from)?.value;

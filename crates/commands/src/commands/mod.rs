@@ -87,7 +87,9 @@ pub(crate) fn run(
     {
         // Only the nodes know whether a member is slow or stopped, and what fills its disk.
         runner.client.set_timeout((options.timeout / 10).min(MAX_DIAGNOSIS_TIME));
-        for line in warning_lines(&runner.client.cluster_status().unwrap_or_default()) {
+        let nodes = runner.client.cluster_status().unwrap_or_default();
+        let statuses = nodes.into_iter().flat_map(|node| node.status);
+        for line in warning_lines(statuses.flat_map(|status| status.warnings)) {
             print_error(line);
         }
     }

@@ -8,7 +8,7 @@ use std::thread;
 use jiff::Timestamp;
 use kvstore_cli::{status_json, write_table};
 use kvstore_client::unstable::{Admin, NodeView};
-use kvstore_client::{Client, Error, Options};
+use kvstore_client::{AuthError, Client, Error, Options, StoreError};
 use kvstore_core::types::NodeId;
 use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::client::journal::{Journal, Topic};
@@ -18,12 +18,14 @@ use timeline::Event;
 use crate::Failure;
 
 /// The topics whose older records can have been dropped, with their words in the text and in JSON.
-const TOPICS: [(Topic, &str, &str); 5] = [
+const TOPICS: [(Topic, &str, &str); 7] = [
     (Topic::Elections, "elections", "elections"),
     (Topic::Processes, "starts and shutdowns", "processes"),
     (Topic::Members, "changes of members", "members"),
     (Topic::Users, "changes of users", "users"),
     (Topic::Downloads, "downloads", "downloads"),
+    (Topic::Outages, "warnings about outages and slowness", "outages"),
+    (Topic::Warnings, "other warnings", "warnings"),
 ];
 
 /// What the members have recorded.
@@ -50,7 +52,17 @@ impl Report {
         let read = |node: &NodeView| {
             let mut options = options.clone();
             options.endpoints = vec![node.address.clone()];
-            Client::connect(options)?.journal()
+            let user = options.user.clone();
+            let client = Client::connect(options)?;
+            let Some((name, password)) = user else { return client.journal() };
+            let has_leader = node.status.as_ref().is_ok_and(|status| status.leader.is_some());
+            match client.journal_as(name, password) {
+                // A member that is still catching up can check the token of an ordinary login.
+                Err(Error::Store(StoreError::Auth(AuthError::NotCaughtUp))) if has_leader => {
+                    client.journal()
+                }
+                result => result,
+            }
         };
         let (mut journals, mut missing, mut first_error) = (Vec::new(), Vec::new(), None);
         thread::scope(|scope| {
@@ -66,7 +78,7 @@ impl Report {
                 match call.join().expect("a request does not panic") {
                     Ok(reply) => journals.push((id, reply.value)),
                     Err(error) => {
-                        let failure = explained(error, options);
+                        let failure = Failure::from(error);
                         missing.push((id, failure.to_string()));
                         first_error.get_or_insert(failure);
                     }
@@ -152,17 +164,6 @@ impl Report {
             "dropped_before": dropped.collect::<Value>(),
             "missing": self.missing.iter().map(missing).collect::<Value>(),
         })
-    }
-}
-
-/// Returns the failure for the `error` of a client with `options`.
-fn explained(error: Error, options: &Options) -> Failure {
-    match error {
-        // The request itself never waits for a leader.
-        Error::NoLeader | Error::TimedOut if options.user.is_some() => {
-            Failure::before("a login with a password needs a leader, unlike a certificate", error)
-        }
-        error => error.into(),
     }
 }
 

@@ -4,13 +4,14 @@
 //! the earliest record gives its time, because a member that was cut off learns of it late.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Range;
 
+use kvstore_cli::status_json::warning_kind;
 use kvstore_core::types::{LogIndex, NodeId, Term};
-use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::client::journal::{Action, Fact, Journal, Record, VacancyCause};
+use kvstore_protocol::client::{MemberNames, Warning, WarningKind};
 
 /// A gateway's report belongs to a transfer or a download only if their times differ by at most
 /// this many milliseconds. Unlike a change, those two have no log index to identify them.
@@ -27,9 +28,9 @@ pub(super) struct Event {
     pub(super) term: Term,
     /// The log entry of a change, or the last one in a download.
     pub(super) index: Option<LogIndex>,
-    /// The member that was elected, lost, started, stopped or downloaded from.
+    /// The member that was elected, lost, started, stopped, downloaded from or warned about.
     pub(super) node: Option<NodeId>,
-    /// Why the cluster needed a new leader, as JSON shows it.
+    /// Why the cluster needed a new leader, or the kind of a warning, as JSON shows it.
     pub(super) cause: Option<&'static str>,
     pub(super) by: Requester,
     pub(super) message: String,
@@ -65,7 +66,10 @@ pub(super) fn merge(journals: &[(NodeId, Journal)], names: &MemberNames) -> Vec<
     let mut ordered = records.elections();
     ordered.extend(records.changes());
     ordered.sort_by_key(|event| (event.term, event.kind == NO_LEADER, event.index));
-    let mut local = records.local_events().into_iter().peekable();
+    let mut local = records.local_events();
+    local.extend(records.warnings());
+    local.sort_by_key(|event| event.unix_ms);
+    let mut local = local.into_iter().peekable();
     let mut events = Vec::new();
     for event in ordered {
         events.extend(std::iter::from_fn(|| local.next_if(|it| it.unix_ms <= event.unix_ms)));
@@ -225,6 +229,53 @@ impl Records<'_> {
         self.records.iter().filter_map(event).collect()
     }
 
+    /// Returns an event for the first member to have a warning, and one for the last to drop it.
+    fn warnings(&self) -> Vec<Event> {
+        let mut open: BTreeMap<_, (u64, &Warning, BTreeSet<NodeId>)> = BTreeMap::new();
+        let mut events = Vec::new();
+        for (at, &(node, record)) in self.records.iter().enumerate() {
+            let Fact::Warned { warning, has_ended } = &record.fact else { continue };
+            let subject = subject_of(warning);
+            let cause = Some(warning_kind(warning.kind));
+            let event = Event { node: subject.1, cause, ..event_at(record) };
+            if !has_ended {
+                let (_, _, observers) = open.entry(subject).or_insert_with(|| {
+                    let message = format!("warning: {}", warning.message);
+                    events.push(Event { kind: "warning", message, ..event });
+                    (record.unix_ms, warning, BTreeSet::new())
+                });
+                observers.insert(node);
+            } else if let Some((began_ms, first, observers)) = open.get_mut(&subject)
+                && observers.remove(&node)
+            {
+                observers.retain(|other| !self.restarts_before_end(at, *other, warning));
+                if observers.is_empty() {
+                    let seconds = (record.unix_ms - *began_ms).div_ceil(1000);
+                    // The advice after the colon no longer applies.
+                    let problem = first.message.split(": ").next().unwrap_or_default();
+                    let message = format!("ended after {seconds} s: {problem}");
+                    events.push(Event { kind: "warning_ended", message, ..event });
+                    open.remove(&subject);
+                }
+            }
+        }
+        events
+    }
+
+    /// Returns whether `node` starts again, after the record at the index `from`, before it records
+    /// the end of `warning`. It may have been down for long, so its time for that end is useless.
+    fn restarts_before_end(&self, from: usize, node: NodeId, warning: &Warning) -> bool {
+        let mut later = self.records[from..].iter().filter(|(other, _)| *other == node);
+        let next = later.find_map(|(_, record)| match &record.fact {
+            Fact::Started { .. } => Some(true),
+            Fact::Warned { warning: it, .. } if subject_of(it) == subject_of(warning) => {
+                Some(false)
+            }
+            _ => None,
+        });
+        next.unwrap_or(false)
+    }
+
     /// Returns the client that requested `action`, whose success is in the record `done`.
     fn requester(&self, action: Action, done: &Record) -> Requester {
         let has_index = matches!(action, Action::ChangeUsers(_) | Action::ChangeMembers(_));
@@ -254,6 +305,12 @@ impl Records<'_> {
             (seen, reported) => seen.or(reported).unwrap_or_default(),
         }
     }
+}
+
+/// Returns what identifies a warning in the journals of all members. A full store concerns no
+/// particular member.
+fn subject_of(warning: &Warning) -> (WarningKind, Option<NodeId>) {
+    (warning.kind, (warning.kind != WarningKind::Full).then_some(warning.member))
 }
 
 /// Returns an empty event with the time and the term of `record`.
@@ -331,6 +388,28 @@ mod tests {
                 "50 [] node 2 was elected in term 2: no member that responded knows why",
                 "10 [caller:1 via gateway:1] role added",
                 "54 [] no later election is recorded: node 2 shut down",
+            ]
+        );
+    }
+
+    #[test]
+    fn warning_of_several_members_appears_once_and_is_not_prolonged_by_one_that_was_down() {
+        let full = |member, has_ended| {
+            let message = "the store is full: delete keys".to_owned();
+            let warning = Warning { kind: WarningKind::Full, member: NodeId(member), message };
+            Fact::Warned { warning, has_ended }
+        };
+        let started = Fact::Started { version: "1".to_owned() };
+        assert_eq!(
+            lines(vec![
+                vec![(1_000, 1, full(1, false)), (5_000, 1, full(1, true))],
+                vec![(1_500, 1, full(2, false)), (6_000, 1, full(2, true))],
+                vec![(1_700, 1, full(3, false)), (80_000, 1, started), (81_000, 1, full(3, true))],
+            ]),
+            [
+                "1000 [] warning: the store is full: delete keys",
+                "6000 [] ended after 5 s: the store is full",
+                "80000 [] node 3 started with release 1",
             ]
         );
     }

@@ -166,7 +166,7 @@ fn lock_rows(lock: &HeldLock) -> Vec<Vec<String>> {
 fn describe_address(key: &LeasedKey) -> String {
     let caller = key.caller_address.map(|address| address.to_string());
     match (&key.origin, caller) {
-        (LeaseOrigin::Unknown, Some(caller)) => format!("{caller} via a gateway"),
+        (LeaseOrigin::Unknown, Some(caller)) => caller,
         (LeaseOrigin::Unknown, None) => "unknown until renewed".to_owned(),
         (LeaseOrigin::Address(address), None) if !key.is_proxied => address.clone(),
         (LeaseOrigin::Address(address), Some(caller)) => format!("{caller} via {address}"),
@@ -248,5 +248,7 @@ mod tests {
         assert_eq!(describe_address(&key), "[2001:db8::7]:51234 via 10.0.0.1:4000");
         assert_eq!(contender_object(&key)["address"], "[2001:db8::7]:51234");
         assert_eq!(contender_object(&key)["gateway"], "10.0.0.1:4000");
+        let after_election = LeasedKey { origin: LeaseOrigin::Unknown, ..key };
+        assert_eq!(describe_address(&after_election), "[2001:db8::7]:51234");
     }
 }

@@ -44,7 +44,7 @@ impl Output {
         }
         let (members, seconds) = (sample.members.len(), sample.seconds);
         let complete = members - sample.missing().count();
-        let [calls, bytes_in, bytes_out, watches] = rates(total, seconds);
+        let [calls, bytes_in, bytes_out, watches, _] = rates(total, seconds);
         writeln!(
             self.out,
             "{complete} of {members} members for {seconds} s: {calls} calls/s, {bytes_in}/s in, \
@@ -61,8 +61,8 @@ impl Output {
             if !lines.is_empty() {
                 let has_via = lines.iter().any(|line| !line.via.is_empty());
                 let via = if has_via { "VIA" } else { " " };
-                let heads = [heading, "CALLS/S", "IN/S", "OUT/S", "WATCHES", via];
-                rows.extend([[" "; 6], heads].map(|row| row.map(str::to_owned).to_vec()));
+                let heads = [heading, "CALLS/S", "IN/S", "OUT/S", "WATCHES", "WORK/S", via];
+                rows.extend([[" "; 7], heads].map(|row| row.map(str::to_owned).to_vec()));
                 rows.extend(lines.iter().map(|line| row(dimension, line, seconds)));
             }
         }
@@ -87,13 +87,15 @@ fn row(dimension: Dimension, line: &Line, seconds: u64) -> Vec<String> {
     [name.into_owned()].into_iter().chain(rates(line.load, seconds)).chain([via]).collect()
 }
 
-/// Formats the calls, the bytes in and the bytes out per second, and the number of watches.
-fn rates(load: Load, seconds: u64) -> [String; 4] {
+/// Formats the calls, the bytes in and the bytes out per second, the number of watches, and the
+/// work per second.
+fn rates(load: Load, seconds: u64) -> [String; 5] {
     [
         format!("{:.1}", load.calls as f64 / seconds as f64),
         size(load.bytes_in / seconds),
         size(load.bytes_out / seconds),
         load.watches.to_string(),
+        size(load.weight() / seconds),
     ]
 }
 
@@ -124,6 +126,12 @@ fn line_object(line: &Line) -> Value {
     with_fields(object, load_object(line.load))
 }
 
-fn load_object(Load { calls, bytes_in, bytes_out, watches }: Load) -> Value {
-    json!({ "calls": calls, "bytes_in": bytes_in, "bytes_out": bytes_out, "watches": watches })
+fn load_object(load: Load) -> Value {
+    json!({
+        "calls": load.calls,
+        "bytes_in": load.bytes_in,
+        "bytes_out": load.bytes_out,
+        "watches": load.watches,
+        "work": load.weight(),
+    })
 }

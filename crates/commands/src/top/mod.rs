@@ -49,7 +49,9 @@ pub(crate) struct TopArguments {
 /// The number by which the rows are sorted, largest first.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub(crate) enum Order {
-    /// The bytes, plus 1 KiB for each call and each watch
+    /// The work: the node's estimate for searching and sorting keys, plus the bytes, plus 1 KiB for
+    /// each call and each watch
+    #[value(alias = "work")]
     Load,
     /// The calls
     Calls,

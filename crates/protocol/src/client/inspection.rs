@@ -10,6 +10,7 @@ use bytes::Bytes;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::layout::{UpTo, layout};
 
+use super::prefix::shared_length;
 use super::range::{ITEM_BYTES, MAX_BOUND_BYTES};
 use crate::limited_fields::Key;
 
@@ -43,14 +44,25 @@ impl AddAssign for SpaceUsage {
     }
 }
 
-/// The usage of the keys that share the next path segment after the requested prefix.
+/// The usage of the keys that share the next segment after the requested prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentUsage {
-    /// The bytes after the prefix, up to and including the next `/`. If there is no further `/`,
-    /// this is the rest of a single key, and may be empty.
+    /// The [segments](super::prefix) that all those keys share after the prefix, up to the next `/`
+    /// or `:` at most. It is empty for the key that equals the prefix.
     pub segment: Bytes,
     /// The usage of those keys.
     pub usage: SpaceUsage,
+}
+
+impl SegmentUsage {
+    /// Adds the `usage` of further keys, which continue with `rest` after `prefix`, if they belong
+    /// to this segment. Returns whether they do.
+    pub fn absorb(&mut self, prefix: &[u8], rest: &[u8], usage: SpaceUsage) -> bool {
+        let Some(length) = shared_length(prefix, &self.segment, rest) else { return false };
+        self.segment.truncate(length);
+        self.usage += usage;
+        true
+    }
 }
 
 /// Where a [`UsagePage`] starts. The default is the start of the first page.
@@ -117,8 +129,8 @@ pub struct LeasedKey {
     pub caller_address: Option<SocketAddr>,
     /// Whether a proxy has granted the lease.
     pub is_proxied: bool,
-    /// The user that last granted or renewed the lease, or `None` if authentication was off or
-    /// `origin` is unknown.
+    /// The user that last granted or renewed the lease or, if `origin` is unknown, the user that the
+    /// lease is charged to. It is `None` if there is no such user.
     pub user: Option<String>,
     /// The way by which that request has reached the leader.
     pub origin: LeaseOrigin,

@@ -1,13 +1,15 @@
-//! The *journal*: a node's record of recent elections and administrative actions.
+//! The *journal*: a node's record of recent elections, warnings and administrative actions.
 //!
 //! A journal is not replicated, and holds only what its node has observed. Only the old leader
 //! knows why it transferred leadership, for example, and only a gateway knows its caller's address.
 //! `kv_client events` combines the journals of all members.
 
+use kvstore_core::types::account::Caller;
 use kvstore_core::types::{LogIndex, NodeId, Term};
 use kvstore_core::wire::layout::{KnownItems, layout};
 
-use super::{ExportId, MemberNames};
+use super::users::Secret;
+use super::{ExportId, MemberNames, Warning, WarningKind};
 use crate::limited_fields::Line;
 
 /// A request about the receiving node's journal. The response is always a [`Journal`].
@@ -15,6 +17,17 @@ use crate::limited_fields::Line;
 pub enum JournalRequest {
     /// Requests the whole journal.
     Read,
+    /// Requests the whole journal as a user with the role `root`. Unlike a login, this needs no
+    /// leader: the node checks the password against the users that it has applied, and creates no
+    /// token.
+    ReadAs {
+        /// The user's name.
+        name: String,
+        /// The user's password.
+        password: Secret,
+        /// The caller whose turn the check uses, as in a login.
+        caller: Caller,
+    },
     /// Reports for which caller a gateway has performed an action. The response is empty.
     ReportCaller {
         /// The action, which has succeeded.
@@ -90,6 +103,13 @@ pub enum Fact {
         /// Whether a gateway [reported](JournalRequest::ReportCaller) this client as its caller.
         is_reported: bool,
     },
+    /// The node began or ceased to have warnings of one kind about one member.
+    Warned {
+        /// The warning, as it was at its beginning.
+        warning: Warning,
+        /// Whether this record is about its end.
+        has_ended: bool,
+    },
 }
 
 /// Identifies an administrative action in the journals of all nodes.
@@ -153,6 +173,11 @@ pub enum Topic {
     Users,
     /// Downloads of snapshots.
     Downloads,
+    /// The warnings about slow or unreachable members and about the lack of a leader. A bad network
+    /// or a busy machine can cause many of them.
+    Outages,
+    /// All other warnings.
+    Warnings,
 }
 
 impl Topic {
@@ -167,6 +192,12 @@ impl Fact {
         match self {
             Self::Started { .. } | Self::Stopping => Topic::Processes,
             Self::Elected { .. } | Self::Vacancy { .. } => Topic::Elections,
+            Self::Warned { warning, .. } => match warning.kind {
+                WarningKind::Slow | WarningKind::Unreachable | WarningKind::NoLeader => {
+                    Topic::Outages
+                }
+                _ => Topic::Warnings,
+            },
             Self::Done { action, .. } | Self::Requested { action, .. } => match action {
                 Action::ChangeUsers(_) => Topic::Users,
                 Action::ChangeMembers(_) => Topic::Members,
@@ -180,6 +211,7 @@ impl Fact {
 layout! {
     enum JournalRequest "journal request" {
         1 => Read,
+        2 => ReadAs { name, password, caller },
         3 => ReportCaller { action, address },
     }
 }
@@ -193,6 +225,7 @@ layout! {
         4 => Vacancy { leader, cause },
         5 => Done { action, message: Line, user: Option<Line>, member },
         6 => Requested { action, user: Option<Line>, address, is_reported },
+        7 => Warned { warning, has_ended },
     }
 }
 layout! {

@@ -18,6 +18,7 @@ mod limits;
 pub mod load;
 mod members;
 mod names;
+pub mod prefix;
 pub mod properties;
 pub mod quota;
 mod range;

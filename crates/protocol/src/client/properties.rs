@@ -52,7 +52,7 @@ pub enum Flag {
     Unjoined,
     /// It gets no response.
     OneWay,
-    /// It logs a user in.
+    /// It has a password that the node must check.
     Login,
 }
 
@@ -173,6 +173,7 @@ impl RequestBody {
             R::Top { .. } => (Given, Now, &[], Admin),
             R::Gateway(_) => (Any, Now, &[Unjoined, OneWay], Status),
             R::Journal(JournalRequest::Read) => (Given, Now, &[Unjoined], Admin),
+            R::Journal(JournalRequest::ReadAs { .. }) => (Given, Now, &[Unjoined, Login], Admin),
             R::Journal(JournalRequest::ReportCaller { .. }) => (Any, Now, &[], Admin),
             R::LogIn { .. } => (Leader, Read, &[Login], Status),
             R::HashPassword { .. } => (Leader, Read, &[], Admin),

@@ -48,6 +48,9 @@ pub struct RequestOptions {
     /// Any other node serves it linearizably. It is allowed only if the request
     /// [can be local](RequestBody::can_be_local).
     pub local_after: Option<LogIndex>,
+    /// The IPv6 or mapped IPv4 address of the caller for which a gateway sends the request. It only
+    /// decides under which address [`top`](super::load) shows the request's work.
+    pub caller_address: Option<[u8; 16]>,
 }
 
 /// A leader that a client has found to be unresponsive.
@@ -292,7 +295,9 @@ layout! {
     if Request::has_fitting_options, "option: it does not apply to this type of request"
 }
 layout! {
-    sized struct RequestOptions { ; unresponsive_leader, requester, max_result_bytes, local_after }
+    sized struct RequestOptions {
+        ; unresponsive_leader, requester, max_result_bytes, local_after, caller_address
+    }
 }
 layout! { struct UnresponsiveLeader { id, term, relay } }
 

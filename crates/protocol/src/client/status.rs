@@ -117,20 +117,34 @@ pub struct Warning {
     pub message: String,
 }
 
-/// The kind of a [`Warning`].
+/// The kind of a [`Warning`]. The most severe kind comes first, and is the least.
+///
+/// [`NodeStatus::warnings`] omits the kinds that follow from the status's other fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WarningKind {
-    /// The member is slow or unresponsive, or recently was. Its data is correct, so health checks
-    /// ignore this warning.
-    Slow,
     /// The member's data is damaged, or differs from that of other members.
     Corrupt,
     /// The member's data directory has been deleted, moved or replaced, so it does not serve.
     LostDirectory,
-    /// The member cannot hold the cluster's quota, so it may run out of memory.
-    Small,
+    /// The member knows no leader.
+    NoLeader,
+    /// The cluster rejects writes that add data. See [`QuotaStatus::alarm`].
+    Full,
+    /// The member's disk has less free space than the member keeps in reserve.
+    LowDisk,
     /// The member's disk is nearly full, and holds files that the member no longer uses.
     UnusedFiles,
+    /// The reporting node has no connection to the member.
+    Unreachable,
+    /// The member cannot hold the cluster's quota, so it may run out of memory.
+    Small,
+    /// A certificate of the member expires soon, or cannot be reloaded.
+    Certificate,
+    /// The member runs with an option that endangers its data.
+    Unsafe,
+    /// The member is slow or unresponsive, or recently was. Its data is correct, so health checks
+    /// ignore this warning.
+    Slow,
 }
 
 /// A summary of a named session.
@@ -162,5 +176,10 @@ layout! {
 }
 layout! { sized struct ResourceUsage { name, used, limit } }
 layout! { sized struct Warning { kind, member, message: Line } }
-layout! { enum WarningKind "warning kind" { 1 => Slow, 2 => Corrupt, 3 => LostDirectory, 4 => Small, 5 => UnusedFiles } }
+layout! {
+    enum WarningKind "warning kind" {
+        1 => Slow, 2 => Corrupt, 3 => LostDirectory, 4 => Small, 5 => UnusedFiles, 6 => NoLeader,
+        7 => Full, 8 => LowDisk, 9 => Unreachable, 10 => Certificate, 11 => Unsafe,
+    }
+}
 layout! { sized struct SessionInfo { name, last_sequence, kept_results, last_write } }

@@ -366,6 +366,12 @@ pub enum AuthError {
          {MAX_USER_TABLE_BYTES} bytes; delete some"
     )]
     TableFull,
+    /// The node cannot check a password by itself, because its users may be out of date.
+    #[error(
+        "the node cannot check passwords, because it has not caught up with a leader; read its log \
+         instead"
+    )]
+    NotCaughtUp,
 }
 
 impl AuthError {
@@ -397,6 +403,7 @@ layout! {
         17 => InvalidRoleName,
         18 => PasswordTooLong,
         19 => TableFull,
+        20 => NotCaughtUp,
     }
 }
 

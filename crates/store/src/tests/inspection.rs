@@ -69,6 +69,27 @@ fn usage_is_grouped_by_the_next_segment_and_includes_deleted_keys() {
 }
 
 #[test]
+fn usage_groups_keys_without_a_slash_under_the_prefixes_that_top_shows() {
+    use kvstore_protocol::client::prefix::prefix_of;
+    let mut driver = Driver::new();
+    let pairs = [
+        ["\x01a", "\x01b"],
+        ["com.a", "com.b"],
+        ["job-17", "job-18"],
+        ["key1", "key2"],
+        ["my-app/a", "my-app/b"],
+        ["session:ab12", "session:cd34"],
+        ["user_1", "user_2"],
+    ];
+    for key in pairs.as_flattened() {
+        driver.put(*key, "");
+    }
+    let expected =
+        pairs.map(|[key, _]| (prefix_of(key.as_bytes()).escape_ascii().to_string(), 2, 2));
+    assert_eq!(counts(&driver.state, ""), expected);
+}
+
+#[test]
 fn usage_adds_up_across_pages_chunks_compactions_and_restarts() {
     let mut driver = Driver::new();
     for round in 0..6 {

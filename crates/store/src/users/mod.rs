@@ -87,6 +87,11 @@ impl Users {
         self.table.content.users.contains_key(name)
     }
 
+    /// Returns the names of all users.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
+        self.table.content.users.keys().map(|name| &name[..])
+    }
+
     /// Returns the bcrypt hash of a user, or `None` if the user does not exist or has no password.
     pub fn hash_of(&self, name: &str) -> Option<&Secret> {
         self.table.content.users.get(name)?.hash.as_ref()

@@ -11,6 +11,7 @@ use kvstore_client::unstable::dispatcher::Dispatcher;
 use kvstore_client::{Error, NodeId, Rejection, Revision};
 use kvstore_core::wire::entry::{MemberRecord, MemberRole};
 use kvstore_net::Readiness;
+use kvstore_protocol::address::octets;
 use kvstore_protocol::client::journal::{Action, JournalRequest};
 use kvstore_protocol::client::{MemberList, NodeStatus};
 use kvstore_protocol::hello::MemberAddress;
@@ -250,6 +251,11 @@ impl Cluster {
         };
         self.driver_for(route).dispatcher.forward(id, caller);
         Ok(Started { id: RequestId(route, id), is_for_leader })
+    }
+
+    /// Makes the node count the work of a request under the address of the caller of `head`.
+    pub(super) fn charge(&mut self, RequestId(route, call): RequestId, head: &CallHead) {
+        self.driver_for(route).dispatcher.set_caller_address(call, octets(head.address));
     }
 
     /// Reports to a node that the caller of `head` has caused `action`, because the nodes see only

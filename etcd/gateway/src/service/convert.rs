@@ -169,6 +169,7 @@ fn auth_status(error: AuthError) -> Status {
         AuthError::RootRequired | AuthError::EmptyRange => Status::INVALID_AUTH_MANAGEMENT,
         AuthError::InvalidRoleName => Status::ROLE_EMPTY,
         AuthError::PasswordTooLong => with_text(Code::INVALID_ARGUMENT, error),
+        AuthError::NotCaughtUp => with_text(Code::UNAVAILABLE, error),
         AuthError::TableFull => with_text(Code::RESOURCE_EXHAUSTED, error),
     }
 }

@@ -424,6 +424,7 @@ impl UnaryCalls {
             requester.needs_root |= matches!(call.handler, Handler::Disarm);
             match cluster.start(now, deadline, requester, call.request(cluster)) {
                 Ok(started) => {
+                    cluster.charge(started.id, &call.head);
                     call.started_at = now;
                     self.put(key, call, Stage::Started(started));
                     self.publish();

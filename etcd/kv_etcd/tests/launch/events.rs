@@ -35,11 +35,12 @@ fn run_json(member: &Member, arguments: &[&str]) -> Result<Value> {
     Ok(run(member, &[&["--json"], arguments].concat())?.parse()?)
 }
 
-/// Returns the events that `member` leads to, except starts and shutdowns.
+/// Returns the events that `member` leads to, except starts, shutdowns and warnings.
 fn events(member: &Member) -> Result<Vec<Value>> {
     let report = run_json(member, &["events"])?;
     let events = report["events"].as_array().context("no events")?.iter();
-    Ok(events.filter(|it| it["kind"] != "start" && it["kind"] != "shutdown").cloned().collect())
+    let omitted = ["start", "shutdown", "warning", "warning_ended"];
+    Ok(events.filter(|it| omitted.iter().all(|kind| it["kind"] != *kind)).cloned().collect())
 }
 
 /// Waits for the only event whose message contains `text` and for which `is_complete` holds.

@@ -12,7 +12,7 @@ use kv_gateway::api::{
     WatchRequest,
 };
 use kvstore_client::unstable::Admin;
-use kvstore_client::{Client, Consistency, KeyRange, Options, Range, WatchOptions};
+use kvstore_client::{Client, Consistency, KeyRange, Options, Put, Range, Txn, WatchOptions};
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_local_cluster::TIMEOUT;
@@ -240,6 +240,39 @@ fn rows_name_the_users_of_all_kinds_of_caller_and_only_root_sees_them() -> Resul
     let users = ["alice", "bob", "carol", "dave"];
     assert_eq!(users.map(|user| top.sum("users", user, "calls")), [1, 1, 1, 21]);
     assert_eq!(users.map(|user| top.watches("users", user)), [0, 0, 1, 3]);
+    Ok(())
+}
+
+#[test]
+fn sorted_read_outranks_more_calls_and_more_bytes_behind_either_kind_of_gateway() -> Result<()> {
+    let mut members = new_cluster(1, |_| Ok(()))?;
+    start_all(&mut members)?;
+    let port = members[0].client_port.number();
+    let gateway = Gateway::start(&["--endpoints", &format!("127.0.0.1:{port}")])?;
+    let native = Client::connect(native_options(port))?;
+    let puts = (0..5_000).map(|number| Put::new(format!("job:{number}"), ""));
+    native.txn(puts.fold(Txn::default(), Txn::then))?;
+    native.put("page/a", vec![0; 10_000])?;
+    for (mut caller, via) in
+        [(members[0].client()?, json!([])), (gateway.client()?, json!(["127.0.0.1"]))]
+    {
+        let _stream = watch(&mut caller, &[], "idle", 1)?;
+        let mut top = Top::start(port, &[])?;
+        top.wait_until(|top| top.watches("prefixes", "idle") == 1)?;
+        let keys =
+            RangeRequest { key: "job:".into(), range_end: "job;".into(), ..Default::default() };
+        caller.call(&RangeRequest { limit: 1, sort_order: 2, sort_target: 3, ..keys })?;
+        for _ in 0..10 {
+            caller.call(&RangeRequest { key: "page/a".into(), ..Default::default() })?;
+        }
+        top.wait_until(|top| top.sum("prefixes", "page/", "calls") == 10)?;
+        top.wait_until(|top| {
+            top.sum("prefixes", "job:", "work") > top.sum("prefixes", "page/", "work")
+        })?;
+        assert_eq!(top.sum("prefixes", "job:", "calls"), 1);
+        let rows = top.samples.iter().map(|sample| row(sample, "prefixes", "job:"));
+        assert!(rows.filter(|row| !row.is_null()).all(|row| row["via"] == via));
+    }
     Ok(())
 }
 

@@ -27,7 +27,7 @@ fn is_redirect(body: &ResponseBody) -> bool {
     matches!(body, ResponseBody::Error(RequestError::NotLeader { .. }))
 }
 
-fn attach(id: LeaseId, keys: impl IntoIterator<Item = String>) -> Operation {
+pub(super) fn attach(id: LeaseId, keys: impl IntoIterator<Item = String>) -> Operation {
     Operation::Txn(
         keys.into_iter()
             .fold(Txn::default(), |txn, key| txn.then(Put::new(key, "").with_lease(id))),

@@ -675,3 +675,81 @@ fn password_that_has_matched_needs_no_further_check_but_an_unknown_user_does() {
     world.ask(0, 1, login("unknown", APP, "third"));
     assert_eq!(body_of(&mut world, 1), None);
 }
+
+/// Reads the journal of `node` with a password, from a `host` whose turn it is.
+fn read_journal(
+    world: &mut World,
+    node: usize,
+    host: u64,
+    name: &str,
+    password: &str,
+) -> ResponseBody {
+    let caller = Caller { client: Account(host), connection: Account(host) };
+    let read =
+        JournalRequest::ReadAs { name: name.into(), password: Secret::new(password), caller };
+    world.ask(node, CALL, RequestBody::Journal(read));
+    world.pass(5);
+    body_of(world, CALL).expect("the host is not paused")
+}
+
+#[test]
+fn password_of_root_opens_only_the_journal_of_a_node_without_a_quorum() {
+    let mut world = closed();
+    world.pass(50);
+    world.kill(0);
+    world.kill(1);
+    world.pass(600);
+    let before = (world.node(2).raft().log().last_index(), world.node(2).state().users().digest());
+    assert_eq!(read_journal(&mut world, 2, 1, APP, APP), failed(Denied));
+    assert_eq!(read_journal(&mut world, 2, 2, "absent", "guess"), failed(WrongPassword));
+    assert_eq!(read_journal(&mut world, 2, 3, ROOT, "guess"), failed(WrongPassword));
+
+    // The host that has guessed must wait, and the operator need not.
+    let caller = Caller { client: Account(3), connection: Account(3) };
+    let guess = JournalRequest::ReadAs { name: ROOT.into(), password: Secret::new("2"), caller };
+    world.ask(2, 7, RequestBody::Journal(guess));
+    assert!(matches!(read_journal(&mut world, 2, 4, ROOT, ROOT), ResponseBody::Journal(_)));
+    assert_eq!(body_of(&mut world, 7), None);
+    world.pass(300);
+    assert_eq!(body_of(&mut world, 7), Some(failed(WrongPassword)));
+
+    for body in [RequestBody::Journal(JournalRequest::Read), stale_get()] {
+        assert_eq!(call(&mut world, 2, body), failed(NoUser));
+    }
+    let after = (world.node(2).raft().log().last_index(), world.node(2).state().users().digest());
+    assert_eq!(after, before, "no token was created");
+}
+
+#[test]
+fn node_that_has_not_caught_up_since_its_start_checks_no_password() {
+    for has_snapshot in [false, true] {
+        let mut world = closed();
+        if has_snapshot {
+            world.ask(2, 7, as_root(RequestBody::Snapshot));
+        }
+        world.pass(100);
+        (0..3).for_each(|node| world.kill(node));
+        world.restart(2);
+        assert_eq!(world.node(2).state().users().is_enabled(), has_snapshot);
+        for password in [ROOT, "guess"] {
+            assert_eq!(
+                read_journal(&mut world, 2, 1, ROOT, password),
+                failed(AuthError::NotCaughtUp)
+            );
+        }
+    }
+}
+
+#[test]
+fn new_leader_knows_the_user_of_a_lease_that_has_not_been_renewed() {
+    let mut world = closed();
+    let grant = new_write(&mut world, Operation::grant_lease(LeaseId(7), 60_000));
+    call(&mut world, 0, with_token(APP, grant));
+    commit(&mut world, super::leases::attach(LeaseId(7), ["app/lock".to_owned()]));
+    world.ask(0, 7, as_root(RequestBody::Transfer { to: NodeId(2) }));
+    world.pass(100);
+    let list = RequestBody::LeasedKeys { prefix: "".into(), from: "".into() };
+    let body = call(&mut world, 1, as_root(list));
+    let ResponseBody::LeasedKeys(page) = body else { panic!("{body:?}") };
+    assert_eq!(page.keys[0].user.as_deref(), Some(APP));
+}

@@ -100,6 +100,7 @@ fn request_with_every_option() {
         requester: Requester::user(Proof::Missing),
         max_result_bytes: Some(258),
         local_after: Some(LogIndex(9)),
+        caller_address: None,
     };
     let body = RequestBody::Get { key: Bytes::from_static(b"a"), stale: true };
     assert_bytes(

@@ -26,7 +26,7 @@ const WIDE: &str = "02 01 00 00 00 00 00 00 00 00 00 00 00 00 00 00  258, as a u
 type Samples<T> = Vec<(T, &'static [&'static str])>;
 
 /// All errors, in the order of their codes.
-pub(super) const ERRORS: [AuthError; 19] = {
+pub(super) const ERRORS: [AuthError; 20] = {
     use AuthError::*;
     [
         NoUser,
@@ -48,6 +48,7 @@ pub(super) const ERRORS: [AuthError; 19] = {
         InvalidRoleName,
         PasswordTooLong,
         TableFull,
+        NotCaughtUp,
     ]
 };
 

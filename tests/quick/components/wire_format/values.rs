@@ -436,6 +436,11 @@ fn action() -> impl Strategy<Value = Action> {
 fn journal_request() -> impl Strategy<Value = JournalRequest> {
     prop_oneof![
         Just(JournalRequest::Read),
+        (text(), text()).prop_map(|(name, password)| JournalRequest::ReadAs {
+            name,
+            password: kvstore_protocol::client::users::Secret::new(password),
+            caller: Default::default(),
+        }),
         (action(), text())
             .prop_map(|(action, address)| JournalRequest::ReportCaller { action, address }),
     ]
@@ -449,6 +454,8 @@ fn journal() -> impl Strategy<Value = Journal> {
     ];
     let fact = prop_oneof![
         text().prop_map(|version| Fact::Started { version }),
+        (warning(), any::<bool>())
+            .prop_map(|(warning, has_ended)| Fact::Warned { warning, has_ended }),
         any::<(u64, u64)>()
             .prop_map(|(id, term)| Fact::Elected { leader: NodeId(id), previous: Term(term) }),
         (option::of(any::<u64>().prop_map(NodeId)), cause)
@@ -487,6 +494,7 @@ fn request_options() -> impl Strategy<Value = RequestOptions> {
             requester,
             max_result_bytes,
             local_after: after.map(LogIndex),
+            caller_address: max_result_bytes.map(|bytes| [bytes as u8; 16]),
         },
     )
 }

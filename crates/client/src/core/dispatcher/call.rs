@@ -88,6 +88,8 @@ pub(super) struct Pending {
     pub(super) payload_bytes: u64,
     /// The party for which every attempt is sent.
     pub(super) requester: Requester,
+    /// The address of the proxy's caller, if the proxy has named one.
+    pub(super) caller_address: Option<[u8; 16]>,
     /// The size above which the result of a read is replaced with an error, in bytes.
     pub(super) max_result_bytes: Option<u32>,
     pub(super) named_by: NamedBy,
@@ -143,6 +145,7 @@ impl Pending {
             route: asked.route(),
             asked,
             requester: Requester::default(),
+            caller_address: None,
             max_result_bytes: None,
             named_by,
             identity,
@@ -318,9 +321,8 @@ impl Pending {
             (_, Call::Other(RequestBody::LogIn { caller, .. })) if *caller != Caller::NONE => {
                 self.deadline.since(self.began)
             }
-            (_, Call::Other(RequestBody::LogIn { .. } | RequestBody::HashPassword { .. })) => {
-                LEADER_HEDGE_DELAY_MAX
-            }
+            (_, Call::Other(body)) if body.has(Flag::Login) => LEADER_HEDGE_DELAY_MAX,
+            (_, Call::Other(RequestBody::HashPassword { .. })) => LEADER_HEDGE_DELAY_MAX,
             (Route::Any | Route::Given, _) => READ_HEDGE_DELAY,
             (Route::Leader, Call::Other(RequestBody::Transfer { .. })) if leads => {
                 TRANSFER_HEDGE_DELAY

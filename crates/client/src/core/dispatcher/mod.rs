@@ -379,6 +379,14 @@ impl Dispatcher {
         }
     }
 
+    /// Names the `address` of the proxy's caller in the requests of `call`, for `kv_client top`.
+    pub fn set_caller_address(&mut self, call: CallId, address: [u8; 16]) {
+        if let Some(pending) = self.calls.get_mut(call) {
+            assert!(pending.attempts.sent == 0, "an attempt was sent without its caller");
+            pending.caller_address = Some(address);
+        }
+    }
+
     /// Makes a read of keys or leases that has just begun fail with
     /// [`ResultTooLarge`](crate::StoreError::ResultTooLarge) if its result exceeds `max_bytes`. Any
     /// other call is not affected.

@@ -292,6 +292,7 @@ impl Dispatcher {
         let options = RequestOptions {
             unresponsive_leader: reported,
             requester: self.login.requester_for(pending.requester.clone(), &body),
+            caller_address: pending.caller_address,
             max_result_bytes: pending.max_result_bytes.filter(|_| body.can_be_limited()),
             local_after: self.local_after.filter(|_| body.can_be_local()),
         };

@@ -10,13 +10,18 @@
 //! paged or batched afterwards. Neither process counts unless it has been asked within
 //! [`SAMPLING_TIMEOUT`]. A node keeps the latest reports, and `kv_client` adds up those of all
 //! members.
+//!
+//! The exception is [`Load::store_work`], which a gateway cannot know. The node counts it for the
+//! gateway's callers too, under the address that the gateway names in each request.
 
 mod tally;
 
 use bytes::Bytes;
 use kvstore_core::time::Duration;
 use kvstore_core::wire::layout::{KnownItems, UpTo, layout};
-pub use tally::{Census, Labels, MAX_ROWS, Name, Tally, prefix_of};
+pub use tally::{Census, Labels, MAX_ROWS, Name, Tally};
+
+pub use super::prefix::prefix_of;
 
 /// A node or gateway stops counting once it has not been asked for this long.
 pub const SAMPLING_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,6 +41,9 @@ pub struct Load {
     pub bytes_out: u64,
     /// The number of open watches.
     pub watches: u64,
+    /// The work of searching, sorting and deleting keys, in bytes. It is the estimate by which the
+    /// node schedules requests, so only a node can count it.
+    pub store_work: u64,
 }
 
 impl Load {
@@ -54,14 +62,17 @@ impl Load {
         self.bytes_in = self.bytes_in.saturating_add(other.bytes_in);
         self.bytes_out = self.bytes_out.saturating_add(other.bytes_out);
         self.watches = self.watches.saturating_add(other.watches);
+        self.store_work = self.store_work.saturating_add(other.store_work);
     }
 
-    /// Returns one number, in bytes, by which a caller with many small calls can be compared to one
-    /// with a few large calls.
+    /// Returns all the work as one number, in bytes, by which a caller with many small calls can be
+    /// compared to one with a few large or expensive calls.
     #[must_use]
     pub fn weight(self) -> u64 {
         let fixed = self.calls.saturating_add(self.watches).saturating_mul(Self::CALL_BYTES);
-        fixed.saturating_add(self.bytes_in).saturating_add(self.bytes_out)
+        [self.bytes_in, self.bytes_out, self.store_work]
+            .into_iter()
+            .fold(fixed, u64::saturating_add)
     }
 }
 
@@ -135,7 +146,7 @@ pub enum GatewayMessage {
     Report(Bytes),
 }
 
-layout! { struct Load { calls, bytes_in, bytes_out, watches } }
+layout! { struct Load { calls, bytes_in, bytes_out, watches, store_work } }
 layout! { enum Dimension "dimension" { 0 => User, 1 => Address, 2 => Prefix, 3 => Gateway } }
 layout! { sized struct Row { dimension, name: Option<UpTo<{ Name::MAX_BYTES }>>, load } }
 layout! { sized struct LoadReport { gateway, traffic: KnownItems, watches: KnownItems } }

@@ -7,29 +7,8 @@ use super::{Dimension, Load, Row};
 /// The most names in one table. A name with more than 1/128 of the [weight](Load::weight) always
 /// has a row.
 pub const MAX_ROWS: usize = 128;
-/// The most path segments in a prefix. Three reach Kubernetes' namespaces.
-const MAX_SEGMENTS: usize = 3;
 /// The most watches that one step of a [`Census`] visits, which takes about a millisecond.
 const WATCHES_PER_STEP: usize = 8192;
-
-/// Returns the prefix under which a key, or a range that starts at it, is counted.
-///
-/// A path is cut after its last slash, but after three segments at most. A key without a directory
-/// is cut after its first colon or before its first digit, where an id usually begins. The result
-/// is never empty: it is a zero byte for a range of all keys, as in etcd's API.
-#[must_use]
-pub fn prefix_of(key: &[u8]) -> &[u8] {
-    if key.is_empty() {
-        return b"\0";
-    }
-    let key = truncated(key);
-    let slashes = (1..key.len()).filter(|&index| key[index] == b'/');
-    let end = match slashes.take(MAX_SEGMENTS).last() {
-        Some(slash) => Some(slash + 1),
-        None => (1..key.len()).find(|&index| key[index - 1] == b':' || key[index].is_ascii_digit()),
-    };
-    &key[..end.unwrap_or(key.len())]
-}
 
 /// The name of a row. It is stored inline, so that counting allocates nothing.
 #[derive(Clone, Copy, Debug)]
@@ -243,7 +222,7 @@ mod tests {
     use super::*;
     use crate::client::load::{LoadReport, MAX_REPORT_BYTES};
 
-    const CALL: Load = Load { calls: 1, bytes_in: 10, bytes_out: 0, watches: 0 };
+    const CALL: Load = Load { calls: 1, bytes_in: 10, bytes_out: 0, watches: 0, store_work: 0 };
 
     fn rows_of(table: &mut Table) -> Vec<Row> {
         let mut rows = Vec::new();
@@ -253,26 +232,6 @@ mod tests {
 
     fn load_of(rows: &[Row], name: &[u8]) -> Load {
         rows.iter().find(|row| row.name.as_deref() == Some(name)).expect("it has a row").load
-    }
-
-    #[test]
-    fn prefix_groups_the_keys_of_kubernetes_patroni_and_flat_layouts() {
-        for (key, prefix) in [
-            ("/registry/pods/shop/web-1", "/registry/pods/shop/"),
-            ("/registry/pods/", "/registry/pods/"),
-            ("/registry/minions/node-1", "/registry/minions/"),
-            ("/registry/example.com/widgets/shop/a", "/registry/example.com/widgets/"),
-            ("/service/main/leader", "/service/main/"),
-            ("/service/main/members/db1", "/service/main/members/"),
-            ("jobs/17", "jobs/"),
-            ("session:ab12", "session:"),
-            ("order-000123", "order-"),
-            ("/counter", "/counter"),
-            ("42", "4"),
-            ("", "\0"),
-        ] {
-            assert_eq!(prefix_of(key.as_bytes()), prefix.as_bytes(), "{key}");
-        }
     }
 
     #[test]

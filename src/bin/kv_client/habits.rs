@@ -1,0 +1,67 @@
+//! Points the users of etcdctl and redis-cli to the commands and options of `kv_client`.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue};
+
+/// What other programs accept, and what to use instead. An entry with two words is a subcommand or
+/// an option of its first word.
+const HABITS: &[(&[&str], &str)] = &[
+    (&["set", "hset", "write"], "`put KEY VALUE`"),
+    (&["setex", "psetex", "expire"], "`put KEY VALUE --ttl D`"),
+    (&["setnx"], "`cas --absent KEY NEW`"),
+    (&["mset", "mget", "multi"], "`txn`"),
+    (&["exists", "read", "cat"], "`get KEY`"),
+    (&["rm", "remove", "unlink"], "`delete KEY`"),
+    (&["keys", "ls", "list"], "`scan PREFIX --keys-only`"),
+    (&["dbsize", "--count-only"], "`scan --count`"),
+    (&["get --keys-only", "get --limit"], "`scan PREFIX` with that option"),
+    (&["ttl"], "`lease ttl LEASE`"),
+    (&["subscribe", "psubscribe"], "`watch`"),
+    (&["monitor"], "`top`"),
+    (&["ping", "info", "health", "endpoint", "alarm"], "`status`"),
+    (&["members"], "`member list`"),
+    (&["member update"], "`member move ID HOST:PORT`"),
+    (&["--learner"], "`member add ID --read-only`"),
+    (&["move-leader"], "`transfer ID`"),
+    (&["compaction"], "`compact R`"),
+    (&["defrag"], "`du` to see what fills the store: a node frees unused space by itself"),
+    (&["check"], "`bench`"),
+    (&["snapshot save", "save", "bgsave"], "`backup FILE`"),
+    (&["snapshot restore", "restore"], "`kvstore restore`"),
+    (&["snapshot status"], "`kvstore inspect FILE`"),
+    (&["user", "role", "auth"], "etcdctl for users and roles"),
+    (&["version"], "`--version`"),
+    (&["-w", "--write-out"], "`--json`"),
+    (&["--rev"], "`--revision`, or `--from` for a watch"),
+    (&["--consistency"], "`get --stale`"),
+    (&["--print-value-only"], "`get KEY`, which prints only the value"),
+    (&["--command-timeout", "--dial-timeout"], "`--timeout`"),
+    (&["--password"], "`--user NAME:PASSWORD`"),
+    (&["-p"], "`--port`"),
+];
+
+/// Returns advice if `error` rejects one of `words` that another program would have accepted.
+/// `command` is the definition of the command line.
+pub(crate) fn advice(
+    error: &clap::Error,
+    words: &[OsString],
+    command: &clap::Command,
+) -> Option<String> {
+    let kinds = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
+    let ContextValue::String(rejected) = kinds.iter().find_map(|kind| error.get(*kind))? else {
+        return None;
+    };
+    let word = rejected.to_lowercase();
+    let parent = words.iter().skip(1).take_while(|other| **other != **rejected);
+    let parent = parent.filter_map(|other| command.find_subcommand(other)).next();
+    let typed = parent.map_or(word.clone(), |parent| format!("{} {word}", parent.get_name()));
+    let is_habit = |habit: &&str| *habit == typed || habit.starts_with('-') && *habit == word;
+    let instead = match HABITS.iter().find(|(habits, _)| habits.iter().any(is_habit)) {
+        Some((_, instead)) => (*instead).to_owned(),
+        // redis-cli ignores the case of a command.
+        None => format!("`{}`", command.find_subcommand(&typed)?.get_name()),
+    };
+    let shown = parent.map_or(rejected.clone(), |it| format!("{} {rejected}", it.get_name()));
+    Some(format!("there is no `{shown}`: use {instead}"))
+}
