@@ -198,7 +198,7 @@ fn status_puts_a_full_store_above_slowness_and_names_the_leader() {
         let message = "a member is slow".into();
         status.warnings = vec![Warning { kind: WarningKind::Slow, member: NodeId(1), message }];
         status.quota.alarm = "the store is full".into();
-        status.names = [(NodeId(1), "m1".to_owned())].into_iter().collect();
+        status.names.insert(NodeId(1), "m1");
     });
     let (_, stdout, _) = line(&node.address, "status");
     let lines = Vec::from_iter(stdout.lines());
