@@ -65,7 +65,7 @@ impl Authorizer<'_> {
         !self.state.users().is_enabled() && !self.awaits_root() && !self.is_closed_only_in_log()
     }
 
-    /// Checks that the applied users can stand in for a login. After a start they may be as old as
+    /// Checks that the applied users can decide on a password. After a start they may be as old as
     /// the last snapshot, and would then bring back passwords that this node has seen replaced.
     pub(crate) fn check_users_are_known(&self) -> RequestResult {
         let is_known = self.has_caught_up
