@@ -66,19 +66,23 @@ pub struct Flags {
     watch_progress_notify_interval: Option<Duration>,
     /// The most compares in a transaction, and operations in each of its branches, from 2. The
     /// nodes accept 12288 in total [default: 128]
-    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(2..), help_heading = "Limits")]
+    #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(2..))]
+    #[arg(help_heading = "Limits")]
     max_txn_ops: Option<u32>,
     /// The most bytes of keys and values in a write, up to 10485760 [default: 1572864]
     #[arg(long, value_name = "BYTES")]
-    #[arg(value_parser = value_parser!(u32).range(1..=MAX_REQUEST_BYTES as i64), help_heading = "Limits")]
+    #[arg(value_parser = value_parser!(u32).range(1..=MAX_REQUEST_BYTES as i64))]
+    #[arg(help_heading = "Limits")]
     max_request_bytes: Option<u32>,
     /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none
-    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS, help_heading = "Monitoring")]
+    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
+    #[arg(help_heading = "Monitoring")]
     slow_call_ms: u32,
     /// The memory that this gateway may use, from which its limits follow. Set it if other programs
     /// share the memory [default: the cgroup's limit, or the machine's memory]
     #[arg(long, value_name = "BYTES")]
-    #[arg(default_value_t = memory_limit_bytes(), hide_default_value = true, help_heading = "Limits")]
+    #[arg(default_value_t = memory_limit_bytes(), hide_default_value = true)]
+    #[arg(help_heading = "Limits")]
     max_memory_bytes: u64,
     /// The number of event loops, each of which can use one core, up to 64
     #[arg(long, value_name = "N", default_value_t = 1)]

@@ -86,21 +86,25 @@ pub struct Flags {
     #[arg(long, value_name = "MS", default_value_t = DEFAULT_HEARTBEAT_MS, help_heading = "Timing")]
     pub heartbeat_ms: u64,
     /// The range of the randomized election timeout, in milliseconds.
-    #[arg(long, value_name = "MIN-MAX", default_value = DEFAULT_ELECTION_MS, help_heading = "Timing")]
+    #[arg(long, value_name = "MIN-MAX", default_value = DEFAULT_ELECTION_MS)]
+    #[arg(help_heading = "Timing")]
     pub election_ms: String,
     /// Take a snapshot when the log since the last snapshot reaches this many KiB and at least half
     /// that snapshot's size.
-    #[arg(long, value_name = "KIB", default_value_t = DEFAULT_SNAPSHOT_LOG_KIB, help_heading = "Storage")]
+    #[arg(long, value_name = "KIB", default_value_t = DEFAULT_SNAPSHOT_LOG_KIB)]
+    #[arg(help_heading = "Storage")]
     pub snapshot_log_kib: u64,
     /// An extra address for probes and Prometheus that serves only /livez, /readyz and /metrics.
     #[arg(long, value_name = "ADDR:PORT", help_heading = "Monitoring")]
     pub http: Option<String>,
     /// Enable a new release's features after all members have run it for this many seconds. Until
     /// then, you can roll back.
-    #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS, help_heading = "Cluster")]
+    #[arg(long, value_name = "S", default_value_t = DEFAULT_UPGRADE_AFTER_SECS)]
+    #[arg(help_heading = "Cluster")]
     pub upgrade_after_secs: u32,
     /// Log calls that take at least this many milliseconds, at most one per second. 0 logs none.
-    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS, help_heading = "Monitoring")]
+    #[arg(long, value_name = "MS", default_value_t = DEFAULT_SLOW_CALL_MS)]
+    #[arg(help_heading = "Monitoring")]
     pub slow_call_ms: u32,
     /// The options for passwords and tokens
     #[command(flatten, next_help_heading = "Users")]

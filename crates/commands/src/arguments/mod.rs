@@ -220,9 +220,9 @@ pub(crate) enum ClientCommand {
     Status,
     /// Show who causes the load
     ///
-    /// Prints the calls, bytes, open watches and work of the whole cluster and its gateways, by user, by
-    /// address and by key prefix. On a terminal, it refreshes until Ctrl-C. Otherwise it prints one
-    /// sample. It needs the role root if authentication is on.
+    /// Prints the calls, bytes, open watches and work of the whole cluster and its gateways, by
+    /// user, by address and by key prefix. On a terminal, it refreshes until Ctrl-C. Otherwise it
+    /// prints one sample. It needs the role root if authentication is on.
     Top(TopArguments),
     /// Print the recent elections, warnings, changes of members and users, and downloads
     ///

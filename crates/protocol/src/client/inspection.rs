@@ -129,8 +129,8 @@ pub struct LeasedKey {
     pub caller_address: Option<SocketAddr>,
     /// Whether a proxy has granted the lease.
     pub is_proxied: bool,
-    /// The user that last granted or renewed the lease or, if `origin` is unknown, the user that the
-    /// lease is charged to. It is `None` if there is no such user.
+    /// The user that last granted or renewed the lease or, if `origin` is unknown, the user that
+    /// the lease is charged to. It is `None` if there is no such user.
     pub user: Option<String>,
     /// The way by which that request has reached the leader.
     pub origin: LeaseOrigin,
