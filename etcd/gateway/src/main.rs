@@ -37,7 +37,7 @@ Examples:
 /// Serves etcd's v3 API, as gRPC and JSON, from a kvstore cluster.
 #[derive(Debug, Parser)]
 #[command(name = "kv_gateway", version, args_conflicts_with_subcommands = true)]
-#[command(after_help = EXAMPLES, max_term_width = 100)]
+#[command(after_help = EXAMPLES)]
 struct Cli {
     #[command(flatten)]
     serve: Flags,

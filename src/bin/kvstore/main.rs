@@ -51,7 +51,7 @@ Examples:
 
 /// One node of a replicated key-value store.
 #[derive(Debug, Parser)]
-#[command(name = "kvstore", version, after_help = EXAMPLES, max_term_width = 100)]
+#[command(name = "kvstore", version, after_help = EXAMPLES)]
 #[command(args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 struct Cli {
     #[command(flatten)]
