@@ -125,7 +125,9 @@ fn pages_of_many_keys_are_limited_even_if_they_list_none() {
     let mut builder = StateBuilder::new(Revision::FIRST);
     builder.add_lease(LEASE, 60_000).unwrap();
     for n in 0..50_000 {
-        let pair = KeyValue::new(format!("{n:05}").into(), Bytes::new())
+        // Each key of letters is a segment of its own.
+        let key = Bytes::from_iter(format!("{n:05}").bytes().map(|digit| digit - b'0' + b'a'));
+        let pair = KeyValue::new(key, Bytes::new())
             .with_create_revision(Revision::FIRST)
             .with_mod_revision(Revision::FIRST)
             .with_version(1)
