@@ -15,8 +15,8 @@ use kvstore_core::types::{
 };
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
-    ClusterSecret, Configuration, Entry, HighWaterMark, LeaderPriority, Member, Payload, PublicKey,
-    SnapshotId,
+    ClusterSecret, Configuration, Entry, Goal, HighWaterMark, LeaderPriority, Member, MemberRole,
+    Payload, PublicKey, SnapshotId,
 };
 use kvstore_protocol::client::journal::{
     Action, Fact, Journal, JournalRequest, Record, VacancyCause,
@@ -89,10 +89,12 @@ pub(super) fn configuration() -> impl Strategy<Value = Configuration> {
     })
 }
 
-/// Returns configurations without a secret. Only the first member uses all of its fields.
+/// Returns configurations without a secret. Only the first member uses all of its fields, and only
+/// the second can have a goal or lack a vote.
 fn public_configuration() -> impl Strategy<Value = Configuration> {
     let first = ("[a-z]{0,3}", bytes(0..4), any::<(Option<[u8; 32]>, u8)>());
-    (any::<u128>(), vec(member(), 1..6), first).prop_map(|(cluster, mut members, first)| {
+    let members = vec(member(), 1..6);
+    (any::<u128>(), members, first, 0..5).prop_map(|(cluster, mut members, first, change)| {
         members.sort_unstable();
         members.dedup_by_key(|member| member.id);
         let (cluster, version) = (ClusterId(cluster), VersionRange::SUPPORTED.highest);
@@ -102,6 +104,15 @@ fn public_configuration() -> impl Strategy<Value = Configuration> {
         let (next_address, metadata, (key, priority)) = first;
         (records[0].next_address, records[0].metadata) = (next_address, metadata);
         (records[0].key, records[0].priority) = (key.map(PublicKey), LeaderPriority(priority));
+        if let [first, second, ..] = &mut records[..] {
+            match change {
+                0 => (second.role, second.directory) = (MemberRole::Joining, None),
+                1 => second.role = MemberRole::Reader,
+                2 => second.goal = Some(Goal::Leave),
+                3 => second.goal = Some(Goal::ReplacedBy(first.id)),
+                _ => {}
+            }
+        }
         Configuration::new(cluster, version, records).expect("distinct members")
     })
 }
@@ -394,12 +405,8 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
         .prop_map(RequestBody::Gateway),
         1 => journal_request().prop_map(RequestBody::Journal),
         1 => Just(RequestBody::Members),
-        1 => (seen_members(), any::<(u64, bool)>(), option::of(text()), value()).prop_map(
-            |(seen, (id, read_only), address, metadata)| {
-                let change = MemberChange::Add { id: NodeId(id), read_only, address, metadata };
-                RequestBody::ChangeMembers { seen, change }
-            }
-        ),
+        1 => (seen_members(), member_change())
+            .prop_map(|(seen, change)| RequestBody::ChangeMembers { seen, change }),
         1 => any::<bool>().prop_map(|stale| RequestBody::Roster { stale }),
         1 => any::<(u64, bool)>()
             .prop_map(|(at, stale)| RequestBody::Hash { revision: Revision(at), stale }),
@@ -413,6 +420,29 @@ fn request_body() -> impl Strategy<Value = RequestBody> {
                 ][step],
             )
         }),
+    ]
+}
+
+fn member_change() -> impl Strategy<Value = MemberChange> {
+    let id = || any::<u64>().prop_map(NodeId);
+    prop_oneof![
+        (id(), any::<bool>(), option::of(text()), value()).prop_map(
+            |(id, read_only, address, metadata)| MemberChange::Add {
+                id,
+                read_only,
+                address,
+                metadata
+            }
+        ),
+        id().prop_map(|id| MemberChange::Promote { id }),
+        (id(), option::of(id())).prop_map(|(old, new)| MemberChange::Replace { old, new }),
+        (id(), text()).prop_map(|(id, address)| MemberChange::Move { id, address }),
+        (vec(id(), 0..3), any::<bool>())
+            .prop_map(|(ids, force)| MemberChange::Remove { ids, force }),
+        (id(), option::of(text()), value())
+            .prop_map(|(id, address, metadata)| MemberChange::Describe { id, address, metadata }),
+        (id(), any::<u8>().prop_map(LeaderPriority))
+            .prop_map(|(id, priority)| MemberChange::SetPriority { id, priority }),
     ]
 }
 
@@ -447,12 +477,18 @@ fn journal_request() -> impl Strategy<Value = JournalRequest> {
 }
 
 fn journal() -> impl Strategy<Value = Journal> {
+    use VacancyCause as C;
+    let plain = [C::Deposed, C::Start, C::Bootstrap, C::Crashed, C::Transferred, C::Exited];
     let cause = prop_oneof![
-        Just(VacancyCause::Crashed),
+        proptest::sample::select([&plain[..], &[C::Requested, C::ShutDown]].concat()),
+        text().prop_map(VacancyCause::NoQuorum),
+        any::<u64>().prop_map(VacancyCause::Stalled),
+        any::<u64>().prop_map(VacancyCause::HungDisk),
         any::<u64>().prop_map(VacancyCause::Unresponsive),
         text().prop_map(VacancyCause::SteppedAside),
     ];
     let fact = prop_oneof![
+        Just(Fact::Stopping),
         text().prop_map(|version| Fact::Started { version }),
         (warning(), any::<bool>())
             .prop_map(|(warning, has_ended)| Fact::Warned { warning, has_ended }),
@@ -529,6 +565,8 @@ fn rejected() -> impl Strategy<Value = RequestError> {
         text().prop_map(RequestError::TransferFailed),
         text().prop_map(RequestError::NoSpace),
         text().prop_map(RequestError::NoCluster),
+        text().prop_map(RequestError::Members),
+        Just(RequestError::MembersMoved),
         store_error().prop_map(RequestError::Store),
     ]
 }
@@ -661,6 +699,7 @@ pub(super) fn response() -> impl Strategy<Value = Response> {
             .prop_map(|(outcome, cached)| ResponseBody::Written { outcome, cached }),
         option::of(value()).prop_map(ResponseBody::Value),
         Just(ResponseBody::Transferred),
+        text().prop_map(ResponseBody::MembersChanged),
         Just(ResponseBody::BackupRecorded),
         Just(ResponseBody::ReportWanted),
         any::<(u64, u64)>()
