@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_net::{PassedConnection, Socket, Stream};
+use kvstore_protocol::client::{Warning, WarningKind};
 
 use super::Server;
 use super::conn::Adopted;
@@ -25,6 +26,8 @@ pub(super) struct Housekeeping {
     pub(super) measure_at: Instant,
     /// When the data directory is next checked.
     pub(super) check_directory_at: Instant,
+    /// The number of writes that had been rejected for lack of space at the previous check.
+    pub(super) rejected_writes: u64,
     /// When the node next reports to its handle, or `None` if it has none.
     pub(super) report_at: Option<Instant>,
     pub(super) journal: JournalUpkeep,
@@ -66,7 +69,17 @@ impl Server {
         status.security = bus.security();
         status.warnings.extend(bus.warnings());
         let has_caught_up = replica.has_caught_up();
-        replica.journal().check_warnings(now, kvstore_cli::warnings::of(&status), has_caught_up);
+        let mut warnings = kvstore_cli::warnings::of(&status);
+        // The store can fill and empty between two checks, and a large write can fail before the
+        // store counts as full.
+        let rejected = bus.clients.counts.rejected_for_space();
+        if std::mem::replace(&mut self.housekeeping.rejected_writes, rejected) < rejected
+            && warnings.iter().all(|warning| warning.kind != WarningKind::Full)
+        {
+            let message = "writes were rejected for lack of space".to_owned();
+            warnings.push(Warning { kind: WarningKind::Full, member: status.id, message });
+        }
+        replica.journal().check_warnings(now, warnings, has_caught_up);
     }
 
     /// Starts the DNS lookups that the node has asked for.

@@ -289,7 +289,10 @@ impl Sampler {
         if let Some(mut call) = call {
             call.load.add(sent);
             if is_extra_attempt(&response.body) {
-                (call.load.calls, call.load.store_work) = (0, 0);
+                call.load.calls = 0;
+            }
+            if is_extra_attempt(&response.body) || is_rejected_unread(&response.body) {
+                call.load.store_work = 0;
             }
             sampling.count_call(client, &call);
         } else if !matches!(response.body, ResponseBody::Top(_)) {
@@ -431,6 +434,12 @@ fn is_extra_attempt(response: &ResponseBody) -> bool {
         }
         _ => false,
     }
+}
+
+/// Returns whether `response` rejects a request before the store has done any work for it.
+fn is_rejected_unread(response: &ResponseBody) -> bool {
+    use RequestError::{Malformed, Store};
+    matches!(response, ResponseBody::Error(Malformed(_) | Store(StoreError::Auth(_))))
 }
 
 #[cfg(test)]

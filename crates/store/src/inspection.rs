@@ -6,6 +6,7 @@ use bytes::Bytes;
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::types::{ClusterTime, Revision};
 use kvstore_protocol::client::prefix::first_level;
+use kvstore_protocol::client::users::ROOT;
 use kvstore_protocol::client::{
     LeaseOrigin, LeasedKey, LeasedKeysPage, SegmentUsage, SpaceUsage, UsageCursor, UsagePage, quota,
 };
@@ -96,8 +97,12 @@ impl StateMachine {
             let deadline = self.leases.replicated_deadline(lease);
             let known = self.changes().first_timestamp_from(pair.create_revision);
             // The account of a gateway with a certificate is the gateway's, not that of its caller.
-            let accounts = [lease.payer.caller.client, lease.payer.account];
-            let user = accounts.iter().find_map(|account| users.get(account));
+            // Any client can name any caller, so that claim counts only if it is not from an
+            // ordinary user.
+            let granter = users.get(&lease.payer.account);
+            let may_name_caller = granter.is_none_or(|name| *name == ROOT);
+            let user =
+                users.get(&lease.payer.caller.client).filter(|_| may_name_caller).or(granter);
             page.keys.push(LeasedKey {
                 key: Bytes::copy_from_slice(pair.key),
                 create_revision: pair.create_revision,

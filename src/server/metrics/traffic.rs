@@ -114,6 +114,11 @@ impl RequestCounts {
         self.responses[result as usize] += 1;
     }
 
+    /// Returns the number of writes that were rejected because of the quota, the disk or the memory.
+    pub(crate) fn rejected_for_space(&self) -> u64 {
+        self.responses[Verdict::NoSpace as usize]
+    }
+
     /// Returns the number of requests of each kind.
     pub(super) fn requests(&self) -> impl Iterator<Item = (&'static str, u64)> {
         KINDS.into_iter().zip(self.requests)

@@ -56,6 +56,7 @@ impl Server {
             has_tls: ports.encryption.credential().is_some(),
             measure_at: Instant::ZERO,
             check_directory_at: Instant::ZERO,
+            rejected_writes: 0,
             report_at: config.handle.is_some().then_some(Instant::ZERO),
             journal: JournalUpkeep::default(),
         };

@@ -90,8 +90,7 @@ impl Report {
         }
         let mut names = MemberNames::default();
         journals.iter().for_each(|(_, journal)| names.extend(&journal.names));
-        let mut events = timeline::merge(&journals, &names);
-        events.retain(|event| event.unix_ms >= since_ms);
+        let events = timeline::since(timeline::merge(&journals, &names), since_ms);
         Ok(Self { journals, missing, names, events })
     }
 

@@ -307,6 +307,22 @@ impl Records<'_> {
     }
 }
 
+/// Returns the events from the Unix time `since_ms` on, and the earlier warnings that had not ended
+/// by then.
+pub(super) fn since(events: Vec<Event>, since_ms: u64) -> Vec<Event> {
+    let mut kept: Vec<Event> = Vec::new();
+    for event in events {
+        if event.unix_ms >= since_ms || event.kind == "warning" {
+            kept.push(event);
+        } else if event.kind == "warning_ended" {
+            kept.retain(|it| {
+                it.kind != "warning" || (it.cause, it.node) != (event.cause, event.node)
+            });
+        }
+    }
+    kept
+}
+
 /// Returns what identifies a warning in the journals of all members. A full store concerns no
 /// particular member.
 fn subject_of(warning: &Warning) -> (WarningKind, Option<NodeId>) {
@@ -390,6 +406,19 @@ mod tests {
                 "54 [] no later election is recorded: node 2 shut down",
             ]
         );
+    }
+
+    #[test]
+    fn earlier_warning_is_shown_only_if_it_lasts_into_the_requested_time() {
+        let event = |unix_ms, kind, cause| Event { unix_ms, kind, cause, ..Event::default() };
+        let events = vec![
+            event(1, "warning", Some("full")),
+            event(2, "warning", Some("slow")),
+            event(3, "started", None),
+            event(4, "warning_ended", Some("slow")),
+            event(6, "warning_ended", Some("full")),
+        ];
+        assert_eq!(Vec::from_iter(since(events, 5).iter().map(|event| event.unix_ms)), [1, 6]);
     }
 
     #[test]

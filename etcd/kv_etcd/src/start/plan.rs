@@ -7,7 +7,7 @@
 //! it. So the first write already needs a majority.
 
 use std::collections::BTreeMap;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use kv_gateway::url::Url;
@@ -135,7 +135,9 @@ impl Start<'_> {
             quota_bytes: self.settings.max_data_bytes,
         };
         let data = Some(Import { state, revision, key_digests: database.key_digests, summary });
-        let min_revision = if is_restored { revision_at(SystemTime::now()) } else { Revision(0) };
+        // Zero is not stored, so even a clock that is far behind must propose more for a restore.
+        let by_clock = revision_at(SystemTime::now()).max(Revision(1));
+        let min_revision = if is_restored { by_clock } else { Revision(0) };
         let local = local.id;
         Plan { cluster, local, is_forced, left_out, members, source, term, min_revision, data }
     }
@@ -168,6 +170,11 @@ impl Start<'_> {
         }
         let (configuration, term, revision) = first_log.context("etcd had too many members")?;
         log::info!("the new cluster starts at revision {revision}");
+        if plan.min_revision > Revision(0)
+            && let Some(doubt) = doubt_about_clocks(state.revision(), revision, SystemTime::now())
+        {
+            log::warn!("{doubt}");
+        }
         let member = configuration.member(local).expect("a plan lists the local member");
         let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
         let data = (term, state.into_restored(configuration.cluster, revision));
@@ -286,4 +293,37 @@ impl Plan {
 fn etcd_hash(bytes: &[u8]) -> u64 {
     let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, bytes);
     u64::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-1 has 20 bytes"))
+}
+
+/// Returns a warning if wrong clocks may have chosen the revision `start` for a cluster that is
+/// restored from a snapshot at the revision `saved`.
+fn doubt_about_clocks(saved: Revision, start: Revision, now: SystemTime) -> Option<&'static str> {
+    if start <= saved {
+        Some(
+            "the clocks are behind the snapshot's revision, so revisions and fencing tokens may \
+             repeat. Unless you have used --bump-revision, correct the clocks and restore again",
+        )
+    } else if start > revision_at(now + Duration::from_hours(24)) {
+        Some(
+            "another member's clock is more than a day ahead of this one, and has set the \
+             revision. If that clock is wrong, correct it and restore again",
+        )
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restore_warns_if_the_clocks_are_behind_the_snapshot_or_far_apart() {
+        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(2_000_000_000);
+        let days_later = |days: u64| revision_at(now + Duration::from_hours(24 * days));
+        let doubt = |saved, start| doubt_about_clocks(saved, start, now).unwrap_or("none");
+        assert_eq!(doubt(Revision(9), days_later(0)), "none");
+        assert!(doubt(days_later(2), days_later(2)).contains("behind the snapshot"));
+        assert!(doubt(Revision(9), days_later(2)).contains("a day ahead"));
+    }
 }

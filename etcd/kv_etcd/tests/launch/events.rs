@@ -169,3 +169,18 @@ fn changes_by_etcdctl_have_their_user_and_address_and_are_not_repeated_by_a_rest
     wait_for(other, &format!("node {name} transferred leadership because it was being"), |_| true)?;
     Ok(())
 }
+
+#[test]
+fn single_write_beyond_the_quota_is_recorded() -> Result<()> {
+    let mut member = Member::new("m1")?;
+    member.add_options(&["--quota-backend-bytes=67108864"]).start()?;
+    let value = "x".repeat(1_400_000);
+    let rejected = (0..100).find(|key| member.put(&format!("big{key}"), &value).is_err());
+    rejected.context("no write was rejected")?;
+    member.etcdctl(&["del", "--prefix", "big"])?;
+    eventually("the end of a warning about the full store", || {
+        let events = run_json(&member, &["events"]).ok()?["events"].take();
+        let has_ended = |it: &Value| it["kind"] == "warning_ended" && it["cause"] == "full";
+        events.as_array()?.iter().any(has_ended).then_some(())
+    })
+}

@@ -20,10 +20,7 @@ use prost::encoding::{DecodeContext, decode_key, skip_field};
 use super::members::{self, MemberChange};
 use super::wal::{Ending, Entry, Wal};
 use super::{cannot_read, numbered_files};
-
-/// The highest term that can be imported. A member that starts empty rejects terms above 2^32 as
-/// implausible.
-const MAX_TERM: u64 = 1 << 31;
+use crate::start::successor::MAX_TERM;
 
 /// The numbers of the fields of `InternalRaftRequest` that change the users, the roles or the
 /// switch.
