@@ -15,7 +15,7 @@ use testkit::released::{for_each_release, golden_directory};
 use super::Format;
 
 /// The number of random values from which a release's samples are chosen.
-const CANDIDATES: usize = 20_000;
+const CANDIDATES: usize = 100_000;
 
 /// Checks that each recorded sample of the format `name` has kept its meaning and its encoding.
 pub(super) fn check<F: Format>(name: &str, values: impl Strategy<Value = F>) -> Result<()> {

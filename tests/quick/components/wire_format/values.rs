@@ -846,13 +846,10 @@ pub(super) fn rejection() -> impl Strategy<Value = Reject> {
 }
 
 fn warning() -> impl Strategy<Value = Warning> {
-    let kind = prop_oneof![
-        Just(WarningKind::Slow),
-        Just(WarningKind::Corrupt),
-        Just(WarningKind::LostDirectory),
-        Just(WarningKind::Small),
-        Just(WarningKind::UnusedFiles)
-    ];
+    use WarningKind::*;
+    let of_storage = [Corrupt, LostDirectory, Small, UnusedFiles, Full, LowDisk];
+    let others = [Slow, NoLeader, Unreachable, Certificate, Unsafe];
+    let kind = proptest::sample::select([&of_storage[..], &others].concat());
     (kind, any::<u64>(), "[a-z ]{0,9}").prop_map(|(kind, id, message)| Warning {
         kind,
         member: NodeId(id),
