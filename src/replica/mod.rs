@@ -7,9 +7,9 @@
 //!
 //! # Layout
 //!
-//! `coordinator/` has [`Replica`], and no other folder can see its fields. Each of the others owns
-//! a part of the state, and its methods take whatever else they need as arguments. A folder imports
-//! only from those below it in this table.
+//! `coordinator/` has [`Replica`], and no other folder can see its fields. Each other folder owns a
+//! part of the state, and that part's methods take whatever else they need as arguments. A folder
+//! imports only from those below it in this table.
 //!
 //! | folder | owns |
 //! |---|---|

@@ -31,7 +31,8 @@ impl Encryption {
         self.credential.as_ref()
     }
 
-    /// Returns whether the certificates of clients pass the same handshake as those of nodes.
+    /// Returns whether clients and nodes pass the same TLS handshake, so that a client's
+    /// certificate could be presented as a node's.
     pub(crate) fn is_shared_with_clients(&self) -> bool {
         self.credential.as_ref().is_some_and(|credential| credential.role() == Role::Node)
     }

@@ -1,4 +1,5 @@
-//! Lets another thread of the node's process give it clients, observe it and stop it.
+//! Lets another thread of the process pass client connections to the node, observe the node, and
+//! stop it.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::mpsc::{self, Sender};
@@ -20,11 +21,12 @@ use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest, SurveyRespon
 use super::NodeMetrics;
 use super::peers::{Guest, NodeKey};
 
-/// The event loop counts as hung if it has not reported for this long. The same limit applies to a
-/// disk write.
+/// The event loop counts as hung if it has not published a report for this long. The same limit
+/// applies to a disk write.
 const HUNG_AFTER: Duration = Duration::from_secs(20);
-/// The most pipes that wait for the node. At the limit, the oldest is closed, as its dial has
-/// probably timed out. A gateway has up to 64 loops, each of which opens two.
+/// The most pipes that may wait for the node to adopt them. At the limit, the oldest is closed, as
+/// its dial has probably timed out. A gateway has up to 64 event loops, each of which opens two
+/// pipes.
 const MAX_WAITING: usize = 128;
 
 /// Controls a node from any thread. All methods work before the node has started, and only
@@ -40,7 +42,8 @@ struct Shared {
     waiting: VecDeque<PipeSocket>,
     requests: Requests,
     survey_response: Option<(SurveyResponse, NodeKey)>,
-    /// At most [`MAX_MEMBERS`] addresses.
+    /// The addresses that `NodeHandle::take_callers` returns next. There are at most
+    /// [`MAX_MEMBERS`].
     callers: BTreeSet<String>,
     /// The node's latest report, and a clock that started then.
     report: Option<(Report, Clock)>,
@@ -51,7 +54,7 @@ struct Shared {
 /// What other threads have asked of the node since its last turn.
 #[derive(Default)]
 pub(super) struct Requests {
-    /// The arguments of [`NodeHandle::adopt`], whose caller limits their number.
+    /// The arguments of each call to [`NodeHandle::adopt`]. Its caller limits their number.
     pub(super) passed: Vec<(PassedConnection, bool)>,
     /// The threads that wait in [`NodeHandle::observe`].
     pub(super) observers: Vec<Sender<Observation>>,
@@ -64,7 +67,8 @@ pub(super) struct Requests {
 /// A node's response to a survey, and the addresses of the members to which it has links.
 type Observation = (SurveyResponse, Vec<String>);
 
-/// What a node would otherwise serve as HTTP pages.
+/// The metrics and the health of a node, which it publishes here instead of serving them as HTTP
+/// pages.
 pub(super) struct Report {
     pub(super) metrics: Option<Arc<NodeMetrics>>,
     pub(super) restart_reason: Option<&'static str>,
@@ -95,15 +99,17 @@ impl NodeHandle {
         self.wake();
     }
 
-    /// Returns what this process needs to be another member's guest, or `None` unless the node has
-    /// no leader and its dials are rejected. It is updated once per second.
+    /// Returns what this process needs to pass its calls to another member as a guest. Returns
+    /// `None` unless the node has no leader and other members reject its dials. The value is
+    /// updated once per second.
     pub fn guest(&self) -> Option<Guest> {
         self.lock().guest.clone()
     }
 
     /// Lets the node serve a connection that a listener for clients has accepted. The client gets
-    /// only the permissions of its certificate or its login. If it `is_confined`, it cannot use the
-    /// members' client addresses, so the node omits them from responses and relays its requests.
+    /// only the permissions of its certificate or its login. Set `is_confined` if the client cannot
+    /// use the members' client addresses. The node then omits them from responses, and relays its
+    /// requests.
     pub fn adopt(&self, connection: PassedConnection, is_confined: bool) {
         self.lock().requests.passed.push((connection, is_confined));
         self.wake();
@@ -150,9 +156,9 @@ impl NodeHandle {
         self.lock().warning.clone()
     }
 
-    /// Sets the response to surveys that arrive before the event loop starts. Until this call, they
-    /// are rejected. The event loop keeps the note, and takes the other fields from its log. `key`
-    /// signs all responses.
+    /// Sets the response to surveys that arrive before the event loop starts. Until this call,
+    /// surveys are rejected. Once it runs, the event loop keeps the response's `note`, and takes
+    /// the other fields from its log. `key` signs all responses.
     pub fn set_survey_response(&self, response: SurveyResponse, key: NodeKey) {
         self.lock().survey_response = Some((response, key));
     }
@@ -166,8 +172,8 @@ impl NodeHandle {
     }
 
     /// Returns the `HOST:PORT` of each process that has sent a survey since the last call, or a
-    /// hello before the event loop started. These processes have passed the peers' TLS, if there is
-    /// any, but may have named any address.
+    /// hello before the event loop started. These processes have passed the TLS handshake for
+    /// peers, if TLS is on, but may have named any address.
     pub fn take_callers(&self) -> BTreeSet<String> {
         std::mem::take(&mut self.lock().callers)
     }
@@ -184,8 +190,8 @@ impl NodeHandle {
     /// Decodes a survey, and notes its sender.
     ///
     /// # Errors
-    /// Rejects a sender that could not decode the response. It would take this member for dead,
-    /// whereas a rejection shows that it is running.
+    /// Fails with a rejection if the sender is too old to decode our response. Such a sender would
+    /// take this member for dead, whereas a rejection shows that it is running.
     pub(super) fn on_survey(&self, payload: Bytes) -> ConnectionResult<SurveyRequest> {
         let request = SurveyRequest::decode(payload).ok();
         let lowest = VersionRange::SUPPORTED.lowest;

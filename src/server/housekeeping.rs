@@ -107,7 +107,8 @@ impl Server {
             node.replica.renew(member, incarnation);
         }
         let registry = reactor.poll.registry();
-        // A pipe waits until the node is in a cluster, so that its client need not poll for that.
+        // A pipe is adopted only once the node is in a cluster, so that its client simply waits and
+        // need not poll for that.
         while node.replica.configuration().is_some()
             && let Some(pipe) = handle.next_connection()
         {

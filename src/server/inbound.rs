@@ -41,8 +41,8 @@ pub enum Inbound {
     /// member's boot number, its advertised address (empty unless verified), and the cluster
     /// versions that it supports.
     LinkUp(Member, BootNumber, String, VersionRange),
-    /// The members that have proven a key which the configuration lacks have changed to these. The
-    /// random secret is for a configuration that has none.
+    /// This is the new list of members that have proven to hold a key which the configuration
+    /// lacks. The random secret is recorded with the keys if the configuration has none.
     UnrecordedKeys(Vec<(Member, PublicKey)>, ClusterSecret),
     /// The link to a member was lost.
     LinkDown(Member),
@@ -70,7 +70,8 @@ impl Inbound {
             Self::LinkUp(..) => Activity::Changed("a link to a member was established"),
             Self::LinkDown(_) => Activity::Changed("a link to a member was lost"),
             Self::PeerDead(_) => Activity::Changed("a member is presumed to be dead"),
-            // The rest is bookkeeping, or HTTP, which would fill the live view with its own turns.
+            // Omit the other events. They are bookkeeping, or HTTP requests, which would fill the
+            // live view with the turns that serve it.
             _ => return None,
         })
     }

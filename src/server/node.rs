@@ -157,7 +157,8 @@ impl Node {
         }
     }
 
-    /// Passes a request to the replica, and shows it to the sampler.
+    /// Passes a request to the replica, and to the sampler that counts the load for
+    /// `kv_client top`.
     fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {
         let (sampler, id) = (&mut self.bus.clients.sampler, ConnectionId::from_u64(client.0));
         self.replica.on_observed_request(now, client, request, |replica, request, author| {
@@ -191,9 +192,10 @@ impl Node {
     }
 
     /// Fires the timers that are due. An election is postponed in two cases: the connection from
-    /// the leader has unread input, which shows that the leader is alive, or this node's data
-    /// directory may have been cloned from a running node. Raft also learns when that input has
-    /// been read, so that it stops trusting input that brings no heartbeat.
+    /// the leader has unread input, which suggests that the leader is alive, or this node's data
+    /// directory may have been cloned from a running node. Raft is also notified once the leader's
+    /// input has all been read, so that input without a heartbeat does not keep postponing the
+    /// election.
     fn fire_timers(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) {
         self.bus.begin_step("fire_timers", clock);
         self.bus.fire_timers(now);
@@ -287,8 +289,9 @@ impl Node {
     /// Returns the deadline of the earliest timer.
     fn next_wake(&self, now: Instant) -> Option<Instant> {
         let view_update = self.bus.has_viewers().then_some(self.pages.next_look);
-        // A process notices a pause only if it wakes up late. On a healthy cluster, a heartbeat
-        // always precedes this time.
+        // Wake up after two heartbeat intervals at the latest, because a process notices a pause
+        // only if it wakes up late. On a healthy cluster, a heartbeat always comes before this
+        // time.
         let pause_check =
             self.replica.leader().map(|_| now + self.replica.raft().config().heartbeat * 2);
         let wakes = [

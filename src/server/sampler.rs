@@ -2,8 +2,8 @@
 //! reports of the gateways. [`kvstore_protocol::client::load`] describes the exchange.
 //!
 //! Any client can claim to be a gateway, because a gateway whose callers use passwords has no
-//! identity of its own. The claim gains little. The client's requests are still counted under its
-//! address, its reports carry that address, and they cannot displace the reports of the member.
+//! identity of its own. A false claim gains little. The client's requests are still counted under
+//! its address, its reports carry that address, and they cannot displace this member's own reports.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -31,11 +31,12 @@ use crate::replica::{ClientConnection, OpenWatch, Reports, WatchId, kind_and_key
 const MAX_QUEUE_BYTES: usize = 1 << 20;
 /// The least that a report counts towards [`MAX_QUEUE_BYTES`], which limits their number.
 const MIN_REPORT_BYTES: usize = 512;
-/// The number of [`OpenCall`]s that all connections together may have memory for, which is about
-/// 10 MB. A further request is counted on arrival, and its response without a user or a prefix.
+/// The number of [`OpenCall`]s that all connections together may have memory for, which is about 10
+/// MB. Beyond that, a request is counted when it arrives, and its response is counted without a
+/// user or a prefix.
 const MAX_OPEN_CALLS: usize = 1 << 15;
-/// The most gateways whose callers' work one report divides up. That of further gateways appears
-/// only under the gateway's address.
+/// The most gateways whose work in the store is broken down by caller in one report. The work of
+/// further gateways appears only under the gateway's address.
 const MAX_GATEWAYS: usize = 64;
 
 /// The part of a client connection that the sampler knows.
@@ -51,12 +52,13 @@ struct Client {
 }
 
 impl Client {
-    /// Returns whether the node counts the client's requests. It trusts the reports of a proxy.
+    /// Returns whether the node counts the client's requests. It does not count those of a proxy,
+    /// whose own reports it trusts instead.
     fn is_counted(&self) -> bool {
         !(self.is_gateway && self.is_proxy)
     }
 
-    /// Counts `load`. An empty `user` stands for the one in the certificate.
+    /// Adds `load` to `tally`. An empty `user` stands for the one in the client's certificate.
     fn count(&self, tally: &mut Tally, user: &[u8], prefix: &[u8], load: Load) {
         if !self.is_gateway {
             let certified = self.certified.as_deref().unwrap_or_default().as_bytes();
@@ -67,7 +69,7 @@ impl Client {
         }
     }
 
-    /// Counts the `load` of a watch, which is `None` if it has ended.
+    /// Adds the `load` of a watch to `tally`. `watch` is `None` if the watch has ended.
     fn count_watch(&self, tally: &mut Tally, watch: Option<OpenWatch>, load: Load) {
         let user = watch.and_then(|watch| watch.user).unwrap_or_default();
         let prefix = watch.map(|watch| prefix_of(watch.first_key)).unwrap_or_default();
@@ -75,7 +77,8 @@ impl Client {
     }
 }
 
-/// A request without a response. Only the response shows whether the client will retry it.
+/// A request that has no response yet. It is counted only later, because only the response shows
+/// whether the client will retry it.
 #[derive(Debug)]
 struct OpenCall {
     id: u64,
@@ -101,7 +104,7 @@ struct ReportQueue {
 /// The reports from one address.
 #[derive(Debug, Default)]
 struct SenderReports {
-    /// The reports, oldest first, each after its number.
+    /// The reports, oldest first, each with its number.
     reports: VecDeque<(u64, StoredReport)>,
     /// The sum of [`size_of_report`] over `reports`.
     bytes: usize,
@@ -149,7 +152,8 @@ struct Sampling {
     reported_at: Instant,
     tally: Tally,
     /// The work in the store for the callers of each standalone gateway, by the gateway's address.
-    /// The callers' addresses are only claims, so these rows are reported like the gateway's own.
+    /// The callers' addresses are only the gateway's claims, so this work is reported as
+    /// unverified, like the gateway's own reports.
     gateway_work: BTreeMap<[u8; 16], Tally>,
     census: Census<WatchId>,
     open_calls: ConnectionMap<VecDeque<OpenCall>>,
@@ -158,7 +162,8 @@ struct Sampling {
     /// The watch and the size of each frame of events in this turn. Only the replica knows the user
     /// and the keys of a watch, and it cannot be asked while it sends the frame.
     frames: Vec<(WatchId, usize)>,
-    /// The reports of this node and of the gateway in its process.
+    /// The reports of this node and of the gateway in its process. Those of other gateways are in
+    /// `unverified`.
     trusted: ReportQueue,
     unverified: ReportQueue,
 }
@@ -191,7 +196,7 @@ impl Sampler {
         self.clients.insert(id, Client { address, certified, is_proxy, is_gateway: false });
     }
 
-    /// Forgets a client, and counts the calls that it has not waited for.
+    /// Forgets a client, and counts the calls whose responses it has not waited for.
     pub(super) fn on_gone(&mut self, id: ConnectionId) {
         self.reporters.remove(&id);
         if let Some((client, sampling)) = self.clients.remove(id).zip(self.sampling.as_mut())
@@ -271,7 +276,8 @@ impl Sampler {
                     (&mut sampling.unverified, Some(client.address))
                 };
                 self.last_report += 1;
-                // A slice would keep the connection's whole input buffer allocated.
+                // Copy the report, because a slice would keep the connection's whole input buffer
+                // allocated.
                 let encoded = Bytes::copy_from_slice(encoded);
                 queue.push(self.last_report, StoredReport { sender, encoded });
             }
@@ -362,7 +368,8 @@ impl Sampler {
         let Sampling { trusted, unverified, first_report, .. } = &**sampling;
         let last = self.last_report;
         let after = after.unwrap_or(last);
-        // A number beyond the last is from before a restart.
+        // An `after` above the last report's number is from before this node restarted, and counts
+        // as a gap too.
         let complete_after = trusted.dropped.max(unverified.dropped).max(*first_report)..=last;
         let reports = trusted.after(after).chain(unverified.after(after)).collect();
         (LoadReports { last, has_gap: !complete_after.contains(&after), reports }, gateways)
@@ -422,8 +429,9 @@ fn calls_in(body: &RequestBody) -> u64 {
     }
 }
 
-/// Returns whether another attempt of the same call is the one that counts: a later one, because
-/// the client retries after this response, or an earlier one that has applied the write.
+/// Returns whether `response` belongs to an attempt that must not be counted, because another
+/// attempt of the same call is. That is a later attempt if the client retries after this response,
+/// or an earlier one if that has already applied the write.
 fn is_extra_attempt(response: &ResponseBody) -> bool {
     use RequestError::*;
     match response {

@@ -40,8 +40,8 @@ impl Turns {
         std::mem::take(&mut self.is_stalled) || self.paused_since(now).is_some()
     }
 
-    /// Returns the deadline of the last poll if a turn that starts at `now` misses it by more than
-    /// a heartbeat interval.
+    /// If a turn that starts at `now` has missed the last poll's deadline by more than a heartbeat
+    /// interval, returns that deadline as the start of the pause.
     pub(super) fn paused_since(&self, now: Instant) -> Option<Instant> {
         (now.since(self.wake) > self.heartbeat).then_some(self.wake)
     }

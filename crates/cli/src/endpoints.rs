@@ -12,7 +12,7 @@ pub const ENDPOINTS_VARIABLE: &str = "KVSTORE_ENDPOINTS";
 pub struct Nodes {
     /// Each node's `HOST:PORT`, without duplicates.
     pub addresses: Vec<String>,
-    /// The scheme of those that were given as URLs. It applies to all of them.
+    /// The scheme of the addresses that were given as URLs. It applies to all of the addresses.
     pub scheme: Option<Scheme>,
 }
 

@@ -41,14 +41,15 @@ pub struct Variables {
 pub struct Invocation {
     /// The program's name, the original arguments, and one flag for each variable that applies.
     pub words: Vec<OsString>,
-    /// The variable for each flag that is not on the command line. Empty if no variable applies.
+    /// Maps each flag that is not on the command line to the name of its variable. Empty if no
+    /// variable applies.
     variables: BTreeMap<String, String>,
 }
 
 /// A variable that would not have the effect that the operator intended.
 #[derive(Debug, PartialEq, Eq, Error)]
 pub enum VariableError {
-    /// No option has this variable.
+    /// The variable looks like a setting, but matches no option.
     #[error("{name} is not a setting: {}, or unset it", match nearest {
         Some(nearest) => format!("rename it to {nearest} if you meant that"),
         None => "correct its name".to_owned(),
@@ -94,7 +95,7 @@ impl Variables {
     /// itself.
     ///
     /// # Errors
-    /// Returns the first variable that is misspelled, empty or malformed.
+    /// Returns an error for the first variable that is misspelled, empty or malformed.
     pub fn apply(
         &self,
         command: &Command,
@@ -155,8 +156,9 @@ impl Variables {
         Some(format!("{}_{}", self.prefix, long.to_uppercase().replace('-', "_")))
     }
 
-    /// Returns an error if `name`, which is not the variable of any option, looks as if it were
-    /// meant to be. `unset` lists the variables of the options that have no value yet.
+    /// Returns an error if `name` looks like a misspelling of an option's variable. `name` itself
+    /// must not belong to any option. `unset` lists the variables of the options that have no value
+    /// yet.
     fn misspelling(
         &self,
         name: &str,
@@ -175,8 +177,8 @@ impl Variables {
         } else if name == ENDPOINTS_VARIABLE || DIAL_VARIABLES.contains(&name) {
             return None;
         } else {
-            // Other programs may own names such as KVSTORE_PORT, so object only if the option is
-            // missing.
+            // Other programs may own names such as KVSTORE_PORT, so report a name only if it
+            // resembles an option that has no value.
             Some(
                 unset.iter().find(|known| self.resembles(name, known, command.get_name()))?.clone(),
             )
@@ -296,7 +298,7 @@ fn without_service_links(
     let services: Vec<String> = services.map(str::to_owned).collect();
     environment.retain(|name, value| {
         !services.iter().filter_map(|service| name.strip_prefix(service)).any(|rest| match rest {
-            // A pod's own setting replaces an injected variable of the same name.
+            // If the value is not a URL, the pod has set this variable itself, so keep it.
             "_PORT" => value.to_string_lossy().contains("://"),
             rest => rest.starts_with("_SERVICE_") || rest.starts_with("_PORT_"),
         })

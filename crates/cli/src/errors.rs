@@ -16,7 +16,7 @@ pub fn chain_with_hint(error: &anyhow::Error) -> String {
     format!("{error:#}{}", error.root_cause().downcast_ref().map_or("", hint))
 }
 
-/// Returns the text that continues the message of `error`, or an empty string.
+/// Returns the advice to append to the message of `error`, or an empty string if there is none.
 fn hint(error: &Error) -> &'static str {
     match error {
         Error::NoLeader => {
@@ -24,7 +24,8 @@ fn hint(error: &Error) -> &'static str {
              addresses in kvstore's --peers"
         }
         Error::LeaderUnreachable { .. } => ", or correct its advertised address",
-        // In the other cases of `NoCluster`, the node's message says what it is waiting for.
+        // Other `NoCluster` rejections need no hint, because the node's message says what it is
+        // waiting for.
         Error::Rejected { is_empty_node: true, .. } => {
             "; run `kv_client status` to see what it is waiting for"
         }

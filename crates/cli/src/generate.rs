@@ -55,8 +55,8 @@ fn write_man_pages(command: &Command, footer: &str, folder: &Path) -> io::Result
     // The man page would omit the description of an option that only `--help` shows.
     let man =
         Man::new(command.clone().mut_args(|option| option.hide_short_help(false))).source(footer);
-    // Turn off hyphenation, because a reader cannot search for or copy a flag or variable that it
-    // has split.
+    // Turn off hyphenation, because a reader cannot search for or copy a flag or variable that is
+    // split across lines.
     let mut page = b".nr HY 0\n".to_vec();
     man.render(&mut page)?;
     fs::write(folder.join(man.get_filename()), page)

@@ -6,7 +6,7 @@ use kvstore_protocol::client::{NodeStatus, Warning, WarningKind};
 use serde_json::{Map, Value, json};
 
 /// Returns a node's status as an element of `nodes` in `kv_client status --json`. `address` is
-/// where the node was reached, and its lag is measured against `commit`.
+/// where the node was reached. The node's lag is how far its applied index is behind `commit`.
 #[must_use]
 pub fn node(status: &NodeStatus, address: &str, commit: LogIndex) -> Value {
     let resources = status.resources.iter();
@@ -43,8 +43,8 @@ pub fn node(status: &NodeStatus, address: &str, commit: LogIndex) -> Value {
     })
 }
 
-/// Returns a node's id as a number, or as a string if it is hexadecimal. JavaScript would round
-/// such a large number.
+/// Returns a node's id as a JSON number, or as a string if the id is one that is displayed in
+/// hexadecimal. Such ids are so large that JavaScript would round them.
 #[must_use]
 pub fn id(id: NodeId) -> Value {
     if id.is_decimal() { id.0.into() } else { id.to_string().into() }

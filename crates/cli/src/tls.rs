@@ -65,7 +65,8 @@ impl DialFlags {
     pub fn or_etcdctl_variables(self) -> Result<Self, String> {
         let path = |name| env::var_os(name).filter(|path| !path.is_empty()).map(Into::into);
         let Self { cacert, mut cert, mut key } = self.or_variables()?;
-        // A certificate and a key from different sources would not match.
+        // Take the certificate and the key as a pair, because they would not match if they came
+        // from different sources.
         if cert.is_none() && key.is_none() {
             (cert, key) = (path("ETCDCTL_CERT"), path("ETCDCTL_KEY"));
         }
@@ -103,7 +104,7 @@ pub struct ListenFlags {
     #[arg(long, value_name = "FILE")]
     pub trusted_ca_file: Option<PathBuf>,
     /// Take the common name in a caller's certificate as its user name
-    // etcd's manifests write `--client-cert-auth=true`.
+    // The flag accepts a value, because etcd's manifests write `--client-cert-auth=true`.
     #[arg(long, value_name = "BOOL", action = ArgAction::Set)]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]

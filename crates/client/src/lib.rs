@@ -61,9 +61,9 @@
 //! # Stability
 //!
 //! The stable API is the items at the root of this crate. Its two modules, [`nonblocking`] and
-//! [`unstable`], serve this project's programs, and can change in any release. So can the methods
-//! with which a node encodes, measures and checks the protocol's types, and those of a
-//! [`Credential`] other than its constructors.
+//! [`unstable`], serve this project's programs, and can change in any release. Two groups of
+//! methods can also change: those with which a node encodes, measures and checks the protocol's
+//! types, and all methods of [`Credential`] except its constructors.
 //!
 //! The types that are marked `#[non_exhaustive]`, such as [`Error`], [`Options`] and [`Reply`], can
 //! gain fields and variants in any release. The protocol's types, such as [`Txn`], [`Range`] and
@@ -83,7 +83,7 @@
 mod blocking;
 mod core;
 mod driver;
-// Its calls take and return the wire format, so it is not part of the stable API.
+// This module's calls take and return the wire format, so it is not part of the stable API.
 pub mod nonblocking;
 mod operations;
 mod shared;

@@ -55,8 +55,8 @@
 //! A proxy can limit each call to the permissions of its own client with
 //! [`forward`](crate::unstable::dispatcher::Dispatcher::forward).
 //!
-//! A response holds at most one page of a range or of a lease's keys, and only the outline of a
-//! transaction's results if they are large. A [`Pager`] reads the rest.
+//! A response holds at most one page of a range or of a lease's keys. If a transaction's results
+//! are large, the response omits their key-value pairs. A [`Pager`] reads the rest.
 
 #[doc(inline)]
 pub use kvstore_core::time::{Clock, Instant};

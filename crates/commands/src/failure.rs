@@ -109,7 +109,7 @@ pub(crate) enum Failure {
          check their logs"
     )]
     Overtaken,
-    /// The download was lost. Only a backup to a file can then start again.
+    /// The node failed or cancelled the download. Only a backup to a file can then start again.
     #[error(
         "the node failed or cancelled the download, so the output is not a valid backup. The \
          node's log says why; try again, or write to a file"

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use kvstore_protocol::client::LeasedKey;
 
-/// The most waiters of one lock that are listed. The others are only counted.
+/// The maximum number of waiters that are listed for one lock. The others are only counted.
 const MAX_LISTED_WAITERS: usize = 10;
 
 /// A lock or an election that is held.
@@ -40,7 +40,7 @@ impl HeldLock {
 /// several, because the keys of `a/b` may lie between those of `a`.
 #[derive(Default)]
 pub(crate) struct Finder {
-    /// Whether every leased key that is in no queue counts as a lock of its own.
+    /// Whether every leased key that is in no lock's queue counts as a lock of its own.
     lists_all_keys: bool,
     open: Vec<HeldLock>,
     /// The locks whose keys have all arrived. The caller removes them.
@@ -50,7 +50,8 @@ pub(crate) struct Finder {
 }
 
 impl Finder {
-    /// Creates a finder. With `lists_all_keys`, every key that is in no queue counts as a lock.
+    /// Creates a finder. With `lists_all_keys`, every leased key that is in no lock's queue counts
+    /// as a lock of its own.
     pub(crate) fn new(lists_all_keys: bool) -> Self {
         Self { lists_all_keys, ..Self::default() }
     }
@@ -62,7 +63,8 @@ impl Finder {
 
     /// Adds the next key, and completes the locks that can have no further keys.
     pub(crate) fn add(&mut self, mut key: LeasedKey) {
-        // A slice would keep its whole page in memory.
+        // Copy the key, because it is a slice of the response and would keep the whole page in
+        // memory.
         key.key = Bytes::copy_from_slice(&key.key);
         let has_ended = |lock: &mut HeldLock| {
             !key.key.strip_prefix(&lock.name[..]).is_some_and(|rest| rest.starts_with(b"/"))
@@ -88,8 +90,8 @@ impl Finder {
     }
 }
 
-/// Returns `NAME` if the key is `NAME/<its lease in hex>`. Our client pads the id with zeros, while
-/// Go omits them and writes a sign.
+/// Returns `NAME` if the key is `NAME/<its lease in hex>`. Our client pads the lease id with zeros,
+/// while etcd's Go client omits them and writes a minus sign for a negative id.
 fn queue_of(key: &LeasedKey) -> Option<&[u8]> {
     let slash = key.key.iter().rposition(|byte| *byte == b'/')?;
     let id = i128::from_str_radix(str::from_utf8(&key.key[slash + 1..]).ok()?, 16).ok()?;

@@ -14,7 +14,8 @@ const NAMED_PEERS: usize = 3;
 /// The node that a change may invite.
 pub(crate) struct Newcomer {
     id: NodeId,
-    /// Whether the members run `kv_etcd`, which is the only program that stores metadata.
+    /// Whether the members run `kv_etcd`, which is the only program that stores metadata in their
+    /// records.
     runs_kv_etcd: bool,
 }
 
@@ -22,8 +23,9 @@ impl Newcomer {
     /// Returns the node that `change` may invite, if any.
     ///
     /// # Errors
-    /// Fails if that node could never join. `kv_etcd` has no option for its id, and finds its
-    /// invitation by the address. Also fails if etcdctl would spell the id differently.
+    /// Fails if the members run `kv_etcd` and a new member has no address. `kv_etcd` has no option
+    /// for its id and finds its invitation by address, so that node could never join. Also fails if
+    /// etcdctl would display the new id differently.
     pub(crate) fn of(change: &MemberChange, client: &Client) -> Result<Option<Self>, Failure> {
         let (id, needs_address) = match *change {
             MemberChange::Add { id, address: None, .. }
@@ -36,7 +38,8 @@ impl Newcomer {
         let configuration = client.roster()?.value.configuration;
         let runs_kv_etcd = configuration.records().iter().any(|record| !record.metadata.is_empty());
         let is_new_to_kv_etcd = runs_kv_etcd && configuration.record(id).is_none();
-        // An id that is copied from one program to the other could otherwise name another member.
+        // Reject an id that etcdctl displays differently. Copied between `kv_client` and etcdctl,
+        // it could name another member.
         if is_new_to_kv_etcd && id > NodeId(9) && id.is_decimal() {
             return Err(Failure::Usage(format!(
                 "etcdctl would show the id {id} as {:x}: choose one digit, or 11 to 16 hexadecimal \
@@ -57,7 +60,8 @@ impl Newcomer {
         Ok(Some(Self { id, runs_kv_etcd }))
     }
 
-    /// Describes how to start the node, or returns `None` unless `members` is waiting for it.
+    /// Describes how to start the new node. Returns `None` unless its entry in `members` is still
+    /// waiting for a node to join.
     pub(crate) fn advice(&self, members: &[MemberInfo]) -> Option<String> {
         let id = self.id;
         let record = &members

@@ -9,8 +9,8 @@ use kvstore_protocol::client::{SegmentUsage, SpaceUsage};
 #[derive(Default)]
 pub(crate) struct Level {
     pub(crate) prefix: Vec<u8>,
-    /// Whether the level has only the keys that continue with a digit, as the row `user` has
-    /// `user17` but not `users/17`.
+    /// Whether the level includes only the keys in which a digit follows the prefix. For example,
+    /// the level for the row `user` includes `user17` but not `users/17`.
     pub(crate) is_numbered: bool,
     /// The largest segments, largest first.
     pub(crate) largest: Vec<SegmentUsage>,
@@ -34,11 +34,13 @@ impl Level {
         if self.largest.len() == 2 * limit {
             self.keep_largest(limit);
         }
-        // A slice would keep its whole page in memory.
+        // Copy the segment, because it is a slice of the response and would keep the whole page in
+        // memory.
         self.largest.push(SegmentUsage { segment: item.segment.to_vec().into(), ..item });
     }
 
-    /// Sorts the segments, which must be complete, and moves all but `limit` of them to `other`.
+    /// Sorts the segments by size, and moves all but the `limit` largest to `other`. No segment in
+    /// the list may have more usage still to be added.
     pub(crate) fn keep_largest(&mut self, limit: usize) {
         self.largest.sort_by_key(|item| Reverse(item.usage.bytes()));
         for item in self.largest.drain(limit.min(self.largest.len())..) {

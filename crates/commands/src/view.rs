@@ -134,8 +134,8 @@ impl ViewProxy {
             match self.ask(node, request) {
                 Ok((status_line, mut rest)) => {
                     browser.write_all(&status_line)?;
-                    // Let the proxy's page read the response. The node cannot, because it does not
-                    // know that origin.
+                    // Add a CORS header that lets the proxy's page read the response. The node
+                    // cannot add it, because it does not know the page's origin.
                     write!(browser, "Access-Control-Allow-Origin: {}\r\n", self.origin)?;
                     return io::copy(&mut rest, browser).map(drop);
                 }
@@ -192,8 +192,8 @@ fn read_request(browser: &mut impl Read) -> io::Result<Result<Request, Response>
 
 fn request(head: &Head) -> Result<Request, Response> {
     head.check_host(&[])?;
-    // The event streams allow only the printed origin, so under another name the nodes would look
-    // unresponsive.
+    // The event streams allow only the origin that `kv_client view` printed. On a page opened as
+    // `localhost`, the nodes would look unresponsive.
     if head.header("host").is_some_and(|host| host.starts_with("localhost")) {
         return Err(Response::line(
             403,
@@ -210,7 +210,8 @@ fn request(head: &Head) -> Result<Request, Response> {
     if node.is_some() && head.header("sec-fetch-site").is_some_and(|site| site != "same-origin") {
         return Err(Response::line(403, "only the page that this proxy serves may choose a node"));
     }
-    // If the certificate names no user, the browser logs in itself.
+    // Forward the browser's ticket and credentials, with which it logs in if the proxy's
+    // certificate names no user.
     let target = field("ticket=")
         .map_or_else(|| head.path.clone(), |ticket| format!("{}?ticket={ticket}", head.path));
     let headers = ["last-event-id", "authorization"].into_iter();

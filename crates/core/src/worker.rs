@@ -86,7 +86,8 @@ impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> 
         assert!(self.submit(job).is_ok(), "the worker must be idle");
         self.done.recv_timeout(timeout).ok().or_else(|| {
             set_awaited(false);
-            // A result that arrived just before this point has not woken the event loop.
+            // Check once more, because a result that arrived between the timeout and
+            // `set_awaited(false)` has not woken the event loop.
             self.next_done()
         })
     }

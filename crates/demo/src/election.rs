@@ -1,8 +1,8 @@
 //! Finds out when a node won an election.
 //!
-//! The log cannot show that. A node logs at the end of a turn, and the line then passes through two
-//! threads and a pipe, so a response to a client can overtake it. The event stream of the live view
-//! has the time of the event itself.
+//! The node's log output cannot show that precisely. A node logs at the end of a turn, and the line
+//! then passes through two threads and a pipe, so a response to a client can overtake it. The event
+//! stream of the live view has the time of the event itself.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;

@@ -257,7 +257,8 @@ impl Quest {
         seen(8, what, format_args!("node {} after SIGSTOP and SIGCONT", leader + 1))
     }
 
-    /// Returns the node that has exited.
+    /// Sends SIGTERM to the leader, and checks that it transfers leadership and exits cleanly.
+    /// Returns the index of the node that has exited.
     fn terminate_the_leader(&mut self) -> Result<usize> {
         let leader = self.cluster.wait_until_whole()?;
         let next = self.fail_over(leader, Signal::TERM, "SIGTERM")?;

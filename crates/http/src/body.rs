@@ -49,8 +49,8 @@ impl Body {
             (None, Some(_), None) => {
                 Err(Response::line(501, "the only supported Transfer-Encoding is chunked"))
             }
-            // This prevents request smuggling: a proxy in front of the server could obey the other
-            // header.
+            // Reject several length headers to prevent request smuggling: a proxy in front of the
+            // server could obey a different one than the server does.
             _ => Err(Response::line(
                 400,
                 "a request may have only one Content-Length or Transfer-Encoding",

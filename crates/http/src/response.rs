@@ -59,7 +59,8 @@ pub fn reason(status: u16) -> &'static str {
 
 /// Writes the response to one request: either a [`Response`], or a *stream* of unknown length.
 ///
-/// The `headers` of its methods are further names and values, which must not contain a line break.
+/// The `headers` argument of its methods lists extra header names and values, which must not
+/// contain a line break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Responder {
     /// Whether a stream is sent in chunks. Otherwise, as in HTTP/1.0, it ends with the connection.
@@ -73,7 +74,8 @@ pub struct Responder {
 }
 
 impl Responder {
-    /// The form that every client understands, for the last response on a connection.
+    /// The responder for the last response on a connection. It uses no chunks, so every client
+    /// understands it.
     pub const LAST: Self =
         Self { is_chunked: false, omits_body: false, closes: true, is_streaming: false };
 

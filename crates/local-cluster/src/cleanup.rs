@@ -33,7 +33,8 @@ pub fn prepare(
 pub fn end_with(parent: i32) -> Result<()> {
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-    // Other systems have no such signal. There, a stopped node exits only once it is continued.
+    // Other systems have no parent-death signal, so poll for the parent's exit. A stopped node then
+    // exits only once it is continued.
     #[cfg(not(target_os = "linux"))]
     std::thread::spawn(move || {
         while getppid() == Pid::from_raw(parent) {

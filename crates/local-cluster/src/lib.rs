@@ -125,8 +125,8 @@ impl Cluster {
             .arg("--data-dir")
             .arg(self.data(node))
             .env("RUST_LOG", "info");
-        // The caller's settings are meant for a real node, and could point this one at a real
-        // cluster.
+        // Remove the `KVSTORE*` variables. They are meant for the user's real node, and could point
+        // this one at a real cluster.
         for (name, _) in env::vars_os() {
             if name.to_ascii_uppercase().as_encoded_bytes().starts_with(b"KVSTORE") {
                 command.env_remove(name);
@@ -146,7 +146,8 @@ impl Cluster {
         let (output, input) = io::pipe()?;
         command.stdin(Stdio::null()).stdout(input.try_clone()?).stderr(input);
         let process = command.spawn().context("cannot start a node")?;
-        // The command holds the writing end of the pipe, so the output would never end.
+        // Drop `command`, because it holds the writing end of the pipe and would keep the reader
+        // from seeing the end of the output.
         drop(command);
         let end = format!("(process {} exited)", process.id());
         self.nodes[node].child = Some(process);

@@ -1,8 +1,9 @@
 //! The TCP proxy with which `kvstore demo --view` intercepts the frames between nodes.
 //!
 //! Each node advertises the address of its proxy. The proxy reads the first frame of a connection
-//! to learn which node dialled. It then passes each frame to its owner as a [`Packet`], and the
-//! owner decides whether and when to deliver it. Clients and browsers are relayed unchanged.
+//! to learn which node dialled. It then passes each frame to the proxy's owner as a [`Packet`], and
+//! the owner decides whether and when to deliver it. The connections of clients and browsers are
+//! relayed unchanged.
 //!
 //! Without TLS, frames are neither numbered nor signed, so a node does not notice a missing one.
 

@@ -72,8 +72,8 @@ pub struct PassedConnection {
     /// The connection, which is registered with no poll. Its input holds a whole hello or HTTP
     /// request.
     pub stream: Stream<TcpSocket>,
-    /// The receiver keeps this while the connection is open, so that the sender can count such
-    /// connections.
+    /// A guard that the receiving event loop keeps while the connection is open, so that the
+    /// sending loop can count the connections that it has passed on.
     pub slot: Box<dyn Any + Send>,
 }
 

@@ -8,8 +8,8 @@
 //!   read that proves the socket empty, clears it.
 //! * After the peer has closed, a short read proves nothing. Data and the end of the stream can
 //!   share one event, so stopping early would miss the end forever.
-//! * Reading has a **budget**. The stream remembers that data is left, because no new event will
-//!   report it.
+//! * Reading has a **budget**, so a turn may leave data unread. The stream remembers that data is
+//!   left, because no new event will report it.
 //! * Write first, and wait only if the write would block. Read and write interest are registered
 //!   once, when the socket is created, and never changed.
 //! * To apply back-pressure, stop reading.
@@ -159,7 +159,8 @@ pub trait Socket: Debug {
     }
 }
 
-// A method that is not forwarded would silently use its default implementation.
+// Make sure that every method is forwarded. One that is not would silently use its default
+// implementation.
 #[warn(clippy::missing_trait_methods)]
 impl<S: Socket + ?Sized> Socket for Box<S> {
     fn finish_connect(&mut self) -> io::Result<bool> {

@@ -32,14 +32,15 @@ const LISTENER_DESCRIPTORS: [i32; 3] = [65_000, 4_000, 1_000];
 const UNSENT_BYTES: u32 = 128 << 10;
 /// The idle time before the first keep-alive probe, and the time between two probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// The number of unanswered probes after which the kernel closes a connection, which makes five
-/// minutes in all. A client cannot see a close during an outage of the network. If it only waits
-/// for events, it then waits for ever, so its connection must outlast any ordinary outage.
+/// The number of unanswered keep-alive probes after which the kernel closes a connection, which
+/// takes five minutes in all. The time must outlast any ordinary network outage. A client does not
+/// learn of a close during an outage, so one that only waits for events would wait forever.
 const KEEPALIVE_PROBES: u32 = 9;
-/// How long data may stay unacknowledged on a dialled connection. This end sees the close and dials
-/// again, which is quicker than waiting for TCP's backoff after an outage.
+/// How long data may stay unacknowledged on a dialled connection before the kernel closes it. The
+/// dialling side then dials again, which is quicker than waiting for TCP's backoff after an outage.
 const DIALLED_USER_TIMEOUT: Duration = Duration::from_secs(16);
-/// That timeout also ends the keep-alive probes, so a dialled connection sends three before it.
+/// The keep-alive interval of a dialled connection. `DIALLED_USER_TIMEOUT` also ends the keep-alive
+/// probes, so this interval is short enough to send three before that.
 const DIALLED_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The number of descriptors that [`reserve_descriptors`] has reserved. It is global because all
@@ -173,7 +174,8 @@ impl SocketDriver for TcpDriver {
 }
 
 /// Keeps this process's connections out of its lowest `count` file descriptors. If no higher one is
-/// free, accepting or dialling closes the new connection and fails. Later calls have no effect.
+/// free, accepting or dialling closes the new connection and fails. Only the first call has an
+/// effect.
 ///
 /// A flood of connections then cannot take the descriptors that a node needs for its files. Also,
 /// Linux closes a killed process's descriptors from the highest number down, so peers and clients
@@ -255,8 +257,8 @@ impl TcpSocket {
         let options = SockRef::from(&self.stream);
         ignore_if_reset(cfg_select! {
             target_os = "linux" => options.set_tcp_notsent_lowat(UNSENT_BYTES),
-            // This limit also counts bytes in flight, so it slows down a link with a long round
-            // trip.
+            // Other systems can only limit the send buffer. That also counts bytes in flight, so it
+            // slows down a link with a long round trip.
             _ => options.set_send_buffer_size(UNSENT_BYTES as usize),
         })
     }
@@ -399,8 +401,8 @@ pub fn readiness(event: &Event) -> Readiness {
         readable: event.is_readable() || event.is_read_closed() || event.is_error(),
         writable: event.is_writable() || event.is_write_closed() || event.is_error(),
         read_closed: event.is_read_closed(),
-        // kqueue also reports a local shutdown of the sending direction, after which reading must
-        // go on.
+        // Require both directions to be closed. kqueue also reports `write_closed` after a local
+        // shutdown of the sending direction, and reading must go on after that.
         write_closed: (event.is_write_closed() && event.is_read_closed()) || event.is_error(),
     }
 }

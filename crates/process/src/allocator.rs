@@ -1,11 +1,11 @@
 //! The memory allocator of the node and the gateway, and the thread that returns its free memory to
 //! the system.
 //!
-//! Linux frees a killed process's memory before it closes the sockets, and frees huge pages about
-//! 15 times faster than small ones. mimalloc asks for huge pages. Returning (*purging*) part of a
-//! huge page splits it, and the kernel repairs less than 2 MiB per second. So memory is purged only
-//! once a significant share of it is free, and never by the event loop, because purging 1 GiB of
-//! small pages takes over 100 ms.
+//! Linux frees a killed process's memory before it closes the sockets, so slow freeing delays a
+//! failover. It frees huge pages about 15 times faster than small ones, and mimalloc asks for huge
+//! pages. Returning (*purging*) part of a huge page splits it, and the kernel rebuilds huge pages
+//! at less than 2 MiB per second. So memory is purged only once a significant share of it is free.
+//! The event loop never purges, because purging 1 GiB of small pages takes over 100 ms.
 
 use std::ffi::c_long;
 use std::time::Duration;
@@ -18,15 +18,16 @@ use mimalloc::sys::{
 
 /// The interval between checks for free memory.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
-/// Free memory is purged once it exceeds this many bytes, and the peak use divided by
+/// Free memory is purged once it exceeds both this many bytes and the peak use divided by
 /// `KEPT_DIVISOR`.
 const KEPT_BYTES: u64 = 8 << 20;
 const KEPT_DIVISOR: u64 = 8;
-/// Every check purges while the heap exceeds this percentage of the memory limit. A node that is
-/// low on memory recovers below 80%, and free memory must not keep it above that.
+/// While the heap exceeds this percentage of the memory limit, every check returns free memory to
+/// the system. A node that is low on memory recovers only below 80% of the limit, and unreturned
+/// free memory must not keep it above that.
 const SCARCE_PERCENT: u64 = 75;
-/// mimalloc's unit of memory, in KiB. By default it purges only whole huge pages, and then never
-/// purges the rest of a huge page that it has once split.
+/// The smallest amount of memory that mimalloc purges, in KiB. By default it purges only whole huge
+/// pages, and then never purges the rest of a huge page that it has once split.
 const PURGE_UNIT_KIB: c_long = 64;
 
 /// Starts the thread that returns free memory to the system, and stops other threads from doing so.
@@ -79,7 +80,8 @@ impl Heap {
     fn measure() -> Option<Self> {
         let statistics: serde_json::Value =
             serde_json::from_str(mimalloc::stats_json()?.as_str()).ok()?;
-        // Threads report in batches, so a small number can be negative for a while.
+        // Threads report their statistics in batches, so a small value can be negative for a while.
+        // Count that as zero.
         let bytes = |name: &str| Some(statistics[name]["current"].as_i64()?.max(0).unsigned_abs());
         let used_bytes = bytes("malloc_normal")? + bytes("malloc_huge")?;
         Some(Self { used_bytes, unused_bytes: bytes("committed")?.saturating_sub(used_bytes) })
@@ -88,7 +90,8 @@ impl Heap {
     /// Returns whether a purge is worth its cost. `peak_bytes` is the highest use seen since the
     /// last one.
     fn needs_purge(&self, peak_bytes: u64, scarce_bytes: u64) -> bool {
-        // The second condition detects a peak between two checks. Padding alone cannot satisfy it.
+        // The second condition detects a peak in use that came and went between two checks. The
+        // padding in `unused_bytes` alone cannot satisfy it.
         peak_bytes - self.used_bytes > KEPT_BYTES.max(peak_bytes / KEPT_DIVISOR)
             || self.unused_bytes > self.used_bytes + KEPT_BYTES
             || self.used_bytes + self.unused_bytes > scarce_bytes

@@ -1,8 +1,8 @@
 //! Writes the log to stderr from a dedicated thread.
 //!
-//! Writing to a full pipe blocks, and a blocked leader would lose its leadership, a blocked gateway
-//! its callers' leases. So log lines go to the thread through a bounded queue. When the queue is
-//! full, lines are dropped and counted.
+//! Writing to a full pipe blocks. A blocked leader would lose its leadership, and a blocked gateway
+//! would let its callers' leases expire. So log lines go to the thread through a bounded queue.
+//! When the queue is full, lines are dropped and counted.
 //!
 //! A server's other output, such as the reason for a failed start, goes through
 //! [`write_with_timeout`], so a full pipe cannot keep the server from starting or exiting either.
@@ -56,8 +56,8 @@ pub enum Format {
     Json,
 }
 
-/// Like [`init`], but writes each line to all `outputs`, and to stderr only if `has_stderr` is set.
-/// Logs up to `level` unless `RUST_LOG` is set.
+/// Starts the logger like [`init`], but writes each line to all `outputs`, and to stderr only if
+/// `has_stderr` is set. Logs up to `level` unless `RUST_LOG` is set.
 pub fn init_with(
     level: LevelFilter,
     format: Format,
@@ -181,10 +181,11 @@ impl LogWriter {
             && is_done.recv_timeout(FLUSH_TIMEOUT).is_ok()
     }
 
-    /// Logs why a thread or the process fails, and waits for the log. If that has not put `reason`
-    /// on stderr, also prints it there, because a log file may be on the disk that has failed.
+    /// Logs why a thread or the process fails, and waits for the line to be written. If the log has
+    /// not put `reason` on stderr, also prints it there, because a log file may be on the disk that
+    /// has failed.
     pub fn report_failure(&self, reason: &str) {
-        // A full queue would drop the line.
+        // Flush first, because a full queue would drop the line.
         let is_flowing = self.flush();
         log::error!("{reason}");
         let is_logged = is_flowing && self.flush() && log::log_enabled!(Level::Error);

@@ -41,7 +41,8 @@ pub fn stop_exiting_on_signal() {
 
 /// Terminates this process as if it had no handler for `signal`, which must be fatal by default.
 pub fn terminate(signal: i32) -> ! {
-    // PID 1 cannot kill itself with a signal either.
+    // PID 1 cannot be killed by a signal without a handler, even by itself, so it only exits with
+    // the matching status.
     if process::id() != 1 {
         _ = low_level::emulate_default_handler(signal);
     }

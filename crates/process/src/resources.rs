@@ -65,8 +65,9 @@ pub fn ignores_signal(signal: i32) -> bool {
     mask.map_or_else(|| shell_ignores_signal(signal), |mask| mask & (1 << (signal - 1)) != 0)
 }
 
-/// Returns whether a shell inherits `signal` as ignored, in which case POSIX does not let it trap
-/// the signal. This works without `/proc`, and without `sigaction`, which needs unsafe code.
+/// Returns whether this process ignores `signal`, by testing whether a child shell can trap it.
+/// POSIX does not let a shell trap a signal that it inherits as ignored. This works without
+/// `/proc`, and without `sigaction`, which needs unsafe code.
 fn shell_ignores_signal(signal: i32) -> bool {
     let script = format!("trap 'exit 1' {signal}; kill -{signal} $$; exit 0");
     Command::new("/bin/sh")
@@ -78,8 +79,8 @@ fn shell_ignores_signal(signal: i32) -> bool {
 /// Returns the number of open file descriptors, or `None` if `/proc` cannot be read.
 pub(super) fn open_descriptors() -> Option<u64> {
     const DIRECTORY: &str = "/proc/self/fd";
-    // Since Linux 6.2, the directory's size is that number. A listing takes time for each
-    // descriptor, and opens one.
+    // Since Linux 6.2, the directory's size is the number of open descriptors. Older kernels need a
+    // listing, which takes time for each descriptor and opens one more itself.
     match fs::metadata(DIRECTORY).ok()?.len() {
         0 => (fs::read_dir(DIRECTORY).ok()?.count() as u64).checked_sub(1),
         count => Some(count),
@@ -128,7 +129,8 @@ fn cgroup_limit_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
             "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => return None,
         };
-        // In a container, the root is the container's cgroup, whatever the path says.
+        // Check every ancestor up to the root. In a container, the mounted root is the container's
+        // own cgroup, whatever path `/proc/self/cgroup` gives.
         let files =
             Path::new(group).ancestors().map(|group| Path::new(root).join(group).join(file));
         files.filter_map(|file| read(&file)?.trim().parse().ok()).min()

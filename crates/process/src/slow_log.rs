@@ -16,7 +16,8 @@ const PREFIX_BYTES: usize = 40;
 #[derive(Debug)]
 pub struct SlowLog {
     threshold: Duration,
-    /// One stall delays thousands of calls, which all have the same cause.
+    /// Limits the lines to one per second, because one stall delays thousands of calls, which all
+    /// have the same cause.
     lines: LineLimit,
     /// The number of slow calls since the last line.
     omitted: u64,
@@ -59,8 +60,8 @@ pub fn describe_caller(
     name + &address.map_or("an unknown address".to_owned(), |address| address.to_string())
 }
 
-/// The start of a key. Every call keeps one in case it turns out to be slow, so it needs no
-/// allocation.
+/// The first bytes of a key. Every call keeps one in case it turns out to be slow, so they are
+/// stored inline, without an allocation.
 ///
 /// It is displayed in quotes and with escapes, so that a key cannot forge a log line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -19,7 +19,7 @@
 //! ```
 //!
 //! These messages are read before the versions are known. The client's and the server's hello may
-//! therefore gain only fields that are safe to ignore, and the others never change.
+//! therefore gain only fields that are safe to ignore, and the other messages here never change.
 
 use kvstore_core::types::{
     BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term,
@@ -83,9 +83,9 @@ pub struct PeerHello {
     /// The last index in the sender's durable log. It can decrease, but never below the commit
     /// index.
     pub last_index: LogIndex,
-    /// A random number that identifies this connection. The receiver verifies the sender by
-    /// connecting to its known address and asking whether the number is its own (a dial-back). Zero
-    /// in the accepting node's hello.
+    /// A random number that identifies this connection. To verify the sender, the receiver connects
+    /// to the sender's known address and asks whether the node there chose this number (a
+    /// dial-back). Zero in the accepting node's hello.
     pub dial: DialNumber,
     /// The `HOST:PORT` at which clients and peers reach the sender.
     pub advertise: String,
@@ -102,11 +102,11 @@ pub struct PeerHello {
     pub committed_voters: Option<VotersAt>,
     /// The range of cluster versions that the sender supports.
     pub versions: VersionRange,
-    /// The key of the [`Proof`] that the sender has given on this connection, if any. It is not
-    /// encoded: the receiver fills it in.
+    /// The public key in the [`Proof`] that the sender has given on this connection, if any. It is
+    /// not encoded: the receiver fills it in.
     pub key: Option<PublicKey>,
-    /// Whether that proof had a valid [endorsement](Proof::endorsement). The receiver fills this in
-    /// too.
+    /// Whether the sender's `Proof` had a valid [endorsement](Proof::endorsement). Like `key`, it
+    /// is not encoded: the receiver fills it in.
     pub is_endorsed: bool,
 }
 
@@ -154,18 +154,19 @@ layout! { struct Process { member, boot, advertise } }
 pub struct Proof {
     /// The sender's key.
     pub key: PublicKey,
-    /// The accepting node, whose hello follows later and is not signed. The dialling node repeats
-    /// it.
+    /// The accepting node's process. It is named here because that node's hello follows later and
+    /// is not signed. The dialling node repeats it in its own proof.
     pub acceptor: Process,
     /// A random number that the accepting node chooses, so that the dialling node's proof cannot be
     /// replayed. The dialling node repeats it.
     pub nonce: u128,
-    /// The Ed25519 signature of the sender's side, the first hello, the accepting node and its key,
-    /// the nonce and the TLS session.
+    /// The Ed25519 signature over: whether the sender dialled or accepted, the first hello, the
+    /// accepting node and its key, the nonce, and the TLS session.
     pub signature: [u8; 64],
-    /// The HMAC-SHA256 of `key` under the
-    /// [cluster's secret](kvstore_core::wire::entry::ClusterSecret), if the sender has that secret.
-    /// It is useless without the private key, so it need not be signed or hidden.
+    /// The HMAC-SHA256 of `key` under the [cluster's
+    /// secret](kvstore_core::wire::entry::ClusterSecret), if the sender has that secret. It shows
+    /// that the key belongs to a node that has joined the cluster. It is useless without the
+    /// private key, so it need not be signed or hidden.
     pub endorsement: Option<[u8; 32]>,
 }
 

@@ -1,4 +1,5 @@
-//! Surveys, with which a program that embeds a node asks other members how to start it.
+//! Surveys, with which a program that embeds a node asks the other members about their logs, in
+//! order to decide how to start that node.
 //!
 //! ```text
 //! survey:          sender string | nonce u128 | lowest cluster version u32
@@ -68,7 +69,8 @@ layout! {
     }
 }
 
-/// A [`SurveyResponse`] with the proof that the holder of a key has sent it for one request.
+/// A [`SurveyResponse`] with a signature, which proves that the holder of `key` has sent it in
+/// response to one particular request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignedSurveyResponse {
     /// The description of the sender's log.

@@ -6,8 +6,8 @@
 //! removes leftover temporary files. That is safe because no other program uses their suffix, and a
 //! running writer keeps its file locked.
 //!
-//! A file system that does not support a sync is no error, because such a backup is better than
-//! none.
+//! It is not an error if the file system does not support syncs, because an unsynced backup is
+//! better than none.
 
 use std::io;
 

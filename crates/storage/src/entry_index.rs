@@ -181,11 +181,11 @@ impl Storage {
     /// a segment. [`StorageEvent::EntriesRead`] delivers them. A damaged record is fatal, like a
     /// failed write.
     ///
-    /// Does nothing if that read is in flight, if too many reads are, or if the log does not have
-    /// the entry. Repeat the call in every turn until the entries arrive.
+    /// Does nothing if a read from that index is in flight, if `MAX_READS` reads are in flight, or
+    /// if the log does not have the entry. Repeat the call in every turn until the entries arrive.
     pub fn read_entries(&mut self, from: LogIndex) {
-        // A read takes two turns, so it must bring more than a turn can append, or the reader could
-        // fall further behind.
+        // A read takes two turns, so it must return more entries than a turn can append. Otherwise
+        // the follower or state machine that needs them could fall further behind.
         let read = EntryRead::new(&self.index, from, self.segment_bytes() / 4);
         if !read.0.is_empty() && self.entry_reads.len() < MAX_READS && self.entry_reads.insert(from)
         {

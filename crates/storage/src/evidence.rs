@@ -1,5 +1,5 @@
-//! Copies the snapshot and the log before a repair replaces them, so that an operator can inspect
-//! them later.
+//! Copies the snapshot and the log of a quarantined node before a correct snapshot replaces them,
+//! so that an operator can inspect them later.
 //!
 //! Recovery ignores the copies, so a crash or an error during this work is harmless. Hard links
 //! would not do, because segment files are reused.
@@ -13,8 +13,8 @@ use super::{Storage, StorageOptions, wal};
 
 /// The end of each copy's name.
 const SUFFIX: &str = ".quarantined";
-/// The copies may take at most one part in this many of the free space. The repair and the log need
-/// the rest.
+/// The copies may take at most the free space divided by this number. The log and the snapshot that
+/// repairs the node need the rest.
 const FREE_SPACE_DIVISOR: u64 = 4;
 
 impl Storage {
@@ -25,7 +25,8 @@ impl Storage {
     }
 }
 
-/// Does the work of [`Storage::copy_for_inspection`].
+/// Replaces any earlier copies with copies of the current snapshot and log, and logs the result.
+/// This is the job that [`Storage::copy_for_inspection`] starts.
 pub(super) fn replace_copies(disk: &mut dyn Disk, options: StorageOptions) {
     match remove_copies(disk).and_then(|()| copy_files(disk, options)) {
         Ok(bytes) => log::warn!("kept this node's files for inspection as *{SUFFIX} bytes={bytes}"),

@@ -39,11 +39,13 @@ pub enum JobKind {
     Snapshots,
     /// Preallocates files for future log segments, and removes obsolete files.
     Files,
-    /// Reads log entries and snapshots for followers, and checks the path of the directory.
+    /// Reads log entries and snapshots for followers, and checks that the data directory is still
+    /// at its path.
     Reads,
     /// Does long computations, such as encoding a backup.
     Compute,
-    /// Checks and hashes passwords. Logins and backups must not wait for each other.
+    /// Checks and hashes passwords. This queue is separate from `Compute`, so that logins and
+    /// backups do not wait for each other.
     Passwords,
     /// Frees large values.
     Drops,
@@ -81,9 +83,10 @@ pub(super) enum JobWork {
     Unlink(String, FileHandle),
     /// Frees and closes an unlinked snapshot file.
     Close(FileHandle),
-    /// Replaces the file with the node's journal.
+    /// Replaces the file that holds the node's journal of events.
     SaveJournal(JournalWrite),
-    /// Checks that the path of the segment with this number leads to this file.
+    /// Checks that the path of the log segment with this number still leads to this open file, to
+    /// detect a data directory that was deleted or moved.
     Locate(u64, FileHandle),
     /// Does work without I/O that would take too long on the event loop.
     Compute(JobKind, Box<dyn FnOnce() + Send>),
@@ -105,7 +108,8 @@ pub(super) enum JobOutcome {
     /// A read of log entries and its result. An error is fatal only if the log still has the
     /// segment.
     Entries(EntryRead, WriteResult<Vec<Entry>>),
-    /// A segment's number, and whether it is at its path, if that is known.
+    /// A segment's number, and whether its path still leads to the open file. `None` if the check
+    /// could not tell.
     Located(u64, Option<bool>),
     /// The job has no result to report.
     Nothing,

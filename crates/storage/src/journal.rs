@@ -19,11 +19,12 @@ use kvstore_protocol::client::journal::Journal;
 use super::jobs::JobWork;
 use super::{Disk, Storage, disk};
 
-/// The name of the file. A directory that is shared with other programs may well have an `events`.
+/// The name of the journal's file. It is not just `events`, because another program that shares the
+/// directory may well use that name.
 pub(super) const JOURNAL: &str = "events.journal";
 /// The name of the file while it is being written.
 pub(super) const UNFINISHED_JOURNAL: &str = "events.journal.tmp";
-/// A larger file is not read. No journal reaches this size.
+/// The maximum size of a journal file that is read. No real journal reaches this size.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 impl Storage {
@@ -51,7 +52,7 @@ impl Storage {
     }
 }
 
-/// The job that replaces the file.
+/// The job that replaces the journal's file.
 pub(super) struct JournalWrite {
     content: (Incarnation, Journal),
     _done: Sender<()>,
@@ -68,7 +69,8 @@ impl JournalWrite {
     fn try_run(&self, disk: &mut dyn Disk) -> io::Result<()> {
         let content = to_bytes(&self.content);
         let checksum = crc32c::crc32c(&content).to_le_bytes();
-        // An earlier process may have been killed during this job.
+        // A process that was killed while it saved the journal may have left the temporary file
+        // behind.
         _ = disk.remove(UNFINISHED_JOURNAL);
         let file = disk.create(UNFINISHED_JOURNAL)?;
         disk::write_all(&file, 0, &[&checksum[..], &content].concat())?;

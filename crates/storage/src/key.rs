@@ -4,7 +4,7 @@ use super::{OpenResult, Storage, disk, recovery, wal};
 
 /// The name of the file, which holds only the 32 bytes of the key.
 pub(super) const KEY: &str = "key";
-/// The name of the file until it is durable.
+/// The temporary name of the key's file until it is durable.
 pub(super) const UNFINISHED_KEY: &str = "key.tmp";
 
 impl Storage {

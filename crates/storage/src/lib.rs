@@ -99,7 +99,7 @@ use wal::{LogWrite, Obsolete, Wal};
 /// log.
 const MAX_SEGMENT_BYTES: u64 = 16 << 20;
 
-/// The memory for the most recent entries in [`Recovered::entries`], in bytes.
+/// The limit on the memory that the most recent entries in [`Recovered::entries`] use, in bytes.
 const RECOVERED_BYTES: usize = 4 << 20;
 
 /// Settings for the storage layer.
@@ -156,10 +156,10 @@ pub struct Recovered {
     pub snapshot: Option<RecoveredSnapshot>,
     /// The log entries after the snapshot, or from index 1 if there is none.
     ///
-    /// The log may not fit in memory, so [`Storage::open`] omits commands that precede the last
-    /// 4 MiB, and [`Storage::read_entries`] reads them later. It never omits the first entry of a
-    /// term, a command that this program cannot decode, or one that turns authentication on.
-    /// `inspect` omits nothing.
+    /// The log may not fit in memory, so [`Storage::open`] omits the commands of the entries before
+    /// the last 4 MiB, and [`Storage::read_entries`] reads them later. It never omits the first
+    /// entry of a term, a command that this program cannot decode, or one that turns authentication
+    /// on. `inspect` omits nothing.
     pub entries: Vec<Entry>,
     /// The furthest progress known for each peer, sorted by id. Used to detect a peer that was
     /// rolled back.
@@ -187,8 +187,8 @@ pub enum StorageEvent {
     NoSpaceForSnapshot,
     /// The next log segment does not fit on the disk.
     NoSpaceForSegment,
-    /// The contiguous entries that [`Storage::read_entries`] asked for. The log may have replaced
-    /// them since.
+    /// The contiguous entries that [`Storage::read_entries`] asked for. Newer entries may have
+    /// replaced them in the log since they were read.
     EntriesRead(Vec<Entry>),
 }
 
@@ -229,7 +229,8 @@ pub fn is_node_file_name(name: &str) -> bool {
 /// The work that must wait until the log write in flight has completed.
 #[derive(Debug)]
 enum AfterWrite {
-    /// Make the entries with these indexes readable. Their record has this many bytes.
+    /// Make the entries with these indexes readable, by adding them to the `EntryIndex`. The second
+    /// field is the size of their log record in bytes.
     Index(Range<LogIndex>, usize),
     /// Make this snapshot the current one, and release the previous one.
     Snapshot { id: SnapshotId, resets_log: bool },
@@ -454,8 +455,8 @@ impl Storage {
         }
     }
 
-    /// Returns the index and term after which all entries are on disk, followed by those of the
-    /// first entry of each later term.
+    /// Returns a list of indexes with their terms. The first item is the position after which all
+    /// entries are on disk. Each further item is the first entry of a later term.
     pub fn term_starts(&self) -> &[(LogIndex, Term)] {
         self.summary.term_starts()
     }
@@ -560,7 +561,8 @@ impl Storage {
         self.done.pop_front().or_else(|| self.disk.next_done())
     }
 
-    /// Starts a disk job. After a failure, only the jobs that a lost directory needs still run.
+    /// Starts a disk job. After a failed write, it ignores all jobs except those that a node still
+    /// needs when its directory has been deleted.
     fn begin(&mut self, work: JobWork) {
         if self.failed.is_none()
             || matches!(work, JobWork::Locate(..) | JobWork::Replay(..) | JobWork::Compute(..))

@@ -1,7 +1,8 @@
 //! Reads a whole state from disk in the background, while the node is running.
 //!
 //! These jobs share a queue with the writing of snapshots. They therefore start only after an
-//! abandoned snapshot has been removed, and its clone of the state has been freed.
+//! abandoned snapshot has been removed, and the clone of the state that it was written from has
+//! been freed.
 
 use std::io;
 use std::sync::mpsc::{self, Receiver};
@@ -76,7 +77,8 @@ pub(super) fn decode(disk: &mut dyn Disk, id: SnapshotId, decode: Decode) {
 }
 
 /// Passes the directory's snapshot and entries to `rebuild`. The event loop may be storing a vote
-/// meanwhile, so the end of the log can look damaged, which [`salvage()`] tolerates.
+/// meanwhile, so the end of the log can look damaged. The files are therefore read with
+/// [`salvage()`], which tolerates that.
 pub(super) fn reread(disk: &mut dyn Disk, rebuild: Rebuild) -> WriteResult {
     let found = salvage(disk).map_err(|error| error.to_string());
     let rebuilt = found.and_then(|found| rebuild(found.snapshot, found.entries));

@@ -1,16 +1,17 @@
-//! Notices that the data directory has been deleted, moved or replaced.
+//! Detects that the data directory is *lost*: deleted, moved or replaced.
 //!
-//! Writes to an open file succeed after all three, although the next process would not find them.
-//! A background job therefore looks up the path of the segment that was written last, and compares
-//! the result with the open file. That also covers a directory that was only emptied, a symbolic
-//! link with a new target, and a mount on top. Any error other than a missing file proves nothing.
+//! Writes to an open file still succeed in a lost directory, although the next process would not
+//! find them. A background job therefore looks up the path of the segment that was written last,
+//! and compares the result with the open file. That also detects a directory that was only emptied,
+//! a symbolic link with a new target, and a mount on top. A lookup that fails for any reason other
+//! than a missing file is ignored.
 //!
 //! A directory that has only been moved keeps working, because [`FileDisk`](super::FileDisk)
 //! creates, opens and removes files relative to its handle. It may therefore be moved back.
 //!
-//! In a deleted directory, the next snapshot or segment fails. Nothing is written after that, but
-//! the error is not fatal while the directory is lost, because the process may have the only copy
-//! of the data. To the caller, it looks like a log write that never completes.
+//! In a deleted directory, creating the next snapshot or segment fails. Nothing is written after
+//! that, but the error is not fatal while the directory is lost, because the process may have the
+//! only copy of the data. To the caller, the failure looks like a log write that never completes.
 
 use std::io::ErrorKind;
 use std::sync::Arc;
@@ -20,8 +21,9 @@ use super::jobs::{JobOutcome, JobWork};
 use super::wal::segment_name;
 use super::{FinishedJob, Storage, WriteError, WriteResult};
 
-/// How many checks in a row must find a lost directory. With only one, a recursive delete that has
-/// made a job fail, but has not reached the log yet, would make that error fatal.
+/// How many checks in a row must find a lost directory at its path before it no longer counts as
+/// lost. One is not enough: a recursive delete may have made a job fail without having reached the
+/// log yet. One check would then succeed, and make the job's error fatal.
 const CHECKS_TO_RETURN: u8 = 2;
 
 /// What is known about the location of the data directory.
@@ -30,7 +32,8 @@ pub(super) struct Location {
     /// The number and the file of the segment that was written last.
     pub(super) written: (u64, FileHandle),
     is_checking: bool,
-    /// The checks that must still find the directory. It is lost while this is not zero.
+    /// How many more checks must find the directory at its path. The directory counts as lost while
+    /// this is not zero.
     checks_to_return: u8,
 }
 
@@ -40,7 +43,8 @@ impl Location {
     }
 }
 
-/// Returns whether the path of `segment` leads to `file`, or `None` if an error hides that.
+/// Returns whether the path of `segment` leads to `file`, or `None` if an I/O error prevents the
+/// comparison.
 pub(super) fn is_in_place(disk: &mut dyn Disk, segment: u64, file: &FileHandle) -> Option<bool> {
     match disk.look_up(&segment_name(segment)) {
         Err(cause) if matches!(cause.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
@@ -61,7 +65,7 @@ impl Storage {
     }
 
     /// Returns the path of the data directory if it has been deleted, moved or replaced. The caller
-    /// must then acknowledge nothing, because a restart would forget it.
+    /// must then acknowledge no write, because a restarted node would not find the write.
     pub fn lost_directory(&self) -> Option<String> {
         self.is_lost().then(|| self.disk.path_of(""))
     }
@@ -70,7 +74,8 @@ impl Storage {
         self.location.checks_to_return > 0
     }
 
-    /// Returns `result`, unless it is an error and the directory is lost.
+    /// Returns `Ok` while the data directory is lost (deleted, moved or replaced), and `result`
+    /// otherwise.
     ///
     /// # Errors
     /// The error in `result`, which is then fatal.
@@ -78,7 +83,7 @@ impl Storage {
         if self.is_lost() { Ok(()) } else { result }
     }
 
-    /// Records the result of checking `segment`.
+    /// Records the result of checking whether `segment` is still at its path.
     pub(super) fn on_located(&mut self, segment: u64, is_in_place: Option<bool>) {
         let Location { is_checking, checks_to_return, .. } = &mut self.location;
         *is_checking = false;
@@ -93,7 +98,8 @@ impl Storage {
     }
 
     /// Records that an operation has failed, so that nothing more is written. If a file was
-    /// missing, the error is fatal only once checks have found the directory.
+    /// missing, the directory may have been deleted, so the error becomes fatal only once checks
+    /// have found the directory at its path.
     pub(super) fn fail(&mut self, error: &WriteError) {
         if error.is_missing {
             self.location.checks_to_return = CHECKS_TO_RETURN;
@@ -101,10 +107,11 @@ impl Storage {
         self.failed = Some(error.clone());
     }
 
-    /// Discards the results of all jobs after a failure, except for those of checks.
+    /// Processes finished jobs after a failed write. Only the results of directory checks are used;
+    /// the others are discarded.
     ///
     /// # Errors
-    /// Returns the failure unless the directory is lost.
+    /// Returns the error of the failed write, unless the directory is lost.
     pub(super) fn wait_for_directory(&mut self) -> WriteResult {
         while self.is_lost()
             && let Some(FinishedJob(outcome)) = self.next_done()

@@ -7,8 +7,8 @@
 //!
 //! A lost record may have appended entries or replaced them. The loss is harmless only if a later
 //! record proves that the replayed entries are correct. A record proves this if it rewrites the log
-//! from the snapshot on. It also proves this if it names a replayed entry by index and term (Raft's
-//! Log Matching Property).
+//! from the snapshot on, or if it refers to a replayed entry by index and term (Raft's Log Matching
+//! Property).
 
 use bytes::Bytes;
 use kvstore_core::types::{LogIndex, Term};
@@ -108,8 +108,8 @@ pub fn salvage(disk: &mut dyn Disk) -> OpenResult<Salvaged> {
         match read_snapshot(disk, &name) {
             Ok((snapshot, id)) if id.index == index && !remains.contradicts(id) => {
                 let candidate = remains.replay(Some(snapshot));
-                // A snapshot that no record names may hold a wrong state, so it is used only if it
-                // saves more data.
+                // A snapshot that no log record refers to may hold a wrong state, so it is used
+                // only if it recovers more data than the best result so far.
                 let wins_tie = candidate.rank() == best.rank() && remains.named.contains(&id);
                 if candidate.rank() > best.rank() || wins_tie {
                     best = candidate;
@@ -254,7 +254,8 @@ impl ReadableLog {
         })
     }
 
-    /// Returns whether the log names a different snapshot at the index of `id`.
+    /// Returns whether the log refers to a different snapshot at the index of `id`, and never to
+    /// `id` itself.
     fn contradicts(&self, id: SnapshotId) -> bool {
         self.named.iter().any(|named| named.index == id.index) && !self.named.contains(&id)
     }

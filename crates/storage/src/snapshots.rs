@@ -6,8 +6,8 @@
 //! 2. The file is renamed and the directory is synced.
 //! 3. A log record identifies the file by size and checksum, and says that it replaces the log up
 //!    to its index.
-//! 4. The previous snapshot is released. The older segments follow when the caller no longer wants
-//!    their entries.
+//! 4. The previous snapshot is released. The older segments are released later, when the caller no
+//!    longer needs their entries.
 //!
 //! A crash between two steps leaves either an unreferenced file or obsolete segments, and the next
 //! process cleans up both.
@@ -195,9 +195,9 @@ impl Storage {
         Ok((id, snapshot))
     }
 
-    /// Does the same as [`Storage::save_snapshot`], but blocks until the record is durable. A
-    /// received snapshot needs this if the log has its last entry, so that the later entries are
-    /// kept.
+    /// Records the completed snapshot like [`Storage::save_snapshot`], but blocks until the record
+    /// is durable. Use this for a received snapshot whose last entry is already in the log, so that
+    /// the entries after it are kept.
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].
@@ -283,7 +283,7 @@ impl Storage {
     /// Drops a large value on a background thread, so that freeing it does not stall the event
     /// loop. If that thread has fallen far behind, the value is dropped immediately instead.
     pub fn drop_in_background(&mut self, unwanted: impl Send + 'static) {
-        // Dropping this job has the same effect as running it.
+        // If the queue is full, the job is dropped instead of run, which also drops `unwanted`.
         self.begin(JobWork::Compute(JobKind::Drops, Box::new(move || drop(unwanted))));
     }
 
@@ -387,8 +387,9 @@ impl Storage {
     /// current snapshot. Some files are kept for reuse as future segments, and the rest are
     /// removed.
     ///
-    /// Does nothing while the disk is far behind with earlier releases, or while a log write is in
-    /// flight, which may be creating the segment that follows them. Repeat the call in every turn.
+    /// Does nothing while many jobs that prepare or remove segment files are in flight. Also does
+    /// nothing while a log write is in flight, because that write may be creating the segment that
+    /// follows the released ones. Repeat the call in every turn.
     pub fn release_log(&mut self, upto: LogIndex) {
         const MAX_JOBS: usize = 16;
         if self.segment_jobs >= MAX_JOBS || self.is_writing() {

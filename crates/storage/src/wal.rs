@@ -10,9 +10,10 @@
 //! error there is damage rather than a torn write. A segment that a snapshot covers is recycled as
 //! a spare.
 //!
-//! The next spare is requested as soon as the last one is used. If it is still not ready in time,
-//! the disk is very slow, and allocating a full segment would stall the log. It then continues in a
-//! small segment that is created on demand, which gives the spare time to finish.
+//! The next spare is requested as soon as the last one is used. If it is still not ready when the
+//! active segment is full, the disk is very slow, and allocating a full segment would stall the
+//! log. The log then continues in a small segment that is created on demand, which gives the spare
+//! time to finish.
 
 use std::collections::VecDeque;
 use std::io;
@@ -151,7 +152,8 @@ pub(super) struct LogWrite {
     name: String,
     offset: usize,
     bytes: Vec<u8>,
-    /// The offset and the page of a marker to write after the sync.
+    /// The offset and the bytes of a page with a marker record, to be written after the sync. The
+    /// marker says how far the log is synced.
     pub(super) marker: Option<(usize, Vec<u8>)>,
 }
 
@@ -259,8 +261,9 @@ impl Wal {
         &mut self.spares
     }
 
-    /// Returns whether it is time to preallocate a file for the next segment. A write in flight may
-    /// still need the name of the previous spare.
+    /// Returns whether it is time to preallocate a file for the next segment. This is never the
+    /// case during a log write, which may still be using the previous spare under the same file
+    /// name.
     pub(super) fn wants_spare(&self) -> bool {
         !self.is_writing() && self.spares.len() == 0 && self.active.offset >= self.spare_wanted_from
     }
@@ -392,8 +395,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Returns the offset and the page of the marker for the last record, unless the log needs
-    /// none. The caller must write it once that record is synced.
+    /// Returns the offset and the bytes of a page with a marker that reports the last record as
+    /// synced. Returns `None` if the log already contains the sync position. The caller must write
+    /// the page once that record is synced.
     pub(super) fn next_marker(&mut self) -> Option<(usize, Vec<u8>)> {
         if self.marked == self.synced {
             return None;

@@ -22,11 +22,12 @@ use super::{Applied, OperationCounts, StateMachine, check_write};
 /// The approximate cost of expiring one session, in the unit of `work_bytes`: bytes of data
 /// processed.
 const SESSION_WORK_BYTES: u64 = 4 << 10;
-/// The approximate cost of renewing one lease, in the same unit.
+/// The approximate cost of renewing one lease, in bytes of data processed.
 const LEASE_WORK_BYTES: u64 = 2 << 10;
-/// The approximate cost of adding or renewing one token, in the same unit.
+/// The approximate cost of adding or renewing one login token, in bytes of data processed.
 const TOKEN_WORK_BYTES: u64 = 8 << 10;
-/// An entry that needs more work than this, about a millisecond, is spread over several calls.
+/// An entry that needs more work than this, about a millisecond, is spread over several calls of
+/// `StateMachine::resume`.
 const MAX_IMMEDIATE_WORK_BYTES: u64 = 4 << 20;
 
 /// An entry that is partly applied.
@@ -112,7 +113,8 @@ impl StateMachine {
         }
     }
 
-    /// Ends the lease `id`, if it still has `version`.
+    /// Ends the lease `id` if it still has `version`, that is, if no entry has renewed it since the
+    /// leader proposed its expiry.
     fn expire_lease(
         &mut self,
         index: LogIndex,
@@ -195,7 +197,7 @@ impl StateMachine {
     }
 
     /// Applies the no-op with which a leader begins `term`. It gives a whole TTL to each lease that
-    /// the previous leader may have renewed in its memory.
+    /// the previous leader may have renewed only in its memory, without a log entry.
     ///
     /// # Panics
     /// Under the same conditions as [`StateMachine::apply`].
@@ -210,14 +212,14 @@ impl StateMachine {
         assert_eq!(index, self.index.next(), "entries must be applied in order");
         self.index = index;
         self.ended_lease = None;
-        // Only a faulty leader sends a lower timestamp, but a follower cannot always check that
-        // before it stores the entry.
+        // Never let the cluster time go back. Only a faulty leader sends a lower timestamp, but a
+        // follower cannot always check that before it stores the entry.
         self.cluster_time = timestamp.max(self.cluster_time);
     }
 
-    /// Returns whether an entry is in progress. Until it is complete, the keys must not be read and
-    /// the state must not be saved. The index, the revision, the digest and the history's changes
-    /// are those from before the entry.
+    /// Returns whether an entry is only partly applied. Until it is complete, the keys must not be
+    /// read and the state must not be saved. Meanwhile, the state reports the index, revision,
+    /// digest and history from before the entry.
     #[inline]
     pub fn is_busy(&self) -> bool {
         self.unfinished.is_some()
@@ -240,8 +242,9 @@ impl StateMachine {
         self.ended_lease.take()
     }
 
-    /// Takes the oldest revision from which the results of the last entry will be read, if its
-    /// outcome was an [`Outcome::Outline`]. That revision may already be compacted.
+    /// Takes the oldest revision that is needed to read the results of the last entry's
+    /// transaction. It is set only if the outcome was an [`Outcome::Outline`], which omits the
+    /// results so that they are read later. That revision may already be compacted.
     pub fn take_revision_of_results(&mut self) -> Option<Revision> {
         self.revision_of_results.take()
     }
@@ -258,9 +261,9 @@ impl StateMachine {
         self.keyspace.history.release(revision)
     }
 
-    /// Moves the pairs from `first` onwards to new allocations, at most a few megabytes of them.
-    /// Returns the key from which to continue, or `None` after the last. This changes nothing that
-    /// a client or another node can observe.
+    /// Moves the key-value pairs from key `first` onwards to new allocations, at most a few
+    /// megabytes of them. Returns the key from which to continue, or `None` after the last pair.
+    /// This changes nothing that a client or another node can observe.
     pub fn reallocate(&mut self, first: &[u8]) -> Option<Vec<u8>> {
         self.keyspace.store.reallocate_leaf(first)
     }
@@ -289,7 +292,8 @@ impl StateMachine {
             return Applied::Rejected(error);
         }
         let sender = match write.client {
-            // A named session belongs to its user, and several users can share a certificate.
+            // A named session belongs to its user, not to the certificate's account, because
+            // several users can share a certificate.
             ClientId::Named(_) if let Ok(Some(user)) = self.users.name_of(author) => {
                 Sender { account: Account::of_user(user), is_owner: true }
             }
@@ -381,8 +385,9 @@ impl StateMachine {
         }
     }
 
-    /// Advances to the next entry and calls `begin`, which returns `Err` with the entry's result if
-    /// the plan must not run. Otherwise performs the plan, or a part of it if it is large.
+    /// Advances to the next entry and calls `begin`. If `begin` returns `Err`, the plan does not
+    /// run, and the value in `Err` is the entry's result. Otherwise performs the plan, or its first
+    /// part if it is large.
     fn execute(
         &mut self,
         index: LogIndex,
@@ -506,12 +511,14 @@ impl StateMachine {
                 applied
             }
         };
-        // The results come first, because they may need the history that this drops.
+        // Trim the history only after computing the results above, because they may need the
+        // revisions that trimming drops.
         self.keyspace.history.trim(self.cluster_time, self.history_capacity_bytes());
         applied
     }
 
-    /// Builds the result of a write from its receipt. `cached` is set for a retry.
+    /// Builds the result of a write from its `Receipt`, the short summary that its session records.
+    /// `cached` is set for a retry.
     fn written(
         &mut self,
         operation: &Operation,

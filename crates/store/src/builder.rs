@@ -91,8 +91,8 @@ impl StateBuilder {
         Ok(())
     }
 
-    /// Returns the state. If it has many leases, its limit is raised to twice their number, so that
-    /// clients can still be granted more.
+    /// Returns the finished state. Its limit on leases is at least twice the number of added
+    /// leases, so that clients can still be granted more.
     #[must_use]
     pub fn finish(mut self) -> StateMachine {
         self.0.leases.limit = DEFAULT_MAX_LEASES.max(2 * self.0.leases.len() as u64);

@@ -4,9 +4,9 @@
 //! both branches of a transaction, and assumes that no compare fails early. It only affects
 //! scheduling, so nodes need not agree on it.
 //!
-//! Two costs are left out, because the limits on bytes cover them. One is the request's own keys
-//! and values. The other is freeing the values that it replaces or deletes, each of which was sent
-//! once and is freed once.
+//! Two costs are left out, because the limits on the size of requests cover them. One is the
+//! request's own keys and values. The other is freeing the values that it replaces or deletes, each
+//! of which was sent once and is freed once.
 
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_core::wire::MAX_VALUE_BYTES;
@@ -22,10 +22,11 @@ use super::store::{PAIR_WORK_BYTES, Pair, Store};
 use super::txn::fixed_work_bytes;
 use super::{History, StateMachine};
 
-/// One estimate reads the sizes of at most this many pairs. Beyond that, it takes samples.
+/// One estimate reads the sizes of at most this many key-value pairs. Beyond that, it takes
+/// samples.
 const MAX_MEASURED_PAIRS: usize = 512;
-/// The number of evenly spaced samples of a range that is too long to measure. The largest stands
-/// for all its pairs.
+/// The number of evenly spaced pairs that are sampled from a range that is too long to measure.
+/// Every pair in the range is assumed to be as large as the largest sample.
 const SAMPLED_PAIRS: usize = 8;
 /// Sorting makes examining a pair about this many times as expensive.
 const SORT_FACTOR: u64 = 4;
@@ -34,15 +35,15 @@ const SORT_FACTOR: u64 = 4;
 type Ranks = std::ops::Range<usize>;
 
 impl StateMachine {
-    /// Estimates the work of applying `operation` after earlier entries have created up to
-    /// `new_keys` keys. Returns 0 if the work is in proportion to the size of the request.
+    /// Estimates the work of applying `operation`, given that entries before it may still create up
+    /// to `new_keys` keys. Returns 0 if the work is in proportion to the size of the request.
     pub fn estimate_write(&self, operation: &Operation, new_keys: u64) -> u64 {
         match operation {
             Operation::Txn(txn) => Estimate { new_keys, ..Estimate::new(self) }.of_txn(txn),
             Operation::RevokeLease { id } => self.estimate_lease_end(*id),
             Operation::ChangeUsers(_) => self.users.table.work_bytes(),
-            // A compaction takes logarithmic time, and leaves freeing much memory to another
-            // thread.
+            // A compaction is cheap: it takes logarithmic time, and another thread frees large
+            // amounts of memory.
             Operation::Compact { .. }
             | Operation::SetHistoryLimit { .. }
             | Operation::SetHistoryAge { .. }
@@ -93,14 +94,14 @@ struct Estimate<'a> {
     revision: Revision,
     /// The number of keys that any range may gain before the request runs.
     new_keys: u64,
-    /// How many more pairs may be measured.
+    /// How many more pairs may have their sizes read, before the estimate falls back on samples.
     measurable: usize,
     /// The work that counts towards [`MAX_EXAMINED`].
     examined_bytes: u64,
     /// The size of the stored values that puts without a value write again.
     rewritten_bytes: u64,
-    /// The numbers of keys that are put and deleted, and of ranges that must look through those
-    /// changes.
+    /// The number of keys that the transaction puts, the number that it deletes, and the number of
+    /// its ranges. Each range must look through those puts and deletes.
     puts: u64,
     deletes: u64,
     ranges: u64,
@@ -191,8 +192,8 @@ impl<'a> Estimate<'a> {
         } else {
             let ranks = self.ranks_read_by(range);
             let limit = usize::try_from(range.limit).unwrap_or(usize::MAX);
-            // Only the pairs within the limit are copied. Which ones they are is unknown, so the
-            // first stand for them.
+            // Only the pairs within the range's limit are copied. Which pairs those are is unknown,
+            // so the estimate uses the first ones.
             let copies_only_some = copies_values
                 && range.sort != SortTarget::Value
                 && (1..ranks.len()).contains(&limit);
@@ -211,7 +212,8 @@ impl<'a> Estimate<'a> {
         let revision = if range.revision == Revision(0) { self.revision } else { range.revision };
         if revision != Revision(0) && revision < self.history.newest() {
             self.examined_bytes += self.history.chunks_after(revision) as u64 * CHUNK_WORK_BYTES;
-            // The range may have had any number of keys then, which the store does not show.
+            // At that revision, the range may have had keys that the store no longer has, so count
+            // the history's bytes as well.
             if range.keys.end != RangeEnd::Single && !range.count_only {
                 let most = if is_in_store_order(range) { MAX_SCAN_BYTES as u64 } else { u64::MAX };
                 self.examined_bytes += self.history.bytes_from(revision.next()).min(most);

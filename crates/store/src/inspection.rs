@@ -20,15 +20,16 @@ use super::quota::LEASE_BYTES;
 pub(super) const PAGE_WORK_BYTES: u64 = 2 << 20;
 /// The work of counting one version of a key, besides the length of that key.
 const VERSION_WORK_BYTES: u64 = 2 * EXAMINED_KEY_BYTES;
-/// The place of a key's current version among its changes, which is after all of them.
+/// The revision that stands for a key's current version, so that it sorts after all changes of that
+/// key in the history.
 const CURRENT: Revision = Revision(u64::MAX);
 
 impl StateMachine {
-    /// Returns one page of the space that the keys with `prefix` and their history use, by the next
-    /// segment. Adds the work that this takes to `work_bytes`.
+    /// Returns one page of the space that the keys with `prefix` and their history use, grouped by
+    /// the segment of the key that follows `prefix`. Adds the work that this takes to `work_bytes`.
     ///
     /// The history is read in key order, so each segment is complete before the next one begins. A
-    /// reader can therefore find the largest ones exactly, without remembering the others.
+    /// client can therefore find the largest segments exactly, without remembering all the others.
     pub fn usage(&self, prefix: &[u8], from: &UsageCursor, work_bytes: &mut u64) -> UsagePage {
         let keyspace = self.readable();
         let start = (&from.key[..], from.revision).max((prefix, Revision(0)));
@@ -72,9 +73,9 @@ impl StateMachine {
     /// Returns one page of the keys with `prefix` that have a lease, starting at the key `from`, at
     /// the cluster time `now`. Adds the work that this takes to `work_bytes`.
     ///
-    /// The state does not record who renews a lease, so the keys have no origin, and their user is
-    /// the one that the lease is charged to. A lease whose deadline is local to the leader is shown
-    /// with its whole TTL.
+    /// The state does not record which client renews a lease. Each key's `origin` is therefore
+    /// `Unknown`, and its `user` is the user that the lease is charged to. A lease whose deadline
+    /// only the leader knows is shown with its whole TTL.
     pub fn leased_keys(
         &self,
         prefix: &[u8],
@@ -96,7 +97,8 @@ impl StateMachine {
             page_bytes += LeasedKey::OVERHEAD_BYTES as u64;
             let deadline = self.leases.replicated_deadline(lease);
             let known = self.changes().first_timestamp_from(pair.create_revision);
-            // The account of a gateway with a certificate is the gateway's, not that of its caller.
+            // Try the caller's account first. If a gateway with a certificate requested the lease,
+            // `payer.account` is the gateway's account, not its caller's.
             // Any client can name any caller, so that claim counts only if it is not from an
             // ordinary user.
             let granter = users.get(&lease.payer.account);

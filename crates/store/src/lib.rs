@@ -110,9 +110,10 @@ pub enum Applied {
         /// The number of open sessions, plus remembered ids of closed sessions, that were removed.
         count: usize,
     },
-    /// A `RenewLeases` entry has renewed these leases. Its others do not exist.
+    /// A `RenewLeases` entry has renewed these leases. The other leases that it named do not exist.
     Renewed(Vec<LeaseId>),
-    /// An `ExpireLease` entry has ended this lease, or none if the lease had another version.
+    /// An `ExpireLease` entry has ended this lease. `None` if the lease no longer existed, or had
+    /// been renewed or granted again since the proposal.
     LeaseExpired(Option<LeaseId>),
     /// A `SetStorageLimits` or a `Timestamp` entry was applied.
     Done,
@@ -149,7 +150,8 @@ pub struct StateMachine {
     users: Users,
     storage_limits: StorageLimits,
     // The remaining fields are local: they are in neither snapshots nor the digest.
-    /// The part of `work_bytes` that the store does not count.
+    /// The part of `work_bytes` that `Store` does not count itself, such as the work on sessions
+    /// and leases.
     other_work_bytes: u64,
     unfinished: Option<Box<Unfinished>>,
     /// See [`StateMachine::take_revision_of_results`].
@@ -190,8 +192,8 @@ impl StateMachine {
     }
 
     /// Returns the state with which the new cluster `cluster` starts when it is restored from this
-    /// one. It has no history and no tokens, and is at `revision`. Every lease has its whole TTL,
-    /// because the renewals that this state lacks may have been acknowledged.
+    /// one. It has no history and no login tokens, and is at `revision`. Every lease has its whole
+    /// TTL, because the old cluster may have acknowledged renewals that this state lacks.
     ///
     /// # Panics
     /// If `revision` is below the current one.
@@ -204,7 +206,8 @@ impl StateMachine {
         Self { cluster, ..self }
     }
 
-    /// Returns a clone that keeps no history alive.
+    /// Returns a clone without the history, so that the clone does not keep the history's memory
+    /// allocated.
     pub fn without_history(&self) -> Self {
         let mut clone = self.clone();
         clone.keyspace.restart_history(self.revision());
@@ -300,8 +303,9 @@ impl StateMachine {
         &self.keyspace
     }
 
-    /// Runs a read-only transaction. Returns [`ResponseBody::Txn`], in which all ranges are
-    /// complete, or [`ResponseBody::Outline`].
+    /// Runs a read-only transaction. Returns [`ResponseBody::Txn`] if the results of all ranges fit
+    /// in one response. Otherwise returns [`ResponseBody::Outline`], which omits the key-value
+    /// pairs so that the client reads them in pages.
     ///
     /// # Errors
     /// The errors of [`check_txn`]. [`RequestError::Store`] if a revision is unavailable or the
@@ -311,8 +315,8 @@ impl StateMachine {
         self.read_counted(txn, usize::MAX, &mut 0)
     }
 
-    /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`.
-    /// Returns only the outline if the pairs exceed `max_bytes`.
+    /// Does the same as [`StateMachine::read`], and adds the work that it takes to `work_bytes`. If
+    /// the key-value pairs exceed `max_bytes`, returns `ResponseBody::Outline`, which omits them.
     pub fn read_counted(
         &self,
         txn: &Txn,
@@ -385,7 +389,8 @@ impl StateMachine {
         let sessions =
             self.sessions.kept_bytes() + SESSION_OVERHEAD_BYTES * self.sessions.count() as u64;
         let closed = CLOSED_ID_BYTES * self.sessions.ended.len() as u64;
-        // Pairs and changes take fewer bytes in a snapshot than they count as stored.
+        // The sizes in memory are an upper limit here, because key-value pairs and changes take
+        // fewer bytes in a snapshot.
         FILE_OVERHEAD_BYTES
             + pairs
             + (self.users.table.bytes + self.users.tokens.bytes()) as u64
@@ -402,14 +407,15 @@ impl StateMachine {
     }
 
     /// Returns the recorded result of `write`, so that a retry can get its response without a new
-    /// log entry. A transaction's results are recomputed from the history, and are an
-    /// [`Outcome::Outline`] if it is gone. Adds the work that this takes to `work_bytes`.
+    /// log entry. A transaction's results are recomputed from the history. If the history has been
+    /// compacted, the outcome is an [`Outcome::Outline`], which has no key-value pairs. Adds the
+    /// work that this takes to `work_bytes`.
     ///
     /// `None` proves nothing: the write may be new, in flight, or one that its session will reject.
     /// Only [`StateMachine::apply`] can decide.
     pub fn recorded(&self, write: &Write, work_bytes: &mut u64) -> Option<Recorded> {
-        // The session already has the receipt of an entry in progress, but the keys cannot be read
-        // until that entry is complete.
+        // The session has already recorded the result of a partly applied entry, but the keys
+        // cannot be read until that entry is complete.
         if self.is_busy() {
             return None;
         }

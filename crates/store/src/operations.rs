@@ -24,7 +24,8 @@ pub struct OperationCounts {
 }
 
 impl OperationCounts {
-    /// Returns the operations that `txn` has performed to get `result`, which may be an outline.
+    /// Returns the operations that `txn` has performed to get `result`. The key-value pairs in
+    /// `result` are not needed, and may have been omitted.
     pub fn of_txn(txn: &Txn, result: &TxnResult) -> Self {
         let mut counts = Self::default();
         counts.add_branch(txn, result);

@@ -12,12 +12,13 @@ use super::StateMachine;
 use super::store::Pair;
 use super::txn::{Plan, Step};
 
-/// What a lease counts: its record, its deadline, and its shares of the lease table.
+/// The bytes that a lease counts towards the quota, for its record, its deadline, and the counters
+/// of its payer's shares.
 pub(super) const LEASE_BYTES: u64 = 192;
-/// The history may always use this fraction of the quota. Without any history, a full store would
-/// end its watches.
+/// The history may always use the quota divided by this number. Without any history, a full store
+/// would end its watches.
 const MIN_HISTORY_DIVISOR: u64 = 32;
-/// The store counts as full only with less than this fraction of the quota left.
+/// The store counts as full only if the free space is below the quota divided by this number.
 const FULL_DIVISOR: u64 = 8;
 
 impl StateMachine {
@@ -31,8 +32,8 @@ impl StateMachine {
         self.storage_limits.quota_bytes
     }
 
-    /// Returns the size in bytes up to which writes may grow the live data now. It is the quota,
-    /// unless the majority needs a voter that cannot hold that much.
+    /// Returns the size in bytes up to which writes may grow the live data now. It is the quota, or
+    /// less while a majority is only possible with a voter that cannot hold that much.
     pub fn max_live_bytes(&self) -> u64 {
         self.quota_bytes().min(self.storage_limits.live_bytes)
     }
@@ -66,15 +67,16 @@ impl StateMachine {
 
     /// Returns the size to which the quota and the nodes' free space limit the history, in bytes.
     pub(super) fn history_capacity_bytes(&self) -> u64 {
-        // This ignores `max_live_bytes`, so that the restart of a large voter drops no history.
+        // Use the quota, not `max_live_bytes`. The latter can fall while a large voter restarts,
+        // which would drop history.
         let left_bytes = self.quota_bytes().saturating_sub(self.live_bytes());
         left_bytes
             .max(self.quota_bytes() / MIN_HISTORY_DIVISOR)
             .min(self.storage_limits.history_bytes)
     }
 
-    /// Returns how many leases fit half of the quota. With more, deleting every key might not make
-    /// space for writes.
+    /// Returns the number of leases that fit in half of the quota. With more leases, even deleting
+    /// every key might not make space for writes.
     pub(super) fn max_leases_in_quota(&self) -> u64 {
         self.quota_bytes() / 2 / LEASE_BYTES
     }
@@ -90,8 +92,8 @@ impl StateMachine {
         if missing_bytes == 0 {
             return Ok(());
         }
-        // The search stops once enough is freed, so its cost depends on the puts and not on the
-        // size of a delete.
+        // Check whether the plan frees enough by replacing or deleting keys. The search stops once
+        // it has found enough, so its cost depends on the puts and not on the size of a delete.
         let mut suffices = |freed: Pair<'_>| {
             missing_bytes = missing_bytes.saturating_sub(quota::pair_bytes(
                 freed.key,

@@ -32,8 +32,8 @@
 //! `forgotten` is the latest creation time of any ephemeral id that had a session and is no longer
 //! remembered.
 //!
-//! A shared value is written once. If a change in the history put it, the later pair that has it
-//! omits it, and the reader shares it again.
+//! A long value that the history and the store share in memory is written only once, with the
+//! change that put it. Later items with that value omit it, and the reader shares it again.
 //!
 //! The order is: header, limits, changes, key-value pairs, users, tokens, terms, leases,
 //! ephemeral sessions, named sessions, closed ids, end. Each group is sorted, so two nodes at the
@@ -69,7 +69,8 @@ use super::{History, LeaseRecord, StateMachine};
 const VERSION: u32 = 8;
 /// The maximum size of one item in a snapshot: a change with two of the largest key-value pairs.
 const MAX_ITEM_BYTES: usize = 2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (1 << 10);
-// A session that keeps the maximum number of the largest results is smaller.
+// Check that the largest session, which keeps the maximum number of the largest results, also fits
+// in one item.
 const _: () = assert!(SESSION_WINDOW * (MAX_TRACE_BYTES + 64) + (1 << 10) <= MAX_ITEM_BYTES);
 
 const HEADER: u8 = 1;
@@ -90,10 +91,11 @@ const BATCH_BYTES: usize = 8 << 10;
 
 /// Serializes a clone of the state machine, one slice at a time.
 pub struct SnapshotWriter {
-    /// The history, until it is written, with the revision of the last change and the number
-    /// written of that revision.
+    /// The history, or `None` once it is completely written. The other two fields are the revision
+    /// of the last written change, and how many changes of that revision have been written.
     changes: Option<(History, Revision, u32)>,
-    /// The first revision that has changes in the history, or else the next revision.
+    /// The first revision that has changes in the history, or the revision after the newest if the
+    /// history is empty.
     first_change: Revision,
     pairs: Leaves<KeyValues>,
     /// The leaf that is being written, and the position of its next pair. A leaf can refer to many
@@ -102,7 +104,7 @@ pub struct SnapshotWriter {
     /// The table of users, until it is written.
     users: Option<Arc<Table>>,
     tokens: Arc<Tokens>,
-    /// The lowest id that an unwritten token can have.
+    /// The lowest id that a login token not yet written can have.
     next_token: Option<TokenId>,
     terms: Leaves<Vec<EndedTerm>>,
     leases: Leaves<Vec<LeaseRecord>>,
@@ -110,8 +112,8 @@ pub struct SnapshotWriter {
     closed_ids: Leaves<Vec<ClosedId>>,
     written: SnapshotTrailer,
     /// The sum of all items' hashes according to the state's digests, minus the hashes of the items
-    /// written so far. Each item is hashed after it is copied, so a bit that flips before the copy
-    /// cannot go unnoticed.
+    /// written so far. It ends at 0 unless memory is corrupt. Each item is hashed after it is
+    /// copied, so a bit that flips before the copy cannot go unnoticed.
     unwritten: Wrapping<u64>,
     /// Bytes that have been encoded but not yet returned. They are moved to `pending` only when
     /// less than a slice is left, so that a large value is not copied for each of its slices.
@@ -305,8 +307,9 @@ fn put_item<T>(out: &mut Writer, kind: u8, content: impl FnOnce(&mut Writer) -> 
     })
 }
 
-/// Writes a stored pair, and returns its hash. It omits a shared value that was put at or after
-/// `omitted_from`.
+/// Writes a key-value pair, and returns its hash. Omits the value if it is a `SharedValue` that was
+/// put at or after the revision `omitted_from`, because the change that put it has already been
+/// written.
 fn put_pair(out: &mut Writer, pair: Pair<'_>, omitted_from: Revision) -> u64 {
     let is_omitted = pair.shared.is_some() && pair.mod_revision >= omitted_from;
     out.u8(is_omitted.into());
@@ -315,8 +318,8 @@ fn put_pair(out: &mut Writer, pair: Pair<'_>, omitted_from: Revision) -> u64 {
     if is_omitted { pair.hashed().hash } else { pair.recomputed_hash() }
 }
 
-/// Decodes what [`put_pair`] wrote. Returns the pair with the owner of its value, which is in
-/// `history` if the value was omitted.
+/// Decodes what [`put_pair`] wrote. Returns the pair and, if its value is long, the `SharedValue`
+/// that holds it. An omitted value is looked up in `history`.
 fn take_pair<'a>(
     bytes: &'a [u8],
     omitted_from: Revision,
@@ -329,12 +332,14 @@ fn take_pair<'a>(
         (1, []) => Some(history.value_put_by(pair.mod_revision, pair.key)?.clone()),
         _ => return None,
     };
-    // With any other flag, this node could not read its own next snapshot.
+    // Accept only the flag that `put_pair` would have written. Otherwise this node could not read
+    // its own next snapshot.
     ((*flag == 1) == (shared.is_some() && pair.mod_revision >= omitted_from))
         .then_some((pair, shared))
 }
 
-/// Returns the first revision that has changes in `history`, or else the next revision.
+/// Returns the first revision that has changes in `history`, or the revision after the newest if it
+/// has none.
 fn first_change(history: &History) -> Revision {
     history
         .since(history.watchable(), 0)
@@ -365,7 +370,7 @@ pub struct SnapshotReader {
     state: StateMachine,
     /// The position and the timestamp of the next change, once a revision has begun.
     next_change: Option<((Revision, u32), ClusterTime)>,
-    /// See [`first_change`], for the revisions that have begun.
+    /// What [`first_change`] returns for the part of the history that has been read so far.
     first_change: Revision,
     /// The start of an item whose remaining bytes have not arrived yet.
     partial: Vec<u8>,

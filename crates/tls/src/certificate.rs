@@ -58,8 +58,8 @@ pub struct Certificate {
     /// Whether the certificate is marked as a CA's.
     pub is_ca: bool,
     pub(super) is_version_1: bool,
-    /// How many CAs may stand between this certificate and a leaf, or `None` if it may not sign
-    /// certificates.
+    /// How many intermediate CAs may stand between this certificate and a leaf certificate, or
+    /// `None` if it may not sign certificates.
     pub(super) max_cas_below: Option<usize>,
     may_connect: bool,
     may_serve: bool,
@@ -112,8 +112,9 @@ impl Certificate {
             .is_ok_and(|leaf| leaf.verify_is_valid_for_subject_name(&name).is_ok())
     }
 
-    /// Returns why the certificate is not valid at `now`, in seconds since 1970, worded to follow
-    /// its description.
+    /// Returns why the certificate is not valid at `now`, in seconds since 1970, or `None` if it is
+    /// valid. The text is meant to follow the certificate's name in a message, as in "expired on
+    /// ...".
     pub(super) fn validity_error(&self, now: i64) -> Option<String> {
         if now > self.expires {
             return Some(format!(

@@ -53,7 +53,8 @@ pub enum Role {
 pub struct Policy {
     /// What the credential is used for.
     pub role: Role,
-    /// Whether the common name in a client's certificate is its user.
+    /// Whether the common name in a client's certificate is taken as the name of the user that
+    /// makes its requests.
     pub names_users: bool,
     /// Unless this is empty, a peer's certificate must have one of these common names.
     pub allowed_names: Vec<String>,
@@ -61,8 +62,8 @@ pub struct Policy {
     pub allowed_hosts: Vec<String>,
     /// Whether a dialled server may present any certificate. TLS then only encrypts.
     pub trusts_any_server: bool,
-    /// The files of the certificate and the key for dials, if they differ from those of the
-    /// listener.
+    /// The certificate file and the key file for outgoing connections, if they differ from those
+    /// for incoming ones.
     pub dialling_files: Option<[PathBuf; 2]>,
 }
 
@@ -80,8 +81,8 @@ pub struct Credential(pub(super) Arc<Shared>);
 
 #[derive(Debug)]
 pub(super) struct Shared {
-    /// The contents in force. The lock is never held while a file is read, so a slow disk cannot
-    /// delay an event loop.
+    /// The credential's current contents. The lock is never held while a file is read, so a slow
+    /// disk cannot delay an event loop.
     pub(super) current: Mutex<Arc<Loaded>>,
     /// Why the files cannot be reloaded, or an empty string.
     pub(super) last_error: Mutex<String>,
@@ -98,14 +99,15 @@ pub(super) enum Part {
     DiallingCertificate,
 }
 
-/// The contents of a credential at one time. A connection keeps those with which it started.
+/// The contents of a credential at one time. A connection keeps the contents that were current when
+/// it started.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Loaded {
     pub(super) verifier: Arc<Verifier>,
     certificate: Option<Arc<LocalCertificate>>,
-    /// The certificate for dials, if it is not `certificate`.
+    /// The certificate for outgoing connections, if it differs from `certificate`.
     dialling: Option<Arc<LocalCertificate>>,
-    /// How often a CA has been removed.
+    /// The number of reloads that have removed a trusted CA.
     pub(super) removals: u64,
 }
 
@@ -123,7 +125,8 @@ impl Credential {
     }
 
     /// Parses a client's credential from PEM text: the trusted CAs, and a certificate with its key.
-    /// `None` means the system's CAs, and no certificate.
+    /// If `ca` is `None`, the system's CAs are trusted. If `certificate` is `None`, the client
+    /// presents none.
     ///
     /// # Errors
     /// See [`read`](Self::read).
@@ -134,10 +137,10 @@ impl Credential {
         Self::parse(ca, certificate, Policy::default())
     }
 
-    /// Like [`read`](Self::read), for any role.
+    /// Reads a credential like [`read`](Self::read), with the role in `policy`.
     ///
     /// # Errors
-    /// Also fails if a [`Role::Node`] would reject its own certificate.
+    /// Fails like `read`, and also if a [`Role::Node`] would reject its own certificate.
     pub fn open(files: &CredentialFiles, policy: Policy) -> Result<Self, CredentialError> {
         let certificate = match (&files.cert, &files.key) {
             (Some(cert), Some(key)) => Some(vec![cert.clone(), key.clone()]),
@@ -167,7 +170,7 @@ impl Credential {
         Ok(credential)
     }
 
-    /// Like [`from_pem`](Self::from_pem), for any role.
+    /// Parses a credential like [`from_pem`](Self::from_pem), with the role in `policy`.
     ///
     /// # Errors
     /// See [`open`](Self::open).
@@ -214,7 +217,7 @@ impl Credential {
     /// valid for that host.
     ///
     /// # Errors
-    /// Fails if no certificate could name the host.
+    /// Fails if the host is neither a valid DNS name nor an IP address.
     pub fn dial(&self, address: &str) -> io::Result<Tls> {
         let loaded = self.loaded();
         let host = ServerName::try_from(host_of(address).to_owned()).map_err(io::Error::other)?;
@@ -233,8 +236,8 @@ impl Credential {
         // master secret.
         config.require_ems = true;
         if loaded.verifier.policy.role != Role::Client {
-            // An HTTP server would otherwise abort the handshake, and the caller could not report
-            // what runs there.
+            // Also offer HTTP/1.1. If an HTTP server runs at the address by mistake, it would
+            // otherwise abort the handshake, and this node could not report what it has reached.
             config.alpn_protocols = vec![NODE_PROTOCOL.to_vec(), b"http/1.1".to_vec()];
         }
         let connection = ClientConnection::new(Arc::new(config), host).map_err(io::Error::other)?;
@@ -259,7 +262,7 @@ impl Credential {
     pub fn accept_offering(&self, protocols: &[&str]) -> Tls {
         let loaded = self.loaded();
         let certificate = loaded.certificate.as_ref().expect("a server has a certificate");
-        // etcd's clients 3.5.0 to 3.5.7 have nothing newer than TLS 1.2.
+        // Allow TLS 1.2, because etcd's clients 3.5.0 to 3.5.7 support nothing newer.
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(rustls::ALL_VERSIONS)
             .expect("the provider has a cipher suite")
@@ -299,8 +302,8 @@ impl Credential {
         presented().chain(issuers).min_by_key(|certificate| certificate.expires).cloned()
     }
 
-    /// Returns the certificates in the CA file, except those for which it also has a renewed one. A
-    /// listener requires client certificates unless the result is empty.
+    /// Returns the certificates in the CA file, omitting each CA for which the file also has a
+    /// renewed certificate. A listener requires client certificates unless the result is empty.
     #[must_use]
     pub fn cas(&self) -> Vec<Certificate> {
         let verifier = &self.loaded().verifier;

@@ -1,8 +1,8 @@
 //! TLS with ordinary X.509 certificates, for nodes, gateways and clients.
 //!
-//! A [`Credential`] holds a process's certificate and the CAs that it trusts, and follows their
-//! files. It starts a [`Tls`] for each connection, which is a state machine that converts bytes and
-//! does no socket I/O.
+//! A [`Credential`] holds a process's certificate and the CAs that it trusts, and reloads them when
+//! their files change. It starts a [`Tls`] for each connection, which is a state machine that
+//! converts bytes and does no socket I/O.
 //!
 //! A certificate proves only names: a server's hosts, and a client's common name. It grants no
 //! permissions.

@@ -36,7 +36,8 @@ impl LocalCertificate {
              or RSA with 2048 to 4096 bits",
         )?;
         let leaf = &chain[0];
-        // The check in `rustls` cannot read X.509 version 1.
+        // Check here that the key matches the certificate, because the check in `rustls` cannot
+        // read X.509 version 1.
         let is_match = |public: &[u8]| {
             parse(&leaf.der).is_some_and(|parsed| parsed.public_key().raw == public)
         };

@@ -18,8 +18,9 @@ pub(super) struct PeerNames {
 }
 
 impl Tls {
-    /// Returns what the client of an accepted connection has proven. If the listener has no CA
-    /// file, that is nothing.
+    /// Returns the account and user that the client of an accepted connection has proven with its
+    /// certificate. If the listener has no CA file, the client has proven nothing, and the result
+    /// is anonymous.
     ///
     /// # Errors
     /// Returns the message for the client if its certificate is missing, or is no longer accepted.
@@ -43,8 +44,8 @@ impl Tls {
     /// peer. It needs no cryptography, so it can run for many connections in one turn.
     ///
     /// # Errors
-    /// Returns the reason to close the connection. If a CA was removed, that applies to every
-    /// earlier connection, because the CA of each is not recorded.
+    /// Returns the reason to close the connection. The removal of any CA closes every connection
+    /// that started before it, because a connection does not record which CA it relies on.
     pub fn recheck(&self) -> Result<(), &'static str> {
         let current = self.credential.loaded();
         if current.removals != self.loaded.removals {
@@ -65,8 +66,8 @@ impl Tls {
         }
     }
 
-    /// Returns whether a new dial with `credential` would differ: it is another credential, or has
-    /// a new certificate.
+    /// Returns whether a new connection with `credential` would differ from this one, because
+    /// `credential` is a different one or its certificate has been replaced.
     pub fn is_outdated(&self, credential: &Credential) -> bool {
         let current = credential.loaded();
         let [then, now] =
@@ -74,9 +75,9 @@ impl Tls {
         !Arc::ptr_eq(&self.credential.0, &credential.0) || then != now
     }
 
-    /// Returns whether the peer has presented a trusted server's certificate for the host of the
-    /// `HOST:PORT` in `address`. That is never true of a client's certificate, or of one that the
-    /// handshake did not verify.
+    /// Returns whether the peer has presented a trusted server certificate that is valid for the
+    /// host of the `HOST:PORT` in `address`. Returns `false` for a certificate that is only for
+    /// clients, and before the handshake is complete.
     pub fn peer_serves(&self, address: &str) -> bool {
         let Some([leaf, shown @ ..]) = self.peer_chain() else { return false };
         self.loaded
@@ -85,9 +86,9 @@ impl Tls {
             .is_ok()
     }
 
-    /// Returns a value that is the same at both ends of this session and differs in every other
-    /// (RFC 9266), or `None` during the handshake. A signature that covers it cannot be passed on
-    /// to another connection.
+    /// Returns a value that is the same at both ends of this TLS session and differs in every other
+    /// session (RFC 9266), or `None` during the handshake. A signature over this value cannot be
+    /// replayed on another connection.
     pub fn channel_binding(&self) -> Option<[u8; 32]> {
         self.established()?
             .export_keying_material([0; 32], b"EXPORTER-Channel-Binding", Some(&[]))
@@ -101,7 +102,8 @@ impl Tls {
         }
     }
 
-    /// Returns the peer's certificates, once it has proven that it has the key of the first.
+    /// Returns the peer's certificates, or `None` until the handshake has proven that the peer has
+    /// the private key of the first one.
     fn peer_chain(&self) -> Option<&[CertificateDer<'static>]> {
         self.established()?.peer_certificates()
     }

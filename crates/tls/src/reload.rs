@@ -21,8 +21,9 @@ const MAX_FILE_BYTES: u64 = 16 << 20;
 
 static GENERATION: AtomicU64 = AtomicU64::new(0);
 
-/// Returns a number that changes whenever a credential of this process does. An event loop must
-/// then call [`Tls::recheck`](super::Tls::recheck) for its open connections.
+/// Returns a number that changes whenever a credential of this process is reloaded with new
+/// contents. An event loop must then call [`Tls::recheck`](super::Tls::recheck) for its open
+/// connections.
 pub fn generation() -> u64 {
     GENERATION.load(Ordering::Acquire)
 }
@@ -47,7 +48,8 @@ impl Source {
         paths: Vec<PathBuf>,
         loaded: &mut Loaded,
     ) -> Result<Self, String> {
-        // The process may change its working directory later.
+        // Make the paths absolute, because the process may change its working directory before they
+        // are read again.
         let paths: Vec<_> =
             paths.into_iter().map(|path| path::absolute(&path).unwrap_or(path)).collect();
         let contents = read_all(&paths)?;
@@ -57,8 +59,9 @@ impl Source {
         Ok(source)
     }
 
-    /// Returns `current` with the changed part once two consecutive reads agree, because a partly
-    /// written file can look valid.
+    /// Reads the files again, and returns a copy of `current` with the new contents if they have
+    /// changed. Returns `None` until two consecutive reads agree, because a partly written file can
+    /// look valid.
     pub(super) fn reload(&mut self, current: &Loaded) -> Result<Option<Loaded>, String> {
         let before = self.found.take();
         let contents = read_all(&self.paths);
@@ -72,7 +75,8 @@ impl Source {
         let contents = contents?;
         let mut next = current.clone();
         next.set(self.part, &contents).map_err(|why| format!("{self:?}: {why}"))?;
-        // A wrong file that reaches all members would otherwise stop a healthy cluster.
+        // Reject a change after which the members would not accept this node's own certificate. A
+        // wrong file that reaches all members would otherwise stop a healthy cluster.
         if current.check_local().is_ok() {
             next.check_local().map_err(|why| format!("{self:?}: {why}"))?;
         }
@@ -93,7 +97,7 @@ impl fmt::Debug for Source {
 /// Starts the thread that reloads the files of `credential`, until its last clone is dropped.
 #[expect(clippy::disallowed_methods, reason = "a credential that follows files is never simulated")]
 pub(super) fn start(credential: &Credential) -> io::Result<()> {
-    // A pipe can be read only once.
+    // Reload only regular files, because a pipe can be read only once.
     lock(&credential.0.sources).retain(|source| source.paths.iter().all(|path| path.is_file()));
     let shared = Arc::downgrade(&credential.0);
     let mut next_reminder = 0;

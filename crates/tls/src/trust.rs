@@ -1,7 +1,7 @@
 //! Verifies a chain of certificates against the trusted CAs, and explains a rejection.
 //!
-//! `webpki` judges the chain. Certificates for etcd were made for Go's `crypto/x509`, so two kinds
-//! that common recipes produce are accepted without it:
+//! `webpki` verifies the chain. But existing certificates for etcd were made for Go's
+//! `crypto/x509`, which accepts more. So this module accepts two common kinds without `webpki`:
 //!
 //! * A certificate that is itself trusted. `openssl req -x509` makes these.
 //! * An X.509 version 1 certificate that a trusted CA has signed directly. `openssl x509 -req`
@@ -62,7 +62,8 @@ impl Trusted {
         }
     }
 
-    /// Returns whether the certificate may sign those of `side` while it is valid.
+    /// Returns whether this CA may sign certificates for `side`. It does not check the validity
+    /// period.
     fn may_sign(&self, side: Side) -> bool {
         self.certificate.max_cas_below.is_some() && self.certificate.allows(side)
     }
@@ -196,8 +197,8 @@ impl TrustedCas {
             .any(|ca| has_unsupported_rsa_key(&ca))
     }
 
-    /// Explains why the chain of `leaf` has no trusted issuer. That issuer may be in the file, but
-    /// unable to sign.
+    /// Explains why the chain of `leaf` has no trusted issuer. The issuer may be in the CA file,
+    /// but be expired or not allowed to sign.
     fn explain_issuer(
         &self,
         side: Side,
@@ -286,7 +287,7 @@ fn verify_path(
 fn verify_version_1(leaf: &Certificate, cas: &[&Trusted]) -> Result<(), Error> {
     let parsed =
         parse(&leaf.der).filter(|parsed| parsed.extensions().is_empty()).ok_or(Error::BadDer)?;
-    // `x509_parser` accepts SHA-1, which is forgeable.
+    // Reject SHA-1 here. It is forgeable, but `x509_parser` accepts it.
     let is_sha1 =
         [OID_PKCS1_SHA1WITHRSA, OID_SHA1_WITH_RSA].contains(&parsed.signature_algorithm.algorithm);
     if is_sha1 || parsed.signature_algorithm != parsed.tbs_certificate.signature {
@@ -302,7 +303,8 @@ fn verify_version_1(leaf: &Certificate, cas: &[&Trusted]) -> Result<(), Error> {
             Err(X509Error::SignatureUnsupportedAlgorithm) => {
                 error = Error::SignatureAlgorithmMismatch
             }
-            // `x509_parser` ignores the length of the salt, so an unsupported one looks forged.
+            // `x509_parser` ignores the salt length of an RSA-PSS signature, so an unsupported
+            // length looks like a forged signature. Report it as unsupported.
             Err(_) if parsed.signature_algorithm.algorithm == OID_PKCS1_RSASSAPSS => {
                 error = Error::SignatureAlgorithmMismatch
             }

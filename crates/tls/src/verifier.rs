@@ -42,14 +42,14 @@ impl From<Untrusted> for Error {
 
 /// The rules for a peer's certificate.
 ///
-/// They apply in both directions. Members use a dialled connection like an accepted one, so a check
-/// of only the accepted connections would keep no process out.
+/// They apply to both incoming and outgoing connections. Nodes exchange the same messages on both
+/// kinds, so checking only incoming ones would not keep an untrusted process out.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Verifier {
     pub(super) policy: Policy,
     pub(super) cas: Arc<TrustedCas>,
-    /// The names in the CA file, from which a client selects its certificate. Empty if there is no
-    /// such file.
+    /// The names of the CAs in the CA file. A listener sends them to each client, which uses them
+    /// to select its certificate. Empty if there is no CA file.
     pub(super) subjects: Vec<DistinguishedName>,
     /// The revoked serial numbers.
     pub(super) revoked: Arc<BTreeSet<String>>,
@@ -133,7 +133,8 @@ fn verify_tls12_signature(
         let result = crypto::verify_tls12_signature(message, certificate, signature, supported);
         return result.map_err(|error| explain_signature(error, &parsed));
     }
-    // `rustls` cannot read the certificate, and takes a bare key only in TLS 1.3.
+    // Verify the signature directly. `rustls` cannot read an X.509 version 1 certificate, and
+    // accepts a bare public key only in TLS 1.3.
     let key = &parsed.public_key().subject_public_key.data;
     let schemes = supported.mapping.iter().filter(|(scheme, _)| *scheme == signature.scheme);
     let mut algorithms = schemes.flat_map(|(_, algorithms)| *algorithms);

@@ -11,7 +11,7 @@ enumeration! {
         Read = 0 as "READ",
         /// Putting and deleting.
         Write = 1 as "WRITE",
-        /// Both of the others.
+        /// Both reading and writing.
         ReadWrite = 2 as "READWRITE",
     }
 }

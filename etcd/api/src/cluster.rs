@@ -52,7 +52,8 @@ messages! {
         pub linearizable: bool = 1,
     }
 
-    /// The members, which a promotion, an update or a removal lists as they are after it.
+    /// The list of members. In response to a promotion, an update or a removal, it shows the
+    /// members after that change.
     pub struct MemberListResponse {
         /// The state of the cluster when it responded.
         pub header: Option<ResponseHeader> = 1,
@@ -171,8 +172,8 @@ messages! {
         pub revision: i64 = 1,
     }
 
-    /// The hash of a member's current data, or of its pairs at one revision. Only the latter has
-    /// the two revisions.
+    /// The hash of a member's current data (`Hash`), or of its key-value pairs at one revision
+    /// (`HashKV`). Only `HashKV` sets `compact_revision` and `hash_revision`.
     pub struct HashResponse {
         /// The state of the member that computed the hash.
         pub header: Option<ResponseHeader> = 1,
@@ -193,7 +194,8 @@ messages! {
 
     /// The result of a leadership transfer or a defragmentation.
     ///
-    /// etcd defines a header, but never sets it. The tests of the crate `etcd-client` rely on that.
+    /// etcd defines a header for these responses, but never sets it. The tests of the crate
+    /// `etcd-client` rely on its absence.
     pub struct EmptyResponse {}
 
     /// Requests a snapshot of all keys and leases.

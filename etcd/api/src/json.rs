@@ -19,13 +19,13 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 /// selects its protobuf type (see `protobuf_type!`) and its JSON form, unless the field names a
 /// JSON form after `as`.
 ///
-/// Only a message that is marked `: Deserialize` can be read from JSON. The gateway never reads a
-/// response, and that derive is the largest one to compile.
+/// Only a message that is marked `: Deserialize` can be read from JSON. Responses are not marked,
+/// because the gateway never reads them and `Deserialize` is the slowest derive to compile.
 macro_rules! messages {
     ($($(#[$meta:meta])* pub struct $name:ident $(: $derive:ident)? { $($fields:tt)* })*) => {
         $(messages!(@fields [$(#[derive(serde::$derive)])? $(#[$meta])*] $name [] $($fields)*);)*
     };
-    // All fields are done.
+    // No fields are left, so emit the struct.
     (@fields [$($meta:tt)*] $name:ident [$($done:tt)*]) => {
         #[derive(Clone, Debug, PartialEq, prost::Message, serde::Serialize)]
         $($meta)*
@@ -36,7 +36,7 @@ macro_rules! messages {
 
         impl json::Plain for $name {}
     };
-    // The next field names its JSON form, and is done.
+    // The next field names its JSON form, so add it to the finished fields.
     (@fields $meta:tt $name:ident [$($done:tt)*]
         $(#[$($attribute:tt)*])* pub $field:ident: $type:ty as $with:tt, $($rest:tt)*
     ) => {
@@ -47,20 +47,21 @@ macro_rules! messages {
             pub $field: $type,
         ] $($rest)*);
     };
-    // It has the JSON form of its type.
+    // The next field names no JSON form, so give it the default form for its type.
     (@fields $meta:tt $name:ident $done:tt
         $(#[$($attribute:tt)*])* pub $field:ident: $type:ty, $($rest:tt)*
     ) => {
         messages!(@fields $meta $name $done
             $(#[$($attribute)*])* pub $field: $type as "json", $($rest)*);
     };
-    // It has a number, so its protobuf type must be looked up.
+    // The next field still has its `= number`, so look up its protobuf type.
     (@fields $meta:tt $name:ident $done:tt
         $(#[$($attribute:tt)*])* pub $field:ident: $($rest:tt)*
     ) => {
         protobuf_type!([[$meta $name $done $(#[$($attribute)*])*] $field $($rest)*] $($rest)*);
     };
-    // That lookup has returned. The type and the number become the field's `prost` attribute.
+    // `protobuf_type!` has returned the protobuf type. That type and the field's number become its
+    // `prost` attribute.
     ([$($protobuf:tt)*] [[$($before:tt)*] $field:ident $type:ty = $tag:tt $($rest:tt)*]) => {
         messages!(@fields $($before)*
             #[prost($($protobuf)*, tag = $tag)] pub $field: $type $($rest)*);
@@ -242,7 +243,7 @@ impl<T> Visitor<'_> for Scalar<T> {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<T, E> {
-        // The message does not repeat the text, which may be megabytes long.
+        // The error message does not quote the text, which may be megabytes long.
         (self.parse)(text).ok_or_else(|| E::custom(format_args!("expected {}", self.expected)))
     }
 

@@ -288,8 +288,8 @@ impl RangeRequest {
     }
 }
 
-/// Reads the keys in a range as several responses. etcd uses the same message as for `Range`, but
-/// here a request's type determines its method.
+/// Reads the keys in a range as several responses. etcd uses the same message as for `Range`. This
+/// is a separate type, because in this crate a request's type determines its method.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 pub struct RangeStreamRequest(pub RangeRequest);
 

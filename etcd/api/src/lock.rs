@@ -80,14 +80,14 @@ messages! {
         pub kv: Option<KeyValue> = 2,
     }
 
-    /// Requests the current leader and all later ones. etcd uses [`LeaderRequest`] for this too,
-    /// but here a request's type determines its method.
+    /// Requests the current leader of an election and all later ones. etcd uses [`LeaderRequest`]
+    /// for this too, but in this crate a request's type determines its method.
     pub struct ObserveRequest: Deserialize {
         /// The name of the election.
         pub name: Bytes = 1,
     }
 
-    /// Ends a leadership. It succeeds even if that has already ended.
+    /// Ends a leadership. It succeeds even if the leadership has already ended.
     pub struct ResignRequest: Deserialize {
         /// The leadership from the [`CampaignResponse`].
         pub leader: Option<LeaderKey> = 1,

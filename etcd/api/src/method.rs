@@ -20,7 +20,7 @@ pub trait Rpc: Message + Default + Into<Request> {
 }
 
 /// Declares [`Method`] and [`Request`] with one variant for each method, and [`Response`] with one
-/// for each type.
+/// variant for each type of response.
 macro_rules! methods {
     (
         $($name:ident $request:tt -> $response:ident, $grpc:literal, $json:tt;)*
@@ -241,8 +241,8 @@ impl Method {
         )
     }
 
-    /// Returns whether only a user with the role `root` may call this method, although some of its
-    /// requests to the nodes need less.
+    /// Returns whether only a user with the role `root` may call this method, even though the nodes
+    /// would allow other users some of the requests that the gateway sends for it.
     #[must_use]
     pub fn needs_root(self) -> bool {
         self.changes_members() || matches!(self, Self::Defragment | Self::MoveLeader)

@@ -56,7 +56,8 @@ impl Code {
     }
 }
 
-/// The error with which a call ends. Two errors are equal if their callers cannot tell them apart.
+/// The error with which a call ends. Equality compares only the code and the message, which are all
+/// that a caller sees.
 #[derive(Clone, Debug, Eq, Error)]
 #[error("{message} (gRPC status {})", code.0)]
 pub struct Status {
@@ -137,7 +138,7 @@ impl Status {
         Self { code, message: message.into(), limit: None }
     }
 
-    /// Like [`new`](Self::new), for a constant.
+    /// Creates an error like [`new`](Self::new), but can be used in a constant.
     #[must_use]
     pub const fn fixed(code: Code, message: &'static str) -> Self {
         Self { code, message: Cow::Borrowed(message), limit: None }

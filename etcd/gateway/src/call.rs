@@ -20,10 +20,10 @@ use prost::encoding::{encoded_len_varint, message};
 use crate::api::{Event, EventType, Method, Request, Response, Status, WatchResponse};
 use crate::shares::Permit;
 
-/// The time without [progress](crate::server::limits::PROGRESS_BYTES) after which an incomplete
-/// request fails. So does a large response, or a call that waits for its caller to read. The memory
-/// budget cannot end such responses and calls, because they count against other limits, whose
-/// shares they hold until they end.
+/// The time without [progress](crate::server::limits::PROGRESS_BYTES) after which a call fails. It
+/// applies to an incomplete request, a large response, and a call that waits for its caller to
+/// read. The last two need a timeout because the memory budget cannot end them: they count against
+/// other limits, and hold their shares of those until they end.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Identifies a call. A key is never reused.
@@ -77,8 +77,8 @@ impl CallHead {
         }
     }
 
-    /// Returns whether the call needs no user. Patroni 3 lists the members in JSON before it logs
-    /// in.
+    /// Returns whether the call needs no user. That includes `MemberList` in JSON, because Patroni
+    /// 3 calls it before it logs in.
     pub(crate) fn is_public(&self) -> bool {
         self.method.is_public()
             || self.method == Method::MemberList && self.encoding == Encoding::Json
@@ -105,7 +105,7 @@ pub enum Input {
     Request(Request),
     /// The caller of a streaming call will send no more requests. It still reads responses.
     RequestsEnded,
-    /// The call has capacity again, after [`Output::has_capacity`] returned `false`.
+    /// The call can take more responses again, after [`Output::has_capacity`] returned `false`.
     Writable,
     /// The transport has ended the call, for example because the caller reset it or disconnected.
     Cancelled,
@@ -113,13 +113,14 @@ pub enum Input {
 
 /// One or more responses of a call, in the form in which the service has them.
 pub enum Payload {
-    /// One response. The last one of a unary call may come with a permit. A very large response
-    /// keeps that until it has been sent, and counts against it instead of the memory budget.
+    /// One response. The last response of a unary call may come with the `Permit` that counted its
+    /// bytes while it was assembled. A very large response keeps the permit until it has been sent,
+    /// and does not count against the memory budget.
     Response(Response, Option<Permit>),
     /// One response of a watch. A transport encodes it immediately.
     Events(SharedResponse<Vec<EncodedEvent>>),
     /// The responses of a watch for one large revision. A transport encodes them as the caller
-    /// reads, and the call has no capacity until then.
+    /// reads, and `Output::has_capacity` is false for the call until all are encoded.
     Revision(Vec<SharedResponse>),
 }
 
@@ -146,7 +147,8 @@ pub trait Output {
     }
 
     /// Queues the last response of a unary call, and ends the call. `permit` has counted the
-    /// response while it was assembled. A transport keeps it until a large response has been sent.
+    /// response's bytes against a limit while it was assembled. If the response is large, a
+    /// transport keeps the permit until the response has been sent.
     fn respond(&mut self, call: CallKey, response: Response, _permit: Permit) {
         self.send(call, response);
         self.finish(call, Ok(()));
@@ -160,16 +162,17 @@ pub trait Output {
     /// unsent bytes. If not, [`Input::Writable`] follows once they are.
     fn has_capacity(&mut self, call: CallKey) -> bool;
 
-    /// Like [`has_capacity`](Self::has_capacity), but ignores the unsent bytes of other
-    /// connections. A small response need not wait for callers that do not read.
+    /// Returns whether the call and its connection are below their limits for unsent bytes. Unlike
+    /// [`has_capacity`](Self::has_capacity), it ignores other connections, because a small response
+    /// need not wait for callers that do not read.
     fn has_own_capacity(&mut self, call: CallKey) -> bool;
 
-    /// Returns whether the call's own unread responses leave it without capacity, whatever other
-    /// calls hold.
+    /// Returns whether the call's own unsent responses have reached its limit, regardless of other
+    /// calls.
     fn is_full(&mut self, call: CallKey) -> bool;
 
-    /// Returns whether the call's connection has recently taken responses, so that a wait for
-    /// capacity will end.
+    /// Returns whether the caller has recently read responses from the call's connection, so that
+    /// waiting for capacity is likely to succeed.
     fn is_reading(&mut self, call: CallKey) -> bool;
 
     /// Stops or resumes the delivery of a streaming call's requests. A handler uses it to limit the
@@ -194,7 +197,8 @@ impl From<Event> for EncodedEvent {
         let bytes = Bytes::from(event.encode_to_vec());
         let previous_bytes = event.prev_kv.map_or(0, |pair| message::encoded_len(3, &pair));
         let length_without_previous = bytes.len() - previous_bytes;
-        // The key is the first field of the pair, and follows one byte for its tag and its length.
+        // Locate the key in the encoding. It is the first field of the pair, and is preceded by a
+        // one-byte tag and its length.
         let key = event.kv.filter(|pair| !pair.key.is_empty()).map_or(0..0, |pair| {
             let pair_start = length_without_previous - pair.encoded_len();
             let start = pair_start + 1 + encoded_len_varint(pair.key.len() as u64);
@@ -238,7 +242,7 @@ pub struct SharedEvents {
     pub all: Arc<Vec<EncodedEvent>>,
     /// The indexes in `all` that are left.
     pub indexes: Range<usize>,
-    /// The events at those indexes that the watch receives.
+    /// Selects which of the events at those indexes the watch receives.
     pub filter: EventFilter,
 }
 
@@ -256,7 +260,8 @@ pub struct EventFilter {
 }
 
 impl EventFilter {
-    /// Returns `event` in the form in which the watch receives it, or `None` if it does not.
+    /// Returns `event` in the form in which the watch receives it, or `None` if the filter omits
+    /// it.
     pub(crate) fn apply(&self, event: &EncodedEvent) -> Option<EncodedEvent> {
         let is_omitted = if event.is_put { self.omits_puts } else { self.omits_deletes };
         let length =

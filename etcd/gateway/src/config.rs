@@ -144,7 +144,9 @@ impl Flags {
         let unavailable = |error: CredentialError| Unavailable(error.to_string());
         let tls = dial_files.as_ref().map(Credential::read).transpose().map_err(unavailable)?;
         let service = ServiceConfig { endpoints, tls, advertise, member: None, limits, tuning };
-        // With TLS, a browser checks the name itself.
+        // Restrict the host names in requests only on a plain-text loopback listener, which a web
+        // page could otherwise reach under its own name. With TLS, the browser checks the name
+        // itself.
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let security = if serves_tls { Security::Tls } else { Security::Plain };
         let address = ListenAddress::Tcp(listen);
@@ -211,7 +213,8 @@ fn http_endpoint(text: &str, listen: SocketAddr) -> Result<Endpoint> {
 pub fn resolve(flag: &str, name: &str) -> Result<SocketAddr> {
     let addresses = net::resolve(name)
         .with_context(|| Unavailable(format!("{flag}: cannot resolve {name}")))?;
-    // `localhost` has both kinds of address, and clients try IPv4 first or only.
+    // Prefer IPv4. `localhost` has both an IPv4 and an IPv6 address, and clients try IPv4 first or
+    // only.
     addresses
         .into_iter()
         .min_by_key(SocketAddr::is_ipv6)

@@ -1,4 +1,5 @@
-//! Amounts that the event loops of a gateway hold together.
+//! Counters that all event loops of a gateway share, so that a limit applies to the sum over all
+//! loops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicUsize;
@@ -7,11 +8,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use kvstore_core::time::{Duration, Instant};
 
-/// How often a loop checks whether the others have released something that it waits for.
+/// How often a waiting loop checks whether the other loops have released what it needs.
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Locks state that the loops share. A panic in any loop ends the process, so the others may ignore
-/// it until then.
+/// Locks state that the loops share. It ignores a poisoned mutex, because a panic in any loop ends
+/// the process anyway.
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -31,30 +32,33 @@ impl Pools {
         Self { loops, totals: Arc::default(), line: Arc::default() }
     }
 
-    /// Returns a new, empty part of the pool `name`.
+    /// Returns a new `Pool`, through which one loop adds its part to the total called `name`. That
+    /// part starts at 0.
     pub(crate) fn join(&self, name: &str) -> Pool {
         let total = Arc::clone(lock(&self.totals).entry(name.to_owned()).or_default());
         Pool { total, local: 0, loops: self.loops }
     }
 
-    /// Returns when a loop that waits for the others must check again, or `None` if there are none.
+    /// Returns when a loop that waits for the other loops must check again, or `None` if the
+    /// gateway has only one loop.
     pub(crate) fn next_check(&self, now: Instant) -> Option<Instant> {
         (self.loops > 1).then_some(now + CHECK_INTERVAL)
     }
 
-    /// Returns a new member of the gateway's one line. It has not joined yet.
+    /// Returns a loop's handle to the gateway's only `Line`. The loop has not joined the line yet.
     pub(crate) fn line(&self) -> Line {
         Line { tickets: Arc::clone(&self.line), ticket: None }
     }
 }
 
-/// One loop's part of an amount that all loops hold together, such as their writes at the nodes.
+/// One loop's part of an amount that all loops hold together, such as the writes that they have in
+/// flight to the nodes.
 ///
 /// One loop may use the whole limit while the other loops use none of it, because a proxy or
-/// Kubernetes puts a whole load on one connection. Each of N loops may also use 1/N of the limit,
-/// however much the other loops hold. A loop therefore waits only while it holds something itself,
-/// and releasing that wakes it without help from another thread. The cost is that the total can
-/// approach twice the limit.
+/// Kubernetes sends all its load over one connection. Each of N loops may also use 1/N of the
+/// limit, however much the other loops hold. A loop therefore has to wait only while it holds part
+/// of the amount itself. It resumes when it releases that part, so no other thread needs to wake
+/// it. The cost is that the total can approach twice the limit.
 ///
 /// Invariant: `total` is the sum of `local` over all parts.
 #[derive(Debug)]
@@ -83,7 +87,8 @@ impl Pool {
         self.limit_after(max, 0)
     }
 
-    /// Like [`limit`](Self::limit), once the other loops have released the amount `released`.
+    /// Returns what [`limit`](Self::limit) would return after the other loops have released the
+    /// amount `released`.
     pub(crate) fn limit_after(&self, max: usize, released: usize) -> usize {
         let others = self.others().saturating_sub(released);
         max.saturating_sub(others).max(max.div_ceil(self.loops))
@@ -98,10 +103,9 @@ impl Drop for Pool {
 
 /// One loop's part of a number of places that callers share fairly.
 ///
-/// Fair sharing keeps an eighth of the places free for newcomers. If other loops could take that
-/// reserve away, a greedy caller's slow calls would block everyone else in its loop. So a loop
-/// keeps the places that it has been granted, for as long as it uses all of them except that
-/// reserve.
+/// Fair sharing keeps an eighth of the places free for new callers. If other loops could take that
+/// reserve away, a greedy caller's slow calls would block all other callers of its loop. So a
+/// loop's limit does not shrink below the places that it uses plus that reserve.
 #[derive(Debug)]
 pub(crate) struct Places {
     pool: Pool,
@@ -172,14 +176,14 @@ impl<const N: usize> Sums<N> {
         Self(std::array::from_fn(|index| pools.join(&format!("{name} {index}"))))
     }
 
-    /// Shows this loop's `values` to the others.
+    /// Makes this loop's `values` visible to the other loops.
     pub(crate) fn publish(&mut self, values: [usize; N]) {
         for (pool, value) in self.0.iter_mut().zip(values) {
             pool.set(value);
         }
     }
 
-    /// Returns this loop's `values` plus those that the others have last published.
+    /// Returns this loop's `values` plus those that the other loops have last published.
     pub(crate) fn with(&self, values: [usize; N]) -> [usize; N] {
         std::array::from_fn(|index| values[index] + self.0[index].others())
     }

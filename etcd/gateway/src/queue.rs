@@ -1,4 +1,4 @@
-//! A queue that any of its items can leave.
+//! A queue from which any item can be removed.
 
 use std::collections::BTreeMap;
 

@@ -75,7 +75,8 @@ impl Limit {
         let memory_bytes = memory_bytes.max(MIN_MEMORY_BYTES);
         let part = |parts: usize| (memory_bytes / parts).max(4 * max_write_bytes);
         let calls = (memory_bytes / MEMORY_BYTES_PER_CALL).max(MIN_CALLS);
-        // Two gateways can use one node that has as much memory as each of them.
+        // With this limit, a node that has as much memory as a gateway can hold the watches of two
+        // gateways.
         let watches = 2 * calls;
         match self {
             Self::Connections | Self::Calls | Self::KeepAliveStreams => calls,
@@ -84,7 +85,8 @@ impl Limit {
             Self::Watches => watches,
             Self::WatchKeyBytes => watches * KEY_BYTES_PER_WATCH,
             Self::EventBytes => part(12),
-            // A waiter uses one call or two watches, so waiters leave half of each to other calls.
+            // A call that waits for a lock uses one call or two watches, so such calls leave half
+            // of each limit to other calls.
             Self::Waiters => calls / 2,
             // A download holds about 1 MiB, so all of them take a hundredth of the memory.
             Self::Snapshots => (memory_bytes >> 20) / 96,
@@ -193,12 +195,14 @@ impl Limits {
         node_watches: usize,
         node_writes: usize,
     ) -> Self {
-        // In a small process, the minimum for results would leave too little memory for the data.
+        // Limit results to half of the memory. In a small process, their usual minimum would leave
+        // too little memory for the data.
         self.lower(Limit::ResultBytes, usize::try_from(memory_bytes / 2).unwrap_or(usize::MAX));
-        // The node reads any number of requests from this gateway. But if it leads, the writes of
-        // all members wait there.
+        // The local node reads any number of requests from this gateway, so more writes may be in
+        // flight. But the writes of all members wait at the leader, so each member takes only its
+        // share of the node's limit.
         self.started_writes = self.started_writes.max(node_writes / MAX_MEMBERS);
-        // The rest is for the watches that the gateway opens for itself.
+        // Leave a sixteenth of the node's watches for those that the gateway opens for itself.
         let watches = node_watches / 16 * 15;
         self.values[Limit::Watches as usize] = watches;
         self.values[Limit::WatchKeyBytes as usize] = watches * KEY_BYTES_PER_WATCH;
@@ -403,7 +407,7 @@ impl Quota {
         let mut difference = self.take(permit.caller, amount.saturating_sub(permit.amount))?;
         permit.holdings.get_or_insert_with(|| Arc::clone(&self.holdings));
         difference.holdings.clone_from(&permit.holdings);
-        // Dropping it releases what the permit no longer needs.
+        // Dropping `difference` releases what the permit no longer needs.
         difference.amount = permit.amount.saturating_sub(amount);
         permit.amount = amount;
         Ok(())

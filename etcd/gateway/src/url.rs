@@ -18,7 +18,7 @@ use thiserror::Error;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     text: String,
-    /// The host as an address has it, which is in brackets for IPv6.
+    /// The host as it appears in a `HOST:PORT`, so an IPv6 address is in brackets.
     pub(crate) host: String,
     port: u16,
 }
@@ -35,8 +35,8 @@ impl Url {
         if unix.socket_path().is_some() { Some(unix) } else { Self::parse(text) }
     }
 
-    /// Returns the path of a Unix socket. As in etcd, what looks like a host and a port is a part
-    /// of it.
+    /// Returns the path of a Unix socket, or `None` for a TCP URL. As in etcd, the path is
+    /// everything after `://`, even if it looks like `HOST:PORT`.
     pub fn socket_path(&self) -> Option<&Path> {
         let (scheme, path) = self.text.split_once("://")?;
         (matches!(scheme, "unix" | "unixs") && !path.is_empty()).then_some(Path::new(path))
@@ -69,7 +69,7 @@ impl Url {
             ["http", "https"].into_iter().find(|known| known.eq_ignore_ascii_case(scheme))?;
         let (host, port) = rest.rsplit_once(':')?;
         let host = if host.is_empty() { "0.0.0.0" } else { host };
-        // Only the host is checked here, because `address` rejects port 0.
+        // Check only the host, with a dummy port, because `address::parse` rejects port 0.
         address::parse(&format!("{host}:1"), "")?;
         let host = match host.trim_matches(['[', ']']).parse().map(|ip: IpAddr| ip.to_canonical()) {
             Ok(IpAddr::V4(ip)) => ip.to_string(),

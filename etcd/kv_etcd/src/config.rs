@@ -122,8 +122,8 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
                 None => ListenAddress::Tcp(resolve(option, &listen_address(url))?),
             };
             let security = if url.is_https() { Security::Tls } else { Security::Plain };
-            // A metrics URL never shares: its plain text would open a client port that requires
-            // certificates.
+            // A metrics URL never shares an endpoint with a client URL. If it were plain text, that
+            // would open a client port that is meant to require certificates.
             match endpoints
                 .iter_mut()
                 .find(|other| other.address == address && kind == ListenerKind::Main)
@@ -141,7 +141,8 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
 /// the system allows that. Manifests rely on it in clusters that have only IPv6.
 fn listen_address(url: &Url) -> String {
     match url.address().strip_prefix("0.0.0.0:") {
-        // Only a socket that serves both families can bind an IPv4-mapped address.
+        // Test whether the system has dual-stack sockets: only a socket that serves both IPv4 and
+        // IPv6 can bind an IPv4-mapped address.
         Some(port) if UdpSocket::bind("[::ffff:0.0.0.0]:0").is_ok() => format!("[::]:{port}"),
         _ => url.address(),
     }

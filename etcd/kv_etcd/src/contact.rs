@@ -19,8 +19,8 @@ pub(super) fn of_member(record: &MemberRecord) -> Contact {
 }
 
 /// Returns the first of `urls` that other machines can dial. A loopback URL counts only if the
-/// member's `peer_address` is on the loopback too. It is etcd's default, and would otherwise lead
-/// each client to its own machine.
+/// member's `peer_address` is on the loopback too. A loopback URL is etcd's default, and would
+/// otherwise lead each client to its own machine.
 pub(super) fn client_url<'a>(urls: &'a [Url], peer_address: &str) -> Option<&'a Url> {
     let mut dialable = urls.iter().filter(|url| parse_reachable(&url.address()).is_some());
     let remote = dialable.clone().find(|url| !address::is_loopback(url.host()));

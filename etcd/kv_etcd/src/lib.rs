@@ -76,7 +76,7 @@ enum NodeEvent {
 ///
 /// Call it once, before the process has a logger or a second thread.
 pub fn run(settings: Settings) -> ExitCode {
-    // This must precede the log's thread.
+    // Prepare the process first, because that must happen before the log's thread starts.
     let prepared = prepare_process();
     let log = match start_log(&settings) {
         Ok(log) => log,
@@ -96,8 +96,8 @@ pub fn run(settings: Settings) -> ExitCode {
     {
         log::warn!("{error}; restarting");
         log.flush();
-        // Not every supervisor restarts a process that has failed. If this returns, the error asks
-        // for the restart.
+        // Restart with `exec`, because not every supervisor restarts a process that has failed. If
+        // `exec` fails, the error that is reported below asks the operator to restart.
         _ = Command::new(program).args(env::args_os().skip(1)).exec();
     }
     let error = start::SetAside::explain(error, &data_dir);
@@ -132,8 +132,8 @@ fn serve(settings: Settings) -> Result<()> {
     }
     allocator::prefer_low_addresses();
     allocator::start_purging(Some(settings.memory_bytes)).context("cannot start a thread")?;
-    // Every TLS configuration uses this provider, and `rustls` disables a version that has no suite
-    // in it.
+    // Apply the allowed cipher suites. Every TLS configuration uses this provider, and `rustls`
+    // disables a TLS version that has no suite in it.
     let provider = CryptoProvider {
         cipher_suites: settings.cipher_suites.clone(),
         ..(*kvstore_tls::provider()).clone()
@@ -201,7 +201,8 @@ fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent
         for event in events.try_iter() {
             is_node_running = matches!(event, NodeEvent::Started);
             if let NodeEvent::Ended(result) = event {
-                // A restart would forget the signal that has asked this member to stop.
+                // Exit instead of restarting during a shutdown, because a restart would forget the
+                // signal that has asked this process to stop.
                 if gateway.is_stopping()
                     && result.as_ref().is_err_and(|error| error.is::<start::Restart>())
                 {
@@ -219,8 +220,8 @@ fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent
         }
     }
     node.stop();
-    // A node that is still starting may wait for others indefinitely, and is safe to interrupt at
-    // any point.
+    // Wait only for a node that is running. One that is still starting may wait for other nodes
+    // indefinitely, and is safe to interrupt at any point.
     if is_node_running
         && let Ok(NodeEvent::Ended(Err(error))) = events.recv()
         && !error.is::<start::Restart>()

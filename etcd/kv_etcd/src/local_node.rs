@@ -15,7 +15,8 @@ use mio::{Registry, Token};
 use crate::metrics;
 use crate::relay::Relay;
 
-/// The endpoint to give to a driver of the local node. A driver needs one, but it is never dialled.
+/// A placeholder address for the local node. The gateway's client requires an endpoint, but never
+/// dials this one.
 pub(super) const ENDPOINT: &str = "0.0.0.0:1";
 
 /// The node as the gateway sees it.
@@ -45,8 +46,9 @@ impl LocalNode for Node {
     }
 
     fn adopt(&self, connection: PassedConnection) {
-        // A client dials all members alike, so one that uses a plain loopback URL cannot follow to
-        // `https` URLs.
+        // A client uses TLS either for all nodes or for none. If this connection differs in that
+        // from the advertised URL, the client cannot follow a redirect to another node, and is
+        // confined to this one.
         let has_tls = connection.stream.tls().is_some();
         let is_confined = self.client_url.as_ref().is_some_and(|url| url.is_https() != has_tls);
         self.relay.node.adopt(connection, is_confined);

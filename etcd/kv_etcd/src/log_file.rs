@@ -1,5 +1,6 @@
-//! A log file that `--enable-log-rotation` limits. Full files get the names that etcd gives them,
-//! such as `etcd-2026-01-31T23-59-59.999.log` for `etcd.log`, so the limits include those of etcd.
+//! A log file whose size `--enable-log-rotation` limits. Full files get the names that etcd gives
+//! them, such as `etcd-2026-01-31T23-59-59.999.log` for `etcd.log`, so the limits on their number
+//! and age also cover files that etcd has left.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -11,7 +11,8 @@ use kvstore_process::Exposition;
 use kvstore_protocol::client::RoleName;
 use kvstore_store::OperationCounts;
 
-/// Whether the watchdog's latest survey has found a conflict that only the operator can settle.
+/// Whether the watchdog's latest check of the other members has found that another cluster claims
+/// one of this cluster's addresses. Only the operator can settle that.
 pub(super) static HAS_CONFLICT: AtomicBool = AtomicBool::new(false);
 /// The size in bytes of the data that was set aside, and the command that removes it.
 pub(super) static SET_ASIDE: Mutex<Option<(u64, String)>> = Mutex::new(None);
@@ -79,7 +80,8 @@ fn write_store(out: &mut Exposition, metrics: &NodeMetrics) {
     // etcd evaluates a compare by reading a range.
     let help = "Ranges that this member read, including those of compares.";
     out.counter("etcd_mvcc_range_total", help, ranges + compares);
-    // Despite its name, this counter of etcd omits a `Txn` call that performs one operation.
+    // Despite its name, this counter omits a `Txn` call that performs only one operation, as it
+    // does in etcd.
     let help = "Requests in which this member performed more than one range, put or delete.";
     out.counter("etcd_mvcc_txn_total", help, batches);
     out.gauge("etcd_debugging_mvcc_keys_total", "Number of stored keys.", metrics.key_count);

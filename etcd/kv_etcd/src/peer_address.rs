@@ -1,8 +1,9 @@
 //! Finds the address at which the other members reach this process.
 //!
 //! etcd reads `--initial-advertise-peer-urls` only at the first start, so operators leave it
-//! unchanged when they move a member. The leader records a move only once the member advertises its
-//! new address. Until then, the next `member update` would replace the only address that works.
+//! unchanged when they move a member. The node must still advertise its new address, because the
+//! leader records a move only then. Until it does, the next `member update` would replace the only
+//! address that works.
 
 use std::net::{SocketAddr, UdpSocket};
 
@@ -10,13 +11,15 @@ use kv_gateway::url::Url;
 use kvstore_core::wire::entry::MemberRecord;
 use kvstore_net::resolve;
 
-/// Returns the `HOST:PORT` that the member with `record` advertises. That is `flagged`, the address
-/// from its flags, unless only a recorded address leads to one of its `listeners`.
+/// Returns the `HOST:PORT` that this node advertises, given its member's `record`. That is
+/// `flagged`, the address from its flags. If `flagged` does not lead to one of its `listeners` but
+/// an address in `record` does, it is that address.
 ///
 /// Blocks for DNS lookups if the record has an address other than `flagged`.
 pub(crate) fn choose(flagged: String, record: Option<&MemberRecord>, listeners: &[Url]) -> String {
     let Some(record) = record else { return flagged };
-    // An address that an operator has just approved may lead here through a proxy.
+    // Accept the flag without a check if it is the member's latest recorded address. An address
+    // that an operator has just approved may lead here through a proxy.
     if record.addresses().last().is_none_or(|latest| latest == flagged) {
         return flagged;
     }
@@ -32,7 +35,8 @@ pub(crate) fn choose(flagged: String, record: Option<&MemberRecord>, listeners: 
 
 /// Returns whether a socket that is bound to `listener` receives the connections to `target`.
 fn accepts(listener: SocketAddr, target: SocketAddr) -> bool {
-    // Only an IP address of this machine can be bound.
+    // The bind tests whether `target` is an IP address of this machine, because no other can be
+    // bound.
     listener == target
         || listener.port() == target.port()
             && listener.ip().is_unspecified()

@@ -1,4 +1,5 @@
-//! Blocking exchanges of frames with the peer port of another process, for surveys and the relay.
+//! Blocking exchanges of frames with the peer port of another process. They serve to ask other
+//! nodes about their state, and to relay calls.
 
 use std::io::{self, ErrorKind};
 use std::time::{Duration, Instant};
@@ -47,8 +48,8 @@ fn first_success<T>(attempts: impl IntoIterator<Item = Result<T>>) -> Result<T> 
 }
 
 /// Sends the output of `stream`, and returns the payload of its next frame. Fails unless a frame of
-/// the `expected` kind arrives. The connect, the first bytes and the rest each have `timeout`,
-/// because each can take a round trip. Every event of `poll` must be for `stream`.
+/// the `expected` kind arrives. `timeout` applies separately to connecting, to the first bytes and
+/// to the rest, because each can take a round trip. Every event of `poll` must be for `stream`.
 pub(crate) fn receive(
     poll: &mut Poll,
     stream: &mut Stream<impl Socket>,
@@ -73,7 +74,8 @@ pub(crate) fn receive(
         let remaining = timeout.checked_sub(began.elapsed()).context("no response")?;
         if !stream.is_readable() {
             match poll.poll(&mut events, Some(remaining)) {
-                // This process may have been stopped, which must not count against the other.
+                // This process may have been suspended. Restart the timeout, so that the pause does
+                // not count against the other process.
                 Err(error) if error.kind() == ErrorKind::Interrupted => began = Instant::now(),
                 result => result?,
             }
@@ -94,9 +96,9 @@ pub(crate) fn is_loading(error: &Error) -> bool {
     matches!(error.downcast_ref(), Some(Reject { reason: RejectReason::Loading, .. }))
 }
 
-/// Returns whether an exchange failed although the member may be running and reachable: a server
-/// has rejected it, failed the TLS handshake or responded in another release's format, or the cause
-/// is in this process.
+/// Returns whether an exchange failed in a way that does not show that the other node is down.
+/// Either a server did respond, with a rejection, a failed TLS handshake or another release's
+/// format, or this process lacked a resource.
 ///
 /// A closed connection does not count, because a proxy in front of a dead member also closes it.
 pub(crate) fn is_inconclusive(error: &Error) -> bool {

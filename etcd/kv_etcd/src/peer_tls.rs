@@ -53,7 +53,8 @@ pub(super) fn self_signed(hosts: Vec<String>, policy: Policy) -> Result<Credenti
     Ok(Credential::parse(None, Some((&cert.pem(), &signing_key.serialize_pem())), policy)?)
 }
 
-/// Checks that each setting has the others without which it would have no effect.
+/// Checks that each peer TLS setting is accompanied by the other settings that it needs to have an
+/// effect.
 fn check(settings: &Settings, is_https: bool) -> Result<()> {
     let flags = &settings.peer_tls;
     let local = [&settings.listen_peer_urls, &settings.advertise_peer_urls];

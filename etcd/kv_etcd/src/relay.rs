@@ -1,11 +1,12 @@
-//! Relays the gateway's connections to another member while the local node cannot get a link.
+//! Relays the gateway's connections to another node while the local node cannot get a link to its
+//! peers.
 //!
-//! That happens if this member has a new address and its old one does not respond. The others
+//! That happens if this node has a new address and its old one does not respond. The other nodes
 //! cannot tell it from a clone, so they serve it only as a [`Guest`], which is a client. That is
 //! enough for every call, including the `member update` that gives the node its links.
 //!
-//! One thread chooses the *host*, the member that serves this one. Each of the gateway's
-//! connections has a further thread, which copies bytes between it and the host.
+//! One thread chooses the *host*, the other node that serves this one's calls. Each of the
+//! gateway's connections has a further thread, which copies bytes between it and the host.
 
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -55,7 +56,8 @@ impl Relay {
 
     /// Opens a connection for the gateway. It is closed when the host changes.
     pub(crate) fn connect(&self) -> io::Result<PipeSocket> {
-        // The lock keeps a new connection to the node from outlasting the choice of a host.
+        // Hold the lock while connecting. Otherwise a host could be chosen meanwhile, and this
+        // connection to the local node would escape being closed.
         let current = self.host();
         let Some(host) = current.clone() else { return self.node.connect() };
         let (gateway_end, relay_end) = PipeSocket::pair()?;
@@ -88,13 +90,15 @@ impl Relay {
         }
     }
 
-    /// Returns the recorded address of this member at which another process proves its key, unless
-    /// this process has a recorded address too.
+    /// Looks for the original of which this process is a clone. Returns a recorded address of this
+    /// member at which another process proves that it has this node's key. Returns `None` if there
+    /// is none, or if this process is itself at a recorded address.
     fn find_original<'a>(&self, guest: &'a Guest) -> Option<&'a str> {
         let record = guest.configuration.record(guest.hello.node)?;
         record.addresses().filter(|_| guest.hello.has_moved).find(|address| {
             Dial::open(guest, address, self.tls.as_ref()).is_ok_and(|Dial { challenge, .. }| {
-                // A clone that was forced has the key too, but it is another member.
+                // A clone that was started with `--force-new-cluster` has the key too, but it is
+                // another member, and does not count.
                 challenge.key == guest.key.public()
                     && challenge.acceptor.member == guest.hello.member()
                     && challenge.acceptor != guest.hello.process()
@@ -112,7 +116,8 @@ impl Relay {
         });
         let accepts = |host: &&MemberRecord| {
             let greeting = self.dial(guest, host).and_then(|mut dial| {
-                // The host accepts a guest's proof silently, and responds only to a hello.
+                // Send a client's hello to learn whether the host has accepted this node as a
+                // guest. It does not respond to the proof itself.
                 frame::encode(FrameKind::ClientHello, dial.stream.output(), |out| {
                     ClientHello::CURRENT.encode(out)
                 });
@@ -170,8 +175,8 @@ impl Relay {
         loop {
             take_input(&mut gateway, &mut remote, &mut buffer)?;
             take_input(&mut remote, &mut gateway, &mut buffer)?;
-            // The gateway publishes this member's URLs once there is no host, so that request must
-            // not be sent.
+            // Check the host before sending. Once there is no host, the gateway publishes this
+            // member's URLs, and that request must not reach the former host.
             if self.host().as_ref() != Some(host) {
                 return Ok(());
             }

@@ -1,7 +1,8 @@
 //! Reads the variables with which etcdctl finds a cluster and logs in.
 //!
-//! etcdctl has a variable for every flag. The others are ignored on purpose: `ETCDCTL_PREFIX` must
-//! not widen a delete, and `ETCDCTL_INSECURE_SKIP_TLS_VERIFY` must not turn verification off.
+//! etcdctl has a variable for every flag. Those for other purposes are deliberately ignored:
+//! `ETCDCTL_PREFIX` must not widen a delete, and `ETCDCTL_INSECURE_SKIP_TLS_VERIFY` must not turn
+//! verification off.
 
 use std::env;
 use std::ffi::OsString;
@@ -19,7 +20,8 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 pub(crate) fn endpoints() -> Result<OsString, &'static str> {
     match env::var_os(ENDPOINTS_VARIABLE) {
         Some(endpoints) => Ok(endpoints),
-        // The default could be another cluster than the one that the user means.
+        // Do not fall back to the default endpoint, which could belong to a different cluster from
+        // the one that the user means.
         None if variable("ETCDCTL_DISCOVERY_SRV").is_some() => {
             Err("ETCDCTL_DISCOVERY_SRV is not supported: pass --endpoints")
         }
@@ -27,9 +29,10 @@ pub(crate) fn endpoints() -> Result<OsString, &'static str> {
     }
 }
 
-/// Returns whether etcdctl's variables are meant for `nodes`, which the user has named in another
-/// way. The certificates of another cluster would break the connection, and its password would be
-/// revealed. If they are, `nodes` gets the scheme that etcdctl would use, unless it has one.
+/// Returns whether etcdctl's variables are meant for `nodes`, which the user has named with an
+/// option or `KVSTORE_ENDPOINTS`. If so, and `nodes` has no scheme, sets the one that etcdctl would
+/// use. Variables that are meant for another cluster would break the connection with their
+/// certificates, and reveal that cluster's password.
 pub(crate) fn adopt(nodes: &mut Nodes, arguments: &Arguments) -> bool {
     let Some(list) = env::var_os(ENDPOINTS_VARIABLE) else {
         if is_verified_by_etcdctl_ca(arguments) {
@@ -57,7 +60,8 @@ fn is_verified_by_etcdctl_ca(arguments: &Arguments) -> bool {
 /// Fills in the settings that neither an option nor a `KVSTORE_*` variable has set.
 pub(crate) fn complete(arguments: &mut Arguments) -> Result<(), String> {
     arguments.tls = arguments.tls.clone().or_etcdctl_variables()?;
-    // A false value asks for TLS without naming a file. Go accepts `0`, `f` and `false`.
+    // Setting this variable to false turns TLS on without naming a certificate file. Go reads `0`,
+    // `f` and `false` as false.
     if variable("ETCDCTL_INSECURE_TRANSPORT").is_some_and(|text| text.starts_with(['0', 'f', 'F']))
     {
         arguments.nodes.scheme.get_or_insert(Scheme::Https);

@@ -4,8 +4,8 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue};
 
-/// What other programs accept, and what to use instead. An entry with two words is a subcommand or
-/// an option of its first word.
+/// Commands and options of other programs, each with what to use instead. In a name of two words,
+/// the second is a subcommand or an option of the first.
 const HABITS: &[(&[&str], &str)] = &[
     (&["set", "hset", "write"], "`put KEY VALUE`"),
     (&["setex", "psetex", "expire"], "`put KEY VALUE --ttl D`"),
@@ -59,7 +59,8 @@ pub(crate) fn advice(
     let is_habit = |habit: &&str| *habit == typed || habit.starts_with('-') && *habit == word;
     let instead = match HABITS.iter().find(|(habits, _)| habits.iter().any(is_habit)) {
         Some((_, instead)) => (*instead).to_owned(),
-        // redis-cli ignores the case of a command.
+        // redis-cli accepts commands in upper case, so suggest our lower-case command of the same
+        // name.
         None => format!("`{}`", command.find_subcommand(&typed)?.get_name()),
     };
     let shown = parent.map_or(rejected.clone(), |it| format!("{} {rejected}", it.get_name()));

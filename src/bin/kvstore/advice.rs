@@ -1,4 +1,5 @@
-//! Adds the options and commands of `kvstore` to the node's errors, which name none.
+//! Extends the node's error messages, which name no options or commands, with those of `kvstore`
+//! that can fix the error.
 
 use std::error::Error;
 

@@ -54,7 +54,8 @@ pub(crate) struct CertsFlags {
 }
 
 fn name(text: &str) -> Result<String, &'static str> {
-    // File names ignore case on macOS.
+    // Reject `CA` too: file names ignore case on macOS, so its files would overwrite those of the
+    // CA.
     if !is_valid_name(text) || text.contains('/') || text.eq_ignore_ascii_case("ca") {
         return Err("a name must be usable as a file name, and must not be `ca`");
     }
@@ -87,7 +88,7 @@ impl CertsFlags {
             .with_context(|| format!("cannot create {}", directory.display()))?;
         if !directory.join("ca.crt").exists() && !directory.join("ca.key").exists() {
             let key = KeyPair::generate()?;
-            // Tools tell CAs apart by name, so each gets its own.
+            // Tools tell CAs apart by name, so each CA gets a random one.
             let name = format!("kvstore CA {:08x}", rand::random::<u32>());
             let mut ca = parameters(&name, Vec::new(), CA_DAYS)?;
             ca.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

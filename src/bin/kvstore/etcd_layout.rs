@@ -42,8 +42,9 @@ pub(crate) fn describe_missing_data(path: &Path) -> String {
     format!("the directory contains no cluster data. {advice}")
 }
 
-/// Returns the path of `name` in the directory `member`, which is `path` or lies in it. If `member`
-/// is unreadable, the path counts as found, so that the operator sees the error from opening it.
+/// Returns the path of `name` in the directory `member`, or `None` if it does not exist. `path` is
+/// either `member` or its parent. If `member` is unreadable, the path counts as found, so that the
+/// operator sees the error from opening it.
 fn find_in_member(path: &Path, name: &str) -> Option<PathBuf> {
     let member = if is_data_dir(path) { &path.join(MEMBER) } else { path };
     Some(member.join(name)).filter(|found| match fs::metadata(found) {

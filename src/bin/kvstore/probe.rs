@@ -64,7 +64,8 @@ pub(crate) fn run(flags: &ProbeFlags) -> ExitCode {
 fn check(flags: &ProbeFlags) -> anyhow::Result<()> {
     let page = &flags.page;
     let timeout = Duration::from_millis(flags.timeout_ms);
-    // A container may have the variables for `kv_client`, and still serve its probes in plain text.
+    // Use TLS only for an https:// URL. A container may have the TLS variables for `kv_client`, and
+    // still serve its health checks in plain text.
     let files = match page.scheme {
         Some(Scheme::Https) => flags.tls.files(page.scheme).map_err(anyhow::Error::msg)?,
         _ => None,

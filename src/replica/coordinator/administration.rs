@@ -113,7 +113,8 @@ impl Replica {
         author: &Author,
         to: NodeId,
     ) -> RequestResult {
-        // During a transfer, this leader cannot promise to stay, and Raft rejects the request.
+        // During a transfer, this leader cannot promise to stay. The request then goes on to Raft,
+        // which rejects it.
         if to == self.raft.member().id && !self.raft.status().is_transferring() {
             self.leader_choice.on_chosen(now, self.raft.term());
             self.respond(waiter, ResponseBody::Transferred);
@@ -126,16 +127,17 @@ impl Replica {
         Ok(())
     }
 
-    /// Serves one request of an export. `Begin` must have waited for its read index.
+    /// Serves one request of an export. The caller must already have waited for the read index of
+    /// an `ExportStep::Begin`.
     fn on_export_step(
         &mut self,
         now: Instant,
         pending: PendingRequest,
         step: ExportStep,
     ) -> RequestResult {
-        // An export belongs to its account. A node that has restarted without a leader cannot check
-        // users, so it must be impossible to get this account without the same token or
-        // certificate.
+        // Only the account that began an export may continue it. A node that has restarted without
+        // a leader cannot check users, so derive the account from the token or certificate itself:
+        // no other client can then get the same one.
         let account = match &pending.author {
             Author::Anonymous => pending.connection_account,
             author => Account(digest_of(&to_bytes(author)) as u64),
@@ -154,8 +156,8 @@ impl Replica {
             .then(|| self.state_without_directory())
             .flatten();
         match step {
-            // This node may only be lagging, and its log would then lack writes that `Begin` waits
-            // for.
+            // A node that has a leader may merely be lagging. A local export would then lack writes
+            // that an ordinary export waits for.
             ExportStep::BeginLocal if self.raft.status().is_sticky(now) => {
                 Err(busy("this node has a leader: request an ordinary export"))
             }
@@ -181,8 +183,9 @@ impl Replica {
         }
     }
 
-    /// Returns whether a local export can begin: the state and the log are at rest, and neither is
-    /// known to be incomplete or disputed. A log that `is_in_memory` need not be synced.
+    /// Returns whether a local export can begin. No entry may be partly applied, the log must be
+    /// synced unless `is_in_memory` is set, and the data must not be known to be incomplete or
+    /// disputed.
     fn can_export_log(&self, is_in_memory: bool) -> bool {
         let is_disputed = self
             .integrity

@@ -61,7 +61,9 @@ impl Replica {
             return Err(self.not_leader());
         }
         if let Some(leader) = self.relay_target(&pending) {
-            // The leader checks the user, but it may have been started without the root password.
+            // The leader checks the user, but it may have been started without the root password
+            // and would then allow everything. So a node that is waiting for the root user checks
+            // first.
             if self.authorizer().awaits_root() {
                 self.authorizer().authorize(&pending)?;
             }
@@ -82,7 +84,8 @@ impl Replica {
         let is_for_leader = route == Route::Leader;
         if (is_for_leader || timing == Timing::Read) && self.leader().is_none()
             || is_for_leader && !self.knows_better_leader(now, pending.request.options.unresponsive_leader)
-            // The link to the leader is down, and a redirect would be of no use to this client.
+            // This client needs its request relayed, but the link to the leader is down. Park the
+            // request, because the client cannot follow a redirect.
             || is_for_leader && !self.raft.is_leader() && self.relays_unasked(&pending)
         {
             return self.requests.parking.park(now, pending, &mut self.timers);
@@ -104,16 +107,18 @@ impl Replica {
         Ok(())
     }
 
-    /// Checks the user of a request on its arrival. Returns whether that check needs a read index.
+    /// Checks the user's permissions when a request arrives. Returns `true` if the request must
+    /// wait for a read index and then be checked again.
     fn needs_read_index_for_user(&mut self, pending: &PendingRequest) -> RequestResult<bool> {
         Ok(self.authorizer().authorize_on_arrival(pending)?
             || is_checked_only_by_leader(&pending.request.body)
                 && !self.authentication.upkeep.is_leader_current(self.raft.term(), self.raft.log()))
     }
 
-    /// Returns what a request waits for on this node. A read that would miss something in the local
-    /// state becomes linearizable: keys that this node served before its restart must not appear to
-    /// be deleted, and a local read must reflect its client's earlier responses.
+    /// Returns what a request must wait for on this node. A stale or local read becomes
+    /// linearizable if the local state is too old for it. This ensures that keys which this node
+    /// served before its restart do not appear deleted, and that a local read reflects its client's
+    /// earlier responses.
     fn timing_of(&self, pending: &PendingRequest) -> Timing {
         let timing = pending.request.body.properties().timing;
         let local_after = pending.request.options.local_after;
@@ -136,7 +141,8 @@ impl Replica {
     ) -> RequestResult {
         use RequestBody as R;
         let max_bytes = pending.max_result_bytes();
-        // An arm that returns has no response yet, or none at all.
+        // An arm that returns early has passed the request on or needs no response. The other arms
+        // produce the response.
         let body = match pending.request.body {
             R::Write(ref write) => {
                 return self.on_write(now, waiter, write.clone(), pending, false);
@@ -197,7 +203,7 @@ impl Replica {
             | R::RecordBackup
             | R::Top { .. }
             | R::Journal(_) => return self.administer(now, waiter, pending, work_bytes),
-            // The server has handled it on arrival.
+            // The server has already handled this request when it arrived.
             R::Gateway(_) => return Ok(()),
             R::LogIn { .. } if !self.state.users().is_enabled() => {
                 return Err(AuthError::NotEnabled.into());
@@ -230,7 +236,7 @@ impl Replica {
         self.page_response(now, range, page)
     }
 
-    /// Returns a further page of a large result, and retains the changes that the next one needs.
+    /// Returns a further page of a large result, and keeps the history that the next page needs.
     fn result_page(
         &mut self,
         now: Instant,
@@ -245,8 +251,8 @@ impl Replica {
         self.page_response(now, range, page)
     }
 
-    /// Starts `watch`, and returns its first response. `is_local` says that its request did not
-    /// need the leader.
+    /// Starts `watch`, and returns its first response. `is_local` is set if the request was served
+    /// without a read index from the leader.
     fn start_watch(
         &mut self,
         waiter: Waiter,
@@ -254,7 +260,8 @@ impl Replica {
         is_local: bool,
     ) -> RequestResult<ResponseBody> {
         self.watches.start(waiter, watch, self.state.changes())?;
-        // A local watch does not show that this node still receives commits.
+        // Only a read index from the leader shows that this node still receives commits, and a
+        // local watch has none.
         if !is_local {
             self.watches.leader_check.on_read_served();
         }
@@ -278,7 +285,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Returns the leader if the request should be relayed there, and this node can do that.
+    /// Returns the leader, if the request should be relayed to it and this node has a link to it.
     fn relay_target(&self, pending: &PendingRequest) -> Option<Member> {
         let leader = self.leader()?;
         if self.raft.is_leader() {
@@ -291,8 +298,9 @@ impl Replica {
         (is_wanted && self.membership.members.is_linked(leader)).then_some(leader)
     }
 
-    /// Returns whether the sender of a request can reach the leader only through this node. A
-    /// request that has already been relayed is not relayed again, so it cannot circulate.
+    /// Returns whether a request must be relayed even if its client has not asked for that, because
+    /// the client can reach the leader only through this node. A request that has already been
+    /// relayed is not relayed again, so it cannot circulate.
     fn relays_unasked(&self, pending: &PendingRequest) -> bool {
         let has_no_address = |leader: Member| {
             self.membership
@@ -319,8 +327,8 @@ impl Replica {
             self.reject(pending.waiter(), RequestError::NoLeader);
         } else if matches!(pending.request.body, RequestBody::Write(_)) && !self.takes_requests(now)
         {
-            // The server is not reading from its own clients now, and relayed writes must not
-            // overtake them.
+            // The log is too full for the server to read from this node's own clients, and relayed
+            // writes must not overtake theirs.
             self.reject(pending.waiter(), at_limit("uncommitted_bytes", LOG_FULL));
         } else {
             self.serve(now, pending);
@@ -332,8 +340,8 @@ impl Replica {
             .is_some_and(|configuration| configuration.member(peer.id) == Some(peer))
     }
 
-    /// Stops waiting for the requests that were relayed to a leader for which `is_lost` holds. They
-    /// may still be applied.
+    /// Rejects with `LeadershipLost` the requests that were relayed to a leader for which `is_lost`
+    /// returns `true`. Those requests may still be applied.
     pub(super) fn reject_relayed(&mut self, is_lost: impl Fn(Member) -> bool) {
         let waiters = self.relay.take_lost(is_lost);
         self.reject_lost(waiters);
@@ -354,8 +362,8 @@ impl Replica {
         self.raft.is_leader() || unresponsive.is_none_or(is_news)
     }
 
-    /// Reports the progress of a connection's watches: after their events, or immediately if it has
-    /// none.
+    /// Reports the revision up to which a connection's watches are complete. The report follows
+    /// their pending events, or is sent immediately if the connection has no watches.
     fn on_watch_progress(&mut self, waiter: Waiter) -> RequestResult {
         if self.watches.request_progress(waiter) {
             return Ok(());
@@ -391,14 +399,15 @@ impl Replica {
 
     /// Handles a write on the leader.
     ///
-    /// If the result is already recorded, it is committed and is returned immediately. If an
-    /// earlier attempt is in the log, the client waits for that entry. Otherwise the write is
-    /// proposed, unless it is expensive and must wait in the pacer's queue. `has_waited` says that
-    /// it has done so.
+    /// If the write's session has recorded its result, that result is committed and is returned
+    /// immediately. If an earlier attempt is in the log, the client waits for that entry. Otherwise
+    /// the write is proposed, unless it is expensive and must wait in the pacer's queue.
+    /// `has_waited` is set if the write comes from that queue.
     ///
-    /// Named sessions are an exception. A closed name can be reused with the same sequence numbers,
-    /// and a deposed leader may not know about the close. So their recorded results are returned
-    /// only after a linearizable read, and their retries never wait for an earlier attempt's entry.
+    /// Named sessions are an exception. The name of a closed session can be reused with the same
+    /// sequence numbers, and a deposed leader may not know that the session was closed. So their
+    /// recorded results are returned only after a linearizable read, and their retries never wait
+    /// for an earlier attempt's entry.
     fn on_write(
         &mut self,
         now: Instant,
@@ -412,8 +421,9 @@ impl Replica {
             if let ClientId::Named(_) = write.client {
                 return self.on_read(now, pending);
             }
-            // Computing a transaction's results again can take long, so it counts towards the limit
-            // on reads. Reads also wait for an entry in progress, which may be this write.
+            // Queue the retry as a read in two cases. Recomputing a transaction's results can take
+            // long, so it must count towards the limit on reads. And an entry that is only partly
+            // applied may be this very write, and reads wait until it is complete.
             if pending.is_scan() || self.state.is_busy() {
                 return self.on_stale_read(now, pending);
             }
@@ -484,8 +494,8 @@ impl Replica {
         }
     }
 
-    /// Handles the lease grants and renewals that arrived in this turn. `now` must be from after
-    /// they were read.
+    /// Handles the lease grants and renewals that arrived in this turn. `now` must have been taken
+    /// after those requests were read from their sockets.
     pub(super) fn serve_lease_arrivals(&mut self, now: Instant) {
         for pending in std::mem::take(&mut self.leases.arrived) {
             let waiter = pending.waiter();
@@ -497,7 +507,7 @@ impl Replica {
         }
     }
 
-    /// Adds a renewal to those that this turn starts.
+    /// Queues a lease renewal, which this turn starts together with the others that have arrived.
     fn on_renewal(
         &mut self,
         now: Instant,
@@ -514,7 +524,8 @@ impl Replica {
             return Err(error);
         }
         let mut waiter = pending.waiter();
-        // The leases of a batch may have different users, so `authorize_renewals` records those.
+        // The leases of a batch may have different users, so `authorize_renewals` records their
+        // holders instead.
         if let Renewal::Single(id) = renewal {
             self.record_holder(id, &pending.author, waiter);
         }
@@ -531,8 +542,9 @@ impl Replica {
         }
     }
 
-    /// Returns the leases of `batch`, with `None` for each that its user may not renew. Also notes
-    /// the tokens that are used, and the leases' holders. `sender` is the user of the request.
+    /// Returns the leases of `batch`, with `None` for each that its user may not renew. Also
+    /// records which tokens were used, and who holds each lease. A group without its own proof of
+    /// identity counts as coming from `sender`.
     fn authorize_renewals(
         &mut self,
         sender: &Author,
@@ -565,7 +577,8 @@ impl Replica {
             ClientConnection::RELAY => self.relay.follower_of(waiter).map(Sender::Member),
             client => Some(Sender::Client(client)),
         };
-        // Renewals of leases that do not exist need no permission, and must not displace others.
+        // Any client may renew a lease that does not exist, so recording such renewals would let it
+        // displace the holders of real leases.
         if let Some(sender) = sender
             && self.state.leases().contains(lease)
         {
@@ -645,7 +658,8 @@ impl Replica {
 
     /// Serves a read whose read index has been applied. Returns the work that it took, in bytes.
     fn respond_to_read(&mut self, now: Instant, mut pending: PendingRequest) -> u64 {
-        // The login may have been applied only while the read waited.
+        // Identify the user again, because the login that created its token may have been applied
+        // while the read waited.
         self.authentication.identify(&mut pending, self.state.users());
         let waiter = pending.waiter();
         let mut work_bytes = 0;
@@ -653,8 +667,9 @@ impl Replica {
         let error = if pending.is_abandoned_scan(now) {
             busy("the deadline passed while the read waited for other expensive reads")
         } else if let Err(error) = self.authorizer().authorize(&pending) {
-            // The users have changed since this stale read arrived, and its login may still be
-            // unapplied. Routing it again gets it a read index.
+            // The users have changed since this stale read arrived, and this node may not have
+            // applied its login yet. Route the read again, so that it waits for a read index and is
+            // then checked again.
             if self.timing_of(&pending) == Timing::Stale && !pending.awaits_authorization {
                 self.serve(now, pending);
                 return estimate;
@@ -673,12 +688,13 @@ impl Replica {
             return work_bytes;
         };
         self.reject(waiter, error);
-        // Checking the permissions of a scan can take as long as the scan itself.
+        // Count the estimated work even for a rejection, because checking the permissions of a scan
+        // can take as long as the scan itself.
         estimate.max(ITEM_BYTES as u64)
     }
 
-    /// Runs a read-only transaction, and holds its revision if the client must read the results in
-    /// pages.
+    /// Runs a read-only transaction. If the client must read the results in pages, keeps the
+    /// history that those pages need.
     fn txn_response(
         &mut self,
         now: Instant,
@@ -689,7 +705,9 @@ impl Replica {
         let body =
             self.state.read_counted(txn, max_bytes, work_bytes).unwrap_or_else(ResponseBody::Error);
         if let ResponseBody::Outline(_) = body {
-            // An outline stands for a result that exceeds `max_bytes` or a whole response.
+            // An `Outline` replaces a result that is larger than `max_bytes` or than one response.
+            // The client may read that result in pages only if its own limit is larger than one
+            // response.
             if max_bytes <= MAX_RESPONSE_BYTES {
                 return Err(RequestError::Store(StoreError::ResultTooLarge));
             }
@@ -703,7 +721,8 @@ impl Replica {
         Ok(body)
     }
 
-    /// Returns the response for a page of `range`, and holds its revision if more pages may follow.
+    /// Returns the response for a page of `range`. If more pages may follow, keeps the range's
+    /// revision in the history.
     fn page_response(
         &mut self,
         now: Instant,
@@ -746,8 +765,8 @@ impl Replica {
     }
 
     /// Rejects all waiting requests and ends all watches, so that their clients try other nodes.
-    /// Call this when the node is removed, quarantined or withdrawn, since it applies no more
-    /// entries.
+    /// Call this when the node is removed, is quarantined or has lost its data directory, because
+    /// it then applies no more entries.
     pub fn dismiss_clients(&mut self, transport: &mut dyn Transport) {
         let writes = self.requests.writes.take_overwritten(LogIndex(u64::MAX));
         self.reject_lost(writes);

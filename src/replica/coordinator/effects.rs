@@ -74,8 +74,9 @@ impl Replica {
         }
     }
 
-    /// Step 1: sends the messages that promise nothing about the disk, which also include pre-votes
-    /// and read confirmations. Followers can then write their logs while this node writes its log.
+    /// Step 1: sends the messages that promise nothing about the disk: entries, heartbeats,
+    /// pre-votes and read confirmations. Followers can then write their logs while this node writes
+    /// its log.
     fn send_entries_and_heartbeats(
         &self,
         turn: &mut Turn,
@@ -89,9 +90,9 @@ impl Replica {
         }
     }
 
-    /// Step 2: applies the committed entries and responds. They are durable on a majority, so they
-    /// need not wait for this turn's sync. If no client is waiting, the sync goes first, because
-    /// the leader may be waiting for it.
+    /// Step 2: applies the committed entries and responds to their clients. These entries are
+    /// durable on a majority, so they need not wait for this turn's sync. If no client is waiting,
+    /// they are applied after the sync instead, because the leader may be waiting for that sync.
     fn apply_already_committed(
         &mut self,
         turn: &mut Turn,
@@ -139,8 +140,9 @@ impl Replica {
         Ok(())
     }
 
-    /// Step 4: once the write has completed, sends the messages that a crash must not make false,
-    /// which also include vote requests. Raft releases them only when it is notified of the sync.
+    /// Step 4: once the log write has completed, sends the messages that must stay true after a
+    /// crash: votes, vote requests and acknowledgements. Raft releases them only when it is
+    /// notified of the sync.
     fn send_votes_and_acknowledgements(
         &mut self,
         turn: &mut Turn,
@@ -163,8 +165,8 @@ impl Replica {
         transport.flush();
     }
 
-    /// Step 5: applies the entries that the sync has committed or that step 2 has left, and
-    /// responds.
+    /// Step 5: applies the entries that the sync has committed or that step 2 has not applied, and
+    /// responds to their clients.
     fn apply_newly_committed(
         &mut self,
         turn: &mut Turn,
@@ -180,7 +182,8 @@ impl Replica {
         }
         self.send_to_clients(clock, transport);
         let applied_bytes = self.state.work_bytes() - turn.work_before;
-        // An entry that takes several turns is no sign of lag by itself.
+        // Report no work to the pacer while an entry is partly applied: one entry that takes
+        // several turns does not show that this node is lagging.
         let finished_bytes = if self.state.is_busy() { 0 } else { applied_bytes };
         self.pacer.end_turn(turn.began, clock, finished_bytes, self.raft.log());
         self.snapshots.on_work(applied_bytes);
@@ -222,8 +225,8 @@ impl Replica {
         self.space.prepare_segment(now, &self.raft, &mut self.storage);
     }
 
-    /// Transfers leadership if another voter is better. This depends on the free space, so it comes
-    /// after the measurement.
+    /// Transfers leadership if another voter would be a better leader. The choice depends on the
+    /// free space, so this must run after `manage_space`.
     fn choose_leader(&mut self, now: Instant, transport: &mut dyn Transport) {
         let Self { leader_choice, raft, membership, space, slowness, .. } = self;
         leader_choice.notify_target(transport);
@@ -234,7 +237,7 @@ impl Replica {
     }
 
     /// Sends join requests to the leader, and this node's status to the members. The status
-    /// includes the free space, so this step comes after the measurement.
+    /// includes the free space, so this must run after `manage_space`.
     fn report_to_peers(&mut self, now: Instant, transport: &mut dyn Transport) {
         self.membership.note_acknowledged(&self.raft);
         self.membership.reconfiguration.forward_join_requests(&self.raft, transport);
@@ -249,7 +252,8 @@ impl Replica {
             self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
             self.release_memory(now);
         }
-        // A quarantined leader cannot resign until a follower has all its entries.
+        // A quarantined leader must still read entries from disk for its followers, because it
+        // cannot resign until one of them has its whole log.
         if self.has_state() || self.raft.is_leader() {
             for from in self.raft.status().wanted_entries() {
                 self.storage.read_entries(from);

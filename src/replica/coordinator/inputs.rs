@@ -55,12 +55,13 @@ impl Replica {
             | PeerMessage::ManualTransfer => {}
             PeerMessage::RelayRequest(request) => self.on_relay_request(now, from, *request),
             PeerMessage::RelayResponse(relayed) => {
-                // Errors do not show that the sender still leads. A former leader has only a few
-                // results left to send, but it can keep rejecting requests indefinitely.
+                // Only a successful response shows that the sender still leads. A former leader has
+                // only a few results left to send, but it can keep rejecting requests indefinitely.
                 if !matches!(relayed.response.body, ResponseBody::Error(_)) {
                     self.raft.on_still_leading(from);
                 }
-                // This lets the client read its write here without a further round trip.
+                // Tell Raft how far the leader has applied, so that the client can read its write
+                // on this node without a further round trip.
                 self.raft.on_leader_applied(from, relayed.response.term, relayed.response.index);
                 self.relay.on_response(from, *relayed, &mut self.responses)
             }
@@ -81,8 +82,8 @@ impl Replica {
                     &self.membership.members.names,
                 )
             }
-            // The log must not overtake the snapshot that is being loaded. The leader sends the
-            // entries again.
+            // Drop entries while a snapshot is being loaded, because the log must not get ahead of
+            // it. The leader sends them again.
             PeerMessage::Raft(Message::AppendEntries(_)) if !self.snapshots.has_state() => {
                 self.raft.on_still_leading(from)
             }
@@ -95,9 +96,9 @@ impl Replica {
         }
     }
 
-    /// Notifies Raft that data from a member, or with `None` from a peer that may be the leader,
-    /// has arrived but is not read yet. This delays an election, because the data may contain a
-    /// heartbeat or a response to one.
+    /// Notifies Raft that data from the member `from` has arrived but has not been read yet. `None`
+    /// stands for an unidentified peer, which may be the leader. This delays an election, because
+    /// the data may contain a heartbeat or a response to one.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         self.raft.on_unread(now, from);
     }
@@ -123,8 +124,8 @@ impl Replica {
         self.requests.on_client_hello(client, account);
     }
 
-    /// Charges the watches and reads of a connection without a certificate to its `machine` while
-    /// they have no user.
+    /// Records the `machine` of a connection that has no certificate. Its watches and reads count
+    /// towards that machine's limits unless they have a user.
     pub fn charge_to_machine(&mut self, client: ClientConnection, machine: Account) {
         self.requests.machines.insert(client, machine);
     }
@@ -156,13 +157,13 @@ impl Replica {
         self.serve(now, pending);
     }
 
-    /// Takes the `Top` requests that have been permitted since the last call. The server responds
-    /// to them.
+    /// Takes the `Top` requests that have passed the permission check since the last call. The
+    /// caller must respond to them.
     pub(crate) fn take_top_requests(&mut self) -> Vec<TopRequest> {
         std::mem::take(&mut self.observations.top_requests)
     }
 
-    /// Returns the journal, which the server loads and saves.
+    /// Returns the journal of this node's events, which the server loads from disk and saves.
     pub(crate) fn journal(&mut self) -> JournalFile<'_> {
         let Self { observations, storage, membership, raft, .. } = self;
         JournalFile { recorder: &mut observations.event_log.recorder, storage, membership, raft }
@@ -202,7 +203,8 @@ impl Replica {
         self.leader_choice.on_unhealthy(peer);
         self.raft.on_link(now, peer, LinkEvent::Up);
         self.snapshots.sender.on_link_up(now, peer);
-        // The new link may replace one that was carrying relayed requests.
+        // The new link may replace one that was carrying relayed requests, whose responses will
+        // then never arrive.
         self.reject_relayed(|leader| leader == peer);
         if self.leader() == Some(peer) {
             self.serve_parked(now);
@@ -233,14 +235,16 @@ impl Replica {
         self.membership.reconfiguration.on_join_request(now, join_request);
     }
 
-    /// As the leader, gives the unresponsive `member` an empty data directory with this
-    /// `incarnation` and the same key, at the next opportunity.
+    /// Makes this node, as the leader, change the record of the unresponsive `member` at the next
+    /// opportunity. The record keeps its key, but then lists the empty data directory that has
+    /// `incarnation`.
     pub fn renew(&mut self, member: Member, incarnation: Incarnation) {
         self.membership.reconfiguration.renewal = Some((member, incarnation));
     }
 
-    /// Sets the keys that members have proven and that the configuration lacks. As the leader, this
-    /// node records them, together with the random `secret` if the configuration has none.
+    /// Sets the public keys that members have proven to hold, but that the configuration lacks. If
+    /// this node leads, it adds them to the configuration, together with the random `secret` if the
+    /// cluster has none yet.
     pub fn set_unrecorded_keys(
         &mut self,
         now: Instant,
@@ -286,8 +290,8 @@ impl Replica {
             match timer {
                 ReplicaTimer::Raft => self.raft.tick(now),
                 ReplicaTimer::Parked { slot } => self.on_parking_timeout(now, slot, key),
-                // Tokens must not expire while a full disk prevents both their renewal and a new
-                // login.
+                // Postpone the expiry while the disk is full, because users can then neither renew
+                // their tokens nor log in again.
                 ReplicaTimer::Expiry
                     if self.state.users().is_enabled()
                         && self

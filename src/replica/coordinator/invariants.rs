@@ -17,7 +17,8 @@ impl Replica {
         assert_eq!(self.state.index(), applied, "the state machine must follow the log");
         assert!(self.snapshot_index() <= applied, "a snapshot must cover only applied entries");
 
-        // The server may pass in further events after the turn, so Raft's role can be newer.
+        // Use the leader that the last turn observed. The server may have passed in further events
+        // since, which can have changed Raft's role.
         let is_leader = self.requests.observed_leader() == Some(self.raft.member());
         if self.clock.started().is_some() {
             assert!(is_leader, "only a leader's cluster clock may run");

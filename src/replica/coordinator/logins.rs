@@ -1,5 +1,5 @@
-//! Completes logins once their passwords have been checked, and proposes the commands about users
-//! that no client waits for.
+//! Completes logins once their passwords have been checked, and proposes the background commands
+//! about users, such as token renewals.
 
 use kvstore_core::raft::{Priority, ProposeError};
 use kvstore_core::time::Instant;
@@ -31,8 +31,8 @@ impl Replica {
         std::mem::take(&mut self.authentication.viewer_logins)
     }
 
-    /// Completes the requests whose password has been checked, and sends the commands about users
-    /// that are due.
+    /// Completes the requests whose password has been checked, and sends or proposes the background
+    /// commands about users that are due.
     pub(super) fn work_on_users(&mut self, now: Instant, transport: &mut dyn Transport) {
         while let Some((pending, verdict)) =
             self.authentication.passwords.next_finished(now, self.state.users(), &mut self.storage)
@@ -46,8 +46,9 @@ impl Replica {
                 self.reject(waiter, error);
             }
         }
-        // A node that follows a leader applies such an entry within a round trip, so it is spared
-        // the work of decoding each entry twice.
+        // Search the unapplied entries for one that turns authentication on or off, but only if
+        // this node may be missing commits. A node that follows a leader applies such an entry
+        // within a round trip, so it need not decode each entry twice.
         if self.authorizer().may_miss_commits() {
             self.authentication.switch_search.advance(self.raft.log());
         }
@@ -81,8 +82,8 @@ impl Replica {
             .deadline(self.state.users().is_enabled() && !self.watches.is_empty())
     }
 
-    /// Proposes a command that no client waits for. If that fails, its sender repeats it for as
-    /// long as it matters.
+    /// Proposes a command about users that no client waits for. A failure is ignored, because the
+    /// command's sender repeats it for as long as it is needed.
     pub(super) fn propose_user_command(&mut self, now: Instant, command: UserCommand) {
         if self.space.check_renewal(&self.raft, &self.state, &self.membership.members.names).is_ok()
         {
@@ -93,7 +94,8 @@ impl Replica {
         }
     }
 
-    /// Proposes the token of a login, or responds with the journal or the hash of a new password.
+    /// Completes a request whose password work has succeeded. For a login, proposes its token.
+    /// Otherwise responds with the journal, or with the hash of a new password.
     fn on_password_matched(
         &mut self,
         now: Instant,
@@ -102,7 +104,7 @@ impl Replica {
     ) -> RequestResult {
         let waiter = pending.waiter();
         if let RequestBody::Journal(JournalRequest::ReadAs { name, .. }) = pending.request.body {
-            // The users may have changed during the check.
+            // The users may have changed while the password was being checked.
             self.authorizer().check_users_are_known()?;
             if self.state.users().hash_of(&name) != Some(&hash) {
                 return Err(AuthError::WrongPassword.into());
@@ -117,7 +119,8 @@ impl Replica {
             self.respond(waiter, ResponseBody::Users(UserReport::Hash(hash)));
             return Ok(());
         };
-        // A login may use the disk's reserve, because the operator needs one to delete keys.
+        // A login may use the disk's reserve, because the operator must log in to delete keys and
+        // so free space.
         self.space.check_renewal(&self.raft, &self.state, &self.membership.members.names)?;
         self.requests.writes.check_limit(waiter.account)?;
         let login = UserCommand::LogIn {

@@ -33,8 +33,9 @@ impl Replica {
         }
     }
 
-    /// Returns the state after all entries of the log, if the directory is lost and the unapplied
-    /// entries are in memory. They can include writes that the leader has acknowledged.
+    /// Returns a clone of the state with all remaining log entries applied, since those can include
+    /// writes that the leader has acknowledged. Returns `None` unless the data directory is lost
+    /// and all unapplied entries are in memory.
     pub(super) fn state_without_directory(&self) -> Option<StateMachine> {
         let (log, next) = (self.raft.log(), self.state.index().next());
         let is_possible =

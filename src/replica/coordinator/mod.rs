@@ -1,5 +1,6 @@
-//! [`Replica`], which owns the parts and passes each what it needs from the others. Only code that
-//! changes several parts belongs here.
+//! Defines [`Replica`], which owns all parts of a node, such as Raft, the storage and the watches,
+//! and passes each what it needs from the others. Only code that changes several parts belongs
+//! here.
 //!
 //! | file | contents |
 //! |---|---|
@@ -63,7 +64,7 @@ pub struct ReplicaOptions {
     pub versions: VersionRange,
     /// How long all members must have run a new release before the cluster version is raised.
     pub upgrade_after: Duration,
-    /// The duration from which a call is logged as slow, or zero to log none.
+    /// A call that takes at least this long is logged as slow. Zero turns that logging off.
     pub slow_call: Duration,
     /// The maximum number of watches on this node.
     pub max_watches: usize,
@@ -75,8 +76,8 @@ pub struct ReplicaOptions {
     /// Whether writes are synced to disk (`false` with `--unsafe-no-fsync`). The replica only
     /// reports this in `status`.
     pub fsync: bool,
-    /// Gives the members' names and client addresses, or is `None` if clients use the same
-    /// addresses as the members.
+    /// The function that gives the members' names and client addresses, or `None` if clients use
+    /// the same addresses as the members.
     pub contact_of: Option<ContactOf>,
     /// When to take snapshots, and how much of the log to keep after one.
     pub snapshots: SnapshotOptions,
@@ -90,8 +91,8 @@ pub struct ReplicaOptions {
 /// - The state machine's index equals the log's applied index. An entry that takes several turns to
 ///   apply counts in neither until it is complete, and reads and snapshots wait for it.
 /// - While a snapshot is being loaded, the state machine is empty except for its index, revision,
-///   time and users. Nothing is then applied to it or read from it ([`Replica::has_state`]), and
-///   neither while it is quarantined.
+///   time and users. Nothing is then applied to it or read from it ([`Replica::has_state`]). The
+///   same holds while the node is quarantined.
 /// - Every response is queued in `responses`, and is sent only after the state that it reports is
 ///   durable on a majority.
 /// - The snapshot on disk covers only applied entries.

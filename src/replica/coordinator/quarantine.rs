@@ -1,4 +1,5 @@
-//! Takes a wrong state out of service, and has it replaced.
+//! Takes the state machine out of service when its data is found to be wrong, and replaces it with
+//! a snapshot from the leader.
 //!
 //! 1. The node dismisses its clients, stops applying entries, cancels its snapshots and downloads,
 //!    and gives up leadership. Its log and its vote do not depend on the state, so it keeps taking
@@ -10,9 +11,10 @@
 //! 4. The node receives and loads that snapshot as a lagging follower would, but keeps the later
 //!    entries of its log.
 //!
-//! The repair uses neither the node's old snapshot nor a replay, because either may be the cause.
-//! Its only durable step is the log record for the new snapshot. After an earlier crash, the node
-//! starts from its old files, and is quarantined again if they lead to a wrong state.
+//! The repair uses neither the node's old snapshot nor a replay of its log, because either may have
+//! caused the wrong state. Its only durable step is the log record for the new snapshot. If the
+//! node crashes before that step, it starts from its old files, and is quarantined again if they
+//! lead to a wrong state.
 
 use kvstore_core::raft::Priority;
 use kvstore_core::time::Instant;
@@ -53,8 +55,8 @@ impl Replica {
         );
         self.observations.counters.quarantines += 1;
         self.raft.set_quarantined(self.raft.member(), Some(self.raft.log().applied()));
-        // This also stops the cluster clock. A leader then proposes no expiries or limits, which it
-        // would derive from the state.
+        // Dismissing the clients also stops the cluster clock. A leader then proposes no expiries
+        // or limits, which it would derive from its wrong state.
         self.dismiss_clients(transport);
         let responder = &mut self.responses.at(self.header());
         self.snapshots.on_quarantined(&mut self.storage, responder);
@@ -75,9 +77,9 @@ impl Replica {
         }
     }
 
-    /// Returns whether a snapshot may replace the log although no majority has confirmed it. A node
-    /// that is short of disk space may be unable to reach the next checkpoint before it has done
-    /// so.
+    /// Returns whether a snapshot may replace the log although no majority has confirmed its
+    /// digest. A node that is short of disk space may have to drop its log before it can reach the
+    /// next point at which digests are compared.
     pub(super) fn may_save_unconfirmed(&self) -> bool {
         self.space.disk_space.level != SpaceLevel::Enough && !self.integrity.has_alarm(&self.raft)
     }

@@ -36,7 +36,7 @@ impl Replica {
         }
     }
 
-    /// Returns the view that checks users.
+    /// Returns the view of this replica that checks the permissions of requests.
     pub(crate) fn authorizer(&self) -> Authorizer<'_> {
         let Self { authentication, raft, state, .. } = self;
         Authorizer { authentication, raft, state, has_caught_up: self.has_caught_up() }
@@ -135,9 +135,9 @@ impl Replica {
     /// Returns whether a process that is shutting down may exit now.
     ///
     /// A leader waits until it has transferred leadership, even if no follower is connected at the
-    /// moment, and until all waiting clients have a response or a redirect. It waits at most one
-    /// maximum election timeout and five syncs. Requests still pending then get no response,
-    /// because their outcome is unknown.
+    /// moment, and until all waiting clients have a response or a redirect. It waits at most the
+    /// maximum election timeout plus the time of five syncs. Requests still pending then get no
+    /// response, because their outcome is unknown.
     pub fn may_exit(&self, now: Instant) -> bool {
         self.leadership_transfer.may_exit(
             now,

@@ -32,9 +32,9 @@ const MAX_RESUME_BYTES: u64 = 4 << 20;
 pub(super) const LONG_TURN_BYTES: u64 = 2 * MAX_APPLY_BYTES;
 
 impl Replica {
-    /// Sends the queued responses, and then events. In this order, `WatchCreated` precedes a
-    /// watch's events, and the response to a write does not wait for the watches that the write
-    /// wakes.
+    /// Sends the queued responses, and then the watch events. This order ensures that
+    /// `WatchCreated` precedes a watch's events, and that the response to a write does not wait for
+    /// the watches that the write triggers.
     pub(super) fn send_to_clients(
         &mut self,
         clock: &mut dyn FnMut() -> Instant,
@@ -47,7 +47,8 @@ impl Replica {
             transport,
         );
         self.send_responses(transport);
-        // The watches of a quarantined node have all ended, but some may still have to be notified.
+        // Deliver even while this node is quarantined. Its watches have all ended, but some of
+        // their clients may not have been notified yet.
         if self.snapshots.has_state() {
             self.watches.end_forbidden(&self.state, self.header(), transport);
             self.watches.deliver(self.state.changes(), self.header(), transport);
@@ -67,8 +68,8 @@ impl Replica {
             &mut self.state,
             &mut self.storage,
         );
-        // A scan of the memory does not count. Its clone is brief, and so frequent that it would
-        // starve the copying.
+        // Defragmentation pauses while the state is cloned. The clone for an integrity scan does
+        // not count: it is brief, and so frequent that defragmentation would starve.
         let is_cloned =
             self.snapshots.being_written().is_some() || !self.snapshots.downloads.is_empty();
         self.defragmentation.step(now, is_cloned, &mut self.state);
@@ -84,8 +85,8 @@ impl Replica {
     ///
     /// After a follower receives entries, it waits for its log sync before it reads its sockets
     /// again. That wait would delay the responses to its relayed requests if they arrived just
-    /// after the entries. The leader therefore sends both together, unless applying entries used up
-    /// the last turn. Applying may then take long again, and would delay the heartbeats.
+    /// after the entries. The leader therefore sends both together. It does not if applying entries
+    /// used up the last turn, because applying may take long again and would delay the heartbeats.
     pub(super) fn leaves_flush_to_responses(&self) -> bool {
         self.relay.owes_responses()
             && self.raft.log().peek_to_apply().is_some()
@@ -123,8 +124,8 @@ impl Replica {
         self.observations.counters.lease_renewals +=
             self.leases.respond_to_renewals(&self.state, responder);
         *turn_bytes += self.respond_to_reads(now, may_scan);
-        // Reads and snapshots have waited for this entry, so no other large one may begin in this
-        // turn.
+        // A large entry has just finished. Use up the turn, so that the reads and snapshots that
+        // waited for it run before another large entry begins.
         if was_busy && !self.state.is_busy() {
             *turn_bytes += LONG_TURN_BYTES;
         }
@@ -222,7 +223,7 @@ impl Replica {
     }
 
     /// Returns the author of `command` and the client that waits for it at `index`, if the command
-    /// is a grant that this leader has proposed.
+    /// is a lease grant that this leader has proposed.
     fn requester_of_grant(&self, index: LogIndex, command: &Command) -> Option<(Author, Waiter)> {
         let Command::Write { author, write, .. } = command else { return None };
         let Operation::GrantLease { .. } = write.operation else { return None };
@@ -238,13 +239,15 @@ impl Replica {
             Applied::LeaseExpired(lease) => {
                 self.observations.counters.leases_expired += u64::from(lease.is_some())
             }
-            // The clock runs only on the leader, and only after the entries of earlier terms.
+            // Only a leader that has applied the entries of earlier terms keeps local lease
+            // deadlines. Its cluster clock runs exactly then.
             Applied::Renewed(ids) if self.clock.started().is_some() => {
                 self.leases.on_renewed(&ids, self.state.cluster_time(), self.state.leases());
             }
             Applied::Written { revision, outcome, cached } => {
                 if self.raft.is_leader() && term == self.raft.term() {
-                    // A write without a key can be a proxy's own, and would hide the client's.
+                    // Do not report the kind of a write that has no key. It may be a proxy's own
+                    // write, and would be shown in place of its client's.
                     let kind = || {
                         let trace = self.requests.writes.newest_waiter(index, term)?.trace;
                         trace.kind.filter(|_| !trace.key.is_empty())
@@ -334,7 +337,8 @@ impl Replica {
         self.clock.update_grace(now, &self.raft);
         self.leases.propose(now, &self.clock, &mut self.raft, &self.state, &mut self.space);
         if has_arrivals {
-            // A stall in this turn's disk write must not count against a lease that it grants.
+            // Update the cluster clock now, so that a stall in this turn's disk write does not
+            // count against a lease that the write grants.
             self.extend_clock(now);
         }
         now

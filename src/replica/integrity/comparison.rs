@@ -5,12 +5,13 @@
 //! only on the log, so all members choose the same ones. An idle cluster adds no checkpoints, but
 //! there all members reach the same applied index.
 //!
-//! Each member reports its latest digests to all others, which echo theirs at those indexes to all
-//! others. In any group of members, each thus learns all digests at the index of the slowest one.
+//! Each member reports its latest digests to all others. Each of those *echoes* the report: it
+//! sends all members its own digests at the same indexes. In any group of members, each thus learns
+//! all digests at the index of the slowest one.
 //!
-//! A verdict needs equal digests from a majority of the voters at one index. The correct digest at
-//! an index never changes, so a report that is late, repeated or lost can delay a verdict, but
-//! cannot make it wrong.
+//! A *verdict* on whether the local state is correct needs equal digests from a majority of the
+//! voters at one index. The correct digest at an index never changes, so a report that is late,
+//! repeated or lost can delay a verdict, but cannot make it wrong.
 
 use std::collections::BTreeMap;
 
@@ -38,13 +39,16 @@ struct Sample {
 /// What another member has reported.
 #[derive(Default)]
 struct Peer {
-    /// The indexes to echo.
+    /// The indexes in the peer's latest report. This node's next report includes its own digests at
+    /// these indexes.
     latest: Vec<LogIndex>,
-    /// The highest index at which both digests are known, if they differ there.
+    /// The highest index at which this node and the peer have been compared, if their digests
+    /// differ there.
     differs_at: Option<LogIndex>,
 }
 
-/// The recent digests of one local state, and the verdicts on them. A new state needs a new value.
+/// The recent digests of the local state, and the results of comparing them with other members.
+/// When the state is replaced, this value must be replaced too.
 #[derive(Default)]
 pub(crate) struct Comparison {
     samples: BTreeMap<LogIndex, Sample>,
@@ -97,7 +101,7 @@ impl Comparison {
         }
         for (index, digest) in ascending {
             let Some(sample) = self.samples.get_mut(&index) else { continue };
-            // An agreement from before a known difference says nothing about that difference.
+            // Equal digests at an index before a known difference do not cancel that difference.
             if differs_at.is_none_or(|known| index >= known) {
                 differs_at = (digest != sample.local).then_some(index);
             }
@@ -119,8 +123,8 @@ impl Comparison {
         self.peers.insert(from, Peer { latest, differs_at });
     }
 
-    /// Records a verdict if a majority of the voters has `digest` at `index`, which must have a
-    /// sample.
+    /// If a majority of the voters has `digest` at `index`, records that the local state is
+    /// confirmed or wrong. `samples` must contain `index`.
     fn judge(&mut self, index: LogIndex, digest: u64, raft: &Raft) {
         let sample = &self.samples[&index];
         let voters = raft.log().voters();

@@ -34,10 +34,11 @@ pub(super) struct Integrity {
     pub(super) comparison: Comparison,
     scan: Scan,
     next_report: Instant,
-    /// When entries next leave memory, and up to which index. That index was applied one report
-    /// period earlier.
+    /// When applied entries are next dropped from memory, and up to which index. That index was
+    /// applied one report period earlier.
     eviction: (Instant, LogIndex),
-    /// The index for whose confirmation a snapshot or a download was waiting in the last turn.
+    /// The index at which a snapshot or a download was waiting, in the last turn, for a majority to
+    /// confirm this node's digest.
     awaited: Option<LogIndex>,
     /// Whether another member waits for a report.
     is_report_requested: bool,
@@ -55,14 +56,15 @@ impl Integrity {
         }
     }
 
-    /// Forgets the digests and the scan of a state that this node has given up.
+    /// Forgets the digests and the scan of a state that this node is about to replace.
     pub(super) fn forget_state(&mut self, now: Instant, storage: &mut Storage) {
         if let Scan::Running(job) = std::mem::replace(self, Self::new(now)).scan {
             storage.drop_in_background(job);
         }
     }
 
-    /// Handles a report. `state` is `None` while this node has no state to compare.
+    /// Handles a digest report from the member `from`. `state` is `None` while this node has no
+    /// state to compare.
     pub(super) fn on_report(
         &mut self,
         from: Member,
@@ -84,7 +86,9 @@ impl Integrity {
         }
     }
 
-    /// Advances both checks of `state`, and lets `snapshots` release what is confirmed.
+    /// Advances the digest comparison and the memory scan of `state`. Also passes the highest
+    /// confirmed index to `snapshots`, which holds back snapshots and downloads until their index
+    /// is confirmed.
     ///
     /// # Errors
     /// Returns the reason if the state is wrong.
@@ -116,8 +120,8 @@ impl Integrity {
         self.comparison.fault.take().map_or(Ok(()), Err)
     }
 
-    /// Frees the entries that were applied at least one report period ago. The reports wake the
-    /// event loop for this.
+    /// Frees the entries that were applied at least one report period ago. This needs no timer of
+    /// its own, because the timer for reports wakes the event loop.
     pub(super) fn evict_old_entries(&mut self, now: Instant, raft: &mut Raft) {
         let (due, upto) = self.eviction;
         if now >= due {
@@ -134,7 +138,8 @@ impl Integrity {
         }
         let members = other_members(raft);
         self.comparison.retain_peers(&members);
-        // A requested report is never urgent, or two members could keep each other busy.
+        // An urgent report asks for an immediate reply. A reply is never urgent itself, or two
+        // members could keep each other busy.
         let is_urgent =
             is_due && self.awaited > Some(self.comparison.confirmed) && !self.has_alarm(raft);
         if is_due {

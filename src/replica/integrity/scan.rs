@@ -12,8 +12,8 @@ use kvstore_store::StateMachine;
 
 use crate::replica::snapshots::{Parts, Verification};
 
-/// The pause between scans grows by one second for this much state, so that scans take a small
-/// share of one core.
+/// The pause between scans is one second for each this many bytes of state, so that scans take a
+/// small share of one core.
 const BYTES_PER_SECOND: u64 = 256 << 10;
 const MIN_PAUSE: Duration = Duration::from_secs(5);
 const MAX_PAUSE: Duration = Duration::from_secs(300);
@@ -25,7 +25,8 @@ const SLICES_PER_JOB: usize = 64;
 /// The state of the repeated scan.
 pub(super) enum Scan {
     PausedSince(Instant),
-    /// A job is running. It returns the rest of the state, if there is any.
+    /// A background job is scanning a part of the state. It returns the part that remains to be
+    /// scanned, if there is any.
     Running(Receiver<Option<Parts>>),
 }
 

@@ -13,10 +13,11 @@
 //! | 5. has a higher priority | until that voter has been healthy for 5 s |
 //!
 //! Row 3 compares the delays with which voters reach a majority, so the leader stays if all links
-//! are equally bad. The leader asks for probes while it considers a transfer, or a link is stuck.
+//! are equally bad. The leader asks the voters to probe their links while it considers a transfer,
+//! or while a link is stuck.
 //!
-//! Followers can commit entries without their leader's disk. But a slow leader needs more of them
-//! for each commit, and holds more unsynced entries in memory, which is the reason for row 4.
+//! Row 4 exists although followers can commit entries without their leader's disk. A slow leader
+//! needs more followers for each commit, and holds more unsynced entries in memory.
 //!
 //! # Why leadership cannot flap
 //!
@@ -28,16 +29,17 @@
 //!
 //! *If the machines change, or the measurements are wrong,* a transfer can fail or be reversed. For
 //! example, the preferred voter crashes whenever it leads, or an idle cluster has not timed its
-//! disk yet. Each attempt therefore doubles the wait for the same voter, up to [`MAX_WAIT`]. For
-//! rows 2, 3 and 5, a node keeps that count when it loses leadership. Row 1 needs no such limit,
-//! because a leader without space rejects writes anyway, and it regains space only with a margin.
+//! disk yet. Each attempt therefore doubles the wait before the next transfer to the same voter, up
+//! to [`MAX_WAIT`]. For rows 2, 3 and 5, a node remembers its attempts when it loses leadership.
+//! Row 1 needs no such backoff, because a leader without space rejects writes anyway, and it counts
+//! as having space again only once it has a margin.
 //!
 //! # Manual transfers
 //!
 //! A leader that transfers at a client's request sends [`PeerMessage::ManualTransfer`] to the
 //! target. The new leader then ignores rows 2 to 5 until its term ends or a priority changes. Row 4
-//! applies again once its disk has been fast, because the operator did not choose a later defect.
-//! Row 3 still applies to links that drop large messages.
+//! applies again once its disk has been fast, because the operator's choice does not cover a disk
+//! that becomes slow later. Row 3 still applies to links that drop large messages.
 
 use kvstore_core::raft::{MemberProgress, Raft, WriteLatency};
 use kvstore_core::time::{Duration, Instant};
@@ -55,9 +57,10 @@ use crate::replica::transport::Transport;
 
 /// The minimum time between two checks, unless this node is low on space.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// A leader is slow if a majority is this many times faster.
+/// A leader counts as slow if a majority of the voters is this many times faster.
 const SLOWER_FACTOR: u32 = 4;
-/// How long a leader must be that much slower.
+/// How long a leader must be `SLOWER_FACTOR` times slower than a majority before it transfers
+/// leadership.
 const SLOWER_FOR: Duration = Duration::from_secs(3);
 /// How long a voter must be healthy before an arbiter first transfers leadership to it.
 const ARBITER_WAIT: Duration = Duration::from_millis(250);
@@ -66,16 +69,18 @@ const PRIORITY_WAIT: Duration = Duration::from_secs(5);
 /// A linked voter that sends nothing for this long, and for five heartbeat intervals, may be stuck
 /// behind a large message.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
-/// The time after the last attempt at which the wait for a voter is short again.
+/// How long attempts to transfer leadership to a voter are remembered. After that, the wait before
+/// the next attempt is back at its initial value.
 const ATTEMPTS_TTL: Duration = Duration::from_secs(900);
 /// How long a leader that is low on space waits between attempts, as a multiple of the maximum
 /// election timeout. One attempt takes about one such timeout.
 const LOW_SPACE_TIMEOUTS: u32 = 2;
-/// How long the target of a manual transfer may take to win, which suffices for the slowest disks.
-/// If it wins later, the transfer has failed and the election has another cause.
+/// How long the target of a manual transfer may take to win its election, which suffices for the
+/// slowest disks. A later win no longer counts as the operator's choice.
 const MANUAL_TRANSFER_TTL: Duration = Duration::from_secs(30);
 
-/// The row of the rule in which another voter is better than the leader.
+/// The property in which another voter is better than the leader. Each variant is a row of the
+/// table in the module's documentation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reason {
     LowSpace,
@@ -118,8 +123,8 @@ pub(crate) struct LeaderChoice {
     attempts: LiteMap<(Reason, Member), Attempts>,
     /// The target of a manual transfer that has not been notified yet.
     to_notify: Option<Member>,
-    /// The term in which an operator chose this node, and until when that counts if the node is
-    /// the next leader.
+    /// The term in which an operator asked that this node lead, and the time until which that
+    /// choice counts if this node becomes the next leader.
     chosen: Option<(Term, Instant)>,
 }
 
@@ -134,13 +139,14 @@ impl LeaderChoice {
         self.chosen = Some((term, now + MANUAL_TRANSFER_TTL));
     }
 
-    /// Restarts the wait for `member`, because it has reconnected or is slow to apply entries.
+    /// Restarts the time for which `member` must be healthy before it may get leadership. Call this
+    /// when it has reconnected or is slow to apply entries.
     pub(crate) fn on_unhealthy(&mut self, member: Member) {
         self.tenure.healthy_since.remove(&member);
     }
 
-    /// Notifies the target of a manual transfer. Call this in every turn. The message then precedes
-    /// the pre-vote response without which the target does not campaign.
+    /// Notifies the target of a manual transfer. Call this in every turn, so that the message
+    /// precedes this node's pre-vote response, which the target needs before it campaigns.
     pub(crate) fn notify_target(&mut self, transport: &mut dyn Transport) {
         if let Some(to) = self.to_notify.take() {
             transport.send(to, &PeerMessage::ManualTransfer);
@@ -167,7 +173,8 @@ impl LeaderChoice {
             return None;
         }
         self.update_tenure(now, raft);
-        // A pause of this process is no evidence about its disk.
+        // Limit the elapsed time, because a pause of this process does not show that its disk is
+        // slow.
         self.observe(
             now,
             elapsed.min(raft.config().election_min),
@@ -221,8 +228,9 @@ impl LeaderChoice {
     fn update_tenure(&mut self, now: Instant, raft: &Raft) {
         if self.tenure.term != raft.term() {
             self.tenure = Tenure { term: raft.term(), ..Tenure::default() };
-            // A defect of this node must not be tolerated for longer because it has had it before.
-            // Its links are the exception, because its own load can distort their measurement.
+            // Forget the attempts for low space or a slow disk, so that a defect of this node is
+            // not tolerated for longer because it has had it before. Keep those for slow links,
+            // because this node's own load can distort their measurement.
             self.attempts
                 .retain(|(reason, _), _| !matches!(reason, Reason::LowSpace | Reason::Slow));
             self.probes.forget();
@@ -252,8 +260,8 @@ impl LeaderChoice {
         }
     }
 
-    /// Updates for how long this leader has been slow, and each better voter healthy. Asks for
-    /// probes of the links if they could affect the choice.
+    /// Updates how long this leader has been slow, and how long each voter of higher priority has
+    /// been healthy. Asks for probes of the links if they could affect the choice of leader.
     fn observe(
         &mut self,
         now: Instant,
@@ -265,7 +273,8 @@ impl LeaderChoice {
     ) {
         let (status, log, tenure) = (raft.status(), raft.log(), &mut self.tenure);
         let voters = log.voters();
-        // The vote and the first entry of the term are two recent syncs, which decide the median.
+        // Wait until the first entry of the term is synced. That sync and the one for the vote are
+        // recent, and together they determine the median sync time.
         tenure.has_been_fast |= log.term_at(log.stable()) == Some(raft.term())
             && status.write_latency().typical() < SLOW_SYNC;
         let faster = voters.iter().filter(|voter| is_much_faster(now, raft, *voter));
@@ -326,7 +335,8 @@ impl LeaderChoice {
             let is_best = |voter| is_due(voter) && status.priority_of(voter) == highest;
             Some((reason, status.successor(is_best)?))
         };
-        // Earlier syncs alone do not count, because an idle disk may have recovered.
+        // Require a slow sync in flight too. Earlier syncs alone do not count, because an idle disk
+        // may have recovered.
         let is_slow = *slower_for == SLOWER_FOR
             && status.write_latency().pending(now) >= SLOW_SYNC / 2
             && (!is_manual || *has_been_fast);
@@ -353,7 +363,8 @@ impl LeaderChoice {
         by_links.or_else(by_priority).or_else(|| Some((Reason::Slow, status.successor(is_faster)?)))
     }
 
-    /// Returns the successor of a leader that is low on space, unless its last attempt is recent.
+    /// Returns the voter to which a leader that is low on space should transfer leadership. Returns
+    /// `None` if its last attempt is recent, or no voter has space.
     fn choose_for_space(&self, now: Instant, raft: &Raft, space: &Space) -> Option<Member> {
         let attempts = self.attempts.iter().filter(|((reason, _), _)| *reason == Reason::LowSpace);
         let last = attempts.map(|((_, to), attempts)| (attempts.last_at, *to)).max();
@@ -369,8 +380,9 @@ impl LeaderChoice {
         another.or_else(|| raft.status().successor(has_space))
     }
 
-    /// Returns whether `first_wait`, doubled for each earlier attempt of this `kind`, has passed
-    /// both since `since` and since the last of those attempts.
+    /// Returns whether a transfer of this `kind` is due. The required wait is `first_wait`, doubled
+    /// for each earlier attempt. It counts from `since` or from the last attempt, whichever is
+    /// later.
     fn has_waited(
         &self,
         now: Instant,
@@ -400,8 +412,9 @@ fn is_healthy(now: Instant, raft: &Raft, membership: &Membership, voter: Member)
         && reached.count() >= voters.majority()
 }
 
-/// Returns whether `voter` could find this leader's links much better than its own. Half of
-/// [`SLOWER_FACTOR`] and of the delay at which a leader steps aside leave a margin for errors.
+/// Returns whether `voter`, if it led, could find its links so much worse than this node's that it
+/// would transfer leadership back. To leave a margin for errors, this uses half of
+/// [`SLOWER_FACTOR`], and half of the delay at which a leader transfers.
 fn has_slower_links(probes: &LinkProbes, raft: &Raft, voter: Member) -> bool {
     let local = probes.least_delay(raft, raft.member());
     probes.least_delay(raft, voter) >= SLOW_LINK.max(local * (SLOWER_FACTOR / 2))
@@ -424,7 +437,8 @@ fn is_much_faster(now: Instant, raft: &Raft, voter: Member) -> bool {
 /// Returns whether `voter` could find itself much slower than a majority if it were the leader.
 ///
 /// Apart from the round trip, an acknowledgement takes one sync or two, because an entry may wait
-/// for the previous sync. Half of [`SLOWER_FACTOR`] therefore errs on the side of "slow".
+/// for the previous sync. To allow for that, this compares with half of [`SLOWER_FACTOR`], and so
+/// errs on the side of "slow".
 fn would_be_slow(now: Instant, raft: &Raft, voter: Member) -> bool {
     let sync_of = |member: Member| {
         if member == raft.member() {

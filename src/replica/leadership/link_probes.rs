@@ -1,16 +1,18 @@
 //! Measures how long the links between voters take to carry a large message in both directions.
 //!
-//! Heartbeats pass a link with a wrong MTU or a slow uplink, so they prove little. Entries are no
-//! better: a follower sends none, and a write that cannot reach the leader never becomes one.
+//! Heartbeats are small enough to pass a link with a wrong MTU or a slow uplink, so they prove
+//! little. Entries are no better: a follower sends none, and a write that cannot reach the leader
+//! never becomes an entry.
 //!
-//! Nodes probe only while the leader has a reason to [ask](LinkProbes::ask). Each then sends small
-//! probes, which measure the round trip and whose echoes carry the results to the leader. The echo
-//! of a small probe may be followed by a large one, which is as large as the recent entries. Its
-//! *delay* is the time that distance does not explain.
+//! Nodes probe only while the leader has a reason to [ask](LinkProbes::ask). Each node then sends
+//! small probes, which measure the round trip. Their echoes carry the echoing node's results, which
+//! is how the leader learns them. After such an echo, a node may send a large probe, which is as
+//! large as the recent entries. Its *delay* is the time that it takes beyond what the round trip
+//! explains.
 //!
 //! A large probe that is dropped blocks its link until TCP gives up. So a node sends only one at a
-//! time, repeats it ever less often, and never [risks](LinkProbes::may_probe) a leader's quorum
-//! unless another voter is known to have good links.
+//! time, and repeats a slow one at growing intervals. It never [risks](LinkProbes::may_probe) a
+//! leader's quorum unless another voter is known to have good links.
 
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant, millis};
@@ -24,7 +26,7 @@ use crate::replica::transport::Transport;
 
 /// A link is slow from this delay on. The largest probe takes that long at 20 Mbit/s.
 pub(super) const SLOW_LINK: Duration = Duration::from_millis(100);
-/// The delay at which a probe counts as dropped. No result is higher.
+/// The delay at which a probe counts as dropped. Measured delays are limited to this value.
 pub(super) const DROPPED: Duration = Duration::from_secs(2);
 /// The least padding of a large probe, in bytes. It fills a jumbo frame.
 const MIN_PADDING: usize = 10_000;
@@ -45,7 +47,8 @@ const ENTRY_TTL: Duration = Duration::from_secs(900);
 /// What this node knows about its link to one voter.
 #[derive(Default)]
 struct Link {
-    /// The result of the last large probe. Unless it is slow, it expires after two periods.
+    /// The delay of the last large probe. Unless it is slow, it is forgotten after twice
+    /// `LARGE_PERIOD`.
     delay: Option<Duration>,
     probed_at: Instant,
     /// The time from `probed_at` until the next large probe.
@@ -53,7 +56,7 @@ struct Link {
     /// The round trips of the latest small probes that were echoed without a gap, newest first.
     round_trips: Vec<Duration>,
     echoed_at: Instant,
-    /// The voter's results for its own links, in milliseconds.
+    /// The delays that the voter has measured on its own links, in milliseconds.
     reported: Vec<(Member, u64)>,
 }
 
@@ -92,7 +95,8 @@ pub(crate) struct LinkProbes {
 }
 
 impl LinkProbes {
-    /// Makes this node probe its links for a few seconds. If it leads, so do its followers.
+    /// Makes this node probe its links for a few seconds. If it is the leader, its followers then
+    /// probe theirs too.
     pub(super) fn ask(&mut self, now: Instant) {
         self.asked_until = now + ASKED_FOR;
     }
@@ -133,7 +137,8 @@ impl LinkProbes {
         }
     }
 
-    /// Records the results of `from`, and sends it a large probe if one is due.
+    /// Handles the echo of a small probe: records the round trip and the delays that `from`
+    /// reports, and sends it a large probe if one is due.
     fn on_small_echo(
         &mut self,
         now: Instant,
@@ -161,9 +166,10 @@ impl LinkProbes {
 
     /// Returns whether a large probe of `bytes` may be sent to `to` now.
     ///
-    /// Only the leader probes its links, so that two of them are not blocked together. It probes a
-    /// voter that it needs for its quorum only if that voter could replace it. That case matters,
-    /// because a follower that keeps relaying a large write keeps its link blocked.
+    /// A link to the leader is probed only by the leader, so that probes never block two of its
+    /// links at the same time. The leader probes a voter that it needs for its quorum only if that
+    /// voter could replace it. That case matters, because a follower that keeps relaying a large
+    /// write keeps its link blocked.
     fn may_probe(&self, now: Instant, to: Member, bytes: usize, raft: &Raft) -> bool {
         let Some(progress) = raft.status().progress_of(to) else {
             return raft.leader().is_some_and(|leader| leader != to);
@@ -174,7 +180,8 @@ impl LinkProbes {
                 && responsive_progress(now, raft, **voter).is_some()
         });
         let is_needed = others.count() + 1 < raft.log().voters().majority();
-        // Entries ahead of the probe would count as its delay.
+        // Do not probe while many entries are in flight, because the time spent behind them would
+        // count as the probe's delay.
         progress.in_flight_bytes < bytes && (!is_needed || self.most_delay(raft, to) < SLOW_LINK)
     }
 
@@ -205,7 +212,8 @@ impl LinkProbes {
         }
     }
 
-    /// Drops outdated results, and queues a small probe for each linked voter if the leader asks.
+    /// Drops outdated results, and queues a small probe for each linked voter if the leader has
+    /// recently asked for probes.
     fn begin_round(&mut self, now: Instant, raft: &Raft) {
         let (voters, is_asked) = (raft.log().voters(), now < self.asked_until);
         self.links.retain(|member, _| voters.contains(*member));
@@ -228,7 +236,8 @@ impl LinkProbes {
         to_majority(raft, voter, |other| self.between(raft, voter, other).unwrap_or_default())
     }
 
-    /// Returns the delay with which `voter` is known to reach a majority without this node.
+    /// Returns the highest delay with which `voter` may reach a majority without this node. A link
+    /// without a result counts as dropping large messages.
     pub(super) fn most_delay(&self, raft: &Raft, voter: Member) -> Duration {
         to_majority(raft, voter, |other| {
             self.between(raft, voter, other).filter(|_| other != raft.member()).unwrap_or(DROPPED)

@@ -1,4 +1,4 @@
-//! Finds out which members are slow, and says so.
+//! Detects slow members, and reports them as warnings and in the log.
 
 use kvstore_core::raft::{Cause, MemberProgress, Raft, RaftEvent, Stall, StepDown};
 use kvstore_core::time::{Duration, Instant};
@@ -21,7 +21,7 @@ const WARNING_TTL: Duration = Duration::from_secs(30);
 
 /// A kind of write whose duration is checked.
 struct Work {
-    /// The words for it in a warning.
+    /// How a warning names this kind of write, such as "syncing its log".
     description: &'static str,
     /// The typical duration from which it is slow.
     limit: Duration,
@@ -127,8 +127,8 @@ impl Slowness {
                 return;
             }
             RaftEvent::Elected { timeline, .. } => {
-                // If this node was paused, the old leader may have stepped down for lack of its
-                // responses.
+                // Do not blame the old leader if this node was paused: the leader may have stepped
+                // down because this node did not respond.
                 let pause = self.observations.get(&(local.id, Topic::Pause));
                 let was_paused =
                     pause.is_some_and(|pause| pause.seen_at + LONG_WAIT >= timeline.last_heard);
@@ -148,8 +148,8 @@ impl Slowness {
             RaftEvent::SteppingDown {
                 cause: StepDown::NoQuorum { responding, others }, ..
             } => {
-                // Voters without a connection are already shown as down. If that explains the
-                // loss, it needs no warning.
+                // Voters without a connection are already shown as down. If they explain the loss
+                // of the quorum, no further warning is needed.
                 let voters = raft.log().voters();
                 let is_connected =
                     |voter: &Member| *voter == local || raft.status().is_linked(*voter);
@@ -245,9 +245,9 @@ impl Slowness {
         }
     }
 
-    /// Observes a follower that is slow to acknowledge entries. A follower with a slow disk keeps
-    /// responding to heartbeats, but a disconnected one does not, so only the time during which it
-    /// has responded counts.
+    /// Records a warning if the follower `member` is slow to acknowledge entries. Only the time
+    /// during which it has responded to heartbeats counts, because a follower with a slow disk
+    /// keeps responding, whereas a disconnected one does not.
     fn check_follower(&mut self, now: Instant, raft: &Raft, member: Member, names: &MemberNames) {
         let Some(MemberProgress { heard_at, latency, .. }) = raft.status().progress_of(member)
         else {
@@ -268,9 +268,9 @@ impl Slowness {
         );
     }
 
-    /// Observes a slow write in flight. Earlier writes alone do not count, because an idle disk may
-    /// have recovered. `typical` is the duration of those earlier writes, and `pending` is how long
-    /// the write in flight has taken.
+    /// Records a warning if the write that `member` has in flight is slow. `pending` is how long
+    /// that write has taken so far, and `typical` is the duration of earlier writes. Slow earlier
+    /// writes alone cause no warning, because an idle disk may have recovered.
     fn check_writes(
         &mut self,
         now: Instant,

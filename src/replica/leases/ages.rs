@@ -5,7 +5,8 @@ use kvstore_core::types::{ClusterTime, Revision};
 
 /// The shortest time between two samples, in milliseconds.
 const MIN_GAP_MS: u64 = 10_000;
-/// A sample is dropped once the gap that this leaves is at most this fraction of its age.
+/// A sample is dropped once the gap between its two neighbours is at most the age of the newer
+/// neighbour divided by this number.
 const AGE_DIVISOR: u64 = 16;
 
 /// Samples of the store's revision at some cluster times. Older samples are further apart, so a

@@ -1,5 +1,5 @@
-//! Remembers who has last granted or renewed each lease, so that an operator can find the holder of
-//! a lock.
+//! Remembers which user and connection last granted or renewed each lease, so that an operator can
+//! find the holder of a lock.
 //!
 //! Only the leader sees these requests, and it replicates none of this. A new leader learns each
 //! holder from the next renewal.
@@ -33,8 +33,9 @@ pub(crate) struct Holder {
 
 /// The holders of the leases that were granted or renewed most recently.
 ///
-/// Invariant: each generation has at most [`GENERATION_LEASES`] leases. A full one replaces the
-/// previous one, which is also how the leases that have ended are forgotten.
+/// Invariant: `current` and `previous`, the two generations, each have at most
+/// [`GENERATION_LEASES`] leases. When `current` is full, it replaces `previous`. This is also how
+/// the leases that have ended are forgotten.
 #[derive(Default)]
 pub(crate) struct Holders {
     current: BTreeMap<LeaseId, Arc<Holder>>,

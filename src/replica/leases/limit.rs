@@ -1,8 +1,9 @@
 //! Raises the limit on the number of leases when a cluster needs that.
 //!
-//! The default is part of the state's digest, so all releases in a cluster must start from the same
-//! one. But a caller's fair share of it is only about 216,000 leases. The leader therefore raises
-//! it with the same write as `kv_client lease limit`. The quota still limits the leases' memory.
+//! The default limit is part of the state's digest, so all releases in a cluster must start from
+//! the same one. But it lets a single caller have only about 216,000 leases. The leader therefore
+//! raises the limit with the same write as `kv_client lease limit`. The quota still limits the
+//! leases' memory.
 
 use kvstore_core::types::account::Account;
 use kvstore_core::types::{ClientId, ClusterTime, Sequence, Term};
@@ -11,7 +12,7 @@ use kvstore_protocol::client::{Command, DEFAULT_MAX_LEASES, MAX_LISTED_LEASES, O
 use kvstore_store::Leases;
 
 /// Returns the command with which the leader of `term` raises the limit to the most leases that can
-/// be listed. Returns `None` unless the limit is the default, and half of it is used.
+/// be listed. Returns `None` if the limit is not the default, or if less than half of it is used.
 pub(super) fn raise(leases: &Leases, timestamp: ClusterTime, term: Term) -> Option<Command> {
     if leases.limit() != DEFAULT_MAX_LEASES || (leases.len() as u64) < DEFAULT_MAX_LEASES / 2 {
         return None;

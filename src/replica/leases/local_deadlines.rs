@@ -1,4 +1,4 @@
-//! The deadlines that only the leader knows.
+//! The lease deadlines that are kept only in the leader's memory, and not in the replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,9 +9,10 @@ use kvstore_store::LeaseRecord;
 /// The deadlines of the leases whose renewal this leader has applied in its current term.
 ///
 /// Invariants:
-/// - `by_lease` has exactly the leases whose deadline is local in the applied state, or none if this
-///   node's cluster clock is stopped.
-/// - `unexpired` has those of them for which no effective expiry has been proposed.
+/// - `by_lease` has exactly the leases that the applied state marks as having their deadline on the
+///   leader. It is empty if this node's cluster clock is stopped.
+/// - `unexpired` has the leases of `by_lease` for which no expiry has been proposed, or whose
+///   proposed expiry a later renewal has cancelled.
 /// - A deadline never moves back.
 #[derive(Default)]
 pub(crate) struct LocalDeadlines {
@@ -24,7 +25,8 @@ impl LocalDeadlines {
         self.by_lease.len()
     }
 
-    /// Returns the last cluster time at which the lease `id` cannot expire, if that is local.
+    /// Returns the deadline of the lease `id`, which is the last cluster time at which it cannot
+    /// expire. Returns `None` if this leader does not keep that lease's deadline.
     pub(crate) fn get(&self, id: LeaseId) -> Option<ClusterTime> {
         self.by_lease.get(&id).copied()
     }
@@ -50,8 +52,9 @@ impl LocalDeadlines {
         self.unexpired.iter().take_while(move |(deadline, _)| *deadline < time).map(|(_, id)| *id)
     }
 
-    /// Lets `lease` live for at least its TTL after `time`. Either it must be renewable, or an entry
-    /// must just have renewed it, which cancels any expiry that is in the log.
+    /// Lets `lease` live for at least its TTL after `time`. The lease must either be renewable
+    /// without a log entry, or just have been renewed by an entry, which cancels any expiry that is
+    /// in the log.
     pub(crate) fn extend(&mut self, lease: &LeaseRecord, time: ClusterTime) {
         let deadline = self.by_lease.entry(lease.id).or_insert(time);
         self.unexpired.remove(&(*deadline, lease.id));
@@ -59,7 +62,8 @@ impl LocalDeadlines {
         self.unexpired.insert((*deadline, lease.id));
     }
 
-    /// Sends further renewals of the lease `id` through the log, where they follow its expiry.
+    /// Records that the expiry of the lease `id` has been proposed. Further renewals then need a
+    /// log entry, which orders them after that expiry.
     pub(super) fn on_expiry_proposed(&mut self, id: LeaseId) {
         if let Some(deadline) = self.get(id) {
             self.unexpired.remove(&(deadline, id));

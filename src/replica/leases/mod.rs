@@ -9,18 +9,21 @@
 //!
 //! 1. **A TTL starts after its request was read.** Cluster time never runs faster than a leader's
 //!    monotonic clock, so the lease then lives for its TTL after the request was sent. The time at
-//!    the start of a turn is too old, because the process may be paused before it reads the socket.
-//!    Grants and renewals therefore wait here until the turn has read the clock again.
-//! 2. **A renewal succeeds only if its deadline is local in the applied state.** Every later leader
-//!    then knows that the lease may have been renewed.
-//! 3. **A renewal succeeds only after a majority has followed this leader since its arrival.** The
-//!    next leader's clock, and with it the whole TTL, then starts after the request was sent.
+//!    the start of a turn may be earlier than that, because the process may be paused before it
+//!    reads the socket. Grants and renewals therefore wait here until the turn has read the clock
+//!    again.
+//! 2. **A renewal succeeds only if the applied state marks the lease's deadline as local.** Every
+//!    later leader then knows that the lease may have been renewed.
+//! 3. **A renewal succeeds only once a majority has confirmed this leader after the renewal
+//!    arrived.** The next leader's clock, and with it the whole TTL, then starts after the request
+//!    was sent.
 //! 4. **The log orders an expiry and a renewal.** An expiry names the version of its lease, so it
-//!    has no effect after a renewal's entry. After it is proposed, renewals use the log again,
-//!    including those that already wait for their round.
-//! 5. **Only the first election after a renewal restarts a TTL.** A new leader resumes from the last
-//!    timestamp in the log, so an election also loses the time since that entry. While any deadline
-//!    is replicated, an idle leader therefore keeps appending timestamps, which limits that loss.
+//!    has no effect after a renewal's entry. Once an expiry is proposed, renewals of that lease use
+//!    the log again, including those that already wait for a round of heartbeats.
+//! 5. **Only the first election after a renewal restarts a TTL.** A new leader resumes the cluster
+//!    time from the last timestamp in the log, so the time since that entry does not count against
+//!    any lease. To limit that time, an idle leader keeps appending timestamps while any deadline
+//!    is not local.
 //! 6. **An outage expires nothing.** [`ClusterClock`] stops while the leader cannot renew leases.
 //!    After an outage, the holders of renewed leases also get some time to redial.
 //! 7. **A slow majority expires nothing.** The clock's grace period covers a client whose last
@@ -52,17 +55,20 @@ use super::time::{ClusterClock, LeaseState};
 use super::transport::{Responder, Transport, Waiter};
 
 /// The shortest and longest time that a leader leaves the log without a new timestamp while any
-/// deadline is replicated.
+/// lease's deadline is in the replicated state.
 const MIN_TIMESTAMP_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_TIMESTAMP_INTERVAL: Duration = Duration::from_secs(1);
-/// Between those limits, the interval is the leader's time in office divided by this number. An
-/// election then loses at most that fraction of the previous leader's time.
+/// Between the two limits above, the interval between timestamps is the leader's time in office
+/// divided by this number. An election then loses at most that fraction of the cluster time that
+/// passed under the previous leader.
 const TENURE_DIVISOR: u32 = 10;
-/// The `ExpireLease` entries, one per lease, are proposed in batches that each wait for a commit.
-/// A batch has this many for each millisecond that a commit takes. Applying it then delays other
-/// writes by about as much as their own commit, and slow disks do not keep abandoned leases alive.
+/// The size of a batch of `ExpireLease` entries, for each millisecond that a commit takes. Each
+/// entry expires one lease, and each batch waits until the previous one is committed. At this size,
+/// applying a batch delays other writes by about as much as their own commit, and slow disks do not
+/// keep abandoned leases alive.
 const EXPIRIES_PER_MILLISECOND: usize = 256;
-/// The largest such batch, which limits the work of the turn that proposes it.
+/// The maximum number of `ExpireLease` entries in one batch, which limits the work of the turn that
+/// proposes it.
 const MAX_EXPIRIES: usize = 16_384;
 
 /// The grants and renewals that this node is handling as the leader, and its pending expiry entry.
@@ -74,7 +80,8 @@ pub(super) struct LeaseKeeper {
     pub(super) renewals: Renewals,
     pub(super) local: LocalDeadlines,
     pub(super) holders: Holders,
-    /// Followers keep this too, so that the ages of leased keys survive an election.
+    /// When the store reached each revision. Followers track this too, so that the ages of leased
+    /// keys survive an election.
     pub(super) revision_times: RevisionTimes,
     /// The index and term of the last expiry or timestamp that this node proposed. It proposes no
     /// more until that one is applied, which limits the log space that they use.
@@ -106,7 +113,8 @@ impl LeaseKeeper {
         let timestamp = clock.read(now, state.cluster_time());
         let before = raft.log().uncommitted_bytes();
         self.renewals.start(timestamp, raft, state.leases(), &mut self.local);
-        // A new leader first applies its inherited entries, which may set the operator's own limit.
+        // A new leader raises the limit on leases only after it has applied the entries of earlier
+        // terms, because those may set the operator's own limit.
         if raft.is_leader()
             && self.limit_raised_in != Some(raft.term())
             && raft.log().term_at(raft.log().applied()) == Some(raft.term())
@@ -168,7 +176,8 @@ impl LeaseKeeper {
         ids.into_iter().map(expiry).collect()
     }
 
-    /// Returns when the event loop must wake up to propose an expiry or a timestamp, if it must.
+    /// Returns when the event loop must wake up to propose an expiry or a timestamp, or `None` if
+    /// neither is pending.
     pub(super) fn deadline(
         &self,
         clock: &ClusterClock,
@@ -200,7 +209,8 @@ impl LeaseKeeper {
         }
         let grace = clock.grace(earliest.max(log.last_timestamp()));
         let expiry = earliest.plus(grace + Duration::from_millis(1));
-        // The next leader restarts the local deadlines, so they need no timestamps.
+        // If all deadlines are local, the log needs no timestamps, because the next leader restarts
+        // those leases' TTLs anyway.
         if replicated.is_none() {
             return Some(expiry);
         }
@@ -216,30 +226,33 @@ impl LeaseKeeper {
         state: &StateMachine,
         responder: &mut Responder<'_>,
     ) -> u64 {
-        // The leases must not be read while an entry is in progress.
+        // The leases must not be read while an entry is only partly applied.
         if state.is_busy() {
             return 0;
         }
         self.renewals.respond(state.index(), state.leases(), &self.local, responder)
     }
 
-    /// Takes over the deadlines of the leases that this leader's entry has renewed at `timestamp`.
+    /// Sets the local deadlines of the leases `ids`, which an entry of this leader has renewed at
+    /// `timestamp`.
     pub(super) fn on_renewed(&mut self, ids: &[LeaseId], timestamp: ClusterTime, leases: &Leases) {
         for lease in ids.iter().filter_map(|id| leases.get(*id)) {
             self.local.extend(lease, timestamp);
         }
     }
 
-    /// Completes what this turn has revealed about the holders of leases and the ages of keys.
+    /// Looks up the addresses of this turn's new lease holders, and records the current revision
+    /// with its cluster time.
     pub(super) fn observe(&mut self, state: &StateMachine, transport: &dyn Transport) {
         self.holders.find_addresses(transport);
         self.revision_times.observe(state.revision(), state.cluster_time());
     }
 
-    /// Forgets what this node knew as the leader, and takes the clients whose renewals wait.
+    /// Forgets the local deadlines and the holders, which only a leader knows. Returns the clients
+    /// that wait for a renewal.
     pub(super) fn step_down(&mut self) -> Vec<Waiter> {
         self.local = LocalDeadlines::default();
-        // Another leader may see these leases change hands.
+        // The holders would become outdated, because the next renewals go to another leader.
         self.holders = Holders::default();
         self.renewals.take_all()
     }

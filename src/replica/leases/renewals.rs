@@ -18,12 +18,12 @@ use kvstore_store::Leases;
 use super::LocalDeadlines;
 use crate::replica::transport::{Progress, Responder, Waiter, at_limit};
 
-/// The number of the first batch for which renewals request a read index. The batches of reads count
-/// up from 1, and never reach it.
+/// The first batch number with which renewals request a read index. Reads number their batches from
+/// 1 and never get this far, so the two cannot collide.
 const FIRST_BATCH: u64 = 1 << 63;
 
-/// A request counts as one more for each this many leases in it, whose ids take as much memory in
-/// the log and here as a waiting request does.
+/// A renewal counts as one more waiting request for each this many leases in it. That many lease
+/// ids take about as much memory, in the log and here, as a waiting request does.
 const LEASES_PER_WEIGHT: usize = 16;
 
 /// The leases that one request renews.
@@ -59,7 +59,8 @@ impl Renewal {
         self.ids().filter(|id| !local.is_renewable(*id) && leases.contains(*id))
     }
 
-    /// Returns the response, given that each of the leases that exists has been renewed.
+    /// Returns the response to this request. Every lease in it that exists must already have been
+    /// renewed.
     fn response(self, leases: &Leases) -> ResponseBody {
         let ttl_ms = |id| leases.get(id).map(|lease| lease.ttl_ms);
         match self {
@@ -116,8 +117,8 @@ impl Renewals {
         self.usage.total()
     }
 
-    /// Adds a renewal that was read before the cluster time `arrived`, unless its identity has used
-    /// its share of `max_waiting`.
+    /// Queues a renewal that was read before the cluster time `arrived`. Fails if the client's
+    /// account has used its share of `max_waiting`.
     pub(crate) fn add(
         &mut self,
         waiter: Waiter,
@@ -137,8 +138,9 @@ impl Renewals {
         !self.next.is_empty() && raft.is_leader() && !raft.status().is_transferring()
     }
 
-    /// Moves the local deadlines of the added renewals, and proposes an entry at `timestamp` for
-    /// their other leases. The requests that need no entry share one round of heartbeats.
+    /// Starts the queued renewals. Extends each lease whose deadline is local, and proposes an
+    /// entry at `timestamp` for the other leases. The requests that need no entry share one round
+    /// of heartbeats.
     pub(super) fn start(
         &mut self,
         timestamp: ClusterTime,
@@ -167,7 +169,7 @@ impl Renewals {
             let index = raft.log().last_index().next();
             request.waiter.trace.progress = Progress::Proposed(index);
             self.by_index.entry(index).or_default().push(request);
-            // An entry is applied without a pause, so its size is limited.
+            // Limit the size of one entry, because it must be applied within a single turn.
             if ids.len() >= LeaseBatch::MAX_LEASES {
                 propose(std::mem::take(&mut ids), timestamp, raft);
             }
@@ -183,8 +185,9 @@ impl Renewals {
         }
     }
 
-    /// Records the read index of a batch of renewals, and ignores other batches. Raft confirms none
-    /// only if this node has lost leadership, and [`Self::take_all`] then follows.
+    /// Records the read index of a batch of renewals, and ignores other batches. A batch gets no
+    /// read index only if this node has lost leadership, and [`Self::take_all`] then removes its
+    /// requests.
     pub(crate) fn on_read_state(&mut self, now: Instant, state: &ReadState) {
         if let Some(index) = state.read_index
             && let Some((_, mut requests)) =
@@ -195,11 +198,11 @@ impl Renewals {
         }
     }
 
-    /// Responds to the renewals that wait for no index above `applied`, and returns the number of
-    /// leases that they have renewed.
+    /// Responds to the renewals whose index is at most `applied`, and returns the number of leases
+    /// that they have renewed.
     ///
-    /// A request starts again if, while it waited, one of its ids was granted or the expiry of one
-    /// of its leases was proposed.
+    /// A request starts again if, while it waited, a lease with one of its ids was granted or the
+    /// expiry of one of its leases was proposed.
     pub(super) fn respond(
         &mut self,
         applied: LogIndex,
@@ -226,7 +229,7 @@ impl Renewals {
         count
     }
 
-    /// Takes the clients of all renewals.
+    /// Removes all waiting renewals, and returns their clients.
     pub(super) fn take_all(&mut self) -> Vec<Waiter> {
         // Batch numbers must not repeat, because Raft may still report on an earlier batch.
         let empty = Self { batches: self.batches, ..Self::new(self.max_waiting) };

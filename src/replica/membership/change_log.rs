@@ -28,9 +28,9 @@ impl ChangeLog {
         index > self.recovered.index || log.term_at(index) > Some(self.recovered.term)
     }
 
-    /// Logs the changes that have been applied since the last call. Passes those of single entries
-    /// to `on_change` with their indexes and members, together with the requests that take further
-    /// entries.
+    /// Logs the changes of members that have been applied since the last call. Also calls
+    /// `on_change` with the index, the member and a description of each change that an entry has
+    /// made or requested. It is not called for a snapshot.
     pub(crate) fn record(
         &mut self,
         log: &Log,
@@ -53,7 +53,8 @@ impl ChangeLog {
                 for (id, line) in &lines {
                     log::info!("{line}{}", names.log_field(*id));
                 }
-                // A snapshot sums up changes that the other members have recorded one by one.
+                // Skip a snapshot: it sums up changes that the other members have already recorded
+                // one by one.
                 if index >= log.first_index() {
                     for (id, line) in lines.into_iter().chain(describe_requests(&before, after)) {
                         on_change(index, id, line);
@@ -100,8 +101,8 @@ fn describe(before: &Configuration, after: &Configuration) -> Vec<(NodeId, Strin
     lines
 }
 
-/// Returns a line for each change that `after` requests, and that a later entry will complete. Only
-/// the request has a client to which the journal can attribute the change.
+/// Returns a line for each change that `after` requests, and that a later entry will complete. The
+/// journal needs these lines, because only the requesting entry can be attributed to a client.
 fn describe_requests(before: &Configuration, after: &Configuration) -> Vec<(NodeId, String)> {
     let describe = |new: &MemberRecord| {
         let old = before.record(new.id)?;

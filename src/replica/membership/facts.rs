@@ -19,7 +19,8 @@ pub(crate) struct ClusterFacts {
     /// has confirmed that the address reaches this node.
     pub(super) local_address: Option<String>,
     pub(super) members: LiteMap<Member, MemberFacts>,
-    /// The members that cannot hold the data, including this one, each with its limit in bytes.
+    /// The members that have too little memory for the data, which may include this node. Each has
+    /// the most data that it can hold, in bytes.
     pub(super) too_small: LiteMap<Member, u64>,
     /// The pending join requests.
     pub(super) join_requests: LiteMap<NodeId, JoinRequest>,
@@ -101,8 +102,9 @@ impl ClusterFacts {
     /// Fails with a message for the operator if the change of the voters from `now` to `next`
     /// leaves no majority that can hold the data.
     ///
-    /// A change that adds no small voter, and removes only small or unresponsive ones, is allowed.
-    /// It makes nothing worse, and may be the first step of a repair.
+    /// A voter is *small* if it cannot hold the data. A change that adds no small voter, and
+    /// removes only small or unresponsive ones, is always allowed. It makes nothing worse, and may
+    /// be the first step of a repair.
     pub(super) fn check_memory(
         &self,
         now: &Configuration,

@@ -165,9 +165,9 @@ fn describe(
     address: Option<&str>,
     metadata: &[u8],
 ) -> Result<ChangePlan, String> {
-    // A wrong address must not cut off a member that runs, or that a majority may need. The
-    // only member has no links to lose, and its old address may be one that no other
-    // machine can use.
+    // The new address may be wrong, so only record it as `next_address` if the member is running or
+    // a majority may need it. A cluster's only member moves immediately: it has no links to lose,
+    // and its old address may be one that no other machine can use.
     let is_needed = facts.is_responsive(known(now, facts, id)?.member()) || facts.may_fail(now) < 0;
     let keeps_address = is_needed && now.members().count() > 1;
     change_to(with_record(now, id, |record| {

@@ -11,8 +11,8 @@
 //!
 //! A node that is removed before it stores anything may be added again with the same data
 //! directory, and may miss both events. A lagging member can report that old removal at any later
-//! time. A node therefore obeys a removal only if it follows every index at which the node is known
-//! to have been a member.
+//! time. A node therefore obeys a removal only if its index is above every index at which the node
+//! is known to have been a member.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +39,8 @@ pub(crate) struct JoinState {
     joined: Option<(JoinRecord, Configuration, Member)>,
     /// The highest commit index at which another node has treated this process as a member, by
     /// accepting it or by replicating to it. The join record is stored with this index, because the
-    /// first entries may arrive in a later membership than the last `JoinAccept` did.
+    /// node may have been removed and added again between the last `JoinAccept` and its first
+    /// entries.
     member_at: LogIndex,
     /// The members whose removal this process has applied, each with the log index of the removal.
     /// A restart rebuilds the map from the entries after the snapshot.
@@ -190,8 +191,9 @@ impl JoinState {
             if log.configured_at() < *index {
                 all.push(received.clone());
             } else if !all.contains(received) {
-                // The log reaches `index` with other configurations, so a deposed leader appended
-                // them. Its last one stays the latest until the current leader overwrites it.
+                // The log has a configuration at or after `index`, but not the received one, so a
+                // deposed leader appended it. The log's last configuration stays last in the list
+                // until the current leader overwrites it.
                 all.insert(all.len().saturating_sub(1), received.clone());
             }
         }

@@ -21,8 +21,9 @@ pub(crate) struct LeadershipTransfers {
     /// The target of the leadership transfer that was in progress at the last check. It is used to
     /// detect that the transfer has ended.
     in_flight: Option<Member>,
-    /// The target of the last request that timed out, and the last index of the log at that time.
-    /// Each attempt pauses the writes, so a client's retries fail until the target has that entry.
+    /// The target of the last transfer that timed out, and the last index of the log at that time.
+    /// Each attempt pauses all writes, so further requests for that target are rejected until it
+    /// has this entry.
     timed_out: Option<(Member, LogIndex)>,
     /// The deadline for exiting, if this node is shutting down.
     exit_at: Option<Instant>,
@@ -57,8 +58,8 @@ impl LeadershipTransfers {
         raft: &mut Raft,
         membership: &Membership,
     ) {
-        // The last writes may need five syncs: two for the entries, two for the successor's votes,
-        // and one for its no-op.
+        // Leave time for five syncs, which the last writes may need: two for the entries, two for
+        // the successor's votes, and one for its no-op.
         let followers =
             raft.log().voters().iter().filter_map(|voter| raft.status().progress_of(voter));
         let sync = followers

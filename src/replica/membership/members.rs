@@ -26,14 +26,15 @@ pub(crate) struct Members {
     addresses: LiteMap<Member, String>,
     /// `None` if clients use the same addresses as the members.
     pub(super) contact_of: Option<ContactOf>,
-    /// The names for messages. This is a copy of the journal's, which include former members.
+    /// The members' names, for use in messages. They are copied from the journal, which also knows
+    /// the names of former members.
     pub(crate) names: Arc<MemberNames>,
     /// A counter that is incremented whenever `names` changes.
     pub(super) names_version: u64,
     /// The high-water mark (furthest known progress) of each other member.
     seen: LiteMap<Member, HighWaterMark>,
-    /// The marks that have risen since they were last passed to storage, ordered by member. Marks
-    /// rise in most turns, so this list and the next keep their allocations.
+    /// The high-water marks that have risen since they were last passed to storage, ordered by
+    /// member. Marks rise in most turns, so this list and `unpublished` keep their allocations.
     unstored: Vec<(Member, HighWaterMark)>,
     /// The marks that have risen since they were last passed to the link layer.
     unpublished: Vec<(Member, HighWaterMark)>,

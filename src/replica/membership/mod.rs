@@ -59,8 +59,8 @@ pub(super) struct Membership {
 
 // Joining and leaving a cluster.
 impl Membership {
-    /// Creates the state of the member `local` from what storage has recovered: its cluster, and
-    /// each peer's furthest known progress.
+    /// Creates the membership state from `members` and from what storage has recovered: this node's
+    /// cluster and its boot number.
     pub(super) fn new(
         now: Instant,
         members: Members,
@@ -192,8 +192,8 @@ impl Membership {
             };
             self.members.forget(member);
             storage.forget(member);
-            // A member that keeps its key has only changed its directory, and must not exit if it
-            // returns with the old one.
+            // Record no removal for a member that keeps its key. It has only been given a new data
+            // directory, and must not be made to exit if it returns with the old one.
             let key = now.record(member.id).and_then(|record| record.key);
             if key.is_none() || key != record.key {
                 self.join.record_removal(member, index);
@@ -217,9 +217,9 @@ impl Membership {
         self.listed.clone()
     }
 
-    /// Returns the committed configuration, or `NoCluster` if there is none. A `stale` roster has
-    /// the latest configuration instead, because a node that has restarted without a leader does
-    /// not know what is committed.
+    /// Returns the committed configuration, or `NoCluster` if there is none. If `stale` is set,
+    /// returns the latest configuration instead, because a node that has restarted without a leader
+    /// does not know what is committed.
     pub(super) fn roster(
         &self,
         now: Instant,

@@ -81,8 +81,8 @@ pub(super) fn is_voter(now: &Configuration, id: NodeId) -> bool {
 }
 
 /// Yields the promotion of each joining member that has caught up and that all responsive voters
-/// can reach. An unresponsive voter does not delay this, because launchers wait for the new member
-/// before they remove the old one.
+/// can reach. An unresponsive voter does not delay the promotion, because deployment tools wait for
+/// the new member before they remove the old one.
 fn votes_are_given(
     now: &Configuration,
     facts: &ClusterFacts,
@@ -154,8 +154,8 @@ fn newcomers_are_filled_in(
         if record.invited_at().is_some_and(|invited_at| invited_at != address) {
             return None;
         }
-        // Another member may have the same address until the new node is linked, and shown to be
-        // the one there.
+        // Record the address even if another member has the same one. That is resolved once the new
+        // node has a link and is found at this address.
         with_record(now, record.id, |record| {
             record.directory = Some(member.incarnation);
             record.key = None;
@@ -238,7 +238,8 @@ pub(super) fn with_keys(
 fn addresses_are_noted(now: &Configuration, facts: &ClusterFacts) -> Option<Configuration> {
     let found = |record: &MemberRecord| match record.member()? {
         local if local == facts.local => facts.local_address.clone(),
-        // The open link of a frozen process must not undo an operator's update of its address.
+        // Ignore a member that has metadata but is not in sync. It may be a frozen process whose
+        // link is still open, and its old address must not undo an operator's update.
         other if !record.metadata.is_empty() && !facts.is_in_sync(other) => None,
         other => facts.members.get(&other)?.address.clone(),
     };

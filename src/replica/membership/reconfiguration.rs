@@ -23,16 +23,16 @@ use super::next_step::{MembershipStep, cancel_removals, next_step, renew, with_k
 use crate::replica::space::Space;
 use crate::replica::transport::{ClientConnection, Transport, Waiter};
 
-/// A member counts as up to date if it lags by at most this much more than its writes explain. A
-/// brief pause of a healthy member must not make the leader reject a change.
+/// A member counts as up to date if its lag exceeds the time that its writes take by at most this
+/// much. A brief pause of a healthy member must not make the leader reject a change.
 const CURRENT: Duration = Duration::from_secs(1);
 /// A join request is dropped if it is not repeated within this time.
 const JOIN_REQUEST_TTL: Duration = Duration::from_secs(2);
 /// The initial delay before a leader that is being removed retries its leadership transfer. It
 /// doubles on each attempt.
 const TRANSFER_PAUSE: Duration = Duration::from_secs(1);
-/// How long a leader tries to complete a committed removal before it [cancels](cancel_removals) it,
-/// in addition to the time that the members need to store it.
+/// How long a leader tries to complete a committed removal before it [cancels](cancel_removals) the
+/// removal. The time that the members need to store the entry is added to this.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state that a leader needs to change the configuration.
@@ -45,8 +45,8 @@ pub(crate) struct Reconfiguration {
     upgrade_after: Duration,
     /// The pending join requests, with the time at which each was last received.
     join_requests: LiteMap<NodeId, (JoinRequest, Instant)>,
-    /// The keys that members have proven, and that the configuration lacked when they were
-    /// reported. The secret is for a configuration that has none.
+    /// The public keys that members have proven to hold, but that the configuration lacked when
+    /// they were reported. The secret is recorded with them if the configuration has none.
     unrecorded_keys: Option<(Vec<(Member, PublicKey)>, ClusterSecret)>,
     /// A member that waits for a new data directory, and the incarnation of that directory.
     pub(crate) renewal: Option<(Member, Incarnation)>,
@@ -177,13 +177,14 @@ impl Reconfiguration {
         self.look_at = now + raft.config().heartbeat;
         self.join_requests.retain(|_, (_, at)| now.since(*at) < JOIN_REQUEST_TTL);
         let Some(configuration) = raft.log().configuration() else { return };
-        // A member cannot move until its key is recorded, so this comes first, and needs no facts
-        // about the members.
+        // Record the members' keys first, because a member cannot move to a new address until its
+        // key is recorded. This step needs no `ClusterFacts`.
         if let Some((keys, secret)) = &self.unrecorded_keys
             && let Some(next) = with_keys(configuration, keys, *secret)
         {
             // This fails until the leader's first entry or an earlier change is committed. Retry in
-            // the next turn, so that a member which has served a request has the keys too.
+            // the very next turn, so that the keys are in the log by the time a member has served a
+            // request.
             if raft.change_configuration(now, next).is_err() {
                 self.look_at = now;
             }
@@ -193,9 +194,9 @@ impl Reconfiguration {
         let is_removing = !raft.log().has_uncommitted_configuration()
             && configuration.records().iter().any(|record| record.goal == Some(Goal::Leave));
         self.removing_since = is_removing.then(|| self.removing_since.unwrap_or(now));
-        // A new leader's last-contact times are not reliable yet, so wait one election timeout.
-        // That can be longer than a caller waits for the previous leader's removal, which therefore
-        // goes on once all members have responded.
+        // A new leader's last-contact times are not reliable yet, so wait one election timeout. A
+        // pending removal, such as that of the previous leader, skips this wait once all members
+        // are in sync, because its caller may not wait that long.
         let can_finish_removal =
             is_removing && configuration.members().all(|member| facts.is_in_sync(member));
         let is_too_early = now.since(since) < raft.status().election_min() && !can_finish_removal;
@@ -305,10 +306,10 @@ impl Reconfiguration {
             join_requests.insert(*id, request.clone());
         }
         // Trust this node's advertised address if a peer has reached this node there. Also trust it
-        // if no peer is responsive, because a wrong address then misleads no running peer. Metadata
-        // can name the recorded address, so a member that has any does not replace that address on
-        // its own word. It would otherwise undo a `member update` of the only member, whose flags
-        // keep the old address.
+        // if no peer is responsive, because a wrong address then misleads no running peer. That
+        // second case excludes a member with metadata, which can name the recorded address.
+        // Otherwise the only member would undo a `member update`, because its flags still have the
+        // old address.
         let local = raft.member();
         let address = members.found_address(raft.member());
         let is_found = join_requests

@@ -8,8 +8,8 @@
 const MIN_MEMORY_BYTES: u64 = 256 << 20;
 /// Shares are counted in parts of the memory: 1 MiB each at `MIN_MEMORY_BYTES`.
 const PARTS: u64 = 256;
-/// The memory of a waiting request without its keys and values. Each of the six queues gets half a
-/// part for that.
+/// The memory of a waiting request without its keys and values, in bytes. Each of the six request
+/// queues may hold as many requests as fit in half a part (see `PARTS`).
 const REQUEST_BYTES: u64 = 256;
 /// The memory of a watch, with keys of the average size that `watch_key_bytes` allows. One with a
 /// key of 64 bytes was measured at 810 bytes.
@@ -23,14 +23,14 @@ const TLS_CONNECTION_BYTES: u64 = 12 << 10;
 pub struct QueueLimit {
     /// The maximum number of requests.
     pub requests: usize,
-    /// The limit on the bytes of their keys and values. Only small requests and the newest one may
-    /// exceed it.
+    /// The limit on the total bytes of the requests' keys and values. Only small requests and the
+    /// newest one may exceed it.
     pub bytes: usize,
 }
 
 impl QueueLimit {
-    /// A request with fewer bytes of keys and values is subject only to the limit on the number of
-    /// requests, so that one large request cannot lock it out.
+    /// A request with fewer bytes of keys and values than this is subject only to the limit on the
+    /// number of requests, so that one large request cannot lock it out.
     pub const SMALL_BYTES: usize = 1 << 10;
 }
 
@@ -49,8 +49,8 @@ pub struct Budget {
     pub tls_clients: usize,
     /// The number of watches, unless the operator sets it.
     pub watches: usize,
-    /// The number of writes that wait for their entry, and separately the number of such lease
-    /// renewals.
+    /// The number of writes that wait for their log entry to be applied. The same limit applies
+    /// separately to waiting lease renewals.
     pub waiting_writes: usize,
     /// The limits on each of four queues: reads that wait for the state to be current, requests
     /// that wait for a leader, expensive writes that wait to enter the log, and relayed requests.

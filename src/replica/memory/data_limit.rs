@@ -2,9 +2,9 @@
 
 /// The memory that a node needs whatever it stores.
 const BASE_MEMORY_BYTES: u64 = 64 << 20;
-/// The default quota, as a percentage of the remaining memory. The allocator's rounding can add a
-/// quarter to the data, and snapshots and exports can keep as much again in old versions. Buffers
-/// and queues need a fifth of the memory.
+/// The default quota, as a percentage of the memory above `BASE_MEMORY_BYTES`. The allocator's
+/// rounding can add a quarter to the data, and snapshots and exports can keep as much again in old
+/// versions. Buffers and queues need a fifth of the memory.
 const DEFAULT_DATA_PERCENT: u64 = 30;
 /// The smallest default quota.
 const MIN_DEFAULT_DATA_BYTES: u64 = 8 << 20;

@@ -7,13 +7,14 @@
 use kvstore_core::time::{Duration, Instant};
 use kvstore_store::StateMachine;
 
-/// The stored data must have shrunk by at least this many bytes.
+/// Defragmentation starts only if the stored data has shrunk by more than this many bytes.
 const MIN_FREED_BYTES: u64 = 32 << 20;
 /// The time that background threads get to free the old data, because copying helps only
 /// afterwards.
 const DELAY: Duration = Duration::from_secs(10);
 
-/// The schedule and progress of the copying.
+/// The schedule and progress of defragmentation. One *pass* copies all stored data to new
+/// allocations.
 #[derive(Default)]
 pub(crate) struct Defragmentation {
     /// The most that was stored since the last pass was scheduled, in bytes.
@@ -28,8 +29,9 @@ impl Defragmentation {
         self.next.as_ref().map(|(due, _)| *due)
     }
 
-    /// Schedules a pass if one is needed, and copies one leaf of the store if a pass is due. The
-    /// pass waits while the state `is_cloned`, because a clone keeps the old allocations.
+    /// Schedules a pass if one is needed, and copies one leaf of the store's tree if a pass is due.
+    /// The pass waits while `is_cloned` is set, because a clone of the state keeps the old
+    /// allocations alive.
     pub(crate) fn step(&mut self, now: Instant, is_cloned: bool, state: &mut StateMachine) {
         let bytes = state.stored_bytes() + state.changes().retained_bytes();
         self.peak_bytes = self.peak_bytes.max(bytes);

@@ -2,8 +2,8 @@
 //!
 //! Three kinds of readers may still need them:
 //!
-//! - A **scan** reads all its pages at the revision of the first, and should finish at any write
-//!   rate.
+//! - A **scan** reads all its pages at the revision of its first page, and should be able to finish
+//!   at any write rate.
 //! - The **results** of a large transaction are read in pages too. Every node that applies it holds
 //!   their revision, so the client can read them from any node, also after a failover.
 //! - A **watch** is always a little behind the store, so a compaction to the current revision would
@@ -25,7 +25,7 @@ use kvstore_store::StateMachine;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long compacted changes are held for watches.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Holds are merged if they expire within this time of each other.
+/// Two entries of `Holds` are merged if they expire within this time of each other.
 const RESOLUTION: Duration = Duration::from_millis(100);
 /// How far a resuming watch may be behind, in bytes of changes.
 const RESUME_BYTES: u64 = 32 << 20;
@@ -33,7 +33,7 @@ const RESUME_BYTES: u64 = 32 << 20;
 const QUOTA_DIVISOR: u64 = 4;
 /// The limit on retained changes while the node is low on memory, in bytes.
 const LOW_MEMORY_BYTES: u64 = 8 << 20;
-/// Releasing more bytes than this leaves freeing them to another thread.
+/// If one turn releases more bytes than this, another thread frees them.
 const MAX_FREED_BYTES: u64 = 2 << 20;
 
 /// The oldest revisions whose changes are needed, each until some time.
@@ -43,8 +43,8 @@ const MAX_FREED_BYTES: u64 = 2 << 20;
 struct Holds(VecDeque<(Revision, Instant)>);
 
 impl Holds {
-    /// Holds the changes from `revision` onwards until about `until`, which must not be before that
-    /// of earlier calls.
+    /// Holds the changes from `revision` onwards until about the time `until`, which must not be
+    /// earlier than in previous calls.
     fn add(&mut self, revision: Revision, until: Instant) {
         while self.0.pop_back_if(|(later, _)| *later >= revision).is_some() {}
         if self.0.back().is_none_or(|(_, last)| *last + RESOLUTION <= until) {
@@ -104,12 +104,14 @@ impl Retention {
         if before < self.watchable {
             self.compactions.add(before, now + WATCH_TIMEOUT);
         }
-        // No watch can resume without a leader, so an outage must not use up the time.
+        // Keep extending the hold while there is no leader. No watch can resume then, so an outage
+        // must not use up `WATCH_TIMEOUT`.
         if !has_leader && let Some(&(revision, _)) = self.compactions.0.front() {
             self.compactions.add(revision, now + WATCH_TIMEOUT);
         }
-        // The oldest revision has lost its changes if it is large. Watches may still be moving here
-        // to read them.
+        // Keep the changes from the history's oldest revision on, even if that revision is too
+        // large for a new watch to start at. Existing watches may still move to this node to read
+        // them.
         let useful = watched
             .unwrap_or(self.watchable)
             .min(history.oldest())

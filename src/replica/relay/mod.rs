@@ -7,9 +7,9 @@
 //! ```
 //!
 //! The leader serves a relayed request like any other, under the client's identity. So duplicate
-//! detection, the timestamps of leases and each identity's shares need no special case. It trusts
-//! the follower for that identity and for the permission check, as Raft trusts every member with
-//! the log.
+//! detection, the timestamps of leases and each identity's share of the limits need no special
+//! case. The leader trusts the follower for that identity and for the permission check, as Raft
+//! trusts every member with the log.
 //!
 //! A follower sends each request at most once. If it loses the link or the leader before the
 //! response arrives, it reports `LeadershipLost`, which the client treats as an attempt that may
@@ -40,7 +40,7 @@ struct Sent {
     waiter: Waiter,
     leader: Member,
     expires_at: Instant,
-    /// The number of requests that this one counts as.
+    /// How many requests this one counts as towards `max_sent`.
     weight: usize,
 }
 
@@ -53,13 +53,14 @@ struct Received {
     account: Account,
 }
 
-/// The relayed requests that have no response yet, in both roles.
+/// The relayed requests that have no response yet: those that this node has sent as a follower, and
+/// those that it has received as the leader.
 ///
 /// Invariants:
 /// - Ids increase, so the first request in `sent` expires first. `usage` sums its weights, and
 ///   `of_clients` indexes it by connection, so closing a connection does not scan all requests.
-/// - Each request in `received` waits elsewhere in the replica as a request of
-///   [`ClientConnection::RELAY`], under its key as the request id. The limits of those places
+/// - Each request in `received` also waits in one of the replica's queues, as a request of
+///   [`ClientConnection::RELAY`] whose id is its key in `received`. The limits of those queues
 ///   therefore limit `received`.
 #[derive(Default)]
 pub(super) struct Relay {
@@ -90,7 +91,8 @@ impl Relay {
         let id = self.take_id();
         let PendingRequest { connection_account: account, mut request, .. } = pending;
         request.id = id;
-        // A report of an unresponsive leader would ask the receiver to relay the request again.
+        // Remove the client's report of an unresponsive leader, which would ask the receiver to
+        // relay the request again.
         request.options.unresponsive_leader = None;
         request.body.detach();
         let weight = outbox::weight(&request.body);
@@ -105,7 +107,8 @@ impl Relay {
         }
         self.usage.add(waiter.account, weight);
         self.of_clients.insert((waiter.client, id));
-        // The leader responds within the slowest commit, unless a message is lost.
+        // Unless a message is lost, the leader responds within the time that the slowest commit can
+        // take.
         let expires_at = now + Config::SLOWEST_COMMIT;
         self.sent.insert(id, Sent { waiter, leader, expires_at, weight });
         Ok(())
@@ -126,8 +129,8 @@ impl Relay {
         }
     }
 
-    /// Stops awaiting the leaders for which `is_lost` holds, and returns the clients of their
-    /// requests.
+    /// Gives up on the requests that were relayed to a leader for which `is_lost` returns `true`,
+    /// and returns their clients.
     pub(super) fn take_lost(&mut self, is_lost: impl Fn(Member) -> bool) -> Vec<Waiter> {
         let lost = self.sent.iter().filter(|(_, sent)| is_lost(sent.leader));
         self.abandon(lost.map(|(id, _)| *id).collect())
@@ -147,8 +150,8 @@ impl Relay {
         self.abandon(orphaned.map(|(_, id)| *id).collect());
     }
 
-    /// Stops awaiting the requests with these ascending `ids`, and returns their clients.
-    /// Discards those that are still queued, because they would delay their own retries.
+    /// Gives up on the requests with these `ids`, which must ascend, and returns their clients.
+    /// Those still in the outbox are not sent, because they would delay their own retries.
     fn abandon(&mut self, ids: Vec<u64>) -> Vec<Waiter> {
         if !ids.is_empty() {
             self.outbox.discard(&ids);
@@ -185,7 +188,8 @@ impl Relay {
         Ok(PendingRequest::new(now, ClientConnection::RELAY, account, request))
     }
 
-    /// Returns the follower that has relayed the request of `waiter`, until that has its response.
+    /// Returns the follower that has relayed the request of `waiter`, or `None` if that request was
+    /// not relayed or its response has been sent.
     pub(super) fn follower_of(&self, waiter: Waiter) -> Option<NodeId> {
         self.received.get(&waiter.request).map(|received| received.follower.id)
     }
@@ -205,8 +209,8 @@ impl Relay {
             let response = Response { id: request, body, ..response };
             PeerMessage::RelayResponse(Box::new(RelayResponse { boot, response }))
         };
-        // `Busy` would claim that a write was not applied. After this error, a retry gets the
-        // recorded result.
+        // If the response does not fit in the outbox, send `LeadershipLost`, after which a retry
+        // gets the recorded result. `Busy` would wrongly claim that a write was not applied.
         let lost = message(ResponseBody::Error(RequestError::LeadershipLost));
         if !self.outbox.push(follower, account, message(response.body)) {
             transport.on_limit_reached("relayed_bytes");

@@ -100,8 +100,8 @@ impl Outbox {
     }
 }
 
-/// Returns how many relayed requests `body` counts as. A batch of renewals never waits either, so
-/// it counts as enough small requests to cover its size.
+/// Returns how many relayed requests `body` counts as. A batch of renewals bypasses the limit on
+/// bytes, as small requests do, so it counts as enough small requests to cover its size.
 pub(super) fn weight(body: &RequestBody) -> usize {
     match body.properties().subject {
         Subject::Renewals(batch) => 1 + batch.payload_bytes() / QueueLimit::SMALL_BYTES,

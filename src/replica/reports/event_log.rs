@@ -15,8 +15,8 @@ use crate::replica::membership::{ChangeLog, Membership};
 use crate::replica::snapshots::StartedDownload;
 use crate::replica::users::audit;
 
-/// Returns the term of the entry at `index`, unless this node has applied that entry only while it
-/// caught up. See `CatchUp::timely_after`.
+/// Returns the term of the entry at `index`, or `None` if this node has applied that entry late,
+/// while it was catching up. See `CatchUp::timely_after`.
 fn timely_term(index: LogIndex, timely_after: Option<LogIndex>, log: &Log) -> Option<Term> {
     log.term_at(index).filter(|_| timely_after.is_some_and(|after| after < index))
 }
@@ -34,8 +34,8 @@ pub(crate) struct EventLog {
     named_version: Option<u64>,
     /// The last term in which this node has committed a client's write as the leader.
     written_term: Term,
-    /// The first write of that term, until the turn ends. Its line must follow `elected leader`,
-    /// which can be from the same turn.
+    /// The index and kind of the first write in `written_term`, kept until the turn ends. Its log
+    /// line must follow the line `elected leader`, which may be due in the same turn.
     first_write: Option<(LogIndex, &'static str)>,
 }
 
@@ -53,8 +53,9 @@ impl EventLog {
         }
     }
 
-    /// Notes that this node has applied a write that it proposed in the current `term`. Until one
-    /// write of that term is logged, it calls `kind`, which returns the kind of the client's request.
+    /// Notes that this node has applied a write that it proposed in the current `term`, so that the
+    /// term's first write can be logged. `kind` returns the kind of the client's request, and is
+    /// called only until one write of that term has been logged.
     pub(crate) fn on_written(
         &mut self,
         index: LogIndex,

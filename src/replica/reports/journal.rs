@@ -62,7 +62,8 @@ pub(crate) struct Recorder {
     last_checked: BTreeSet<(WarningKind, NodeId)>,
     /// The number of reads of the journal in this turn.
     reads: usize,
-    /// The requests of this turn with their users. Only the transport knows their addresses.
+    /// The requests of this turn with their users. They are recorded at the end of the turn,
+    /// because only the transport knows the clients' addresses.
     requests: Vec<(Action, Term, ClientConnection, Option<String>)>,
 }
 
@@ -87,7 +88,8 @@ impl Recorder {
         }
     }
 
-    /// Adds a record about `term`, and drops the oldest of its topic if that is full.
+    /// Adds a record about `term`. If the journal already has the maximum number of records of that
+    /// topic, drops the oldest of them.
     pub(crate) fn add(&mut self, now: Instant, term: Term, fact: Fact) {
         let records = &mut self.journal.records;
         let is_same_topic = |record: &Record| record.fact.topic() == fact.topic();
@@ -101,8 +103,9 @@ impl Recorder {
         self.version += 1;
     }
 
-    /// Records how the `current` warnings differ from those of earlier calls. A node that has not
-    /// caught up since its start may not see a problem yet, so it passes `false` as `may_end`.
+    /// Records the warnings that have begun or ended, by comparing `current` with those of earlier
+    /// calls. No warning ends unless `may_end` is set. Pass `false` until the node has caught up
+    /// after its start, because it may not see a problem yet.
     fn on_warnings(&mut self, now: Instant, term: Term, current: Vec<Warning>, may_end: bool) {
         let mut found: BTreeMap<_, Warning> = BTreeMap::new();
         for warning in current {
@@ -117,7 +120,8 @@ impl Recorder {
         }
         let previous = std::mem::replace(&mut self.last_checked, found.keys().copied().collect());
         for (key, warning) in found {
-            // Every election and every start has a moment without a leader or a connection.
+            // Every election and every start has a moment without a leader or a connection. Record
+            // these warnings only if two checks in a row find them.
             let may_be_brief = matches!(key.0, WarningKind::NoLeader | WarningKind::Unreachable);
             if !self.warnings.contains_key(&key) && (!may_be_brief || previous.contains(&key)) {
                 self.warnings.insert(key, warning.clone());
@@ -178,7 +182,8 @@ impl Recorder {
         }
     }
 
-    /// Records this turn's requests, with the addresses of their clients, and allows further reads.
+    /// Records this turn's requests with the addresses of their clients, and resets the count of
+    /// journal reads.
     pub(crate) fn end_turn(&mut self, now: Instant, transport: &dyn Transport) {
         self.reads = 0;
         for (action, term, client, user) in std::mem::take(&mut self.requests) {
@@ -205,7 +210,8 @@ impl Recorder {
     pub(crate) fn on_stopping(&mut self, now: Instant, raft: &Raft) {
         self.is_stopping = true;
         self.add(now, raft.term(), Fact::Stopping);
-        // A leader without a successor exits without stepping down.
+        // Record the end of leadership now, because a leader without a successor exits without
+        // stepping down.
         if raft.is_leader() {
             let lost = Leadership { leader: raft.member().id, term: raft.term() };
             self.add_vacancy(now, lost, VacancyCause::ShutDown);
@@ -235,7 +241,8 @@ impl Recorder {
             RaftEvent::Won { term } => self.on_leader(now, local, term, raft),
             RaftEvent::NewLeader { leader, term } => self.on_leader(now, leader, term, raft),
             RaftEvent::Elected { timeline, .. } => {
-                // The other causes have been recorded when they occurred.
+                // Record only a timeout here. The other causes of an election were recorded when
+                // they occurred.
                 if timeline.cause == Cause::Timeout
                     && let Some(lost) = self.previous.filter(|old| old.leader != local.id)
                 {
@@ -255,7 +262,8 @@ impl Recorder {
     fn on_taking_over(&mut self, now: Instant, raft: &Raft) {
         let Some(lost) = self.latest else { return };
         self.predecessor = Some((lost, now));
-        // The journal of a leader that is being removed will not be available to explain this.
+        // If the leader is being removed, record that reason here, because the leader's own journal
+        // will no longer be available.
         let cause = match raft.log().member_record(lost.leader).and_then(|record| record.goal) {
             Some(_) => VacancyCause::SteppedAside("it was being removed".to_owned()),
             None => VacancyCause::Transferred,
@@ -265,14 +273,14 @@ impl Recorder {
 
     /// Records the election of `leader` in `term`, if this node has witnessed it.
     fn on_leader(&mut self, now: Instant, leader: Member, term: Term, raft: &Raft) {
-        // A follower can lose its leader and find it again.
+        // A follower can lose its leader and find it again in the same term, which is no election.
         if self.latest.is_some_and(|known| known.term == term) {
             return;
         }
         self.previous = self.latest.replace(Leadership { leader: leader.id, term });
         if self.previous.is_none() {
-            // The first leader of this process may have been elected long ago, unless the process
-            // has voted for it.
+            // The first leader that this process learns of may have been elected long ago. Record
+            // its election only if this process has voted for it.
             if raft.status().hard_state().voted_for != Some(leader)
                 || self.recovered_term >= Some(term)
             {
@@ -305,7 +313,8 @@ impl Recorder {
                 VacancyCause::SteppedAside("it had lost its data directory".to_owned())
             }
             (StepDown::HungDisk(waited), None) => VacancyCause::HungDisk(waited.as_millis() as u64),
-            // After a pause, the quorum and the disk only appear to have failed.
+            // After a pause of this process, blame the pause: the quorum and the disk only appear
+            // to have failed.
             (_, Some((_, length))) => VacancyCause::Stalled(length.as_millis() as u64),
             (StepDown::NoQuorum { responding, others }, None) => {
                 VacancyCause::NoQuorum(describe_contact(responding, others))
@@ -340,9 +349,9 @@ impl JournalFile<'_> {
         recorder.add(now, raft.term(), Fact::Started { version });
     }
 
-    /// Records which warnings have begun or ended since the last call. To those of the node's
-    /// `status`, it adds what `kv_client status` finds by asking all members: that one has no
-    /// leader, or cannot be reached.
+    /// Records which warnings have begun or ended since the last call. To the warnings in `status`,
+    /// it adds two that `kv_client status` finds by asking all members: that this node has no
+    /// leader, and that a member is unreachable.
     pub(crate) fn check_warnings(
         self,
         now: Instant,
@@ -366,7 +375,8 @@ impl JournalFile<'_> {
         recorder.on_warnings(now, raft.term(), status, has_caught_up);
     }
 
-    /// Reports the time since the Unix epoch at `now`.
+    /// Sets the wall clock for the journal's timestamps. `unix_time` is the time since the Unix
+    /// epoch at `now`.
     pub(crate) fn set_wall_clock(self, now: Instant, unix_time: Duration) {
         self.recorder.unix_origin = unix_time.saturating_sub(now.since(Instant::ZERO));
     }

@@ -44,7 +44,8 @@ impl Reports<'_> {
             }
             (Sender::Client(_), None) => return LeaseOrigin::Unknown,
         };
-        // A member's name comes from its operator, and must be a valid string of the protocol.
+        // The operator chooses a member's name, so it may not be valid in the protocol. Use the id
+        // in that case.
         let name = self.names().label(member);
         LeaseOrigin::Member(if is_valid_name(&name) { name } else { member.to_string() })
     }

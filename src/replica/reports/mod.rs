@@ -48,7 +48,7 @@ pub(super) struct Observations {
     pub(super) counters: Counters,
     pub(super) event_log: EventLog,
     pub(super) slow_calls: SlowCalls,
-    /// The permitted `Top` requests, until the server takes them.
+    /// The `Top` requests that have passed the permission check, until the server takes them.
     pub(super) top_requests: Vec<TopRequest>,
 }
 

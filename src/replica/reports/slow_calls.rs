@@ -27,10 +27,10 @@ pub(crate) struct SlowCalls {
     committed: Timeline,
 }
 
-/// The times at which an index of the log rose.
+/// The times at which the log's durable or committed index rose, each with the new index.
 ///
 /// Invariant: the indexes ascend strictly. Each turn removes the applied ones, so there is at most
-/// one for each entry that is not applied yet.
+/// one element for each log entry that is not applied yet.
 #[derive(Default)]
 struct Timeline(VecDeque<(LogIndex, Instant)>);
 
@@ -76,8 +76,8 @@ impl SlowCalls {
         if !calls.is_empty() {
             let now = clock();
             calls.retain(|call| self.log.is_slow(now.since(call.waiter.trace.arrived_at)));
-            // The rate limit passes only the first. Among equally slow calls, the largest is the
-            // likeliest cause.
+            // Sort the slowest call first, because the rate limit logs only the first. Among
+            // equally slow calls, the largest is the likeliest cause.
             calls.sort_by_key(|call| {
                 (call.waiter.trace.arrived_at, Reverse(call.waiter.bytes + call.result_bytes))
             });
@@ -99,8 +99,8 @@ fn parts(trace: &Trace, durable: &Timeline, committed: &Timeline, now: Instant) 
         Progress::Proposed(index) => (durable.time_of(index), committed.time_of(index)),
         Progress::Confirmed(at) => (trace.started_at, at),
     };
-    // A failed call has not reached the later steps, and a retry can arrive after its entry has
-    // passed the earlier ones.
+    // Limit each step to the time between the call's arrival and `now`. A failed call has not
+    // reached the later steps, and a retry can arrive after its entry has passed the earlier ones.
     let mut start = trace.arrived_at;
     [trace.started_at, synced_at.min(committed_at), committed_at, now].map(|end| {
         let part = end.min(now).since(start);

@@ -82,9 +82,10 @@ impl<'a> Reports<'a> {
 
     /// Returns whether this node is quarantined, and a restart would help without doing harm.
     ///
-    /// A restart fixes only damaged memory. If a majority has outvoted the node, the cause may be
-    /// in its files, and it would forget that verdict. An intact leader either repairs the node, or
-    /// may need its vote to keep serving.
+    /// A restart fixes only damaged memory. If the node's digest differs from the majority's
+    /// instead, the cause may be in its files, and a restart would make it forget that they are
+    /// wrong. If there is an intact leader, that leader either repairs the node or may need its
+    /// vote to keep serving.
     fn should_restart_to_repair(&self) -> bool {
         let has_intact_leader = self
             .raft

@@ -1,5 +1,6 @@
 //! What the server needs from the replica to count the load for `kv_client top`: the user and the
-//! work of each request, the open watches, and the permitted `Top` requests.
+//! work of each request, the open watches, and the `Top` requests that have passed the permission
+//! check.
 
 use kvstore_protocol::client::RequestBody;
 use kvstore_protocol::client::users::Author;
@@ -8,7 +9,7 @@ use super::Reports;
 use crate::replica::transport::ClientConnection;
 use crate::replica::watches::WatchId;
 
-/// A permitted `Top` request, to which the server must respond.
+/// A `Top` request that has passed the permission check, and to which the server must respond.
 pub(crate) struct TopRequest {
     pub(crate) client: ClientConnection,
     pub(crate) id: u64,
@@ -16,7 +17,7 @@ pub(crate) struct TopRequest {
     pub(crate) after: Option<u64>,
 }
 
-/// The user and the start of the keys of a watch.
+/// The user of a watch, and the first key of its range.
 #[derive(Clone, Copy)]
 pub(crate) struct OpenWatch<'a> {
     pub(crate) user: Option<&'a str>,

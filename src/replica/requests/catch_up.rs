@@ -1,14 +1,15 @@
 //! Finds out when a node that has started has applied everything that it served in earlier runs.
 //!
-//! A node starts from its last snapshot, and does not know how much of its log is committed. The
-//! end of the log is no substitute, because a node may apply committed entries before it has synced
-//! them. So the node requests one read index, which covers every entry that was committed before it
-//! started.
+//! A node starts from its last snapshot, and does not know how much of its log is committed.
+//! Reaching the end of its log is not enough, because the node may have applied committed entries
+//! before it had synced them. So the node requests one read index, which covers every entry that
+//! was committed before it started.
 
 use kvstore_core::raft::{Raft, ReadState};
 use kvstore_core::types::LogIndex;
 
-/// The batch number of the request. The batches of client reads count up from 1.
+/// The batch number with which this module requests its read index. The batches of client reads
+/// count up from 1.
 const BATCH: u64 = 0;
 
 /// The state of the request for a read index.
@@ -43,7 +44,8 @@ impl CatchUp {
         }
     }
 
-    /// Records the result of the request. Ignores the results of other batches.
+    /// Records the read index that this node has requested, or requests it again if Raft could not
+    /// confirm one. Ignores the results of other batches.
     pub(crate) fn on_read_state(&mut self, state: &ReadState) {
         if state.batch == BATCH {
             *self = state.read_index.map_or(Self::Due, Self::Confirmed);

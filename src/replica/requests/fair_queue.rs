@@ -8,7 +8,7 @@ use kvstore_protocol::client::RequestResult;
 use super::pending::{EXPENSIVE_BYTES, PendingRequest};
 use crate::replica::transport::{ClientConnection, at_limit};
 
-/// The estimated work at which each class after the first begins, in bytes.
+/// The boundaries between the cost classes of `FairQueue`, in bytes of estimated work.
 const CLASS_BOUNDARIES: [u64; 3] = [128 << 10, EXPENSIVE_BYTES, 16 << 20];
 /// The maximum number of requests that one connection may have in one class of expensive requests.
 /// The server stops reading from a connection at 1,024 unanswered requests, so this leaves space
@@ -24,12 +24,13 @@ const MIN_CHARGE_BYTES: u64 = 4 << 10;
 /// even if they share a gateway's connection, and no class starves. Within a class, the connections
 /// take turns.
 ///
-/// Invariants: no connection's queue is empty, and no class that has requests starts before
-/// `virtual_time`.
+/// Invariants: no connection's queue is empty, and every class that has requests has a `start` of
+/// at least `virtual_time`.
 #[derive(Default)]
 pub(super) struct FairQueue {
     classes: [Class; CLASS_BOUNDARIES.len() + 1],
-    /// The start of the request that was served last.
+    /// The virtual time at which the last served request started. Virtual time is measured in bytes
+    /// of work.
     virtual_time: u64,
 }
 
@@ -80,7 +81,8 @@ impl FairQueue {
         *last_served = Some(client);
         self.virtual_time = *start;
         *start += request.work_bytes.max(MIN_CHARGE_BYTES);
-        // Work that delayed no other request leaves no debt.
+        // Reset an empty queue, so that a class is not charged later for work that delayed no other
+        // request.
         if self.is_empty() {
             *self = Self::default();
         }

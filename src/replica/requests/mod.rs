@@ -47,7 +47,8 @@ const LOG_FULL_TIMEOUT: Duration = Duration::from_millis(150);
 pub(super) struct Requests {
     /// The account of each connection that has a certificate.
     accounts: BTreeMap<ClientConnection, Account>,
-    /// The accounts of the connections that are charged to their machines instead.
+    /// For connections without a certificate, the account of the client's machine, towards whose
+    /// limits their requests other than writes count.
     pub(super) machines: BTreeMap<ClientConnection, Account>,
     pub(super) parking: Parking,
     pub(super) reads: Reads,
@@ -86,8 +87,8 @@ impl Requests {
     ) -> PendingRequest {
         let account = self.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS);
         let mut pending = PendingRequest::new(now, client, account, request);
-        // The account of a write owns its session, which a client may continue from another
-        // machine.
+        // Do not charge a write to the machine. A write's account owns its session, and the client
+        // may continue that session from another machine.
         if let Some(machine) = self.machines.get(&client)
             && !matches!(pending.request.body, RequestBody::Write(_))
         {

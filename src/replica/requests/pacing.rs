@@ -7,8 +7,8 @@
 //!
 //! - The paced entries that the leader has not applied add up to [`MAX_UNAPPLIED_BYTES`]. While
 //!   they only wait for disks or links, that limit grows by [`SLOW_BYTES_PER_SECOND`].
-//! - Paced entries have just taken a long turn, and cheap writes are arriving too. Those get as
-//!   much time again.
+//! - Applying paced entries has just taken a long turn, and cheap writes are arriving too. Paced
+//!   writes then pause for as long as that turn took.
 //! - A member reports that it applies entries too slowly, and paced writes exceed
 //!   [`SLOW_BYTES_PER_SECOND`].
 
@@ -33,12 +33,12 @@ pub(crate) const MAX_UNAPPLIED_BYTES: u64 = 8 << 20;
 const LONG_TURN_BYTES: u64 = MAX_UNAPPLIED_BYTES / 2;
 /// The maximum pause after one turn or one write.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// Long turns are followed by pauses for this long after a cheap write.
+/// For this long after a cheap write, paced writes pause after each long turn.
 const CHEAP_WRITE_MEMORY: Duration = Duration::from_secs(1);
 /// A node is *lagging* once it has done this much work without reaching its commit index.
 const LAGGING_BYTES: u64 = 128 << 20;
-/// A report of lag holds for this many heartbeat intervals. A node repeats its status twice as
-/// often.
+/// A member's report that it is lagging stays valid for this many heartbeat intervals. A node
+/// repeats its status twice in that time.
 const LAG_REPORT_HEARTBEATS: u32 = 20;
 /// The rate of paced work while a member is lagging or commits are slow: about 4% of a core. It is
 /// not zero, so that neither one broken member nor a slow disk stops these writes.
@@ -55,7 +55,8 @@ struct PacedEntry {
     new_keys: u64,
 }
 
-/// The paced writes of a leader, and the lag of any node.
+/// The writes that a leader is pacing, and on any node, the measure of whether it lags in applying
+/// entries.
 ///
 /// Invariants:
 /// - `backlog` counts `queue`, and no request in `queue` times out before `next_timeout`.
@@ -96,7 +97,7 @@ impl Pacer {
         work_bytes > MAX_CHEAP_BYTES && !(self.is_empty() && self.is_open(now))
     }
 
-    /// Returns whether it is the turn of a queued write.
+    /// Returns whether a queued write may be proposed now.
     pub(crate) fn has_work(&self, now: Instant) -> bool {
         !self.is_empty() && self.is_open(now)
     }
@@ -105,9 +106,10 @@ impl Pacer {
         self.unapplied_bytes < self.max_unapplied_bytes(now) && self.paused_until <= Some(now)
     }
 
-    /// Returns the limit on unapplied work. A fixed one would allow only a few paced writes per
-    /// commit, however long that takes. The additional work delays other writes by a small part of
-    /// their commit. It needs no timer, because the leader wakes up for its heartbeats.
+    /// Returns the limit on unapplied work, which grows while the oldest paced entry waits for its
+    /// commit. A fixed limit would allow only a few paced writes per commit, however long that
+    /// takes. The additional work delays other writes by a small part of their commit time. The
+    /// growth needs no timer, because the leader wakes up for its heartbeats.
     fn max_unapplied_bytes(&self, now: Instant) -> u64 {
         let oldest = self.unapplied.front().filter(|_| self.has_applied_commits);
         let waited = oldest.map_or(Duration::ZERO, |entry| now.since(entry.proposed_at));
@@ -205,8 +207,8 @@ impl Pacer {
 
 // The work in the log.
 impl Pacer {
-    /// Returns about how many keys the unapplied entries may create, which an estimate must allow
-    /// for.
+    /// Returns about how many keys the unapplied entries may create. The estimate of a new write's
+    /// work must allow for those keys.
     pub(crate) fn new_keys(&self, log: &Log) -> u64 {
         log.last_index().0 - log.applied().0 + self.unapplied_keys
     }

@@ -36,8 +36,8 @@ pub(crate) struct PendingRequest {
     /// Whether the request is the login of a browser, which gets a ticket instead of a token.
     pub(crate) is_viewer: bool,
     pub(crate) request: Request,
-    /// All timeouts count from the arrival in this trace, so waiting a second time does not extend
-    /// them.
+    /// The request's timing. All timeouts count from the arrival time in it, so waiting a second
+    /// time does not extend them.
     pub(crate) trace: Trace,
     /// The estimated work of a scan or a paced write, in the unit of `StateMachine::work_bytes`.
     /// Otherwise 0.
@@ -112,7 +112,7 @@ impl PendingRequest {
             Subject::Write(write) => matches!(write.operation, Operation::Txn(_)),
             Subject::Lease(_, keys_from) => keys_from.is_some(),
             Subject::Leases | Subject::Txn(_) | Subject::Inspection(..) => true,
-            // A hash of the past reads a chunk of the history.
+            // Computing the hash at a past revision reads a chunk of the history.
             Subject::Admin => matches!(self.request.body, RequestBody::Hash { .. }),
             Subject::Key(_)
             | Subject::Watch(_)
@@ -160,8 +160,8 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// Rejects `waiter` if it would exceed its account's share of `limit`. `names` are those of
-    /// the limits on requests and on bytes, and `cause` is for the error message.
+    /// Rejects `waiter` if it would exceed its account's share of `limit`. The error has the
+    /// message `cause`, and names the limit with `requests_name` or `bytes_name`.
     pub(super) fn check_limit(
         &self,
         waiter: Waiter,

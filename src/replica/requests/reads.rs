@@ -25,8 +25,8 @@ type ByReadIndex = BTreeMap<LogIndex, VecDeque<PendingRequest>>;
 /// 3. `confirmed`, until this node has applied that index. Stale reads start here. Scans are queued
 ///    separately and served last, because one scan can cost as much as thousands of gets.
 ///
-/// A scan then waits in `scans`, so that a flood of expensive scans delays a cheaper scan, or
-/// another connection's, by only one of them.
+/// Once its index is applied, a scan waits in the fair queue `scans`. However many expensive scans
+/// arrive, a cheaper scan or that of another connection waits for only one of them.
 ///
 /// Invariant: `backlog` counts all queues, and only the newest read may take it past
 /// `limit.bytes`.

@@ -173,9 +173,9 @@ impl Writes {
     ) {
         let mut waiters = self.on_applied(index, term);
         let Some(newest) = waiters.pop() else { return };
-        // Only the newest attempt gets a large result, because no limit counts the copies until
-        // they are sent. A client that still awaits an earlier attempt retries, and gets the
-        // recorded result.
+        // Only the newest attempt of the write gets a large result, because no limit counts the
+        // copies until they are sent. A client that still awaits an earlier attempt gets an error,
+        // retries, and then receives the recorded result.
         let is_large = !waiters.is_empty() && body.payload_bytes() > MAX_COPIED_BYTES;
         for waiter in waiters {
             if is_large {

@@ -52,20 +52,21 @@ struct Download {
     position: Option<(ExportId, Range<u64>)>,
     /// The request that waits for a chunk, with the chunk's offset.
     request: Option<(Waiter, u64)>,
-    /// When the download began, last sent a chunk or lost its request. `None` stands for the
-    /// current turn.
+    /// When the download began, last sent a chunk, or lost its waiting request to a closed
+    /// connection. `None` stands for the current turn.
     used_at: Option<Instant>,
-    /// Whether memory has been short during this download. No other can begin then, unless this one
-    /// is idle.
+    /// Whether memory has been short during this download. If so, no other download can begin
+    /// unless this one is idle.
     is_short_of_memory: bool,
     /// Whether the download no longer needs its clone of the state.
     is_ended: bool,
-    /// What the state stored when it was cloned, and how much had left its history by then.
+    /// The bytes that the state stored when it was cloned, and the total bytes that it had dropped
+    /// from its history by then.
     stored_bytes: u64,
     dropped_bytes: u64,
 }
 
-/// A download whose client has been permitted, and receives data.
+/// A download whose client has passed the permission check, and has begun to receive data.
 pub(crate) struct StartedDownload {
     pub(crate) export: ExportId,
     pub(crate) client: ClientConnection,
@@ -75,8 +76,8 @@ pub(crate) struct StartedDownload {
 
 /// The running downloads, oldest first.
 ///
-/// Invariant: at most [`MAX_DOWNLOADS`] hold a slot. A download that has ended holds its slot until
-/// its job has finished, so that clients cannot fill the queue of jobs.
+/// Invariant: at most [`MAX_DOWNLOADS`] downloads hold a slot. A download that has ended holds its
+/// slot until its background job has finished, so that clients cannot fill the queue of jobs.
 pub(crate) struct Downloads {
     chunk_bytes: usize,
     running: Vec<Download>,
@@ -124,10 +125,11 @@ impl Downloads {
         self.running.iter().filter(holds_slot).map(|download| download.account)
     }
 
-    /// Starts an export of `state` on `node`, which is this node. With `authorize`, the export is
-    /// local: it includes the rest of the log in `storage`, and fails unless `authorize` accepts
-    /// the resulting state. `waiter` gets the first chunk, and the log names `user` for it. A
-    /// local export takes the user from `authorize` instead, since `state` may predate the login.
+    /// Starts an export of `state` on `node`, which is this node. `waiter` gets the first chunk,
+    /// and the log line about the download names `user`. If `authorize` is given, the export is
+    /// local: it also applies the rest of the log in `storage`, and fails unless `authorize`
+    /// accepts the resulting state. The user then comes from `authorize`, because `state` may
+    /// predate the login.
     pub(crate) fn begin_export(
         &mut self,
         now: Instant,
@@ -201,8 +203,8 @@ impl Downloads {
         Ok(())
     }
 
-    /// Queues a request for the chunk of `id` at `offset`, which must be the latest chunk or the
-    /// next one.
+    /// Queues a request for the chunk at `offset` of the export `id`. That must be the latest chunk
+    /// or the next one.
     pub(crate) fn read(&mut self, waiter: Waiter, id: ExportId, offset: u64) -> RequestResult {
         let has_chunk = |download: &&mut Download| {
             download
@@ -242,19 +244,20 @@ impl Downloads {
         for download in &mut self.running {
             if download.request.take_if(|(waiter, _)| waiter.client == client).is_some() {
                 download.used_at = None;
-                // Without the first chunk, the client does not know the id.
+                // A client that has not received the first chunk does not know the export's id, and
+                // so cannot resume it.
                 download.is_ended |= download.position.is_none();
             }
         }
     }
 
     /// Cancels downloads until the old versions that their clones keep alive fit in the quota of
-    /// `state`. That estimate omits the copied nodes of the tree, so only one download may run
-    /// while the node `is_low_on_memory`.
+    /// `state`. The estimate of that memory omits the copied nodes of the tree, so only one
+    /// download may run while `is_low_on_memory` is set.
     ///
-    /// The last download is never cancelled: its clone is no larger than the quota. Idle ones go
-    /// first, and otherwise the newest, so that clients that start again cannot keep each other
-    /// from finishing.
+    /// The last remaining download is never cancelled, because its clone is no larger than the
+    /// quota. Idle downloads are cancelled first, and then the newest, so that clients that start
+    /// again cannot keep each other from finishing.
     pub(crate) fn limit_memory(
         &mut self,
         now: Instant,
@@ -300,9 +303,9 @@ impl Downloads {
             .any(|download| matches!(download.stage, Stage::Ready(_)) && is_due(download))
     }
 
-    /// Sends the chunks that are ready, starts the jobs for the others, and removes the downloads
-    /// that have ended. Idle ones need no timer, because heartbeats and election timeouts wake the
-    /// event loop often enough.
+    /// Sends the chunks that are ready, starts the jobs that encode the other requested chunks, and
+    /// removes the downloads that have ended. Idle downloads need no timer, because heartbeats and
+    /// election timeouts wake the event loop often enough.
     pub(super) fn serve(
         &mut self,
         now: Instant,
@@ -384,7 +387,8 @@ impl Download {
             return None;
         }
         if !verification.allows(self.index) {
-            // The other members must first store and apply the same entries.
+            // To confirm this state, the other members must first store and apply the same entries.
+            // Wait for that as long as the slowest commit may take.
             self.is_ended =
                 self.used_at.is_some_and(|began| now.since(began) >= Config::SLOWEST_COMMIT);
             if self.is_ended
@@ -397,7 +401,8 @@ impl Download {
             }
             return Some(Self { stage: Stage::Ready(encoder), ..self });
         }
-        // Only now is it certain that the client is permitted, and gets data.
+        // Report the download as started only now, when it is certain that the client has
+        // permission and gets data.
         if self.position.is_none()
             && let Some((Waiter { client, .. }, _)) = self.request
         {

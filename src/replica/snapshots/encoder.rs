@@ -10,14 +10,15 @@ use super::{Parts, Verification};
 
 /// The latest chunk of an export, and the source of the following ones.
 ///
-/// etcd's format has no digest, so the state is checked separately: before the first chunk, and
-/// again before the last one, which is the checksum without which the file is invalid.
+/// etcd's format has no digest, so the state is checked against its digest separately: before the
+/// first chunk, and again before the last one. The last chunk is the checksum, without which the
+/// file is invalid.
 pub(super) struct Encoder {
     pub(super) id: ExportId,
     /// The user that has requested the export, if authentication is on.
     pub(super) user: Option<String>,
     writer: Box<EtcdSnapshotWriter>,
-    /// Checks the state against its digest when it is consumed.
+    /// The second check of the state against its digest. Iterating over these parts performs it.
     last_check: Parts,
     verification: Verification,
     chunk_bytes: usize,

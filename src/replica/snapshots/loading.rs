@@ -7,12 +7,12 @@
 //! 4. The node records the snapshot in its log, and acknowledges it.
 //!
 //! Until step 4, the old snapshot and the log stay on disk. A restart therefore returns to the old
-//! state. So does a file that cannot be decoded: the node then reads its directory again.
+//! state. If the file cannot be decoded, the node also rebuilds the old state from its directory.
 //!
 //! While it has no state, the node answers heartbeats and votes. Reads and watches wait. It ignores
 //! entries, so that its log cannot overtake the snapshot. It cannot be elected, because its log
-//! lacks the snapshot's last entry, which is committed. A quarantined node differs: its log may
-//! have that entry, and it has no state to return to.
+//! lacks the snapshot's last entry, which is committed. A quarantined node is an exception: its log
+//! may have that entry, and it has no old state to return to.
 
 use std::sync::mpsc::{self, Receiver, TryRecvError};
 
@@ -45,7 +45,8 @@ pub(super) struct Loading {
 enum Stage {
     /// Background jobs may still hold the clones of cancelled downloads.
     EndingDownloads,
-    /// The channel's sender is in the queue of values to free, behind the old state.
+    /// A background thread is freeing the old state. The channel's sender is queued for freeing
+    /// behind it, so the channel disconnects once the state is gone.
     Freeing(Receiver<()>),
     Decoding(Receiver<Result<StateMachine, String>>),
 }

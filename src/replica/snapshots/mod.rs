@@ -48,9 +48,9 @@ const MAX_WAITERS: usize = 64;
 /// The estimated bytes of framing that a log entry needs on disk, assuming that it is not batched
 /// with other entries.
 const RECORD_OVERHEAD_BYTES: u64 = 64;
-/// This much work on entries makes a snapshot as urgent as one byte of log, because a restart
-/// repeats the work. The default of 64 MiB then corresponds to one or two seconds. A log of plain
-/// puts reaches its size limit first.
+/// This many bytes of work on entries count as one byte of log towards the next snapshot, because a
+/// restart repeats the work. The default threshold of 64 MiB then corresponds to one or two seconds
+/// of work. A log of plain puts reaches the threshold by its size first.
 const WORK_PER_LOG_BYTE: u64 = 32;
 
 /// Settings for when snapshots are taken, their chunk size, and how much of the log outlives them.
@@ -101,7 +101,7 @@ pub(super) struct Snapshots {
     rejected: Option<(SnapshotId, Instant)>,
     /// The approximate on-disk size of the entries applied since the last snapshot.
     pub(super) log_bytes: u64,
-    /// The work of applying those entries.
+    /// The work of applying the entries since the last snapshot, in bytes.
     work_bytes: u64,
     /// The earliest time to retry after a snapshot did not fit on disk. Cleared when a snapshot
     /// succeeds.
@@ -279,10 +279,10 @@ impl Snapshots {
     ///   become the leader of a follower that was briefly away. They are released well before the
     ///   disk is low on space.
     /// - A leader keeps the entries that responsive followers need, up to twice the snapshot's
-    ///   size, unless its disk is nearly low on space. That is enough for a download of the
-    ///   snapshot. Before the download starts, the log has grown by about half the snapshot's size
-    ///   at most, or a new snapshot would be due. During the download, it grows by less than the
-    ///   snapshot's size if the follower can keep up.
+    ///   size, unless its disk is nearly low on space. That is enough for a follower to receive the
+    ///   snapshot and then continue with entries. Before the transfer starts, the log has grown by
+    ///   about half the snapshot's size at most, or a new snapshot would be due. During the
+    ///   transfer, it grows by less than the snapshot's size if the follower can keep up.
     pub(super) fn compact_log(
         &self,
         now: Instant,
@@ -315,9 +315,9 @@ impl Snapshots {
         common.saturating_add(common / 8 * (id.0 % 4))
     }
 
-    /// Returns whether a new snapshot would be less than half as large as the last, and save a
-    /// quarter of `floor_bytes`. It then frees disk space and shortens a restart, which would
-    /// otherwise load deleted data.
+    /// Returns whether a new snapshot would be less than half as large as the last, and smaller by
+    /// more than a quarter of `floor_bytes`. Taking one then frees disk space and shortens a
+    /// restart, which would otherwise load deleted data.
     fn has_shrunk(&self, state: &StateMachine) -> bool {
         let bytes = state.snapshot_bytes();
         self.last_bytes.saturating_sub(bytes) > bytes.max(self.options.floor_bytes / 4)
@@ -386,8 +386,8 @@ impl Snapshots {
     /// that record is durable, those entries may be discarded. Call this in every turn in which no
     /// log write is in flight.
     ///
-    /// The snapshot also waits until a majority has confirmed its state, unless it
-    /// `may_be_unconfirmed`.
+    /// The snapshot also waits until a majority has confirmed the digest of its state, unless
+    /// `may_be_unconfirmed` is set.
     pub(super) fn save(
         &mut self,
         may_be_unconfirmed: bool,

@@ -10,11 +10,11 @@ use kvstore_store::{SnapshotWriter, StateMachine};
 /// The consecutive parts of a serialized state, which are encoded on demand.
 pub(crate) type Parts = Box<dyn Iterator<Item = Bytes> + Send>;
 
-/// What is known about the correctness of the local state and its clones. A new state needs a new
-/// value.
+/// What is known about the correctness of the local state and its clones. When the state is
+/// replaced, this value must be replaced too.
 ///
 /// Invariant: a background job reports corruption before it returns the last slice. The event loop
-/// must therefore take a job's result first, and ask this value afterwards.
+/// must therefore take a job's result first, and call `has_found_corruption` afterwards.
 #[derive(Clone, Default)]
 pub(crate) struct Verification {
     /// The index up to which a majority of the voters has confirmed the state's digest.
@@ -46,7 +46,8 @@ impl Verification {
         self.is_corrupt.load(Ordering::SeqCst)
     }
 
-    /// Returns whether the bytes that have been encoded from the state at `index` may be used.
+    /// Returns whether the bytes that have been encoded from the state at `index` may be used: a
+    /// majority has confirmed that state, and no corruption has been found.
     pub(super) fn allows(&self, index: LogIndex) -> bool {
         index <= self.confirmed && !self.has_found_corruption()
     }

@@ -12,9 +12,9 @@
 //! the log itself is about to run out of space. Reads, elections, no-ops and session expiry always
 //! continue. A node recovers by itself once it has enough free space again.
 //!
-//! Most of the log space that is left after the last delete is reserved for lease renewals and
-//! expiry. Once that is used up too, the cluster clock stops, so that no lease expires because it
-//! could not be renewed.
+//! Once even deletes are rejected, most of the remaining log space is reserved for lease renewals
+//! and expiry. When that is used up too, the cluster clock stops, so that no lease expires because
+//! it could not be renewed.
 
 mod peer_reports;
 mod quota;
@@ -41,7 +41,8 @@ const RESERVED_SEGMENTS: u64 = 2;
 /// left, even deletes are rejected. If a log segment is smaller than this, the segment size is used
 /// instead.
 const LOG_MARGIN_BYTES: u64 = 4 << 20;
-/// Lease entries are rejected once less than this fraction of that margin is left.
+/// Lease entries are rejected once the log space that is left is less than `LOG_MARGIN_BYTES`
+/// divided by this number.
 const LEASE_MARGIN_DIVISOR: u64 = 4;
 /// An estimate of the log space that a write takes besides its key and values.
 const ENTRY_OVERHEAD_BYTES: usize = 128;
@@ -61,7 +62,7 @@ pub(super) struct Space {
     /// period. The peers' disk space reports may not reflect these writes yet. Older writes count
     /// while they wait for slow disks.
     taken_bytes: [usize; 2],
-    /// The same for the entries that renew and expire leases.
+    /// The counterpart of `taken_bytes` for the entries that renew and expire leases.
     lease_bytes: [usize; 2],
     /// The earliest time to retry creating a spare (preallocated) log segment after one did not fit
     /// on disk.
@@ -351,8 +352,8 @@ impl Space {
         self.disk_space.level != SpaceLevel::Enough || self.capacity().is_low_on_memory
     }
 
-    /// Returns "disk space" or "memory" if this node is low on that, and a majority of the voters
-    /// is not.
+    /// Returns "disk space" or "memory" if this node is low on that resource while a majority of
+    /// the voters is not. Otherwise returns `None`.
     pub(super) fn local_shortage(&self, raft: &Raft) -> Option<&'static str> {
         let has_space = |space: DiskSpace| space.level == SpaceLevel::Enough;
         if !has_space(self.disk_space)

@@ -5,13 +5,16 @@
 //!
 //! - The quota is the largest `--max-data-bytes` that a majority of the voters has. A voter that is
 //!   down counts with the current quota, so that its absence changes nothing.
-//! - The live data may grow only to what a majority of the *present* voters can hold. That is less
-//!   than the quota while the cluster needs a smaller voter, which it must not lose then.
-//! - The history is limited while it would not fit a voter's disk, or the memory of a majority.
+//! - The live data may grow only to what a majority can hold among the voters that are *present*:
+//!   connected and keeping up. That is less than the quota while the majority needs a smaller
+//!   voter, which the cluster then must not lose.
+//! - The history is limited while it would not fit on a voter's disk, or in the memory of a
+//!   majority.
 //!
-//! The quota cannot see fragmentation, or the old versions that snapshots and exports keep alive.
-//! So a node also reports when it is **low on memory**. That has the same effect as a disk that is
-//! low on space: writes that add data need the leader and a majority of the voters to have enough.
+//! The quota does not count fragmentation, or the old versions that snapshots and exports keep
+//! alive. So a node also reports when it is **low on memory**. That has the same effect as a disk
+//! that is low on space: writes that add data need the leader and a majority of the voters to have
+//! enough.
 
 use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::time::{Duration, Instant};
@@ -32,14 +35,17 @@ use crate::replica::time::ClusterClock;
 /// A node is low on memory once it uses this percentage of its limit. The rest is for the kernel's
 /// buffers, and for the writes that the leader accepts until it receives the report.
 const LOW_MEMORY_PERCENT: u64 = 85;
-/// The node recovers below this percentage.
+/// A node that is low on memory recovers once it uses less than this percentage of its limit.
 const RECOVERED_MEMORY_PERCENT: u64 = 80;
-/// Data below this fraction of the quota is too small to be the reason why a node is low on memory.
+/// Data smaller than the quota divided by this number cannot be the reason why a node is low on
+/// memory.
 const SMALL_DIVISOR: u64 = 8;
-/// A member is too small if its limit is below this percentage of the quota. Machines of one type
-/// differ slightly in their memory, and the default limit has a margin for that.
+/// A member counts as too small for the quota if its `--max-data-bytes` is below this percentage of
+/// the quota. Machines of one type differ slightly in their memory, and the default of that option
+/// has a margin for that.
 const TOO_SMALL_PERCENT: u64 = 90;
-/// A voter that lags by more than this, beyond what its writes explain, does not count as present.
+/// A voter does not count as present if its lag exceeds the time that its writes take by more than
+/// this.
 const MAX_LAG: Duration = Duration::from_secs(1);
 /// A lack of space never limits the history to less than this, which would free little and end
 /// watches.
@@ -61,7 +67,8 @@ pub(super) struct QuotaState {
     was_full: bool,
     /// Whether the last log line said that this node cannot hold the quota.
     was_too_small: bool,
-    /// Clients can reach and leave the quota at will.
+    /// Limits the rate of log lines about the quota, because clients can fill and empty the store
+    /// at will.
     lines: LineLimit,
 }
 
@@ -108,7 +115,8 @@ impl Space {
     pub(super) fn measure_capacity(&mut self, now: Instant, state: &StateMachine) {
         let quota = &mut self.quota;
         let disk = self.disk_space;
-        // The reserve includes a snapshot of the history.
+        // Add the history's current size, because the reserve already includes space for it in the
+        // next snapshot.
         quota.capacity.max_history_bytes = disk
             .free_bytes
             .saturating_add(state.changes().bytes())
@@ -155,7 +163,8 @@ impl Space {
         if limits == state.storage_limits() {
             return;
         }
-        // A writer that keeps the log full must not delay this entry. At most one is uncommitted.
+        // Use the reserved priority, so that a writer that keeps the log full cannot delay this
+        // entry. At most one such entry is uncommitted at a time.
         let timestamp = clock.read(now, state.cluster_time());
         if let Ok(index) = raft.propose(
             timestamp,
@@ -183,9 +192,9 @@ impl Space {
         StorageLimits { quota_bytes, history_bytes: self.history_limit(raft, state), live_bytes }
     }
 
-    /// Returns the limit on the history. It is set to half of the smallest capacity when the
-    /// history has three quarters of that, and lifted when the capacity has doubled, so that it
-    /// changes rarely.
+    /// Returns the limit on the size of the history. Once the history exceeds three quarters of the
+    /// smallest capacity among the voters, the limit is set to half of that capacity. It is lifted
+    /// when the capacity has doubled, so it changes rarely.
     fn history_limit(&self, raft: &Raft, state: &StateMachine) -> u64 {
         let disks = self
             .voter_capacities(raft)
@@ -237,9 +246,11 @@ impl Space {
             .filter(|bytes| *bytes < self.quota.needed_bytes)
     }
 
-    /// Returns a voter that is low on memory, if the other present voters are no majority.
+    /// Returns a voter that is low on memory, if the present voters that have enough memory are not
+    /// a majority.
     pub(super) fn needed_voter_without_memory(&self, raft: &Raft) -> Option<Member> {
-        // Every put comes here, and finding the present voters costs more than this check.
+        // Return early if no voter is low on memory. Every put calls this function, and finding the
+        // present voters costs more than this check.
         self.voter_capacities(raft).find(|(_, it)| it.is_some_and(|it| it.is_low_on_memory))?;
         let (voter, _) = self.present_voters(raft).find(|(_, it)| it.is_low_on_memory)?;
         let others = self.present_voters(raft).filter(|(_, it)| !it.is_low_on_memory);
@@ -267,8 +278,9 @@ impl Space {
         if let Some(alarm) = self.memory_alarm(raft, state, names) {
             return Err(RequestError::NoSpace(alarm));
         }
-        // The leader also holds the writes in flight, so a writer would exhaust its memory first.
-        // It is about to transfer leadership, so the client should retry.
+        // A leader that is low on memory rejects the write even if a majority has enough, because
+        // it also holds the writes in flight and would run out first. It is about to transfer
+        // leadership, so the client should retry.
         if self.capacity().is_low_on_memory && is_large(state) && !raft.status().is_transferring() {
             return Err(RequestError::busy(describe_low(raft.member(), names)));
         }
@@ -321,8 +333,8 @@ fn held_by_majority(raft: &Raft, limits: impl Iterator<Item = u64>) -> Option<u6
     limits.into_iter().nth_back(raft.log().voters().majority() - 1)
 }
 
-/// Returns whether the keys can be the reason for a lack of memory. Deleting all of them must always
-/// end the rejections.
+/// Returns whether the keys are large enough to be the reason for a lack of memory. If they are
+/// not, writes are accepted, so that deleting all keys always ends the rejections.
 fn is_large(state: &StateMachine) -> bool {
     state.key_bytes() > state.max_live_bytes() / SMALL_DIVISOR
 }
@@ -339,7 +351,8 @@ fn is_too_small(capacity: Capacity, state: &StateMachine) -> bool {
     quota_bytes != u64::MAX && capacity.max_data_bytes < quota_bytes / 100 * TOO_SMALL_PERCENT
 }
 
-/// Returns a sentence without its subject, which is the member with this `capacity`.
+/// Returns the warning for a member whose `capacity` is too small for the quota. The caller puts
+/// the member's name in front of it.
 fn describe_too_small(capacity: Capacity, state: &StateMachine) -> String {
     format!(
         "can hold only {} of the quota of {}, so the cluster may lose it: give it {} of memory, and \

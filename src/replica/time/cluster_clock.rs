@@ -7,9 +7,10 @@ use kvstore_core::types::ClusterTime;
 
 /// An election ends an outage if its winner has known no other leader for this long.
 const MIN_OUTAGE: Duration = Duration::from_secs(1);
-/// What a restarted TTL gains after an outage. gRPC's backoff and a client's interval between
-/// renewals can add up to more than a TTL: 11.2 s after an outage of 12 s, with a TTL of 10 s. etcd
-/// adds its election timeout of 1 s to the TTL, and takes longer to elect a leader.
+/// The extra time that a lease gets after an outage, on top of its restarted TTL, so that its
+/// holder can reconnect. gRPC's backoff and a client's interval between renewals can add up to more
+/// than a TTL: 11.2 s after an outage of 12 s, with a TTL of 10 s. etcd adds its election timeout
+/// of 1 s to the TTL, and takes longer to elect a leader.
 const REDIAL_TIME: Duration = Duration::from_millis(1_500);
 
 /// The leader's source of cluster time: the timestamp of its no-op entry, plus the time elapsed
@@ -56,7 +57,8 @@ impl Running {
     }
 }
 
-/// What lease holders need from the cluster clock at the end of a turn.
+/// Whether leases exist and can be renewed at the end of a turn. This determines how long the
+/// cluster clock may run on.
 pub(crate) enum LeaseState {
     /// There are no leases.
     None,
@@ -83,12 +85,13 @@ impl ClusterClock {
         self.running = None;
     }
 
-    /// Lets the clock run on after the turn that ends at `now`.
+    /// Sets how long the clock may keep running after the turn that ends at `now`.
     ///
     /// The clock stalls [`Config::SLOWEST_COMMIT`] after the timestamp of the oldest unapplied
-    /// entry, or one minimum election timeout after it if the quorum is unresponsive. While leases
-    /// may exist, it also stalls that timeout after `now`: a leader runs a turn for every
-    /// heartbeat, so a longer gap means that its process was paused.
+    /// entry. If the quorum is unresponsive, it stalls already one minimum election timeout after
+    /// that timestamp. While leases may exist, it also stalls one minimum election timeout after
+    /// `now`: a leader runs a turn for every heartbeat, so a longer gap means that its process was
+    /// paused.
     pub(crate) fn extend(&mut self, now: Instant, raft: &Raft, leases: LeaseState) {
         let oldest = oldest_unapplied(raft);
         let slack = raft.config().election_min;
@@ -101,8 +104,9 @@ impl ClusterClock {
         self.run_for(now, longest, oldest.map(|oldest| oldest.plus(commit_time)));
     }
 
-    /// Raises the grace period to the time for which a renewal would have waited by now, less one
-    /// minimum election timeout. Followers do so too, so that the period survives an election.
+    /// Raises the grace period to the time that a renewal would have spent waiting for its commit
+    /// or its round of heartbeats, less one minimum election timeout. Followers do so too, so that
+    /// the period survives an election.
     pub(crate) fn update_grace(&mut self, now: Instant, raft: &Raft) {
         if self.running.is_some() || (raft.leader().is_some() && !raft.is_leader()) {
             self.led_at = Some(now);
@@ -124,16 +128,17 @@ impl ClusterClock {
         }
     }
 
-    /// Returns how long after its deadline a lease is spared at cluster time `time`. After a slow
-    /// commit, the period shrinks at half the speed of the clock. That leaves a client two thirds
-    /// of its TTL from the late response.
+    /// Returns the grace period at cluster time `time`: how long after its deadline a lease is
+    /// kept. After a slow commit, the period shrinks at half the speed of the clock. That leaves a
+    /// client two thirds of its TTL, counted from the late response, to renew again.
     pub(crate) fn grace(&self, time: ClusterTime) -> Duration {
         let (peak, at) = self.peak_grace;
         peak.saturating_sub(time.since(at) / 2)
     }
 
-    /// Returns how long this leader spares a lease whose TTL an election has restarted, in addition
-    /// to the grace period. This is zero after an ordinary failover.
+    /// Returns the extra time, beyond the grace period, that this leader gives a lease whose TTL an
+    /// election has restarted. It is `REDIAL_TIME` after an outage, and zero after an ordinary
+    /// failover.
     pub(crate) fn redial_time(&self) -> Duration {
         let follows_outage = self.running.is_some_and(|running| running.follows_outage);
         if follows_outage { REDIAL_TIME } else { Duration::ZERO }

@@ -47,7 +47,8 @@ impl Header {
 #[derive(Default)]
 pub(crate) struct Responses {
     queue: Vec<(ClientConnection, Response)>,
-    /// The calls that the log of slow calls has not examined yet. It does so in every turn.
+    /// The finished calls that `SlowCalls` has not examined yet. It empties this list in every
+    /// turn.
     pub(crate) finished: Vec<FinishedCall>,
     /// The name of a limit for each time that it has been reached since the last `send`.
     reached_limits: Vec<String>,

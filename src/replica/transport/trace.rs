@@ -1,4 +1,4 @@
-//! What a request carries until its response, for the log of slow calls.
+//! The timing data that a request carries until its response, for the log of slow calls.
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
@@ -6,7 +6,8 @@ use kvstore_process::slow_log::KeyPrefix;
 use kvstore_protocol::client::properties::{Effect, Subject};
 use kvstore_protocol::client::{DeleteRange, Op, Operation, Range, RequestBody, Txn};
 
-/// The description and the progress of one request. It has no field that could hold a value.
+/// The description and the progress of one request. It has no field for a value, so no value can
+/// reach the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Trace {
     /// The kind of request, or `None` if it is never logged.
@@ -19,7 +20,7 @@ pub(crate) struct Trace {
     pub(crate) progress: Progress,
 }
 
-/// How far a request has come towards a majority.
+/// How far a request has progressed towards its confirmation by a majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Progress {
     /// It has neither a log entry nor a read index.
@@ -66,7 +67,8 @@ pub(crate) fn kind_and_key(subject: Subject<'_>) -> Option<(&'static str, &[u8])
         Subject::Inspection(prefix, _) => ("range", prefix),
         Subject::Lease(..) | Subject::Leases => ("lease", &[]),
         Subject::Renewal(_) | Subject::Renewals(_) => ("renewal", &[]),
-        // Probes would crowd out the calls of users, and backups are slow by nature.
+        // Health checks would crowd the users' calls out of the log, and backups are slow by
+        // nature.
         Subject::Status | Subject::Users(_) | Subject::Admin => return None,
     })
 }

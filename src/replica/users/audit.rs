@@ -1,4 +1,4 @@
-//! Words the log lines about changes of users and roles.
+//! Formats the log lines about changes of users and roles.
 //!
 //! Clients choose the names and keys, so both are quoted and escaped. They can then neither start
 //! a line nor add a field to one.
@@ -30,7 +30,7 @@ impl fmt::Display for Change {
 }
 
 /// Returns what changes if `command` succeeds, or `None` if it changes no user or role. Call this
-/// before applying the command, which may end its author's token.
+/// before applying the command, because applying it may invalidate its author's token.
 pub(crate) fn describe(command: &Command, users: &Users) -> Option<Change> {
     if let Command::Users(UserCommand::SetRoot { revision, .. }) = command {
         let message = "authentication enabled with a node's root password".to_owned();

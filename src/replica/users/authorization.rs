@@ -41,8 +41,8 @@ pub(crate) struct Authorizer<'a> {
 }
 
 impl Authorizer<'_> {
-    /// Returns whether the store is open, although the operator has configured a root password to
-    /// close it.
+    /// Returns whether authentication is still off, although the operator has configured a root
+    /// password that will turn it on.
     pub(crate) fn awaits_root(&self) -> bool {
         self.authentication.upkeep.has_root_password() && !self.state.users().is_enabled()
     }
@@ -52,8 +52,8 @@ impl Authorizer<'_> {
         self.raft.leader().is_none() || !self.has_caught_up
     }
 
-    /// Returns whether the applied state is open, although an entry that closes it may have been
-    /// acknowledged.
+    /// Returns whether authentication is off in the applied state, although the log has an entry
+    /// that turns it on and that may have been acknowledged.
     pub(crate) fn is_closed_only_in_log(&self) -> bool {
         !self.state.users().is_enabled()
             && self.may_miss_commits()
@@ -65,8 +65,9 @@ impl Authorizer<'_> {
         !self.state.users().is_enabled() && !self.awaits_root() && !self.is_closed_only_in_log()
     }
 
-    /// Checks that the applied users can decide on a password. After a start they may be as old as
-    /// the last snapshot, and would then bring back passwords that this node has seen replaced.
+    /// Fails unless the applied users are recent enough to check a password against. After a start
+    /// they may be as old as the last snapshot, and would then accept passwords that this node has
+    /// already seen replaced.
     pub(crate) fn check_users_are_known(&self) -> RequestResult {
         let is_known = self.has_caught_up
             && self.state.users().is_enabled()
@@ -74,8 +75,8 @@ impl Authorizer<'_> {
         if is_known { Ok(()) } else { Err(AuthError::NotCaughtUp.into()) }
     }
 
-    /// Checks a request as if authentication were on, if only the log says so. The node then knows
-    /// neither the tokens nor the roles.
+    /// Checks a request as if authentication were on, when only an unapplied entry turns it on. The
+    /// node then knows neither the tokens nor the roles, so it rejects most requests.
     fn authorize_by_log(&self, pending: &PendingRequest) -> RequestResult {
         let body = &pending.request.body;
         // An export checks its author against the whole log.
@@ -127,15 +128,16 @@ impl Authorizer<'_> {
         Ok(self.state.authorize(author, body)?)
     }
 
-    /// Checks a request that needs no read index for its result. Returns whether it needs one for
-    /// this check.
+    /// Checks the user of a request whose result needs no read index. Returns `true` if the check
+    /// has failed but should be repeated after a read index, because this node's users may be
+    /// outdated.
     pub(crate) fn authorize_on_arrival(&self, pending: &PendingRequest) -> RequestResult<bool> {
         match self.authorize(pending).and_then(|()| self.authorize_by_log(pending)) {
             Err(_) if self.raft.leader().is_some() && !self.raft.status().is_quarantined() => {
                 Ok(true)
             }
-            // The token may be from a login that this node has not applied, and a new login would
-            // need a leader.
+            // The token may be from a login that this node has not applied yet. Report the missing
+            // leader instead, because a new login would need a leader too.
             Err(error) if error == AuthError::InvalidToken.into() => Err(RequestError::NoLeader),
             Err(error) => Err(error),
             Ok(()) => Ok(false),
@@ -143,8 +145,8 @@ impl Authorizer<'_> {
     }
 }
 
-/// Returns whether a request is checked only on its arrival at the leader, which must therefore
-/// have applied the changes of the users that it has inherited.
+/// Returns whether a request's user is checked only when it arrives at the leader. The leader must
+/// then have applied all changes of users from earlier terms.
 pub(crate) fn is_checked_only_by_leader(body: &RequestBody) -> bool {
     body.is_for_leader() && !matches!(body, RequestBody::Write(_)) && !is_status(body)
 }

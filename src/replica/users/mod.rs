@@ -29,7 +29,7 @@ use kvstore_store::{MAX_TOKENS, Users};
 
 /// etcd's default for the TTL of a token.
 const DEFAULT_TOKEN_TTL: Duration = Duration::from_secs(300);
-/// A node reports the tokens that were used at most this many times per TTL.
+/// A node reports the tokens that were used to the leader at most this many times per token TTL.
 const REPORTS_PER_TTL: u32 = 16;
 /// The pause before a node tries again to reach a leader, or to set the root password.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -76,9 +76,10 @@ impl Authentication {
         }
     }
 
-    /// Notes that a request has used its token. Unless its connection has a certificate, also
-    /// charges it to its user's share of each limit. A login is charged to its host, and all other
-    /// requests without a valid user share one account.
+    /// Records that the request's token was used, and sets the account whose limits the request
+    /// counts towards. A connection with a certificate keeps its own account. Otherwise a login
+    /// counts towards its host, and any other request towards its user. Requests without a valid
+    /// user share one account.
     pub(super) fn identify(&mut self, pending: &mut PendingRequest, users: &Users) {
         let name = match users.name_of(&pending.author) {
             Ok(None) => return,
@@ -98,7 +99,8 @@ impl Authentication {
     }
 }
 
-/// Decides which [`UserCommand`]s this node sends to the leader. None of them is acknowledged.
+/// Decides which [`UserCommand`]s this node sends to the leader. The leader acknowledges none of
+/// them.
 ///
 /// Invariants: `options.root_hash` is cleared once it has served its purpose. `used` has at most
 /// [`MAX_TOKENS`] tokens.
@@ -108,8 +110,8 @@ pub(super) struct UserUpkeep {
     /// The tokens that were used since the last report.
     used: BTreeSet<TokenId>,
     next_report: Instant,
-    /// A term of this node as the leader, and the last entry that it inherited and that may change
-    /// the users.
+    /// The term in which this node last led, and the index of the last entry from earlier terms
+    /// that may change the users.
     inherited_change: (Term, LogIndex),
 }
 
@@ -118,7 +120,8 @@ impl UserUpkeep {
         Self { options, ..Self::default() }
     }
 
-    /// Returns the TTL for log entries, in milliseconds. It allows for a use that is reported late.
+    /// Returns the token TTL to put in log entries, in milliseconds. It exceeds the configured TTL
+    /// by the time that the use of a token may take to reach the log.
     pub(super) fn ttl_ms(&self) -> u64 {
         (self.options.token_ttl + self.max_report_delay()).as_millis() as u64
     }
@@ -128,8 +131,9 @@ impl UserUpkeep {
         2 * self.report_period()
     }
 
-    /// Returns the time between two reports. It does not grow with a long TTL, because unused
-    /// tokens then fill the table, and only a recent report keeps a token from being evicted.
+    /// Returns the time between two reports of used tokens. It does not grow with a TTL above the
+    /// default, because unused tokens then fill the table of tokens, and only a recent report keeps
+    /// a token from being evicted.
     fn report_period(&self) -> Duration {
         self.options.token_ttl.min(DEFAULT_TOKEN_TTL) / REPORTS_PER_TTL
     }
@@ -157,8 +161,8 @@ impl UserUpkeep {
         self.next_report = now + RETRY_PAUSE;
     }
 
-    /// Returns the commands to send. `users` must include all that was committed before this node
-    /// started.
+    /// Returns the commands to send to the leader. `users` must reflect every entry that was
+    /// committed before this node started.
     pub(super) fn take_commands(&mut self, now: Instant, users: &Users) -> Vec<UserCommand> {
         let set_root = self
             .options

@@ -1,14 +1,15 @@
 //! Checks and hashes passwords, one at a time, on a thread of their own.
 //!
-//! bcrypt is slow on purpose, so hosts take turns. After a wrong password, that host's next login
-//! waits for [`FAILURE_PAUSE`], whichever user it names, and the logins for other users and from
-//! other connections go first. Nothing is counted against a user, because anyone could then lock
-//! that user out.
+//! bcrypt is slow on purpose, so the clients' hosts take turns. After a wrong password, that host's
+//! next login waits for [`FAILURE_PAUSE`], whichever user it names. Among that host's waiting
+//! logins, those for other users and from other connections then go first. Nothing is counted
+//! against a user, because anyone could then lock that user out.
 //!
-//! A password that has been checked once is recognised without bcrypt and without a pause. Many
-//! clients can therefore log in together, and clients that retry an old password delay no other
-//! login. That does not speed up guessing, because a repeated guess reveals nothing new. The lookup
-//! happens only in the host's turn, or a caller could test many passwords by not awaiting a miss.
+//! A password that has been checked once is remembered, and recognised without bcrypt and without a
+//! pause. Many clients can therefore log in together, and clients that retry an old password delay
+//! no other login. That does not speed up guessing, because a repeated guess reveals nothing new.
+//! The remembered passwords are looked up only in the host's turn. Otherwise a caller could test
+//! many passwords quickly, by abandoning each login that gets no immediate response.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::hint::black_box;
@@ -54,7 +55,7 @@ pub fn hash_password(password: &[u8], cost: u32, salt: u128) -> Result<Secret, A
 /// The hash that belongs to a request's password, or the reason why there is none.
 type Verdict = RequestResult<Secret>;
 
-/// The work for one request.
+/// The inputs for checking or hashing the password of one request.
 #[derive(Clone)]
 struct Check {
     name: String,
@@ -111,7 +112,8 @@ pub(crate) struct Passwords {
     paused: VecDeque<(Instant, Account)>,
     /// The fingerprints of the checks that have succeeded.
     matched: BTreeSet<u128>,
-    /// Those of the logins that have failed. They are kept apart, so that guesses evict no match.
+    /// The fingerprints of the logins that have failed. They are kept apart from `matched`, so that
+    /// wrong guesses cannot evict a correct password.
     wrong: BTreeSet<u128>,
 }
 
@@ -138,8 +140,9 @@ impl Passwords {
         let caller = caller_of(pending);
         let of_host = self.waiting.get(&caller.client).into_iter().flatten();
         let free = MAX_PER_HOST - of_host.clone().count();
-        // A login with both the same user and the same connection counts twice, which leaves
-        // capacity for that user's other connections too.
+        // Limit the share of the host's queue that one user or connection may hold. A waiting login
+        // with both the same user and the same connection counts twice, which leaves capacity for
+        // that user's other connections too.
         let held = of_host.map(|other| similarity(pending, other)).sum();
         !caller.client.may_take(1, held, free)
             || caller != Caller::NONE && self.count.max(self.waiting.len()) >= MAX_WAITING
@@ -152,7 +155,8 @@ impl Passwords {
         self.count = self.waiting.values().map(VecDeque::len).sum();
     }
 
-    /// Returns when the next pause ends. The worker wakes the event loop by itself.
+    /// Returns when the next host's pause ends. A running check needs no timer, because its thread
+    /// wakes the event loop.
     pub(crate) fn deadline(&self) -> Option<Instant> {
         self.paused.front().map(|(until, _)| *until)
     }
@@ -217,8 +221,8 @@ impl Passwords {
     }
 }
 
-/// Returns the caller whose turn a request uses. All new passwords share one host, so that no login
-/// can crowd them out.
+/// Returns the caller in whose queue a request waits. All requests to hash a new password share one
+/// queue of their own, so that logins cannot crowd them out.
 fn caller_of(pending: &PendingRequest) -> Caller {
     match pending.request.body {
         RequestBody::LogIn { caller, .. }

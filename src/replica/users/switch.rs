@@ -1,8 +1,8 @@
 //! Finds the entries in the log that turn authentication on, before they are applied.
 //!
-//! A node without a leader does not know whether the end of its log is committed, and after a
-//! restart that is true of everything since its snapshot. The cluster may have acknowledged such an
-//! entry long ago, so the node must not conclude from its applied state that the store is open.
+//! A node without a leader does not know whether the end of its log is committed. After a restart,
+//! that is true of everything since its snapshot. The cluster may have acknowledged such an entry
+//! long ago, so the node must not conclude from its applied state that authentication is off.
 
 use kvstore_core::raft::Log;
 use kvstore_core::types::{LogIndex, Term};
@@ -19,7 +19,8 @@ pub(crate) struct SwitchSearch {
 }
 
 impl SwitchSearch {
-    /// Examines the `entries` that storage has recovered, which omit no such entry.
+    /// Starts the search with the `entries` that storage has recovered. They include every
+    /// unapplied entry that turns authentication on.
     pub(crate) fn new(entries: &[Entry]) -> Self {
         let found = entries.iter().rfind(|entry| enables_authentication(entry));
         Self {

@@ -1,9 +1,10 @@
 //! Decides who may see the live view while authentication is on: any user.
 //!
-//! The page reads an event stream from every member, and matters most while there is no leader, so
-//! it cannot use a token. A browser's login yields a *ticket* instead: the user's name, and an HMAC
-//! under the user's password hash. Each member verifies a ticket alone. It opens only the live
-//! view, and is valid until the user's password changes.
+//! The page reads an event stream from every member, and matters most while there is no leader. So
+//! it cannot use a token, which only a leader can store. A browser's login yields a *ticket*
+//! instead: the user's name, and an HMAC under the user's password hash. Each member verifies a
+//! ticket on its own. A ticket opens only the live view, and is valid until the user's password
+//! changes.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

@@ -58,11 +58,11 @@ pub(super) struct Cursor {
     pub(super) account: Account,
     pub(super) author: Author,
     /// All events before this position have been sent. It is not updated while the watch waits in
-    /// the index.
+    /// the `RangeIndex` for a change to its keys.
     pub(super) next: Position,
     pub(super) with_previous: bool,
-    /// The bytes of events that the client is ready to receive. Negative after a revision that
-    /// exceeded it.
+    /// The bytes of events that the client is ready to receive. It is negative after a revision
+    /// whose events exceeded the remaining credit.
     pub(super) credit: i64,
     /// The revision of the last event sent, or 0 if none was sent.
     pub(super) last_sent: Revision,
@@ -127,8 +127,8 @@ impl Cursor {
                 events.push(event);
             }
         }
-        // The client holds back the first part of a revision until it learns that no more will
-        // follow.
+        // Send a frame even without events if it completes a partly sent revision, because the
+        // client holds back that revision's events until it learns that no more will follow.
         let finishes_revision =
             self.last_sent == start.revision && self.next.revision > start.revision;
         let frame = (finishes_revision || !events.is_empty())

@@ -3,7 +3,7 @@
 //! A watch on such a node looks like a watch on keys that do not change. Hearing from a leader is
 //! not enough to tell them apart: that leader may be deposed, or this node's disk may be too full
 //! to store its entries. So the node regularly requests a read index, as for a linearizable read,
-//! and checks that its commit index gets there. The requests also make the leader send each commit
+//! and checks that its commit index reaches it. The requests also make the leader send each commit
 //! to this node immediately.
 
 use kvstore_core::raft::{Raft, ReadState};

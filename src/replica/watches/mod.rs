@@ -22,11 +22,11 @@
 //!    `WatchCreated` came before it. It is the lowest progress of these watches, so it never
 //!    overtakes events. It can be below the start or the last `complete` of a particular watch:
 //!    clients keep the maximum, and resume at the revision after it. A connection with watches gets
-//!    a notice with id 0 every 100 ms, even if nothing has changed, so a longer silence means that
-//!    the node or the network has failed. A `WatchProgress` request gets one response, which does
-//!    not wait for credit. While a watch without credit holds these notices back, the connection's
-//!    idle watches get an empty `Events` frame after every fifth, or less often if there are
-//!    tens of thousands.
+//!    such a notice with id 0 every 100 ms, even if nothing has changed, so a longer silence means
+//!    that the node or the network has failed. A `WatchProgress` request gets one response, which
+//!    does not wait for credit. A watch without credit keeps these notices from advancing. The
+//!    connection's idle watches then get their own progress in an empty `Events` frame after every
+//!    fifth notice, or less often if there are tens of thousands of watches.
 //! 5. **End.** An error with the watch's id is its last frame, and may come in the middle of a
 //!    revision. `Compacted` is final. After `NoLeader` (the node is cut off or does not keep up
 //!    with the leader) or `NotLeader` (it was removed), the client resumes on another node. An
@@ -81,11 +81,12 @@ use super::transport::{ClientConnection, Header, Transport, Waiter, at_limit};
 
 /// The interval between a connection's progress notices.
 const NOTICE_INTERVAL: Duration = Duration::from_millis(100);
-/// The work that one call to `deliver` spends on newly woken watches, and again on watches that are
-/// behind. Each amounts to about 2,000 small frames or 2 MiB of events.
+/// The units of work (see `STEP_WORK`) that one call to `deliver` spends on newly woken watches,
+/// and again on watches that are behind. Each amounts to about 2,000 small frames or 2 MiB of
+/// events.
 const WORK: usize = 1 << 16;
-/// One call to `deliver` begins no further change after this many index lookups. Waking a watch
-/// counts as one too.
+/// One call to `deliver` stops looking up changes in the index after this many lookups. Waking a
+/// watch counts as a lookup too.
 const MAX_LOOKUPS: usize = 1 << 15;
 /// The number of changes that are looked up before the watches they wake are served. A woken watch
 /// examines the rest of these changes, so a larger number wastes work, while a smaller one makes
@@ -130,16 +131,17 @@ pub(super) struct Watches {
     /// The position of the next change to look up in `waiting`. It is meaningless without
     /// subscribers.
     matched: Position,
-    /// The watches that have left `waiting` but have not been visited, by their keys, with the
-    /// position of the change that concerns them. One change can concern more watches than a turn
-    /// may visit. No further change is looked up until this is empty.
+    /// The watches that a change has taken out of `waiting`, but that have not been served yet.
+    /// They are grouped by their keys, with the position of that change. One change can concern
+    /// more watches than a turn may serve. No further change is looked up until this is empty.
     woken: BTreeMap<Span, (Position, BTreeSet<WatchId>)>,
     /// The value of `matched` before the changes that filled `woken`.
     woken_from: Position,
     ready: RoundRobin<ClientConnection>,
     /// No watch reads below this revision. It is meaningless without subscribers.
     needed: Revision,
-    /// The oldest compacted revision from which a watch has read since this was last taken.
+    /// The oldest compacted revision from which a watch has read since the replica last took this
+    /// value.
     pub(super) compacted_read: Option<Revision>,
     pub(super) leader_check: LeaderCheck,
     /// The revision of the users against which all watches have been checked while authentication
@@ -162,8 +164,8 @@ impl Watches {
         self.max_watches.saturating_mul(KEY_BYTES_PER_WATCH)
     }
 
-    /// Starts a watch whose request has waited as a read. The caller must send `WatchCreated`
-    /// before the next call to `deliver`.
+    /// Starts a watch whose request has already waited in the queue of reads. The caller must send
+    /// `WatchCreated` before the next call to `deliver`.
     pub(super) fn start(
         &mut self,
         waiter: Waiter,
@@ -171,7 +173,8 @@ impl Watches {
         history: &History,
     ) -> RequestResult {
         let Waiter { client, account, request, .. } = waiter;
-        // The error carries the id of the earlier watch too, so that watch must end.
+        // If a watch with this id exists, end it. The error carries the same id, so the client
+        // takes it as that watch's last frame.
         if self.cancel(client, request) {
             return Err(RequestError::Malformed(format!(
                 "request id {request} already belongs to a watch on this connection; use a new id"
@@ -186,7 +189,8 @@ impl Watches {
         if !self.count.allows(account, 1, self.max_watches)
             || !self.key_bytes.allows(account, keys.bytes(), self.max_key_bytes())
         {
-            // A watch that has been created must survive a failover, so its client keeps trying.
+            // A resumed watch must survive a failover, so it gets an error that its client retries.
+            // A new watch gets a final error.
             return Err(if resumed {
                 at_limit("watches", "this node has too many watches")
             } else {
@@ -195,8 +199,8 @@ impl Watches {
         }
         self.count.add(account, 1);
         self.key_bytes.add(account, keys.bytes());
-        // A repair can lower the revision while the ended watches of a full connection are still
-        // here.
+        // Also reset `matched` if it is beyond the history. Repairing a quarantined node can lower
+        // the revision while ended watches still wait here for a connection whose output is full.
         if self.is_empty() || self.matched > Position::end_of(history) {
             self.matched = Position::end_of(history);
             self.needed = self.matched.revision;
@@ -286,7 +290,7 @@ impl Watches {
     /// Returns the position before which every watch that is not behind has been sent all its
     /// events.
     fn idle_position(&self) -> Position {
-        // A repair can lower `matched`.
+        // Repairing a quarantined node can lower `matched` below `woken_from`.
         if self.woken.is_empty() { self.matched } else { self.woken_from.min(self.matched) }
     }
 
@@ -308,14 +312,15 @@ impl Watches {
         })
     }
 
-    /// Returns the author and the start of the keys of a watch, unless it has ended.
+    /// Returns the author of a watch and the first key of its range, or `None` if the watch has
+    /// ended.
     pub(super) fn get(&self, (client, id): WatchId) -> Option<(&Author, &[u8])> {
         let (_, cursor) = self.subscribers.get(&client)?.cursors_in(id..=id).next()?;
         Some((&cursor.author, &cursor.keys.start))
     }
 
-    /// Returns the id, the author and the start of the keys of each watch after `last` in order, or
-    /// of all watches if it is `None`.
+    /// Returns the id, the author and the first key of each watch whose id is above `last`, in the
+    /// order of their ids. Returns all watches if `last` is `None`.
     pub(super) fn after(
         &self,
         last: Option<WatchId>,
@@ -362,8 +367,8 @@ impl Watches {
 
 // Delivery.
 impl Watches {
-    /// Ends the watches that their users may no longer have, if the users have changed. Call it
-    /// before `deliver`.
+    /// Ends the watches whose users no longer have permission for them, if the users have changed.
+    /// Call it before `deliver`.
     pub(super) fn end_forbidden(
         &mut self,
         state: &StateMachine,
@@ -401,8 +406,8 @@ impl Watches {
         while lookups < MAX_LOOKUPS {
             if let Some((client, id)) = self.take_woken() {
                 lookups += 1;
-                // Matching continues when the work is used up, so that busy watches do not delay
-                // quiet ones.
+                // Once the budget of work is used up, only schedule the woken watches but keep
+                // looking up changes, so that busy watches do not delay quiet ones.
                 if out.work < WORK && out.may_stream(client) {
                     self.serve_watch(client, id, FrameSize::Full, history, &mut out);
                 } else {
@@ -438,8 +443,9 @@ impl Watches {
                 return;
             }
             *lookups += 1;
-            // A change is matched completely. If it were interrupted, the watches that it has woken
-            // could be back in the index before the next attempt, which would then get no further.
+            // Wake all watches of a change in one go. If this were interrupted, the watches already
+            // woken could be back in the index before the next attempt, which would then get no
+            // further.
             while let Some((keys, ids)) = self.waiting.take_containing(change.key()) {
                 *lookups += 1;
                 self.woken.insert(keys, (position, ids));
@@ -501,8 +507,8 @@ impl Watches {
         }
     }
 
-    /// Sends at most one frame to a watch that is neither waiting nor behind, and puts it in one of
-    /// these states or ends it.
+    /// Sends at most one frame to a watch that the caller has just taken out of the waiting or
+    /// behind state. Then puts the watch back in one of these states, or ends it.
     fn serve_watch(
         &mut self,
         client: ClientConnection,

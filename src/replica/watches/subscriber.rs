@@ -12,15 +12,18 @@ use super::round_robin::RoundRobin;
 use crate::replica::transport::ClientConnection;
 
 /// A progress notice covers all watches of a connection, so one lagging watch keeps it from
-/// advancing. Once per this many such notices, the node then sends each idle watch its own
-/// progress. Otherwise a failover could make those watches resume from a compacted revision.
+/// advancing. After this many notices have been held back, the node does a *sweep*: it sends each
+/// idle watch its own progress. Otherwise a failover could make those watches resume from a
+/// compacted revision.
 const NOTICES_PER_SWEEP: usize = 5;
-/// A connection with many watches waits for one notice per this many of them instead. Otherwise one
-/// stalled watch would keep the node and the client busy with the empty frames of the others.
+/// A connection waits at least one notice between sweeps for each this many watches that it has.
+/// Otherwise one stalled watch would keep the node and the client busy with the empty frames of the
+/// others.
 const SWEPT_PER_NOTICE: usize = 4096;
-/// The number of watches that one step of such a sweep visits.
+/// The number of watches that one step of a sweep visits (see `NOTICES_PER_SWEEP`).
 const SWEEP_STEP: usize = 64;
-/// After this many consecutive turns of fresh watches, another watch gets one.
+/// After this many watches in a row have been served from `Subscriber::fresh`, one from
+/// `Subscriber::runnable` is served.
 const MAX_FRESH_TURNS: u32 = 64;
 
 /// Why all watches of a connection are ending.
@@ -35,8 +38,8 @@ pub(super) enum Ending {
 /// The watches of one connection, by the id of the request that created them.
 ///
 /// Invariants:
-/// - A watch is either *waiting* in the node's index or among those that it has just woken, or
-///   listed in `behind` with its cursor's position.
+/// - A watch is either *waiting*, or *behind*. A waiting watch is in the node's index, or has just
+///   been woken from it. A watch that is behind is listed in `behind` with its cursor's position.
 /// - A watch that is behind is in either `fresh` or `runnable`, unless it needs credit.
 #[derive(Default)]
 pub(super) struct Subscriber {
@@ -44,8 +47,9 @@ pub(super) struct Subscriber {
     /// The cursors are boxed because the map allocates space for several even if there is only one.
     cursors: BTreeMap<u64, Box<Cursor>>,
     behind: BTreeSet<(Position, u64)>,
-    /// The watches that have had no turn since they were created or woken. They go first, but only
-    /// for a small frame. A round of the others takes long if hundreds of them replay large values.
+    /// The watches that have not been served since they were created or woken. They go first, but
+    /// only for a small frame. Otherwise they would wait for a round of all other watches, which
+    /// takes long if hundreds of those replay large values.
     fresh: RoundRobin<u64>,
     fresh_turns: u32,
     runnable: RoundRobin<u64>,
@@ -60,7 +64,7 @@ pub(super) struct Subscriber {
 }
 
 impl Subscriber {
-    /// Returns each watch's cursor, after its connection and its id.
+    /// Returns the connection, the id and the cursor of each watch.
     pub(super) fn cursors(&self) -> impl Iterator<Item = ((ClientConnection, u64), &Cursor)> {
         self.cursors_in(..)
     }
@@ -178,8 +182,8 @@ impl Subscriber {
         self.progress_requests.push(request);
     }
 
-    /// Makes a progress notice due. Also schedules the watches whose next revision `is_lost`, so
-    /// that they end even if they never get more credit.
+    /// Makes a progress notice due. Also schedules the watches for whose next revision `is_lost`
+    /// returns `true`, so that they end even if they never get more credit.
     pub(super) fn tick(&mut self, is_lost: impl Fn(Revision) -> bool) {
         self.is_notice_due = true;
         for (_, id) in self.behind.iter().take_while(|(position, _)| is_lost(position.revision)) {
@@ -190,9 +194,9 @@ impl Subscriber {
 
     /// Sends the progress notice if it is due, and responds to progress requests.
     ///
-    /// `is_current` says whether `matched` is the end of the history. A request waits until that
-    /// holds and no watch is runnable, so that it usually reports the current revision, but never
-    /// beyond the next notice.
+    /// `is_current` says whether `matched` is the end of the history. A progress request waits
+    /// until that holds and no watch is runnable, so that it usually reports the current revision.
+    /// It never waits longer than until the next notice.
     pub(super) fn send_progress(&mut self, matched: Position, is_current: bool, out: &mut Output) {
         let complete = self.progress(matched).complete();
         if self.is_notice_due || self.is_empty() || is_current && !self.has_runnable() {

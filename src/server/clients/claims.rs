@@ -12,8 +12,8 @@ use kvstore_protocol::client::{Request, RequestBody};
 /// `certified` is from the sender's certificate. The user [`ROOT`] may speak for any caller.
 pub(super) fn restrict(request: &mut Request, certified: &Certified, address: Option<SocketAddr>) {
     let sender = certified.user.as_deref();
-    // A rejection here would be wrong while authentication is off. While it is on, the empty name
-    // is denied.
+    // Clear a name that the sender may not claim, instead of rejecting the request. A rejection
+    // would be wrong while authentication is off, and while it is on, the empty name is denied.
     let restrict_proof = |proof: &mut Proof| {
         if let Proof::Certificate(name) = proof
             && sender != Some(ROOT)
@@ -27,7 +27,8 @@ pub(super) fn restrict(request: &mut Request, certified: &Certified, address: Op
         RequestBody::RenewLeases(batch) => {
             batch.groups.iter_mut().flat_map(|group| &mut group.proof).for_each(restrict_proof);
         }
-        // A client could otherwise avoid the pause after a wrong password by inventing hosts.
+        // Set the caller's host from the connection. A client could otherwise avoid the pause after
+        // a wrong password by inventing hosts.
         RequestBody::LogIn { caller, .. }
         | RequestBody::Journal(JournalRequest::ReadAs { caller, .. }) => {
             // The address is unknown only if the connection has already been reset.

@@ -1,6 +1,6 @@
-//! Keeps the members' addresses from a client that cannot use them, for example because they
-//! require TLS and it has none. The client would give up once its dial to the leader had failed,
-//! although this node relays its requests.
+//! Hides the members' addresses from a client that cannot use them, for example because they
+//! require TLS and it has none. Given the addresses, the client would dial the leader and give up
+//! when that failed, although this node would relay its requests.
 
 use kvstore_protocol::client::{RequestError, Response, ResponseBody};
 use kvstore_protocol::hello::MemberAddress;

@@ -10,15 +10,15 @@
 //! is therefore never disconnected for requesting a lot, only for not reading.
 //!
 //! A withheld response keeps its value alive even if the store drops it, so withheld bytes are
-//! limited too. At that limit, a response is replaced with an error that makes the client retry. So
-//! is a large response that does not fit in the memory for the output of all clients, even after
-//! closing those that have stopped reading.
+//! limited too. At that limit, a response is replaced with an error that makes the client retry.
+//! The same happens to a large response that does not fit in the memory for all clients' output,
+//! even after the clients that have stopped reading are closed.
 //!
 //! While the memory for input is scarce, large frames are received one at a time. Otherwise many
 //! clients could each get half of a frame in, and be disconnected before any of them finishes.
 //!
-//! These limits are sized for usual frames. One frame with a larger value may exceed each of them,
-//! so that every node can take and serve the largest value.
+//! These limits are sized for frames of up to `USUAL_FRAME_BYTES`. One frame with a larger value
+//! may exceed each of them, so that every node can take and serve the largest value.
 //!
 //! The frames of watches are never withheld, and do not count as responses to requests. The replica
 //! produces them only while the connection's `stream_window` is open, and half of the memory for
@@ -69,7 +69,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 pub(super) const SOFT_OUTPUT_BYTES: usize = 1 << 20;
 /// The most requests that one client may have in flight. At the limit, the node stops reading from
 /// the client until fewer than half that many are in flight. A proxy has no such limit: it limits
-/// its own callers, and their slow writes must not keep the reads of others unread.
+/// its own callers, and the slow writes of some callers must not keep the node from reading the
+/// requests of others.
 const MAX_UNANSWERED: usize = 1024;
 /// The most input buffered for one client: an incomplete frame plus an incomplete TLS record.
 const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES + MAX_RECORD_BYTES;
@@ -78,13 +79,13 @@ const CLIENT_INPUT_BYTES: usize = MAX_CLIENT_FRAME_BYTES as usize + HEADER_BYTES
 const WAITING_INPUT_BYTES: usize = 16 << 10;
 /// The client whose turn it is to finish a frame loses that turn if it sends nothing for this long.
 const FINISHING_TIMEOUT: Duration = Duration::from_millis(50);
-/// A turn also ends after this long for each MiB that it has begun, so that a trickle of bytes
-/// cannot keep it.
+/// A client's turn to finish a frame also ends after this long for each MiB that it has begun to
+/// send, so that a trickle of bytes cannot keep the turn.
 const TURN_PER_MEBIBYTE: Duration = Duration::from_secs(1);
 /// A client whose output has made no progress for this long is closed if others need the memory.
 const STALLED_OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Only this many of the clients with the most output are checked for that, because each response
-/// may cause a check.
+/// Only this many clients, those with the most output, are checked for stalled output, because each
+/// response may cause a check.
 const MAX_STALL_CHECKS: usize = 32;
 /// A response of at most this many bytes can always be withheld. It is no larger than the error
 /// that would replace it, and `MAX_UNANSWERED` limits the number of both.
@@ -111,8 +112,8 @@ struct ClientState {
     certified: Certified,
     address: Option<SocketAddr>,
     account: Account,
-    /// Whether the client is the proxy of this member or of a guest. Its connection, input and
-    /// output count against no shared limit.
+    /// Whether the client is a proxy that passes on the calls of this node's gateway or of a guest.
+    /// Its connection, input and output count against no shared limit.
     is_proxy: bool,
     /// When the client last sent a request or was sent a frame of a watch.
     active_at: Instant,
@@ -150,8 +151,8 @@ impl ClientState {
         }
     }
 
-    /// Sets the `bytes` of the client's withheld responses, and counts them in `withheld`, those of
-    /// all clients.
+    /// Sets the size of this client's withheld responses to `bytes`, and updates its share in
+    /// `withheld`, the total of all clients.
     fn count_withheld(&mut self, id: ConnectionId, withheld: &mut AccountShares, bytes: usize) {
         if self.is_proxy {
             self.withheld_bytes = bytes;
@@ -166,7 +167,7 @@ impl ClientState {
 struct InputTurn {
     id: ConnectionId,
     began_at: Instant,
-    /// The bytes of the frame that had arrived by then.
+    /// The bytes of the frame that had already arrived at `began_at`.
     earlier_bytes: usize,
 }
 
@@ -231,8 +232,8 @@ pub(super) struct Clients {
     /// began.
     slowest: BTreeSet<(Account, Instant, ConnectionId)>,
     input_turn: Option<InputTurn>,
-    /// The clients that are not read until they get the turn, or the memory for input is no longer
-    /// scarce.
+    /// The clients that are not read until they get the `input_turn`, or the memory for input is no
+    /// longer scarce.
     waiting_frames: WaitQueue,
     /// The clients whose watches wait for half of the memory for output to be free.
     paused_streams: WaitQueue,
@@ -251,7 +252,8 @@ pub(super) struct Clients {
     /// more of that client's queued responses.
     postponed: VecDeque<ConnectionId>,
     /// The descriptions of the last clients that left with a request in flight, newest first. The
-    /// slowest writes finish after their clients have given up.
+    /// log of slow calls needs them, because the slowest writes finish after their clients have
+    /// given up.
     departed: VecDeque<(ConnectionId, String)>,
     pub(super) counts: RequestCounts,
     pub(super) sampler: Sampler,
@@ -280,8 +282,8 @@ impl Clients {
         Some(self.clients.get(ConnectionId::from_u64(client.0))?.address?.to_string())
     }
 
-    /// Returns the account of a client's machine, if the client is charged to that for lack of a
-    /// certificate.
+    /// Returns the account of a client's machine, if the client has no certificate and therefore
+    /// counts towards that machine's limits.
     pub(super) fn machine_of(&self, client: ClientConnection) -> Option<Account> {
         let client = self.clients.get(ConnectionId::from_u64(client.0))?;
         (client.account != client.certified.account).then_some(client.account)
@@ -321,8 +323,8 @@ impl Clients {
         self.input.sum() > self.budget.input_bytes / 3
     }
 
-    /// Queues a client that has no input allowance left. It is enlisted for reading when it has one
-    /// again.
+    /// Queues a client that may send no more input for now. It is scheduled for reading again when
+    /// it gets its turn, or memory is no longer scarce.
     pub(super) fn wait_for_turn(&mut self, id: ConnectionId) {
         self.waiting_frames.push(id);
     }
@@ -333,8 +335,8 @@ impl Clients {
         self.resume_waiting(connections, inbox);
     }
 
-    /// Resumes the clients that no longer have to wait for memory. Sets a timer if others remain,
-    /// because no event announces that the client they wait for has stalled.
+    /// Resumes the clients that no longer have to wait for memory. Sets a timer if some still wait,
+    /// because no event announces that the client which holds that memory has stalled.
     fn resume_waiting(&mut self, connections: &mut Connections, inbox: &mut Inbox) {
         let now = connections.now();
         let is_scarce = self.is_input_scarce();
@@ -396,7 +398,8 @@ impl Clients {
             active_at: connections.now(),
             ..ClientState::default()
         };
-        // As for etcd's API on the same listener, a host without a certificate gets only its share.
+        // A client without a certificate is limited to its host's share if it came through the
+        // listener for etcd's API, as the callers of that API are.
         if let Some(address) = address
             && connections.is_adopted(id)
             && account == Account::ANONYMOUS
@@ -424,7 +427,7 @@ impl Clients {
     /// Decodes a request and queues it in `inbox`. Responds with an error if it is malformed.
     ///
     /// # Errors
-    /// The request has no id to respond to.
+    /// Fails if the request is so malformed that it has no id to respond to.
     pub(super) fn on_request(
         &mut self,
         connections: &mut Connections,
@@ -596,11 +599,12 @@ impl Clients {
     /// Returns whether the output of all clients has space for a response of `bytes` bytes to this
     /// one.
     fn has_space(&self, id: ConnectionId, bytes: usize) -> bool {
-        // A response that exceeds the usual size holds back only the next such response.
+        // One response above the usual size counts in full only against another such response, so
+        // that it does not block ordinary ones.
         let used =
             if bytes < MAX_RESPONSE_BYTES { usual_sum(&self.output) } else { self.output.sum() };
-        // The last quarter is for small responses and watches, for which a full pool means a closed
-        // connection.
+        // Keep the last quarter of the memory for small responses and watches, because their
+        // connections are closed if it runs out.
         let free = (self.budget.output_bytes / 4 * 3).saturating_sub(used);
         bytes <= LARGE_RESPONSE_BYTES
             || self.clients.get(id).is_none_or(|ClientState { account, is_proxy, .. }| {
@@ -817,7 +821,7 @@ fn reserve_output(stream: &mut Stream, needed: usize) {
     }
 }
 
-/// Returns the sum of `shares`, in which the largest connection counts as at most one usual frame.
+/// Returns the sum of `shares`, but counts at most `USUAL_FRAME_BYTES` for the largest connection.
 fn usual_sum(shares: &AccountShares) -> usize {
     shares.sum() - shares.largest_share().saturating_sub(USUAL_FRAME_BYTES)
 }
@@ -869,7 +873,8 @@ fn retry_error(response: &Response) -> Response {
     let error = if is_read_response(response) {
         RequestError::busy("too many unread responses: read them, then retry")
     } else {
-        // `Busy` would claim that a write was not applied. The retry gets the recorded result.
+        // Use `LeadershipLost`, after which a retry gets the recorded result. `Busy` would wrongly
+        // claim that a write was not applied.
         RequestError::LeadershipLost
     };
     Response { body: ResponseBody::Error(error), ..*response }

@@ -1,9 +1,9 @@
 //! Limits the frames of watches in one connection's output buffer.
 //!
 //! A watch's credit does not protect the node, because a client can grant credit and never read.
-//! The window does. It counts only the frames of watches, so large responses on the same connection
-//! cannot keep it closed. It reopens only when all its frames are written, so watches cannot starve
-//! those responses either.
+//! This window does: while it is closed, no further frames of watches are queued. It counts only
+//! the frames of watches, so large responses on the same connection cannot keep it closed. It
+//! reopens only when all its frames are written, so watches cannot starve those responses either.
 
 /// The window closes at this many bytes. The last frame may exceed the limit.
 const WINDOW_BYTES: usize = 256 << 10;

@@ -18,8 +18,9 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time that the node waits for a leader's partly received frame, in heartbeat
 /// intervals.
 const MAX_FRAME_HEARTBEATS: u32 = 32;
-/// Both of those times start again whenever this many more bytes of a frame have arrived. They thus
-/// demand a rate, and a large frame needs no faster link than a small one.
+/// `PROGRESS_TIMEOUT` and `MAX_FRAME_HEARTBEATS` start counting again whenever this many more bytes
+/// of a frame have arrived. They thus demand a minimum rate, and a large frame needs no faster link
+/// than a small one.
 pub(super) const PROGRESS_BYTES: usize = 512 << 10;
 
 /// What is at the remote end of a connection.
@@ -67,7 +68,7 @@ pub(crate) enum Priority {
 pub(crate) struct ConnectionSlot {
     pub(super) id: ConnectionId,
     pub(crate) stream: Stream,
-    /// `None` if the node has dialled or accepted the connection itself.
+    /// Where the connection came from, or `None` if the node has dialled or accepted it itself.
     pub(crate) adopted: Option<Adopted>,
     pub(super) kind: ConnectionKind,
     pub(super) rank: Priority,
@@ -77,7 +78,7 @@ pub(crate) struct ConnectionSlot {
     /// When the incomplete frame or request in the input buffer began to arrive, or reached a
     /// multiple of [`PROGRESS_BYTES`].
     pub(super) input_since: Option<Instant>,
-    /// The number of those multiples that it has reached.
+    /// How many multiples of `PROGRESS_BYTES` the incomplete frame or request has reached.
     pub(super) input_steps: usize,
     /// When bytes last arrived.
     pub(super) heard_at: Instant,
@@ -89,18 +90,19 @@ pub(crate) struct ConnectionSlot {
     pub(super) is_ready: bool,
     /// Whether the connection is already queued for a flush, so that it is not queued twice.
     pub(super) is_dirty: bool,
-    /// The progress of the proofs on a connection between nodes. `None` on other connections.
+    /// How far the two nodes have come in proving their keys. It is `None` if the connection is not
+    /// between nodes.
     pub(crate) key_exchange: Option<Box<KeyExchange>>,
 }
 
 /// How far two nodes have come in proving their keys to each other.
 #[derive(Debug)]
 pub(crate) enum KeyExchange {
-    /// This node has dialled, and has sent this hello.
+    /// This node has dialled, and has sent the contained hello.
     HelloSent(PeerHello),
-    /// This node has received this hello, and has sent this proof.
+    /// This node has received the contained hello, and has replied with the contained proof.
     Challenged(PeerHello, Proof),
-    /// This remote process has sent this proof, whose signature is valid.
+    /// The remote process has sent the contained proof, whose signature is valid.
     Proven(Process, Proof),
 }
 
@@ -184,8 +186,8 @@ impl ConnectionSlot {
     /// Returns when the connection times out for lack of progress, or `None` if no input or output
     /// is pending.
     pub(crate) fn stalls_at(&self) -> Option<Instant> {
-        // Any byte from another node is progress. On a thin link, a frame that had to start again
-        // would never arrive.
+        // Any byte from another node counts as progress. On a slow link, a frame that timed out and
+        // had to start again would never arrive.
         let is_peer = self.kind == ConnectionKind::Peer;
         let input =
             self.awaits_input_since().map(|since| if is_peer { self.heard_at } else { since });

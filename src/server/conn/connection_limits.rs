@@ -29,8 +29,9 @@ pub(crate) const RESERVED_DESCRIPTORS: u16 = 64;
 /// File descriptors reserved per peer: one connection in each direction, one left over from before
 /// the peer's restart, and one dial-back (verification) connection in each direction.
 const DESCRIPTORS_PER_PEER: u64 = 5;
-/// The limit on open files is divided by this number to get the minimum number of peers to reserve
-/// descriptors for (at most `MAX_MEMBERS`), so that the cluster can grow without a restart.
+/// Descriptors are reserved for one peer per this many open files that the process may have, up to
+/// `MAX_MEMBERS` peers, even if the cluster is smaller. The cluster can then grow without a
+/// restart.
 const DESCRIPTORS_PER_JOINING: u64 = 64;
 /// The maximum number of connections that are unidentified or being closed.
 const MAX_UNKNOWN: u64 = 256;
@@ -42,9 +43,9 @@ const MAX_HTTP: u64 = 64;
 /// The maximum number of viewers (HTTP connections that receive the event stream).
 const MAX_VIEWERS: u64 = 16;
 
-/// A client connection is closed if it has more than this many bytes of unsent output. That allows
-/// the largest response and the largest event of a watch, each behind the output at which further
-/// ones wait.
+/// A client connection is closed if it has more than this many bytes of unsent output. That leaves
+/// space for the largest response and the largest event of a watch, each on top of the unsent
+/// output at which the node stops queueing more of its kind.
 const CLIENT_OUTPUT_BYTES: usize = 42 << 20;
 /// A connection to another node is closed if it has more than this many bytes of unsent output.
 /// Raft resends the messages that are lost. The limit allows the largest entry, the largest relayed
@@ -99,8 +100,8 @@ impl Limits {
         }
     }
 
-    /// Returns these limits for a node with the memory of `budget`. The node has at most as many
-    /// clients as that allows, which is fewer if it `has_tls`.
+    /// Returns these limits, adjusted for a node with the memory of `budget`. The number of clients
+    /// is reduced to what that memory allows, which is fewer if `has_tls` is set.
     #[must_use]
     pub fn within(self, budget: Budget, has_tls: bool) -> Self {
         let clients = if has_tls { budget.tls_clients } else { budget.plain_clients };

@@ -5,15 +5,15 @@ use std::any::Any;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 
-/// Whom a listener serves.
+/// The kinds of remote ends that a listener serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ListenerRole {
-    /// Other members. No certificate makes it serve a client or a page, so it is no way around a
-    /// client listener.
+    /// Only other members. It serves no client or HTTP page, whatever the certificate, so it cannot
+    /// be used to bypass the settings of a client listener.
     Peers,
-    /// Clients and browsers. None of its connections can become a link.
+    /// Only clients and browsers. None of its connections can become a link between nodes.
     Clients,
-    /// All of those, on one port.
+    /// Members, clients and browsers, on one port.
     #[default]
     Both,
 }
@@ -31,23 +31,24 @@ impl ListenerRole {
     }
 }
 
-/// A client's connection that the node did not accept as such. The settings of the node's port do
-/// not apply to it.
+/// A client connection that was passed to the node, instead of being accepted on the node's port.
+/// The settings of that port do not apply to it.
 #[derive(Debug)]
 pub(crate) enum Adopted {
     /// A pipe from a proxy in this process, which may speak for any user and can reach no other
     /// member. The proxy limits its own callers, and no other client may hold it up, so it is
     /// exempt from the limits that clients share.
     Pipe,
-    /// A connection from the proxy of this member, which is a [guest](crate::server::peers::Guest).
-    /// It is served like a pipe.
+    /// A connection from the proxy of the given member, which is a
+    /// [guest](crate::server::peers::Guest). It is served like a pipe.
     Guest(Member),
     /// A connection that a listener for clients has accepted under its own TLS settings.
     Passed {
         /// Whether the client can reach no other member. It is then told no addresses, and its
         /// requests are relayed.
         is_confined: bool,
-        /// Counts the connection against that listener's limit until it is closed.
+        /// The connection's slot in that listener's limit on connections. Dropping it frees the
+        /// slot.
         _slot: Box<dyn Any + Send>,
     },
 }

@@ -28,14 +28,14 @@ const GAP: &str = "event: gap\ndata: {}\n\n";
 /// The most bytes read in one call from an event stream connection. Such input is discarded.
 const DISCARD_BYTES: usize = 1 << 10;
 
-/// What an HTTP connection has shown about its user.
+/// What an HTTP connection has presented to identify its user.
 #[derive(Debug)]
 pub(crate) struct Visitor {
     /// The user that its certificate names.
     pub(crate) certified: Option<String>,
-    /// The ticket in its request for the event stream.
+    /// The login ticket in its request for the event stream.
     pub(crate) ticket: Option<String>,
-    /// The caller to which its logins are charged.
+    /// The caller towards whose limits its logins count.
     pub(crate) caller: Caller,
 }
 
@@ -184,8 +184,8 @@ impl HttpConnections {
             let request_origin =
                 RequestOrigin { listener: http.listener, is_loopback, unauthenticated };
             if let Some(mut request) = protocol::cut(&mut stream.input, request_origin) {
-                // The next request may be one that only the listener of an adopted connection can
-                // serve.
+                // Close an adopted connection after this response, because its next request may be
+                // one that only the listener that accepted it can serve.
                 if connection.adopted.is_some() && request.then == AfterResponse::KeepAlive {
                     request.responder.closes = true;
                     request.then = AfterResponse::Close;
@@ -244,8 +244,9 @@ impl HttpConnections {
     /// Sends new election steps, and the node's `state` if given, to all viewers (`/events`
     /// connections).
     ///
-    /// A viewer with a full buffer skips the state, which the next one replaces, and misses the
-    /// turns in it. It receives the steps later, unless `steps` has dropped them by then.
+    /// A viewer with a full buffer skips this `state`, which the next one replaces, and so misses
+    /// the traces of turns in it. It receives the election steps later, unless `steps` has dropped
+    /// them by then.
     pub(crate) fn update_viewers(
         &mut self,
         connections: &mut Connections,
@@ -285,7 +286,7 @@ impl HttpConnections {
         }
     }
 
-    /// Returns what a connection has shown about its user, or `None` if it is closed.
+    /// Returns what a connection has presented to identify its user, or `None` if it is closed.
     pub(crate) fn visitor(&self, connections: &Connections, id: ConnectionId) -> Option<Visitor> {
         let user = connections.identify(id).unwrap_or_default().user;
         // The address is unknown only if the connection has already been reset.

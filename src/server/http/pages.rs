@@ -96,7 +96,8 @@ impl Pages {
     }
 
     /// Returns the node's state, event loop and latest turns as JSON if the live view is due an
-    /// update: at most every 100 ms while the node has news, and otherwise once a second.
+    /// update, and otherwise `None`. Updates are due at most every 100 ms while something changes,
+    /// and otherwise once a second.
     pub(crate) fn news(&mut self, now: Instant, node: &NodeRef<'_>) -> Option<String> {
         if now < self.next_look {
             return None;

@@ -22,8 +22,8 @@ const RECONNECT: &[u8] = b"retry: 500\n\n";
 /// The page that an HTTP request asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HttpRoute {
-    /// `/`: the live view of the cluster, for a browser. It carries the name and the password of a
-    /// Basic login.
+    /// `/`: the live view of the cluster, for a browser. Holds the name and the password of the
+    /// request's Basic login, if it has one.
     View(Option<(String, Secret)>),
     /// `/livez`: whether the event loop is running and the disk responds.
     Alive,
@@ -44,8 +44,8 @@ pub enum HttpRoute {
 pub struct Viewer {
     /// The `Origin` header, which a browser sends if the page was served from another address.
     pub origin: Option<String>,
-    /// The last election step that the browser received, from `Last-Event-ID`: the number that
-    /// identifies the node's process start, and the number of the step.
+    /// The last election step that the browser received, from `Last-Event-ID`: the boot number of
+    /// the node's process, and the number of the step.
     pub seen: Option<(BootNumber, u64)>,
     /// The query parameter `ticket`, which the page got from its login.
     pub ticket: Option<String>,
@@ -82,9 +82,9 @@ pub struct RequestOrigin<'a> {
     pub listener: ListenerKind,
     /// Whether the request arrived in plain text on a loopback address. See [`Head::check_host`].
     pub is_loopback: bool,
-    /// Why the client failed authentication, which restricts it to the probes. `None` gives access
-    /// to all pages: the client has a valid certificate, uses plain text where that is allowed, or
-    /// connected to the `--http` listener.
+    /// Why the client failed authentication, which restricts it to the health probes. `None` gives
+    /// access to all pages: the client has a valid certificate, uses plain text where that is
+    /// allowed, or connected to the `--http` listener.
     pub unauthenticated: Option<&'a str>,
 }
 
@@ -180,7 +180,8 @@ pub fn cut(input: &mut BytesMut, request_origin: RequestOrigin<'_>) -> Option<Ht
     })
 }
 
-/// Rejects a request that no client of the pages sends.
+/// Rejects a request that has a method other than GET or HEAD, has a body, or arrives on loopback
+/// for an unexpected host.
 fn check(head: &Head, request_origin: RequestOrigin<'_>) -> Result<(), Response> {
     if !["GET", "HEAD"].contains(&head.method.as_str()) {
         return Err(Response::line(405, "only GET and HEAD are supported"));

@@ -104,7 +104,8 @@ pub struct MessageBus {
     pub(super) steps: ElectionSteps,
     /// The record of what the current and the latest turns did.
     pub(super) trace: TurnTrace,
-    /// The handle on whose behalf surveys get a response.
+    /// The handle that supplies the note and the key for responses to surveys. Without one, the
+    /// node accepts no surveys.
     pub(super) handle: Option<NodeHandle>,
     /// Bytes read from unidentified connections in this turn.
     unauthenticated_bytes: usize,
@@ -341,7 +342,8 @@ impl MessageBus {
             if self.is_confined(ClientConnection(id.to_u64())) {
                 confinement::hide_addresses(&mut hello.members);
             }
-            // A guest's proxy takes the id of its member from the hello.
+            // Give a guest's proxy the guest's id instead of this node's, because the proxy takes
+            // the id of its member from the hello.
             if let Some(ConnectionSlot { adopted: Some(Adopted::Guest(guest)), .. }) =
                 self.connections.get(id)
             {
@@ -373,8 +375,9 @@ impl MessageBus {
 
     /// Returns what this node responds to a survey.
     pub(super) fn survey_response(&self, raft: &Raft) -> SurveyResponse {
-        // A starting member commits itself to joining the cluster that it finds, so it must not
-        // find one that a crash could still erase.
+        // Report the configuration only once the log is on disk. A starting member commits itself
+        // to joining the cluster that it finds, so it must not find one that a crash could still
+        // erase.
         let is_durable = raft.log().stable() > LogIndex::ZERO;
         SurveyResponse {
             configuration: if is_durable { raft.log().configuration().cloned() } else { None },
@@ -422,7 +425,7 @@ impl MessageBus {
         self.http.respond(&mut self.connections, id, response);
     }
 
-    /// Closes the event streams whose visitors `is_admitted` rejects.
+    /// Closes the event streams of the viewers for which `is_admitted` returns `false`.
     pub(super) fn close_viewers_unless(&mut self, is_admitted: impl Fn(&Visitor) -> bool) {
         for id in self.connections.limits.viewers.clone() {
             let visitor = self.http.visitor(&self.connections, id);

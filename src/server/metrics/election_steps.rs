@@ -189,7 +189,7 @@ impl ElectionSteps {
             StepKind::FirstCommit(timeline) => (Some(timeline.cause), Some(timeline)),
             _ => (None, None),
         };
-        // These are the times in the log line `elected leader`.
+        // These are the same durations as in the log line `elected leader`.
         let timeline = timeline.map(|timeline| {
             let [noticed, _, committed] = timeline.steps(at).map(|step| step.as_secs_f64() * 1e3);
             json!({ "noticed": noticed, "committed": committed })

@@ -15,7 +15,7 @@ pub(crate) const SAMPLED_TIMERS: usize = 12;
 /// What the event loop knows about one connection.
 #[derive(Debug)]
 pub(crate) struct SocketState {
-    /// The connection's place in the connection table.
+    /// The connection's index in the connection table.
     pub(crate) slot: u32,
     /// What is at the remote end, such as `client`.
     pub(crate) kind: &'static str,

@@ -20,7 +20,8 @@ use super::{NodeRef, PeerMetrics, is_joining};
 /// The content type of `/metrics`. Prometheus 3 rejects a response without a known content type.
 pub(crate) const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// A node's metrics at one moment. A program can report some of them under further names.
+/// A node's metrics at one moment. The fields beside `page` let a program, such as the gateway,
+/// report some of them under other names too.
 #[derive(Debug)]
 pub struct NodeMetrics {
     /// All metrics of the node, without those of the process.
@@ -93,7 +94,8 @@ fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     }
     let help = "Times each limit in docs/reference/limits.md was reached.";
     out.family("counter", "bound_reached_total", help);
-    // A counter that starts at 0 shows its first increase.
+    // List every limit from the start, with a count of 0, because Prometheus would otherwise miss a
+    // counter's first increase.
     let mut reached = node.reached_limits.clone();
     for resource in &status.resources {
         reached.entry(resource.name.clone()).or_insert(0);
@@ -275,7 +277,8 @@ fn storage(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
         "When a client last reported a complete backup to this process, in seconds since 1970.";
     out.family("gauge", "last_backup_timestamp_seconds", help);
     if let Some(at) = replica.reports().counters().last_backup {
-        // The system clock may have been set since the backup.
+        // Compute the timestamp from the backup's age, because the system clock may have been set
+        // since the backup.
         out.sample("", unix_now() - node.now.since(at).as_secs().cast_signed());
     }
 }

@@ -150,7 +150,7 @@ pub(crate) struct PeerTraffic {
 pub struct PeerMetrics {
     /// The size of all messages that were queued for the node, without frame headers and TLS.
     pub sent_bytes: u64,
-    /// The same for the messages that were received.
+    /// The size of all messages that were received from the node, without frame headers and TLS.
     pub received_bytes: u64,
     /// The number of messages that were dropped, because there was no link to the node.
     pub dropped_messages: u64,

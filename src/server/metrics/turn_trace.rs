@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 const MAX_ACTIVITIES: usize = 8;
 /// The most routine turns in one update of the live view.
 const MAX_ROUTINE_TURNS: usize = 3;
-/// The most other turns in one update. They have a separate limit, so that heartbeats cannot
-/// displace the turn of a write.
+/// The most turns that are not routine in one update of the live view. They have a separate limit,
+/// so that heartbeats cannot displace the turn of a write.
 const MAX_OTHER_TURNS: usize = 12;
 
 /// How much an activity says about the node's work. A turn is as notable as its most notable
@@ -135,7 +135,7 @@ struct Step {
     took: Duration,
     /// The distinct activities, and how often each occurred.
     activities: Vec<(Activity, u64)>,
-    /// The number of activities that did not fit.
+    /// The number of activities that did not fit in `activities`.
     omitted: u64,
 }
 
@@ -267,8 +267,8 @@ impl TurnTrace {
         self.unsent.push_back(turn);
     }
 
-    /// Returns whether the viewers have not received a turn. One that did only routine work counts
-    /// only if `counts_routine` is set.
+    /// Returns whether there is a turn that the viewers have not received. A turn that did only
+    /// routine work counts only if `counts_routine` is set.
     pub(crate) fn has_news(&self, counts_routine: bool) -> bool {
         self.unsent.iter().any(|turn| counts_routine || turn.interest() == Interest::Notable)
     }

@@ -8,8 +8,8 @@
 //!
 //! If the address in the log does not respond at all, the network may be partitioned, so an
 //! operator must have approved the move. While a leader is known, that approval arrives in the log.
-//! A node without a leader may have missed it, and trusts the addresses in `--peers`, and an
-//! address that the member's own, newer log records.
+//! A node without a leader may have missed the approval. It therefore also trusts the addresses in
+//! `--peers`, and an address that the moved member's own, newer log records.
 //!
 //! When a connection arrives from a new address, the member's address in the log is resolved and
 //! checked again. An earlier check is not enough: the member may have been stopped for cloning, and
@@ -23,8 +23,8 @@
 //! be at the address of another member, which may itself have moved or failed.
 //!
 //! A node whose key is unknown could be any process, so it is trusted only at its address in the
-//! log. The one exception is the last resort of a node that is [cut off](AddressBook::is_cut_off),
-//! which accepts a node that knows the cluster's secret.
+//! log. There is one exception: as a last resort, a node that is [cut off](AddressBook::is_cut_off)
+//! accepts a node that knows the cluster's secret.
 
 use std::ops::{Index, IndexMut, Range};
 
@@ -71,8 +71,9 @@ pub(super) enum AlternateAddresses {
 /// Invariants:
 ///
 /// * At most [`MAX_ENTRIES`] entries are not from `--peers`, however many hellos arrive.
-/// * No entry counts this node among the members that the log records at its address.
-/// * Once this node is a member, no entry has a bootstrap report.
+/// * No entry lists this node itself among the members that the log records at the entry's address.
+/// * Once this node is a member, no entry keeps the hello in which another node reported its
+///   bootstrap progress.
 #[derive(Debug)]
 pub(super) struct AddressBook {
     pub(super) diallers: Vec<Dialler>,
@@ -138,8 +139,9 @@ impl AddressBook {
         })
     }
 
-    /// Adds the addresses of the members in the trusted records, and dials the new ones. Returns
-    /// the existing entries that have just been assigned a member and are waiting to be dialled.
+    /// Adds the members' addresses from `ClusterView::trusted_records` to the book, and dials the
+    /// new ones. Returns the existing entries that have just been assigned a member and are waiting
+    /// to be dialled.
     pub(super) fn place_members(
         &mut self,
         now: Instant,
@@ -367,8 +369,8 @@ impl AddressBook {
         all.min().unwrap_or(AlternateAddresses::Anywhere)
     }
 
-    /// Returns whether the sender of `hello`, which has passed the check of its key, may be trusted
-    /// at the address that it advertises although the log has another.
+    /// Returns whether the sender of `hello` may be trusted at the address that it advertises,
+    /// although the log has a different one. The caller must have checked the sender's key.
     pub(super) fn may_follow(&self, view: &ClusterView, hello: &PeerHello) -> bool {
         let vacated = self.vacated(view, hello.node);
         view.key_of(hello.member()).is_some()
@@ -376,9 +378,9 @@ impl AddressBook {
                 || vacated == AlternateAddresses::Listed && is_missed_move(view, hello))
     }
 
-    /// Returns whether this node has no leader, and finds most of the other voters gone from their
-    /// addresses or unusable. They may all have been replaced, so that no known member is left to
-    /// introduce the current ones.
+    /// Returns whether this node has no leader, and most of the other voters have left their
+    /// addresses or have ended a dial with a rejection. They may all have been replaced, so that no
+    /// known member is left to introduce the current ones.
     pub(super) fn is_cut_off(&self, view: &ClusterView) -> bool {
         let voters =
             view.membership.configurations.last().into_iter().flat_map(Configuration::voters);
@@ -423,10 +425,10 @@ impl AddressBook {
         Err(Reject::new(RejectReason::Early, message))
     }
 
-    /// Returns whether the sender of `hello` was found to have left every address that the log has
-    /// for it, now that it has responded at `entry`. Only dial-backs made since `since` count,
-    /// unless a leader has recorded `entry`: a dial-back to a silent address can take longer than a
-    /// connection may wait.
+    /// Returns whether the sender of `hello`, which has responded at `entry`, was found to have
+    /// left every address that the log has for it. Only dial-backs made since `since` count. Older
+    /// results suffice if a leader has recorded the address of `entry`, because a dial-back to an
+    /// unresponsive address can take longer than a connection may wait.
     pub(super) fn has_left(
         &self,
         view: &ClusterView,
@@ -487,9 +489,10 @@ fn is_expected(view: &ClusterView, dialler: &Dialler, id: NodeId) -> bool {
     !view.is_member() || dialler.is_noted(id)
 }
 
-/// Returns whether the sender's log lists it at its advertised address, and reaches beyond this
-/// node's latest configuration. A leader has then recorded that address later. A clone cannot
-/// record its own address unless it is the only voter.
+/// Returns whether this node has missed a move of the sender of `hello`. That is so if the sender's
+/// log lists it at its advertised address, and reaches beyond this node's latest configuration: a
+/// leader has then recorded that address later. An only voter is excluded, because its clone could
+/// record its own address.
 fn is_missed_move(view: &ClusterView, hello: &PeerHello) -> bool {
     !hello.has_moved
         && hello.last_index > view.membership.configured_at()

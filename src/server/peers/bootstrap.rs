@@ -12,9 +12,9 @@
 //! only one ID in it is the lowest.
 //!
 //! An empty directory does not prove that there is no cluster: the disk may not be mounted. Each
-//! node therefore has a [`Veto`], a reason not to bootstrap yet. While the veto applies, the node
-//! also omits itself from the set of nodes that it reports. The reported sets then differ, so no
-//! other node bootstraps either.
+//! node therefore starts with a [`Veto`], a reason not to bootstrap yet. While the veto applies,
+//! the node also omits itself from the set of nodes that it reports. The reported sets then differ,
+//! so no other node bootstraps either.
 //!
 //! A node without data also does not bootstrap once an incoming connection claims to come from an
 //! existing cluster, although it cannot verify that claim. Ignoring a true claim would create a

@@ -87,8 +87,8 @@ impl Peers {
     ///
     /// A clone of the member would also confirm the dials that it made. A response from an unknown
     /// address (neither the member's address in the log nor in `--peers`) therefore needs more
-    /// proof: the member must have left its address in the log. That must have been checked after
-    /// the connection arrived.
+    /// proof: a check made after the connection arrived must show that the member has left its
+    /// address in the log.
     pub(super) fn claims_decided_by(
         &self,
         entry: usize,

@@ -77,7 +77,7 @@ impl CloneCheck {
     ///
     /// A clone made before the cluster grew does not know the newer members, so it cannot verify
     /// their rejections. Instead of exiting, it delays its first election until
-    /// [`CLONE_CHECK_TIMEOUT`] after the last one.
+    /// [`CLONE_CHECK_TIMEOUT`] after the last rejection.
     pub(super) fn extend_doubt(&mut self, now: Instant, dialler: &mut Dialler) {
         if self.is_in_doubt() && dialler.is_listed {
             dialler.seen = ProbeResult::Unknown;

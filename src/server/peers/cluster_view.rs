@@ -115,10 +115,12 @@ impl ClusterView {
         self.membership.is_only_voter(self.local_member())
     }
 
-    /// Takes over the records in the latest configurations of linked members.
+    /// Trusts the member records in `introductions`, which are the latest configurations of the
+    /// members to which this node has links.
     ///
-    /// Such a member may itself lag, and list members that were removed. A record therefore counts
-    /// only while there is no leader to ask, and while some member reports a link to that node.
+    /// A linked member may itself lag, and list members that were removed. A record therefore
+    /// counts only while there is no leader to ask, and while some member reports a link to that
+    /// node.
     pub(super) fn set_introduced<'a>(
         &mut self,
         introductions: impl Iterator<Item = &'a Configuration>,
@@ -137,8 +139,9 @@ impl ClusterView {
     /// Trusts the key and the address in `hello` until there is a leader, if the sender is a member
     /// that the log lacks. Returns whether it has done so.
     ///
-    /// The endorsement shows that the sender has the cluster's log. That log must list it at its
-    /// address, which excludes a clone that was started elsewhere.
+    /// The hello must be *endorsed*: the sender has shown that it knows the cluster's secret, and
+    /// so has the cluster's log. That log must also list the sender at its address, which excludes
+    /// a clone that was started elsewhere.
     pub(super) fn add_self_introduced(&mut self, hello: &PeerHello) -> bool {
         let is_known = self.knows(hello.member()) || self.membership.has(hello.member());
         if is_known
@@ -158,9 +161,9 @@ impl ClusterView {
 
     /// Returns the records whose addresses and keys are trusted. A member may have several.
     ///
-    /// After a restart, the membership reaches back to the last snapshot. Only the last
-    /// configuration can be uncommitted, so an address that is in neither of the last two has been
-    /// given up, and any process may have it now.
+    /// Only the last two configurations count, although after a restart the membership reaches back
+    /// to the last snapshot. Only the last one can be uncommitted, so an address that is in neither
+    /// of the two has been given up, and any process may have it now.
     pub(super) fn trusted_records(&self) -> impl Iterator<Item = &MemberRecord> {
         let last_two = self.membership.configurations.iter().rev().take(2);
         last_two
@@ -169,7 +172,8 @@ impl ClusterView {
             .chain(&self.self_introduced)
     }
 
-    /// Returns the endorsement of this node's key, or `None` if the log has no secret yet.
+    /// Returns the endorsement of this node's key, which shows that this node knows the cluster's
+    /// secret. Returns `None` if the log has no secret yet.
     pub(super) fn endorsement(&self) -> Option<[u8; 32]> {
         Some(self.identity.key.endorsement(self.membership.secret()?))
     }

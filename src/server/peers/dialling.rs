@@ -68,8 +68,8 @@ impl Peers {
     }
 
     /// Returns whether `entry` has a socket address. It may have none despite an [`Effect::Dial`],
-    /// if it was reused for a host name while that effect was queued. The result of the name's
-    /// lookup then starts the dial.
+    /// if the entry was reused for a host name while that effect was queued. The dial then starts
+    /// when the name's DNS lookup finishes.
     pub fn can_dial(&self, entry: usize) -> bool {
         self.book[entry].addresses.is_known()
     }
@@ -315,8 +315,9 @@ impl Peers {
         if let Some(invited) = &mut dial_back_queue.invited
             && self.view.membership.record(invited.id).and_then(MemberRecord::invited_at).is_some()
         {
-            // The address decides which directory joins. Otherwise forged hellos could keep the
-            // invited node out.
+            // If the invitation has an address, the data directory that responds there is the one
+            // that joins. Otherwise forged hellos with other incarnations could keep the invited
+            // node out.
             invited.incarnation = member.incarnation;
         }
         self.on_seen(now, entry, ProbeResult::Node(member));

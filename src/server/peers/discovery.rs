@@ -31,8 +31,8 @@ pub(super) struct Discovery {
     /// Whether this node has started a bootstrap. It starts at most one.
     has_bootstrapped: bool,
     veto: Option<Veto>,
-    /// The id for the new cluster, if the caller has ruled out that one exists already. Otherwise
-    /// the id is random.
+    /// The id for the new cluster, if the caller has supplied one after ruling out that a cluster
+    /// exists already. With `None`, the id is random.
     pub(super) cluster: Option<ClusterId>,
 }
 
@@ -70,8 +70,9 @@ impl Discovery {
         view: &ClusterView,
         hello: &PeerHello,
     ) -> bool {
-        // A node that was given its cluster's id, as that of `kv_etcd` is, has already looked for an
-        // existing cluster. The sender belongs to an unrelated one, whose member had this address.
+        // A node that was given its cluster's id, as the node of `kv_etcd` is, has already looked
+        // for an existing cluster. The sender must then belong to an unrelated cluster, one of
+        // whose members used to have this address.
         let Some(cluster) = hello.cluster.filter(|_| self.cluster.is_none()) else { return false };
         // Ignore a sender with no durable log entry. It may still lose its cluster in a crash, and
         // the nodes must then be able to bootstrap again.

@@ -13,10 +13,11 @@
 //!                 <----------   ServerHello or Reject
 //! ```
 //!
-//! The host then serves the connection like one from the proxy in its own process. It trusts the
-//! guest to name each caller, as it trusts any member, and checks that caller's permissions. The
-//! guest's boot number is not recorded, so the original of a clone can still return. A guest is
-//! not accepted while the original has a working link, and the host must have a leader.
+//! The *host*, which is the other member, then serves the connection like one from the proxy in its
+//! own process. It trusts the guest to name each caller, as it trusts any member, and checks that
+//! caller's permissions. The guest's boot number is not recorded, so if the guest is a clone, its
+//! original can still return. A guest is not accepted while the original has a working link, and
+//! the host must have a leader.
 
 use bytes::Bytes;
 use kvstore_core::wire::entry::Configuration;
@@ -43,7 +44,8 @@ pub struct Guest {
 }
 
 impl Peers {
-    /// Returns this node as a guest, if it has no leader and another node rejects its dials.
+    /// Returns what this node needs to connect as a guest, if it has no leader and another node
+    /// rejects its dials. Otherwise returns `None`.
     pub(crate) fn as_guest(&self) -> Option<Guest> {
         let Self { view, book, .. } = self;
         if !view.is_member() || view.has_leader || !book.iter().any(Dialler::is_rejected) {
@@ -56,11 +58,14 @@ impl Peers {
         })
     }
 
-    /// Checks that the sender of `hello` is a current member that lacks only a recorded address.
+    /// Checks that the sender of `hello` may be a guest: it is a current member, and lacks a link
+    /// only because its address is not recorded.
     fn may_host(&self, hello: &PeerHello) -> ConnectionResult {
         self.may_link(None, hello)?;
         let why = match self.view.membership.current_record(hello.member()) {
-            // A member may still advertise an address that it has lost.
+            // A member at its recorded address needs a link, and may not be a guest. That does not
+            // hold if it cannot be reached there, because it may still advertise an address that it
+            // has lost.
             Some(record)
                 if record.addresses().any(|at| at == hello.advertise)
                     && !self.book.is_missing_at(&hello.advertise, hello.member()) =>

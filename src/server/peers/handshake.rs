@@ -88,8 +88,9 @@ impl Peers {
         connection: ConnectionId,
         hello: PeerHello,
     ) -> ConnectionResult {
-        // If no known member is left to introduce a newer one, its hello is the only way to learn
-        // its address. The same holds if the member that vouches for it lags too.
+        // Trust a newer member's own hello if no known member is left to introduce it, because that
+        // is the only way to learn its address. Do the same if a member reports a link to it, but
+        // lags too much to have its record.
         let is_vouched_for =
             !self.view.has_leader && self.view.membership.vouched.contains(&hello.member());
         if self.is_member()
@@ -137,9 +138,10 @@ impl Peers {
         }
     }
 
-    /// Returns whether a node that has responded at `entry` has thereby responded at `advertise`.
-    /// In a cluster, the socket address `answered` does not count: the node's certificate may be
-    /// valid only for the host name.
+    /// Returns whether a node that has responded at `entry` has thereby shown that it is reachable
+    /// at `advertise`. Before a cluster exists, it is enough that `advertise` is the socket address
+    /// `answered`. In a cluster that is not enough, because the node's certificate may be valid
+    /// only for the host name.
     fn is_at(&self, entry: usize, advertise: &str, answered: Option<SocketAddr>) -> bool {
         self.address(entry) == advertise
             || !self.is_member() && answered.is_some_and(|address| advertise.parse() == Ok(address))
@@ -183,8 +185,8 @@ impl Peers {
                 format!("{address} is not a node: it only echoes its input; correct the peer list");
             return Err(Reject::new(RejectReason::Contradiction, message));
         }
-        // Any process could otherwise make this node exit as a clone, or stop dialling a member's
-        // address.
+        // Check the key, or any process could make this node exit as a clone, or stop dialling a
+        // member's address.
         self.view.check_key(hello)?;
         // A stale DNS record can lead to this node if it has taken over another node's IP address.
         // That node may have data, so a bootstrap must still wait for it.
@@ -263,8 +265,8 @@ impl Peers {
     }
 
     /// Handles a rejection that arrived on a link, or in response to a dial of `entry`. The caller
-    /// has filled in its sender's key. If the rejection proves that this node was removed, returns
-    /// the index of the configuration that removed it.
+    /// must have set the proven key in the hello of the rejection's sender. If the rejection proves
+    /// that this node was removed, returns the index of the configuration that removed it.
     pub fn on_rejection(
         &mut self,
         now: Instant,

@@ -35,8 +35,9 @@ impl Peers {
         belongs(view, book, hello)?;
         let member = hello.member();
         if view.is_member() && !view.knows(member) {
-            // Even a node with the secret could be a clone or a former member. While a leader or a
-            // known member can still show who the members are, that risk is unnecessary.
+            // Accept an unknown node only as a last resort, because even one that knows the
+            // cluster's secret could be a clone or a former member. While a leader or a known
+            // member can still show who the members are, that risk is unnecessary.
             if entry.is_none() || !book.is_cut_off(view) {
                 return Err(not_known_yet(view, member));
             }
@@ -52,8 +53,8 @@ impl Peers {
 /// Checks that a connection may stay open after the membership has changed from `previous`.
 ///
 /// Any node can claim to have joined after the end of this node's log, and [`belongs`] cannot
-/// refute that. A node that has only this claim left must connect again, and so pass
-/// [`Peers::may_link`].
+/// refute that. If that claim is all that still supports a connection, the node must connect again,
+/// and so pass [`Peers::may_link`].
 pub(super) fn may_stay(
     view: &ClusterView,
     book: &AddressBook,
@@ -63,7 +64,8 @@ pub(super) fn may_stay(
     belongs(view, book, hello)?;
     let member = hello.member();
     let is_trusted = if previous.join_record.is_none() {
-        // Without a log, this node has accepted any process that it found at a listed address.
+        // While it had no log, this node accepted any process that it found at a listed address.
+        // Keep only those that are members.
         view.membership.current_record(member).is_some()
     } else if previous.has(member) {
         view.membership.has(member)

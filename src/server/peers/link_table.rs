@@ -151,8 +151,8 @@ impl LinkTable {
         hello: &PeerHello,
     ) -> ConnectionResult {
         if hello.cluster.is_some() {
-            // A member is still found at its address in the log, so a wrong advertised address must
-            // not lock it out.
+            // Do not check a node that has a cluster. It is still found at its address in the log,
+            // so a wrong advertised address must not lock it out.
             return Ok(());
         }
         let PeerHello { node, advertise, .. } = hello;
@@ -210,8 +210,8 @@ impl LinkTable {
     }
 
     /// Makes the preferred trusted connection to `node` its link, and closes all others to that
-    /// node. That includes a link that is no longer trusted, for example because an introduction
-    /// has named another key.
+    /// node. That includes a link that is no longer trusted, for example because another member's
+    /// configuration has shown that `node` has a different key.
     pub(super) fn choose_link(
         &mut self,
         node: Member,

@@ -41,8 +41,9 @@ use crate::server::metrics::{Direction, ElectionSteps, PeerTraffic, StepKind};
 /// The minimum time between two lines in which a node without a cluster logs what it is waiting
 /// for. The first line is delayed too, so that nodes that start together log none.
 const BOOTSTRAP_LOG_PERIOD: Duration = Duration::from_secs(1);
-/// How long a member counts as able only to dial out, in timeouts of a handshake. While it runs, it
-/// dials again after each.
+/// For this many handshake timeouts after a failed verification, a member is reported as one that
+/// dials this node but cannot be dialled. A running member dials again after each timeout, which
+/// renews the report.
 const UNVERIFIED_HANDSHAKES: u32 = 5;
 
 /// The connections to other nodes.
@@ -61,7 +62,8 @@ pub(crate) struct Links {
     has_bootstrap_timer: bool,
     /// When this node last logged why it has no cluster yet.
     bootstrap_logged_at: Instant,
-    /// The reason in that line, for as long as it holds. It is not logged again.
+    /// The reason in the last "no cluster yet" line, for as long as it holds. The same reason is
+    /// not logged again.
     logged_reason: Option<WaitReason>,
     pub(crate) peer_traffic: PeerTraffic,
 }
@@ -261,8 +263,9 @@ impl Links {
         }
     }
 
-    /// Handles a connection to another node that has timed out. A connect counts as failed, so that
-    /// the next attempt starts, but it may stay open.
+    /// Handles a connection to another node that has timed out. A TCP connect in progress counts as
+    /// failed, so that the next attempt starts, but its socket may stay open to measure the round
+    /// trip.
     pub(crate) fn on_timeout(&mut self, connections: &mut Connections, id: ConnectionId) {
         let now = connections.now();
         if let Some(until) = self.round_trips.on_timeout(now, id)
@@ -306,7 +309,8 @@ impl Links {
         self.unreachable_members(now).map(warning).collect()
     }
 
-    /// Records that the connect of `id` has had a response, and returns how long that took.
+    /// Records that the TCP connect of `id` was accepted or refused, and returns how long that
+    /// took.
     fn measure(&mut self, connections: &mut Connections, id: ConnectionId) -> Duration {
         let (took, overdue) = self.round_trips.on_response(connections.now(), id);
         if let Some(overdue) = overdue {
@@ -423,7 +427,8 @@ impl Links {
             Some(KeyExchange::Challenged(..)) => {
                 Err(malformed("expected a proof after the hello".to_owned()))
             }
-            // An outdated node is rejected whatever it can prove.
+            // Challenge the node to prove its key, unless its build is too old: it is then rejected
+            // whatever it can prove.
             None if !self.peers.view.is_outdated(&hello) && !self.peers.is_handshaken(id) => {
                 let nonce = self.peers.random.random();
                 let binding = connections.tls(id).and_then(Tls::channel_binding);
@@ -505,7 +510,8 @@ impl Links {
         if self.peers.is_handshaken(id) {
             self.become_peer(connections, id);
         } else if self.peers.is_claim(id) {
-            // Only these addresses count, so that a nearby node gets its rejection before it gives up.
+            // Base the timeout only on the addresses at which this connection is verified, so that
+            // a nearby node gets its rejection before it gives up.
             let round_trips = self.peers.dial_back_addresses(id).map(|to| self.round_trips.get(to));
             let timeout =
                 self.timeouts.allowing(round_trips.max().unwrap_or_default()).confirmation();
@@ -569,7 +575,8 @@ impl Links {
                     inbox.extend(removal.map(Inbound::Removed));
                 }
                 let mut line = rejection.line();
-                // An older build advises a rolling upgrade, which is not possible.
+                // Add our own advice, because an older build advises a rolling upgrade, which is
+                // not possible from that build.
                 if rejection.reason == RejectReason::ClusterVersion {
                     line += &format!(". {OLDER_BUILD_ADVICE}");
                 }

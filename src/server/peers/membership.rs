@@ -31,7 +31,7 @@ pub struct MembershipView {
     /// The members whose removal this process has applied, each with the index of the configuration
     /// that removed that member.
     pub removed: BTreeMap<Member, LogIndex>,
-    /// The names for messages. No decision depends on them.
+    /// The members' names, for use in messages. No decision depends on them.
     pub names: MemberNames,
 }
 
@@ -59,9 +59,9 @@ impl MembershipView {
         self.record(member.id).filter(|record| record.member() == Some(member))
     }
 
-    /// Returns whether the latest configuration lists `member` without `key`.
-    /// The secret is recorded with the keys, so they all count as missing until there is
-    /// one.
+    /// Returns whether the latest configuration lists `member` without `key`. All keys count as
+    /// missing until the configuration has a secret, because the secret is recorded together with
+    /// them.
     pub(super) fn lacks_key(&self, member: Member, key: PublicKey) -> bool {
         self.current_record(member)
             .is_some_and(|record| record.key != Some(key) || self.secret().is_none())

@@ -111,8 +111,8 @@ pub enum Effect {
     Introduce(ConnectionId, Configuration),
     /// A node that the operator has invited with `member add` asks to join the cluster.
     JoinRequest(JoinRequest),
-    /// The proven keys that the configuration lacks have changed to these. The random secret is
-    /// for a configuration that has none.
+    /// This is the new list of keys that members have proven to hold, but that the configuration
+    /// lacks. The random secret is recorded with them if the configuration has none.
     UnrecordedKeys(Vec<(Member, PublicKey)>, ClusterSecret),
     /// A link (the verified connection to a member) was established or replaced. Carries the
     /// member's boot number, its advertised address (empty unless verified), and the cluster
@@ -209,8 +209,9 @@ impl Peers {
     }
 
     /// Makes this node keep its links while it has a leader, even if a member reports that the
-    /// local data directory was rolled back. That leader may have acknowledged writes since. The
-    /// caller must then keep the reporting member away from the cluster.
+    /// local data directory was rolled back. The reason is that this leader may have acknowledged
+    /// writes since the rollback. The caller must then keep the reporting member away from the
+    /// cluster.
     pub fn keep_following_despite_rollback(&mut self) {
         self.follows_despite_rollback = true;
     }
@@ -445,12 +446,14 @@ impl Peers {
         }
     }
 
-    /// Sends the latest configuration to `node`, which may need members that its log lacks. A
-    /// `JoinAccept` is not enough: after a restart, this node does not know what is committed until
-    /// an election, which may need the vote of `node`.
+    /// Sends the latest configuration to `node`, whose log may lack members that it needs to reach.
+    /// A `JoinAccept` is not enough, because it carries only the committed configuration. After a
+    /// restart, this node does not know what is committed until an election, which may need the
+    /// vote of `node`.
     fn introduce(&mut self, node: Member) {
         let membership = &self.view.membership;
-        // Entry 1 is the same in every log of a cluster.
+        // The configuration in entry 1 need not be sent, because it is the same in every log of a
+        // cluster.
         if membership.configured_at() > LogIndex(1)
             && let Some(latest) = membership.configurations.last()
             && let Some(link) = self.links.link(node)
@@ -482,7 +485,8 @@ impl Peers {
     }
 
     /// Sets the id of the cluster that this node may bootstrap. The caller must have ruled out that
-    /// the cluster exists already, so the node neither waits for a dial from it nor heeds one.
+    /// the cluster exists already. The node then neither waits for a dial from an existing cluster,
+    /// nor lets such a dial prevent the bootstrap.
     pub fn plan_bootstrap(&mut self, cluster: ClusterId) {
         self.discovery.cluster = Some(cluster);
         while self.discovery.advance_delay() {}

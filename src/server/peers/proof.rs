@@ -11,17 +11,19 @@
 //!
 //! Both nodes sign the same transcript, each with the name of its side. The dial number in the
 //! hello and the accepting node's nonce make the transcript unique, so a signature cannot be
-//! replayed. With TLS it also covers the session, so a process between two nodes cannot pass their
-//! signatures on. Without TLS it can, also from an old address that a member still dials.
+//! replayed. With TLS, the transcript also covers the session, so a process between two nodes
+//! cannot pass their signatures on. Without TLS, such a process can do so, for example from an old
+//! address that a member still dials.
 //!
 //! The exchange only shows which key is at the other end. `link_rules.rs` compares that key with
 //! the configuration.
 //!
-//! One node may have joined after the end of the other's log. Each therefore adds an *endorsement*
-//! of its key, which only a node with the cluster's secret can compute. The secret is recorded with
-//! the first keys and never changes. A node whose log ends before that accepts an unknown member by
-//! its address alone. If a leader fails before it has committed the secret, its successor chooses
-//! another, and the old leader accepts no unknown member until it has caught up.
+//! One node may have joined after the end of the other's log, so that its key is unknown there.
+//! Each therefore adds an *endorsement* of its key, which only a node with the cluster's secret can
+//! compute. The secret is recorded with the first keys and never changes. A node whose log ends
+//! before that entry accepts an unknown member by its address alone. If a leader fails before it
+//! has committed the secret, its successor chooses another, and the old leader accepts no unknown
+//! member until it has caught up.
 //!
 //! A [survey](kvstore_protocol::survey) has only one round trip. Its request has a nonce, and
 //! the response is signed together with that request.
@@ -93,8 +95,8 @@ impl NodeKey {
     }
 
     /// Like [`respond`](Self::respond), but returns the proof of a [guest](super::Guest). The two
-    /// differ, because no dial-back checks a guest. Without TLS, any process that a member dials
-    /// could otherwise pass that member's proof on, and become a guest.
+    /// proofs must differ, because no dial-back checks a guest. Without TLS, any process that a
+    /// member dials could otherwise pass that member's proof on, and become a guest.
     ///
     /// # Errors
     /// Fails if the signature is invalid.

@@ -1,8 +1,9 @@
 //! Measures the round trips to distant nodes, so that the timeouts allow for them.
 //!
-//! A connect has a short timeout, because after a partition only a new attempt succeeds promptly.
-//! But it may only be slow. So its socket stays open beside the next attempts, and the time that it
-//! finally takes sets their timeouts.
+//! A TCP connect has a short timeout, because after a partition only a new attempt succeeds
+//! promptly. But a connect that times out may merely be slow. It then counts as *overdue*: its
+//! socket stays open beside the next attempts, and the time that it finally takes sets their
+//! timeouts.
 
 use std::net::SocketAddr;
 
@@ -20,7 +21,7 @@ pub(super) const MAX_ROUND_TRIP: Duration = HANDSHAKE_TIMEOUT;
 struct Connect {
     address: SocketAddr,
     began: Instant,
-    /// The round trip that its timeout allows for.
+    /// The round trip that this connect's timeout allows for.
     expected: Duration,
     is_overdue: bool,
 }
@@ -50,8 +51,8 @@ impl RoundTrips {
     }
 
     /// Records that the remote machine has accepted or refused a connect. Returns how long that
-    /// took, and the overdue connect to the same address, which the caller must close: if it has
-    /// only waited for a partition to heal, its duration would be no round trip.
+    /// took, and any overdue connect to the same address. The caller must close that one: it may
+    /// only have been waiting for a partition to heal, so its duration would not be a round trip.
     pub(super) fn on_response(
         &mut self,
         now: Instant,
@@ -70,11 +71,11 @@ impl RoundTrips {
         (took, self.overdue().find(|(_, to)| *to == address).map(|(id, _)| id))
     }
 
-    /// Records that a connection has timed out. If it is still connecting and should stay open,
-    /// returns until when.
+    /// Records that a connection has timed out. If it is still connecting and should stay open to
+    /// measure the round trip, returns until when.
     ///
-    /// The round trip that it has allowed for is forgotten. That may have included a lost packet,
-    /// and would then delay the recovery from this outage.
+    /// Also forgets the measured round trip on which the timeout was based. That measurement may
+    /// have included a lost packet, and would then delay the recovery from this outage.
     pub(super) fn on_timeout(&mut self, now: Instant, id: ConnectionId) -> Option<Instant> {
         let connect = *self.connects.get(&id).filter(|connect| !connect.is_overdue)?;
         if self.get(connect.address) == connect.expected {

@@ -160,7 +160,8 @@ fn create_node(
     if config.join {
         peers.forbid_bootstrap();
     }
-    // A program that responds to surveys settles rollbacks through them.
+    // A program that has a handle, such as `kv_etcd`, detects and resolves rollbacks itself through
+    // surveys.
     if config.handle.is_some() {
         peers.keep_following_despite_rollback();
     }
@@ -171,8 +172,8 @@ fn create_node(
     Ok(Node::new(bus, replica, config.timing.heartbeat, now))
 }
 
-/// Fails if the log has another key for this node. A cluster's only member is exempt, and records
-/// its new key itself.
+/// Fails if the log records a different key for this node. A cluster's only member is exempt, and
+/// records its new key itself.
 fn check_key(config: &ServerConfig, replica: &Replica, key: &NodeKey) -> Result<(), StartError> {
     let local = replica.raft().member();
     if let Some(configuration) = replica.configuration()

@@ -147,7 +147,7 @@ pub struct ServerConfig {
     pub listen: String,
     /// Further `HOST:PORT` addresses to listen on, in the same way.
     pub also_listen: Vec<String>,
-    /// Whom those listeners serve.
+    /// The kinds of connection that those listeners accept.
     pub role: ListenerRole,
     /// The `HOST:PORT` that other nodes use to reach this node.
     pub advertise: String,
@@ -185,7 +185,7 @@ pub struct ServerConfig {
     pub max_data_bytes: u64,
     /// The files for TLS. The default disables it.
     pub tls: ListenFlags,
-    /// Whether plain-text connections are accepted even with TLS or on a non-loopback address.
+    /// Whether plain-text connections are accepted even on a non-loopback address.
     pub insecure: bool,
     /// Whether writes are synced to disk. Disable this only for experiments, because a crash can
     /// then lose acknowledged writes.
@@ -359,8 +359,8 @@ fn parse_id(text: &str) -> Result<u64, &'static str> {
         .rsplit_once('-')
         .filter(|(set, _)| set.starts_with(|first: char| first.is_ascii_lowercase()));
     let id = match pod {
-        // Our own file names use `node-1` for node 1, so the operator probably does not mean
-        // node 2.
+        // Reject `node-N`. As a pod's name, `node-1` would mean node 2, but our own file names use
+        // it for node 1, which is probably what the operator means.
         Some(("node", _)) => {
             return Err("give the number alone, or rename a StatefulSet called node");
         }

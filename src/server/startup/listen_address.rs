@@ -21,7 +21,7 @@ pub struct Ports {
     pub(super) further: Vec<Port>,
     pub(super) side: Option<Port>,
     pub(super) encryption: Encryption,
-    /// Serves both ports until the event loop takes over.
+    /// Serves all these ports until the event loop takes over.
     pub(super) responder: LoadingResponder,
 }
 

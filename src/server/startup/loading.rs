@@ -42,11 +42,12 @@ pub(crate) struct LoadingResponder {
 }
 
 impl LoadingResponder {
-    /// Starts serving `listeners`, with at most `max_connections` open at a time. The main ones
-    /// have the role in `config`, and respond to surveys with what its handle holds.
+    /// Starts serving `listeners`, with at most `max_connections` open at a time. The main
+    /// listeners have the role in `config`, and respond to surveys with the response that is stored
+    /// in `config.handle`.
     ///
     /// # Errors
-    /// The process cannot open another file or start another thread.
+    /// Fails if the process cannot open another file or start another thread.
     pub(super) fn start(
         listeners: Vec<(ListenerKind, Port)>,
         encryption: Encryption,
@@ -86,8 +87,9 @@ impl Drop for LoadingResponder {
 /// Invariant: `connections` is ordered by deadline.
 struct ResponderThread {
     listeners: Vec<(ListenerKind, Port)>,
-    /// Becomes readable when loading is over. Closing it signals to the main thread that the
-    /// listeners are released, so it is declared, and therefore dropped, after `listeners`.
+    /// The worker's end of the socket pair. It becomes readable when loading is over. Closing it
+    /// signals to the main thread that the listeners are released, so it is declared, and therefore
+    /// dropped, after `listeners`.
     stop_signal: Option<UnixStream>,
     connections: VecDeque<EarlyConnection>,
     max_connections: usize,

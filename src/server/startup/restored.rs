@@ -18,9 +18,9 @@ const REVISION_TICK: Duration = Duration::from_micros(10);
 /// Returns the revision at which a cluster starts if it is restored at `time`.
 ///
 /// A backup does not record which revisions its cluster used afterwards, or whether it has been
-/// restored before. But the revision of a cluster that averages less than one write per 10 µs never
-/// reaches the result of this function. A restored cluster therefore repeats no revision, and no
-/// fencing token, of any earlier one.
+/// restored before. But a cluster that averages less than one write per 10 µs never catches up with
+/// this clock-based revision. A restored cluster therefore repeats no revision, and no fencing
+/// token, of any earlier one.
 pub fn revision_at(time: SystemTime) -> Revision {
     let elapsed = time.duration_since(SystemTime::UNIX_EPOCH + REVISION_EPOCH).unwrap_or_default();
     Revision((elapsed.as_micros() / REVISION_TICK.as_micros()) as u64)

@@ -25,7 +25,7 @@ pub struct ExportChunk {
     pub export: ExportId,
     /// The number of bytes of the file that follow this chunk.
     pub remaining_bytes: u64,
-    /// A part of the file. The last chunk is the SHA-256 of all earlier ones.
+    /// A part of the backup file. The last chunk is the SHA-256 of all earlier ones.
     pub chunk: Bytes,
 }
 
@@ -124,20 +124,21 @@ pub trait Admin {
         call(self.client(), RequestBody::ListSessions, part!(ResponseBody::Sessions(all) => all))
     }
 
-    /// Returns the size and the limit of the history, and those of the live data.
+    /// Returns the size and limit of the history, and the size and quota of the live data.
     fn store_size(&self) -> Result<Reply<(HistoryInfo, QuotaStatus)>> {
         let take = part!(ResponseBody::History(history, quota) => (history, quota));
         call(self.client(), RequestBody::History, take)
     }
 
-    /// Returns the page at `from` of the space that the keys with `prefix` and their history use.
+    /// Returns one page of a report on the space used by the keys with `prefix` and by their
+    /// history. The page starts at the cursor `from`.
     fn usage(&self, prefix: &[u8], from: UsageCursor) -> Result<Reply<UsagePage>> {
         let body = RequestBody::Usage { prefix: Bytes::copy_from_slice(prefix), from };
         call(self.client(), body, part!(ResponseBody::Usage(page) => page))
     }
 
-    /// Returns the page at the key `from` of the keys with `prefix` that have a lease. Pass an
-    /// empty `from` for the first page.
+    /// Returns one page of the keys that start with `prefix` and have a lease. The page starts at
+    /// the key `from`. Pass an empty `from` for the first page.
     fn leased_keys(&self, prefix: &[u8], from: Bytes) -> Result<Reply<LeasedKeysPage>> {
         let body = RequestBody::LeasedKeys { prefix: Bytes::copy_from_slice(prefix), from };
         call(self.client(), body, part!(ResponseBody::LeasedKeys(page) => page))
@@ -157,9 +158,10 @@ pub trait Admin {
     /// Pass `None` in the first call. After that, pass the export of the previous chunk and the
     /// number of bytes received so far.
     ///
-    /// Only the node that sent the previous chunk can continue. The call fails with
-    /// [`Malformed`](crate::Rejection::Malformed) if that node has cancelled the export, and after
-    /// about five seconds if the node refuses connections. Start again with `None` then.
+    /// Only the node that sent the previous chunk can continue. If that node has cancelled the
+    /// export, the call fails with [`Malformed`](crate::Rejection::Malformed). If it refuses
+    /// connections, the call fails after about five seconds. In both cases, start again with
+    /// `None`.
     fn export(&self, position: Option<(ExportId, u64)>) -> Result<Reply<ExportChunk>> {
         let step = position
             .map_or(ExportStep::Begin, |(export, offset)| ExportStep::Read { export, offset });
@@ -184,9 +186,9 @@ pub trait Admin {
         call(self.client(), RequestBody::RecordBackup, part!(ResponseBody::BackupRecorded => ()))
     }
 
-    /// Returns the first reachable endpoint's reports of the load after the number `after`, which
-    /// is [`LoadReports::last`] of the previous call. The first call passes `None`, and makes the
-    /// node start counting.
+    /// Returns the first reachable endpoint's load reports whose numbers are above `after`. Pass
+    /// [`LoadReports::last`] of the previous call as `after`. The first call passes `None`, which
+    /// makes the node start measuring its load.
     fn load_reports(&self, after: Option<u64>) -> Result<Reply<LoadReports>> {
         call(self.client(), RequestBody::Top { after }, part!(ResponseBody::Top(all) => all))
     }

@@ -36,7 +36,7 @@ impl Watcher {
         self.0.is_connected()
     }
 
-    /// Asks the node how far the watch has come. See [`AsyncWatcher::progress`].
+    /// Asks the node which revision the watch has reached. See [`AsyncWatcher::progress`].
     pub fn progress(&mut self) -> Result<Revision> {
         Arc::clone(self.0.client.shared()).block_on(self.0.progress())
     }

@@ -33,19 +33,21 @@
 //! | `OutcomeForgotten`, given | unknown | unknown |
 //! | none before the deadline | definite: the last error, or "no node reachable" | unknown |
 //!
-//! If the table says "unknown" while other attempts are in flight, the write waits for them, and
-//! the response is then judged again. Otherwise a follower that has not yet redirected its attempt
-//! would turn a slow leader's definite error into an unknown outcome.
+//! If the table says "unknown" while other attempts are in flight, the write waits for their
+//! responses, and then looks up the rejection in the table again. Otherwise a definite error from a
+//! slow leader would become an unknown outcome, merely because a follower had not yet redirected a
+//! second attempt.
 //!
 //! `SequenceReused` holds for all attempts. A sequence number has only one result, and this one
 //! belongs to a different write, so no attempt of this write was or will be applied.
 //!
 //! Retrying in a new session after `SessionExpired` changes the write's id. That is safe because no
 //! attempt under the old id was applied, and an expired id can never open a session again. If the
-//! id was unused, this is known for all attempts. Otherwise it is known only for those that got a
-//! response.
+//! rejection says that the id was unused, no attempt at all was applied. Otherwise that is known
+//! only for the attempts that got a response.
 //!
-//! Reads and status requests have no side effects, so the middle column always applies to them.
+//! Reads and status requests have no side effects, so the column "no other attempt may take effect"
+//! always applies to them.
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{NodeId, Term};
@@ -64,7 +66,7 @@ pub(super) enum NamedBy {
     Renewal,
     /// The caller supplied them.
     Caller,
-    /// The request is not a write, so it has neither.
+    /// The request is not a write, so it has no client id or sequence number.
     Unnamed,
 }
 
@@ -90,7 +92,7 @@ pub(super) struct Attempt {
     pub(super) sent_at: Instant,
     /// Whether the attempt went to the node that the client considered the leader.
     pub(super) to_leader: bool,
-    /// The leader that the attempt reported as unresponsive, if any.
+    /// The leader that this attempt told the node is unresponsive, if any.
     pub(super) reported: Option<UnresponsiveLeader>,
     /// The term of the newest known leader when the attempt was sent.
     pub(super) leader_term: Term,
@@ -103,17 +105,18 @@ pub(super) struct Attempt {
     /// When the client closes the connection for lack of a response. Any bytes sent or received on
     /// it postpone this time.
     pub(super) give_up_at: Instant,
-    /// When the client asks the node for its status, to find out whether it is only waiting for
-    /// slow disks.
+    /// When the client asks the node for its status, to find out whether the response is late only
+    /// because of slow disks.
     pub(super) check_at: Instant,
     /// Whether `hedge_at` has passed without a response, so that other nodes are tried too.
     pub(super) overdue: bool,
 }
 
 impl Attempt {
-    /// Returns the leader that produced a response with this `term`, if the node relayed the
-    /// attempt. A node that serves such an attempt itself has been elected since, so it responds
-    /// with a later term.
+    /// Returns the id of the leader that produced a response with this `term`, if the node relayed
+    /// the attempt to that leader. Returns `None` if the node served the attempt itself. A node
+    /// that was asked to relay does that only after being elected, so its response has a later
+    /// term.
     pub(super) fn relayed_to(&self, term: Term) -> Option<NodeId> {
         self.reported.filter(|leader| leader.relay && term <= leader.term).map(|leader| leader.id)
     }

@@ -13,11 +13,11 @@ const MAX_LOG_LAG: Duration = Duration::from_secs(SESSION_LIFETIME.as_secs() / 4
 /// Adds the locally elapsed time to the times that nodes report.
 ///
 /// Cluster time stands still during an outage, so the estimate runs ahead until the next report.
-/// Safety does not depend on it: the cluster rejects an id that is too old or too new, and reports
-/// the correct time.
+/// Safety does not depend on the estimate: the cluster rejects a client id whose timestamp is too
+/// old or too new, and reports the correct time.
 #[derive(Debug, Default)]
 pub(super) struct ClusterClock {
-    /// An estimate, and the local time at which it held.
+    /// An estimate of the cluster time, and the local time at which it was made.
     estimate: Option<(ClusterTime, Instant)>,
     /// The highest reported time. It keeps a node that is still catching up from setting the
     /// estimate far back.
@@ -34,7 +34,8 @@ impl ClusterClock {
         match hello.leader {
             Some(leader) if leader == hello.node => self.on_leader_time(now, hello.cluster_time),
             Some(_) => self.on_log_time(now, hello.cluster_time),
-            // The node may have been cut off for any length of time.
+            // A node without a leader may have been cut off for any length of time, so its time is
+            // only a lower limit.
             None => self.correct(now, hello.cluster_time, Duration::MAX),
         }
     }

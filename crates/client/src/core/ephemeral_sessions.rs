@@ -35,8 +35,8 @@ pub(super) struct Slot {
 struct EphemeralSession {
     born: ClusterTime,
     nonce: u64,
-    /// When the latest successful write was assigned, or else `born`. The cluster counts the
-    /// session's lifetime from no earlier than this.
+    /// When the latest successful write was assigned its sequence number, or `born` if no write has
+    /// succeeded. The cluster counts the session's lifetime from no earlier than this.
     alive: ClusterTime,
     next: Sequence,
     /// The sequence numbers whose results the cluster must keep: those of unfinished writes, and
@@ -59,9 +59,9 @@ struct EphemeralSession {
 
 /// A client's ephemeral sessions.
 ///
-/// The cluster keeps [`SESSION_WINDOW`] results per session. So a write gets a number less than
-/// that far above its session's lowest unacknowledged one, and a new session is opened if every
-/// window is full. A slow write therefore delays no other.
+/// The cluster keeps [`SESSION_WINDOW`] results per session. So the sequence numbers in use must
+/// fit in a window of that size, which starts at the session's lowest unacknowledged number. If the
+/// window of every session is full, a new session is opened, so a slow write delays no other.
 ///
 /// A write with an unknown outcome is never acknowledged, so that the caller can still retry it.
 /// That would block its session's window permanently, so the session is *retired*: its other writes
@@ -121,10 +121,10 @@ impl EphemeralSessions {
         self.sessions[&slot.session].lowest_unacknowledged()
     }
 
-    /// Frees `slot` and retires its session if the cluster might reject it at the cluster time
-    /// `now`. Returns whether it did. That is the case if the session has been idle for too long,
-    /// or if no write has opened it and its id does not match `now`. The id's time may have come
-    /// from a node that had only just joined.
+    /// Frees `slot` and retires its session if the cluster might reject the session at the cluster
+    /// time `now`. Returns whether it did. The cluster might reject a session that has been idle
+    /// for too long, or one that no write has opened and whose creation time is far from `now`.
+    /// That creation time can be wrong if it came from a node that had only just joined.
     ///
     /// Call this only if no attempt of the write can be applied.
     pub(super) fn release_if_stale(&mut self, slot: Slot, now: ClusterTime) -> bool {
@@ -162,7 +162,8 @@ impl EphemeralSessions {
             Some(Error::SessionExpired | Error::OutcomeForgotten | Error::Unknown { .. }) => {
                 session.is_retired = true;
             }
-            // An id that has opened no session would be too old by the time of the next write.
+            // If no write has opened the session, retire it, because its id would be too old by the
+            // time of the next write.
             Some(_) => session.is_retired |= !session.is_open && session.writes == 1,
         });
         match error {

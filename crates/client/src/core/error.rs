@@ -36,8 +36,8 @@ pub enum Error {
         reason: Rejection,
         /// The details, for people. The protocol carries them only as text.
         message: String,
-        /// Whether this is a [`Rejection::NoCluster`] because the client's only endpoint has no
-        /// data, although the client has reached its cluster before.
+        /// Whether the client's only endpoint is now a node without data, although the client has
+        /// reached its cluster before. The reason is then [`Rejection::NoCluster`].
         is_empty_node: bool,
     },
     /// The request could not be delivered to any node.
@@ -147,9 +147,10 @@ pub enum Error {
     /// lease.
     #[error("{0}")]
     Store(StoreError),
-    /// The transaction **was applied**, but its results cannot be returned. Either this is a retry
-    /// and the history from which they are recomputed has been compacted, or they took several
-    /// requests and one of those failed.
+    /// The transaction **was applied**, but its results cannot be returned. This has two causes.
+    /// The call may be a retry, whose results are recomputed from history that has been compacted.
+    /// Or the results were too large for one response, and one of the requests that fetch them
+    /// failed.
     #[error(
         "applied at revision {revision} (the {} branch ran), but the results are lost: read the \
          keys instead of repeating the transaction",
@@ -194,7 +195,7 @@ pub struct ConnectFailure {
     pub address: String,
     /// Why the connection failed, for people.
     pub cause: String,
-    /// What the failure shows about the address, if anything.
+    /// Evidence that no node of the client's cluster runs at the address, if the failure gives any.
     pub(super) absence: Option<Absence>,
 }
 
@@ -289,7 +290,7 @@ impl Error {
                 Rejection::TransferFailed => "transfer_failed",
                 Rejection::Members => "members",
             },
-            // Scripts depend on these names, so the two errors keep sharing one.
+            // These two errors share one name, because scripts depend on it.
             Self::Unreachable { .. } | Self::OutOfResources { .. } => "unreachable",
             Self::Unauthenticated(_) => "unauthenticated",
             Self::NoLeader => "no_leader",
@@ -334,8 +335,8 @@ impl Error {
         !matches!(self, Error::Unknown { .. } | Error::ResultsLost { .. })
     }
 
-    /// Returns `true` if the cluster was unavailable, or it or this process was overloaded, so that
-    /// the same call may succeed later. Repeat a write only if the error is also
+    /// Returns `true` if the same call may succeed later, because the cluster was unavailable or
+    /// overloaded, or this process was out of resources. Repeat a write only if the error is also
     /// [definite](Self::is_definite), or under the same id.
     #[must_use]
     pub fn is_transient(&self) -> bool {
@@ -376,7 +377,7 @@ fn unreachable_hint(failures: &[ConnectFailure]) -> &'static str {
     } else if absences.next().is_some() {
         "start a node, or correct the endpoints"
     } else {
-        // The nodes may well be running.
+        // No address refused the connection, so the nodes may well be running.
         "check the endpoints, the network and the nodes' machines"
     }
 }

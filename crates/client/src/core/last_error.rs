@@ -38,7 +38,7 @@ pub struct LastError {
     /// does not resolve. A status request fails immediately after such an error instead of
     /// retrying.
     pub(super) is_refused: bool,
-    /// What the failure shows about the address, if anything.
+    /// Evidence that no node of the client's cluster runs at the address, if the failure gives any.
     pub(super) absence: Option<Absence>,
     /// The error number, if this process lacked the descriptors, threads or memory to connect.
     exhaustion: Option<i32>,
@@ -58,8 +58,8 @@ impl LastError {
         Self { absence: Some(Absence::Vacant), ..Self::from(NO_CLUSTER) }
     }
 
-    /// Returns the error to report if the node at `address` may be healthy, and the client's
-    /// certificate or resources keep it from connecting.
+    /// Returns the error to report if the client failed to connect to `address` because of
+    /// authentication or a lack of local resources. Returns `None` for any other cause.
     pub(super) fn local_error(&self, address: &str) -> Option<Error> {
         if self.is_unauthenticated {
             return Some(Error::Unauthenticated(self.at(address)));

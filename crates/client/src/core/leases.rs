@@ -19,15 +19,16 @@ use super::error::{Error, Result};
 /// A lease is renewed this many times per TTL, so that one renewal can fail or be late without
 /// harm.
 pub const RENEWALS_PER_TTL: u32 = 3;
-/// A lease's deadline is early by the TTL divided by this number, in case the local clock runs
-/// slower than the leader's.
+/// A lease's local deadline is moved earlier by the TTL divided by this number, in case the local
+/// clock runs slower than the leader's.
 const CLOCK_MARGIN_DIVISOR: u32 = 20;
 /// The minimum time between two renewals of one lease, so that an immediate error causes no busy
 /// loop.
 pub const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(50);
-/// The most requests with renewals that a client has in progress. Further renewals wait, and then
-/// share a batch. A node reads only a limited number of requests ahead on one connection, so this
-/// leaves capacity for other calls. It also limits the number of calls that retry during an outage.
+/// The maximum number of renewal requests that a client has in progress. Further renewals wait, and
+/// then share a batch. A node reads only a limited number of requests ahead on one connection, so
+/// this leaves capacity for other calls. It also limits the number of calls that retry during an
+/// outage.
 pub const MAX_RENEWAL_REQUESTS: usize = 256;
 
 /// The state of a lease that is kept alive.
@@ -47,15 +48,16 @@ struct KeptLease {
     id: LeaseId,
     ttl: Duration,
     next_renewal: Instant,
-    /// Whether a batch has skipped the lease since its last successful renewal.
+    /// Whether the lease must be renewed in a request of its own, because the node skipped it in a
+    /// batch since its last successful renewal.
     renews_alone: bool,
     status: LeaseStatus,
 }
 
 /// The leases that a dispatcher keeps alive.
 ///
-/// Invariant: a lease that is not stopped is in either `due` or `renewing`. A stopped lease is at
-/// most in a batch in `renewing`.
+/// Invariant: a lease that is not stopped is in either `due` or `renewing`. A stopped lease is
+/// never in `due`, but may still be part of a batch in `renewing`.
 #[derive(Debug, Default)]
 pub struct Leases {
     all: BTreeMap<CallId, KeptLease>,
@@ -109,8 +111,8 @@ impl Leases {
         !self.renewing.is_empty()
     }
 
-    /// Returns when [`next_call`](Self::next_call) has a lease to return, unless a renewal ends
-    /// first.
+    /// Returns when [`next_call`](Self::next_call) will next have a lease to renew. The end of a
+    /// renewal can make that time earlier.
     pub(super) fn next_due(&self) -> Instant {
         match self.due.first() {
             Some(&(at, _)) if self.renewing.len() < MAX_RENEWAL_REQUESTS => at,
@@ -160,7 +162,7 @@ impl Leases {
         let leases = self.renewing.remove(&call).expect("the call renews leases");
         let results = renewal_results(result, leases.len());
         for (at, lease) in leases.into_iter().enumerate() {
-            // A batch continues when one of its leases is stopped.
+            // Skip a lease that was stopped or removed while its batch was in flight.
             if self.all.get(&lease).is_some_and(|lease| !lease.status.is_stopped) {
                 self.on_result(lease, began, results.as_ref().map(|results| results[at]));
             }
@@ -211,8 +213,9 @@ pub fn renewal_results(result: Result<ResponseBody>, count: usize) -> Result<Vec
     }
 }
 
-/// Returns the deadline after a grant or renewal that was first sent at `sent`. Counting from the
-/// response would be unsafe: the cluster starts counting at some point between the two.
+/// Returns a lease's deadline after a grant or renewal that was first sent at `sent`. Counting from
+/// the response would be unsafe, because the cluster starts counting at some point between the
+/// request and the response.
 fn deadline(sent: Instant, ttl: Duration) -> Instant {
     sent + (ttl - ttl / CLOCK_MARGIN_DIVISOR)
 }

@@ -48,8 +48,8 @@ impl<T> Reply<T> {
         self.with_value(())
     }
 
-    /// Like [`map`](Self::map), for a value that comes from a node and may not have the expected
-    /// shape.
+    /// Transforms `value` like [`map`](Self::map), but fails if `to` returns `None`. Use it for a
+    /// value that comes from a node and may not have the expected shape.
     pub(crate) fn try_map<U>(self, to: impl FnOnce(T) -> Option<U>) -> Result<Reply<U>> {
         let header = self.header();
         let value = to(self.value).ok_or_else(Error::unexpected_result)?;

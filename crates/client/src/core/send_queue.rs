@@ -2,13 +2,13 @@
 //!
 //! Bytes that have been written to a connection cannot be taken back or overtaken, whether they are
 //! in the client's buffer, the kernel's or a proxy's. So only a *window* of bytes is written ahead
-//! of what the node is known to have received. The other requests wait here, where they are not
-//! encoded yet, can be withdrawn, and delay no smaller ones. A response *confirms* its request and
-//! everything that was written before it.
+//! of what the node is known to have received. The other requests wait in the `SendQueue`, where
+//! they are not encoded yet, can be withdrawn, and delay no smaller ones. A response *confirms* its
+//! request and everything that was written before it.
 //!
-//! The response to a write waits for the disks, so on slow ones a connection would carry only one
-//! window per commit. The dispatcher then asks for a *receipt*: a request that the node responds to
-//! immediately, and that confirms the window.
+//! The response to a write waits for the disks, so with slow disks a connection would carry only
+//! one window per commit. The dispatcher then asks for a *receipt*: it sends a request that the
+//! node responds to immediately, and that response confirms the window.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,7 +19,8 @@ use super::dispatcher::CallId;
 
 /// The size that a request counts as in addition to its keys and values, in bytes.
 const OVERHEAD_BYTES: u64 = 64;
-/// The most bytes whose transfer time is negligible. A request with more is large.
+/// The largest payload whose transfer time is negligible, in bytes. A request with a larger one is
+/// `SizeClass::Large`.
 const SMALL_BYTES: u64 = 32 << 10;
 /// The smallest window, in bytes.
 const MIN_WINDOW_BYTES: u64 = 128 << 10;
@@ -27,12 +28,12 @@ const MIN_WINDOW_BYTES: u64 = 128 << 10;
 const MAX_WINDOW_BYTES: u64 = 4 << 20;
 /// The window holds what the connection transfers in this time, plus two round trips.
 pub(super) const QUEUE_DELAY: Duration = Duration::from_millis(100);
-/// The longest round trip that is measured. A longer one means that the node held the request.
+/// The upper limit for a round-trip sample. A longer time means that the node held the request.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(250);
-/// The rate that a new connection is assumed to have, in bytes per second.
+/// The transfer rate that a new connection is assumed to have, in bytes per second.
 const FIRST_RATE: u64 = 1 << 20;
-/// The lowest rate that is measured, in bytes per second. It limits how long a dead connection can
-/// pass for a slow one.
+/// The lower limit for a sample of the transfer rate, in bytes per second. It limits how long a
+/// dead connection can pass for a slow one.
 const MIN_RATE: u64 = 64 << 10;
 
 /// The size class of a request. Each class has its own window, so a full one does not block the
@@ -62,7 +63,8 @@ struct Unconfirmed {
     request: u64,
     bytes: u64,
     at: Instant,
-    /// The connection's fields of the same names, right after the request was written.
+    /// The values of the `SendQueue` fields with the same names, right after the request was
+    /// written.
     written: u64,
     confirmed: u64,
     confirmed_at: Instant,
@@ -93,15 +95,16 @@ pub(super) struct SendQueue {
     /// The moving average of the bytes that are confirmed per second while the connection is busy,
     /// once there is a measurement.
     measured_rate: Option<u64>,
-    /// The value of `written` when that rate was last lowered.
+    /// The value of `written` when `measured_rate` was last lowered.
     written_at_slowdown: u64,
-    /// The moving average of the time until a response while it is not.
+    /// The moving average of the time until a response, while the connection is not busy.
     round_trip: Duration,
     /// The id of the request for a receipt, until its response arrives.
     receipt: Option<u64>,
     /// The unanswered attempts of calls that have failed or were cancelled, as (call, request id).
     abandoned: BTreeSet<(CallId, u64)>,
-    /// The earliest time at which one of them would have timed out, since there last were none.
+    /// The earliest timeout of any attempt that has been added to `abandoned` since that set was
+    /// last empty.
     pub(super) abandoned_timeout: Option<Instant>,
 }
 
@@ -181,8 +184,8 @@ impl SendQueue {
         } else {
             let rate = (bytes * 1_000 / millis(now.since(confirmed_at)).max(1)).max(MIN_RATE);
             if rate < self.rate() {
-                // One stall of the node delays all requests in flight, and must not count once for
-                // each.
+                // One stall of the node delays all requests in flight. Lower the rate only once for
+                // it, not once per request.
                 if written <= self.written_at_slowdown {
                     return;
                 }
@@ -223,7 +226,8 @@ impl SendQueue {
         self.abandoned.range((call, 0)..=(call, u64::MAX)).next().is_some()
     }
 
-    /// Returns twice the time that the bytes up to the offset `end` take at the measured rate.
+    /// Returns twice the time needed to transfer the unconfirmed bytes up to the offset `end`, at
+    /// the measured rate.
     fn time_to_confirm(&self, end: u64) -> Duration {
         let bytes = (end - self.confirmed).saturating_sub(SMALL_BYTES);
         Duration::from_millis(2 * bytes * 1_000 / self.rate())

@@ -1,4 +1,4 @@
-//! The driver's calls and watches.
+//! The methods of `Driver` that start calls and watches.
 //!
 //! Arguments are checked here, before they reach the dispatcher. A node closes the connection if a
 //! frame is too large, which would disturb every other call on it.

@@ -1,5 +1,5 @@
 //! The client side of one connection: sends the client hello and requests, and receives the server
-//! hello and responses. The driver and the simulator both use it.
+//! hello and responses. `Driver` and the simulator both use it.
 
 use std::collections::VecDeque;
 use std::io;

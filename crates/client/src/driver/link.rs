@@ -27,7 +27,8 @@ const READ_BYTES: usize = 256 << 10;
 /// How long one address of a host name may take to connect, and then to respond, before the next is
 /// tried. It may only be distant, so it is tried again after the others.
 const ADDRESS_LIMIT: Duration = Duration::from_millis(250);
-/// The time limit of that second try, which allows for the longest round trip that a node serves.
+/// The time limit of the second try of an address, which allows for the longest round trip that a
+/// node supports.
 const SECOND_LIMIT: Duration = Duration::from_secs(2);
 
 /// The host name lookups in progress. All clients in the process share them, because a lookup can
@@ -35,7 +36,7 @@ const SECOND_LIMIT: Duration = Duration::from_secs(2);
 static LOOKUPS: Lookups = Lookups::new();
 
 thread_local! {
-    /// The read buffer. All drivers on a thread share it, because a benchmark has thousands of
+    /// The read buffer. All `Driver`s on a thread share it, because a benchmark has thousands of
     /// them.
     static BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; READ_BYTES]);
 }
@@ -45,8 +46,9 @@ thread_local! {
 pub(super) enum LinkEvent {
     /// A complete message arrived from the node.
     Frame(ServerFrame),
-    /// Part of a message with this request id arrived. `None` means that output was written after
-    /// the connection had been full, or that the dial has completed a step.
+    /// The connection has made progress. `Some` holds the request id of a message that has partly
+    /// arrived. `None` means that output was written after the connection had been full, or that
+    /// the dial has completed a step.
     Progress(Option<u64>),
     /// The request with this id was not completely written, and never will be.
     NotSent(u64),
@@ -273,7 +275,8 @@ impl Open {
             return Ok(());
         }
         let read = BUFFER.with_borrow_mut(|buffer| self.connection.stream.read(buffer));
-        // A rejected certificate also shows that the address is the right one.
+        // Once the node has sent anything, even a certificate that is rejected, the address is the
+        // right one. Do not try the others.
         let is_rejected = read.as_ref().is_err_and(|error| error.kind() == ErrorKind::InvalidData);
         if is_rejected || matches!(read, Ok(1..)) {
             self.untried.clear();

@@ -67,8 +67,8 @@ pub struct Driver {
     /// or lost.
     links: BTreeMap<LinkId, Link>,
     finished: VecDeque<(CallId, CallResult)>,
-    /// When to check the certificates next. No turn is due for that, because a connection is used
-    /// only in turns.
+    /// When to check the certificates next. This needs no timer, because a connection is used only
+    /// during a turn, and a turn first makes a check that is due.
     next_certificate_check: Instant,
 }
 
@@ -196,8 +196,9 @@ impl Driver {
         self.flush(now);
     }
 
-    /// Closes the connections to nodes that are no longer trusted, and starts to replace those that
-    /// were opened in plain text, or with an earlier certificate, whose user may differ.
+    /// Closes the connections to nodes that are no longer trusted. Also starts to replace the
+    /// connections that were opened in plain text or with an earlier client certificate, which may
+    /// have named another user.
     fn check_certificates(&mut self, now: Instant) {
         self.next_certificate_check = now + CERTIFICATE_CHECK;
         let Some(credential) = &self.dialler.tls else { return };
@@ -271,12 +272,14 @@ impl Driver {
     }
 }
 
-/// Returns the user that the holder of `credential` is without a password.
+/// Returns the common name in the certificate of `credential`, which is the client's user if it has
+/// no password.
 fn user_of(credential: &Credential) -> Option<String> {
     Some(credential.certificate()?.common_name?.to_string())
 }
 
-// The testkit depends on this crate, so using it would compile this crate twice for its tests.
+// Include the testkit's file directly. The testkit depends on this crate, so depending on it would
+// compile this crate twice for its tests.
 #[cfg(test)]
 #[path = "../../../testkit/src/test_ca.rs"]
 #[expect(dead_code, unreachable_pub, reason = "the testkit exports these items")]

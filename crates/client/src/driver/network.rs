@@ -1,4 +1,4 @@
-//! The source of a driver's sockets.
+//! The source of the sockets of a `Driver`.
 
 use std::fmt::Debug;
 use std::io;

@@ -52,8 +52,8 @@ impl Deadline {
         Self { at: Some(instant), ..Self::never() }
     }
 
-    /// Returns a deadline `timeout` from now. The time must also cover the two writes that join the
-    /// queue.
+    /// Returns a deadline `timeout` from now. The timeout must also cover the two writes that join
+    /// a lock's queue: granting a lease and creating a key.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "callers give deadlines on the system's clock")]
     pub fn after(timeout: Duration) -> Self {
@@ -110,7 +110,8 @@ impl Subscription<'_> {
 
 impl Drop for Subscription<'_> {
     fn drop(&mut self) {
-        // The waker outlives the guard, which ends with this statement.
+        // Bind the waker to a variable, so that it is dropped only after the mutex is unlocked at
+        // the end of this statement.
         let _waker = self.deadline.wakers().as_mut().map(|wakers| wakers.remove(self.key));
     }
 }

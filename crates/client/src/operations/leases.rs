@@ -139,10 +139,10 @@ impl AsyncLease {
         state.to_system_clock(state.driver.dispatcher.leases.status(self.renewal).deadline)
     }
 
-    /// Waits up to `timeout` for a renewal to find that the lease has expired or was revoked, or
-    /// that its cluster was [replaced](crate::Error::ClusterReplaced), and returns whether one has.
-    /// A client that cannot reach the cluster never finds out, so use [`AsyncLease::deadline`] to
-    /// decide whether the lease can be relied on.
+    /// Waits up to `timeout` for the lease to end, and returns whether it has. A lease counts as
+    /// ended once a renewal finds that it has expired or was revoked, or that its cluster was
+    /// [replaced](crate::Error::ClusterReplaced). A client that cannot reach the cluster never
+    /// finds out, so use [`AsyncLease::deadline`] to decide whether the lease can be relied on.
     pub async fn wait_ended(&self, timeout: Duration) -> bool {
         let check = |state: &mut State| {
             state.driver.dispatcher.leases.status(self.renewal).is_stopped.then_some(())

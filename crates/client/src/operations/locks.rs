@@ -1,4 +1,4 @@
-//! The caller's side of locks and elections. [`Contender`] has the recipe.
+//! The caller's side of locks and elections. [`Contender`] implements the algorithm.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -49,10 +49,11 @@ impl AsyncClient {
     /// start with `name/`, because every key there counts as a contender.
     ///
     /// # Errors
-    /// Any error of a write if the client cannot join the queue within the timeout. After that it
-    /// waits through outages, and fails with [`Error::LockLost`] if its lease ends first. It fails
-    /// with [`Error::LockTimedOut`] at `deadline`, or with [`Error::Cancelled`], and then leaves
-    /// the queue in the background, as it does if the future is dropped.
+    /// Fails like any write if the client cannot join the queue within the timeout. After joining,
+    /// the call waits through outages, and fails with [`Error::LockLost`] if its lease ends first.
+    /// It fails with [`Error::LockTimedOut`] at `deadline`, or with [`Error::Cancelled`] if
+    /// `deadline` is cancelled. In those two cases, and if the future is dropped, the client leaves
+    /// the queue in the background.
     pub async fn lock(
         &self,
         name: impl AsRef<[u8]>,
@@ -88,8 +89,8 @@ impl AsyncClient {
             Err(error) if error.is_definite() => return Err(error),
             Err(error) => Err(error),
         };
-        // Like the release above, this is awaited so that the next attempt does not find this one
-        // in the queue.
+        // Await the revocation, like the release above, so that the next `try_lock` does not find
+        // this attempt's key in the queue.
         if result.is_err() {
             _ = self.for_coordination().revoke_lease(id).await;
         }
@@ -179,7 +180,7 @@ fn prefix_of(name: &[u8]) -> Result<Bytes> {
 #[derive(Debug)]
 struct Queued {
     client: AsyncClient,
-    /// A thread that also needs the client's lock takes that one first.
+    /// A thread that needs both this mutex and the client's must lock the client's first.
     contender: Mutex<Contender>,
 }
 
@@ -233,15 +234,16 @@ impl Drop for Queued {
 #[derive(Debug)]
 #[must_use = "dropping a lock releases it"]
 pub struct AsyncLock {
-    /// Declared first, so that its watch is cancelled before the key is deleted.
+    /// Declared before `lease`, so that on drop its watch is cancelled before the revocation
+    /// deletes the key.
     queued: Queued,
     pub(crate) lease: AsyncLease,
     key: Bytes,
 }
 
 impl AsyncLock {
-    /// Creates a key at the end of the queue. The caller may use the result only after
-    /// [`wait`](Self::wait).
+    /// Creates a key at the end of the lock's queue. The returned lock is not held until
+    /// [`wait`](Self::wait) succeeds.
     async fn join(
         client: &AsyncClient,
         lease: AsyncLease,
@@ -434,7 +436,7 @@ impl Election {
                     *self = Self { reported: self.reported.take(), ..restarted };
                     return Ok(());
                 }
-                // The error may have been returned immediately.
+                // Pause before retrying, because the error may have been returned immediately.
                 Err(error) if error.is_transient() => {
                     self.client.sleep_until(self.client.now() + PAUSE_MAX).await
                 }

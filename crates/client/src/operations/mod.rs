@@ -328,7 +328,9 @@ impl AsyncClient {
         let mut call = self.begin(|driver, now, deadline| {
             driver.write(now, deadline, operation.clone(), self.write_id.clone())
         })?;
-        // A grant under the caller's write id or lease id is not lost with its future.
+        // If the future is dropped, a revocation continues, and so does a grant, so that its lease
+        // can be revoked. That is unnecessary if the caller chose the write id or lease id, because
+        // it can then find the lease again.
         call.outlives_future = match operation {
             Operation::GrantLease { id, .. } => id == LeaseId::NONE && self.write_id.is_none(),
             _ => matches!(operation, Operation::RevokeLease { .. }),
@@ -372,7 +374,8 @@ impl AsyncClient {
             let now = state.now();
             begin(&mut state.driver, now, now + self.timeout).map(|id| (id, now))
         })?;
-        // This is built outside the lock, because its destructor takes the lock.
+        // Build the `RunningCall` outside the client's lock, because its destructor takes that
+        // lock.
         Ok(RunningCall { client: self, id, began, outlives_future: false, is_finished: false })
     }
 

@@ -31,9 +31,9 @@ impl AsyncClient {
     /// Returns all pairs that `range` selects. The read is linearizable by default, and all pairs
     /// come from one revision: `range.revision`, or [`Reply::revision`] if that is 0.
     ///
-    /// A large result takes several requests, and the timeout applies to each. So does sorting or
-    /// filtering a very large range, which needs memory only in proportion to the limit. Use
-    /// [`AsyncClient::scan`] to avoid holding a whole result in memory.
+    /// A large result takes several requests, and the timeout applies to each. Sorting or filtering
+    /// a very large range also takes several requests, but needs memory only in proportion to the
+    /// range's limit. Use [`AsyncClient::scan`] to avoid holding a whole result in memory.
     ///
     /// ```no_run
     /// # use kvstore_client::{AsyncClient, KeyRange, Options, Range};
@@ -95,8 +95,8 @@ impl AsyncClient {
         self.call(RequestBody::History, part!(ResponseBody::History(history, ..) => history)).await
     }
 
-    /// Sets how long a revision stays in the history after the next one. The default is ten
-    /// minutes.
+    /// Sets how long a revision stays in the history after the next revision is created. The
+    /// default is ten minutes.
     pub async fn set_history_age(&self, max_age: std::time::Duration) -> Result<Reply<()>> {
         Ok(self.write(Operation::SetHistoryAge { max_age_ms: millis(max_age) }).await?.map(|_| ()))
     }

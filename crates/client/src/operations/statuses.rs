@@ -12,8 +12,9 @@ use super::{AsyncClient, Options, RunningCall};
 use crate::core::dispatcher::{CallResult, GIVE_UP};
 use crate::core::{Error, LastError, Result, none_reachable};
 
-/// How long to wait for a node that makes no progress, once another has responded. It allows for
-/// the longest round trip that a node serves, but a frozen node does not take the whole timeout.
+/// How long to wait for a node that makes no progress, once another has responded. It is long
+/// enough for the longest supported round trip, but keeps a frozen node from using up the whole
+/// timeout.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 
 /// One node's entry in the result of [`cluster_status`](crate::unstable::Admin::cluster_status).
@@ -68,8 +69,9 @@ impl AsyncClient {
 
     /// Adds the status of the node at each address to `responses`.
     ///
-    /// A call gets `allowance` even if it makes no progress. That is raised if the first response
-    /// was slow, because the cause may be one that all calls share, such as the name server.
+    /// `allowance` is the minimum time that each call gets, even if it makes no progress. This
+    /// function raises it if the first response was slow, because the cause may be one that all
+    /// calls share, such as the name server.
     async fn ask_for_statuses(
         &self,
         addresses: BTreeSet<String>,
@@ -103,8 +105,9 @@ impl AsyncClient {
             };
             responses.insert(address, response);
         }
-        // Without any response there is nothing to report, so only the timeout ends a slow call.
-        // The calls take turns, because any of them may be the one that succeeds.
+        // Until some node responds there is nothing to report, so keep waiting for the slow calls
+        // until they time out. Wait for each in turn, because any of them may be the one that
+        // succeeds.
         while responses.values().all(Result::is_err) && !silent.is_empty() {
             let (address, mut call) = silent.remove(0);
             match call.wait(self.now() + MAX_SILENCE / 10).await {

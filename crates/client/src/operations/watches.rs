@@ -73,7 +73,7 @@ impl AsyncClient {
 pub struct AsyncWatcher {
     pub(crate) client: AsyncClient,
     id: WatchId,
-    /// The wait for the next item, or `None` once the stream has returned an error.
+    /// Waits for the next item. It is `None` once the stream has returned an error.
     waiter: Option<Waiter>,
 }
 
@@ -107,8 +107,8 @@ impl AsyncWatcher {
         self.client.shared().lock().driver.dispatcher.watches.status(self.id).is_connected
     }
 
-    /// Asks the node how far the watch has come, and returns the updated
-    /// [`revision`](Self::revision). Without this call, it is updated about every 100 ms.
+    /// Asks the node which revision the watch has reached, and returns the updated
+    /// [`revision`](Self::revision). Without this call, the revision is updated about every 100 ms.
     ///
     /// # Errors
     /// [`Error::TimedOut`] if no node responds within the client's timeout, or the error that ended

@@ -1,4 +1,4 @@
-//! The driver that all clones of a client share, and the wakers of the futures that wait for it.
+//! The `Driver` that all clones of a client share, and the wakers of the futures that wait for it.
 //!
 //! A future writes its own request to the socket, and then registers a [`Waiter`]. One thread at a
 //! time polls the sockets, serves the timers and calls the wakers. [`polling`] decides which thread
@@ -50,7 +50,7 @@ pub(super) struct State {
     clock: Clock,
     /// A time on the system's clock that is no later than the origin of `clock`.
     origin: std::time::Instant,
-    /// When the driver or a waiter's timer needs the next turn.
+    /// When `driver` or a waiter's timer needs the next turn.
     next_turn: Instant,
     /// The number of turns so far.
     turns: u64,
@@ -104,7 +104,7 @@ impl Handle {
 
 impl Drop for Handle {
     /// Closes the sessions without waiting for the responses. The background thread finishes the
-    /// detached calls.
+    /// lease grants and revocations in `State::detached`.
     fn drop(&mut self) {
         if self.shared.is_poisoned() {
             return;
@@ -142,15 +142,16 @@ impl Shared {
         result
     }
 
-    /// Like [`begin`](Self::begin), for a caller that does not wait. The background thread
-    /// continues the work.
+    /// Applies `change` like [`begin`](Self::begin), for a caller that does not wait. The
+    /// background thread continues the work.
     pub(super) fn update<T>(self: &Arc<Self>, change: impl FnOnce(&mut State) -> T) -> T {
         let result = self.begin(change);
         self.leave(&mut self.lock());
         result
     }
 
-    /// Like [`update`](Self::update), for a destructor, which must not panic.
+    /// Applies `change` like [`update`](Self::update), but does nothing if the lock is poisoned.
+    /// Destructors use this, because they must not panic.
     pub(super) fn clean_up(self: &Arc<Self>, change: impl FnOnce(&mut State)) {
         if !self.is_poisoned() {
             self.update(change);
@@ -158,7 +159,8 @@ impl Shared {
     }
 
     /// Waits until `check` returns a value, or returns `None` at `until`. `check` runs under the
-    /// lock, and again whenever a call, watch or lease among `keys` has news.
+    /// client's lock: once at first, and again whenever a call, watch or lease among `keys`
+    /// finishes or changes.
     pub(super) async fn wait<T>(
         self: &Arc<Self>,
         keys: &[CallId],
@@ -192,8 +194,8 @@ impl State {
         self.results.remove(&call)
     }
 
-    /// Lets the grant or revocation `call` finish without its future. A lease that it grants is
-    /// revoked within `timeout`, because no caller will learn its id.
+    /// Lets `call`, which grants or revokes a lease, finish without its future. A lease that it
+    /// grants is revoked within `timeout`, because no caller will learn the lease's id.
     pub(super) fn detach(&mut self, call: CallId, timeout: Duration) {
         match self.take_result(call) {
             None => _ = self.detached.insert(call, timeout),
@@ -213,7 +215,8 @@ impl State {
         self.detached.insert(call, timeout);
     }
 
-    /// Takes the next revision of `watch`, and sends the node any credit that this frees.
+    /// Takes the next revision of `watch`. If that frees enough buffer space, lets the node send
+    /// more events.
     pub(super) fn take_changes(&mut self, watch: WatchId) -> Result<Option<Changes>> {
         let changes = self.driver.dispatcher.watches.take_changes(watch);
         if self.driver.dispatcher.watches.has_requests() {
@@ -222,7 +225,8 @@ impl State {
         changes
     }
 
-    /// Gives the driver a turn, and notifies the waiters that it concerns.
+    /// Runs one turn of the `Driver`, and notifies the waiters whose calls, watches, leases or
+    /// timers have finished or changed.
     pub(super) fn turn(&mut self) {
         let now = self.now();
         self.turns += 1;
@@ -232,7 +236,7 @@ impl State {
             self.waiters.notify(call);
             if let Some(timeout) = self.detached.remove(&call) {
                 self.detach(call, timeout);
-                // That may have started a revocation.
+                // `detach` may have started a revocation, which needs another turn to be sent.
                 self.next_turn = now;
             }
         }

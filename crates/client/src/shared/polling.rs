@@ -1,6 +1,6 @@
 //! Decides which thread polls the sockets.
 //!
-//! For an async client, a background thread always does. For a blocking client, that would add two
+//! For an async client, a background thread always polls. For a blocking client, that would add two
 //! context switches to every call. So one of the threads in [`Shared::block_on`] polls for all of
 //! them. The others park until their future is woken, or until the polling thread leaves and one of
 //! them must take over. The background thread joins them only while there is work that no caller
@@ -19,7 +19,7 @@ use mio::{Events, Poll, Token};
 use super::{Locked, Shared, State};
 use crate::driver::Registration;
 
-/// The interrupter's poll token. The driver's tokens are counted from 0.
+/// The poll token of `Poller::interrupter`. The tokens of the `Driver` are counted from 0.
 const INTERRUPTER: Token = Token(usize::MAX);
 /// The maximum number of events per poll. A client has about one socket per node.
 const EVENTS: usize = 32;
@@ -52,11 +52,12 @@ pub(super) struct Poller {
     returns_by: Instant,
     /// Makes the thread that is polling return.
     interrupter: Arc<mio::Waker>,
-    /// The threads that would poll if no other did. The last one takes over first.
+    /// The threads that are parked because another thread is polling. The last one in the list
+    /// takes over first.
     parked: Vec<Thread>,
     background: Option<Thread>,
-    /// When the background thread wakes by itself, if it is resting. It does not take over the poll
-    /// meanwhile.
+    /// If the background thread is sleeping until its next work, the time at which it wakes. It
+    /// does not take over the poll meanwhile.
     rests_until: Option<Instant>,
 }
 
@@ -147,14 +148,14 @@ impl Shared {
             caller.is_polling.store(state.poller.idle.is_some(), SeqCst);
             let is_woken = caller.is_woken.swap(false, SeqCst);
             if is_woken {
-                // The future may call the user's callback, so the other threads must not depend on
-                // this one.
+                // Let another thread take over the polling, because the future may run the user's
+                // callback, which can block.
                 self.leave(&mut state);
             } else {
                 state = self.poll_or_park(state, Vec::len);
             }
-            // This precedes the guard's destructor, so that a thread that wakes itself writes no
-            // interrupt.
+            // Clear the flag before dropping `state`, which calls the wakers. A thread that wakes
+            // its own future then does not interrupt the poll needlessly.
             caller.is_polling.store(false, SeqCst);
             drop(state);
             if is_woken {
@@ -163,7 +164,7 @@ impl Shared {
         }
     }
 
-    /// Waits for socket events without holding the lock, and then gives the driver a turn. If
+    /// Waits for socket events without holding the lock, and then runs one turn of the `Driver`. If
     /// another thread is polling, parks instead, at the index in `parked` that `place` returns.
     fn poll_or_park<'a>(
         &'a self,
@@ -194,7 +195,8 @@ impl Shared {
         state
     }
 
-    /// Makes sure that another thread polls, if one is needed, after the current thread has left.
+    /// Makes sure that another thread polls, if one is needed, after the current thread stops
+    /// waiting.
     pub(super) fn leave(self: &Arc<Self>, state: &mut State) {
         if let Some(successor) = state.poller.parked.last()
             && state.poller.idle.is_some()
@@ -224,8 +226,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Runs the background thread, until the last client is dropped and the detached calls have
-    /// finished.
+    /// Runs the background thread, until the last client is dropped and the calls in
+    /// `State::detached` have finished.
     fn run_background(self: &Arc<Self>) {
         loop {
             let mut state = self.lock();
@@ -234,7 +236,8 @@ impl Shared {
             }
             let until = state.next_background_work();
             if until == Instant::ZERO {
-                // A caller that polls saves a context switch, so this thread takes over last.
+                // Park at index 0, so that this thread is the last to take over the poll. Letting a
+                // calling thread poll saves a context switch.
                 drop(self.poll_or_park(state, |_| 0));
                 continue;
             }

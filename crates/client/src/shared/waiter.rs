@@ -1,5 +1,5 @@
-//! The registration of pending futures: the news and the time that each one waits for, and its
-//! waker.
+//! Registers each pending future with its waker, its time limit, and the calls, watches or leases
+//! that it waits for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ pub(super) struct Waiters {
 }
 
 impl Waiters {
-    /// Notifies the waiters that wait for news about `key`.
+    /// Notifies the waiters that wait for the call, watch or lease with the id `key`.
     pub(super) fn notify(&mut self, key: CallId) {
         let waiting = self.keys.range((key, 0)..=(key, u64::MAX));
         self.due.extend(waiting.filter_map(|(_, number)| self.wakers.remove(number)));
@@ -33,7 +33,7 @@ impl Waiters {
         self.due.extend(std::mem::take(&mut self.wakers).into_values());
     }
 
-    /// Notifies the waiters whose time has come, and returns the time of the next one.
+    /// Notifies the waiters whose time limit has passed, and returns the next time limit.
     pub(super) fn expire(&mut self, now: Instant) -> Instant {
         let expired = self.timers.extract_if(..=(now, u64::MAX), |_| true);
         self.due.extend(expired.filter_map(|(_, number)| self.wakers.remove(&number)));
@@ -41,7 +41,8 @@ impl Waiters {
     }
 }
 
-/// One future's wait for news about some calls, watches or leases. Dropping it removes its waker.
+/// Lets one future wait until certain calls, watches or leases finish or change. Dropping it
+/// removes its waker.
 #[derive(Debug)]
 pub(crate) struct Waiter {
     shared: Arc<Shared>,
@@ -57,13 +58,14 @@ impl Waiter {
     }
 
     /// Returns the value of `check` if there is one, or `None` if the time is up. Otherwise
-    /// registers the waker.
+    /// registers the waker and returns `Pending`.
     pub(crate) fn poll<T>(
         &mut self,
         context: &Context<'_>,
         mut check: impl FnMut(&mut State) -> Option<T>,
     ) -> Poll<Option<T>> {
-        // Both wakers are declared before the guard, so that they are dropped after it.
+        // Declare both wakers before locking, so that they are dropped only after the lock is
+        // released.
         let (waker, _previous);
         waker = context.waker().clone();
         let mut state = self.shared.lock();
@@ -75,7 +77,8 @@ impl Waiter {
             if found.is_some() || self.until <= state.now() {
                 return Poll::Ready(found);
             }
-            // A turn inside `check` may have brought news while this waiter was not registered.
+            // If `check` ran a turn, this waiter may have missed a notification while it was not
+            // registered, so check again.
             if state.turns == turns {
                 break;
             }
@@ -104,7 +107,8 @@ impl Drop for Waiter {
         if let Some(number) = self.number
             && !self.shared.is_poisoned()
         {
-            // The waker outlives the guard, which ends with this statement.
+            // Bind the waker to a variable, so that it is dropped only after the lock is released
+            // at the end of this statement.
             let _waker = self.unregister(&mut self.shared.lock().waiters, number);
         }
     }

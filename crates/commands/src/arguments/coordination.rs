@@ -131,7 +131,8 @@ pub(crate) struct ElectArguments {
 /// # Errors
 /// Returns a message for the user if `text` is negative or is not a duration.
 pub fn parse_duration(text: &str) -> Result<Duration, &'static str> {
-    // jiff also accepts `03:12:00`, by which the user of `events --since` means a time of day.
+    // Reject a text such as `03:12:00`. jiff accepts it as a duration, but a user of
+    // `events --since` means a time of day.
     let parsed = text.parse::<SignedDuration>().ok().filter(|_| !text.contains(':'));
     parsed
         .and_then(|duration| duration.as_millis().try_into().ok())

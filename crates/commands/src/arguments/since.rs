@@ -27,7 +27,8 @@ fn parse_at(text: &str, now: Timestamp) -> Option<Timestamp> {
         ("today", time) => on_day_of(now, time),
         ("yesterday", time) => on_day_of(now.checked_sub(DAY).ok()?, time),
         _ => with_date(text).or_else(|| {
-            // A time without a date is the last one that has passed.
+            // A time without a date means its most recent occurrence: today if it has passed, and
+            // otherwise yesterday.
             let time = on_day_of(now, text)?;
             if time > now { time.checked_sub(DAY).ok() } else { Some(time) }
         }),

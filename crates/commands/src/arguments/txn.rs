@@ -17,7 +17,7 @@ use kvstore_protocol::client::{Compare, DeleteRange, KeyRange, Op, Put, Range, R
 
 use super::coordination::TxnArguments;
 
-/// Converts a key as it was typed to its bytes, which differ with `--hex`.
+/// Converts a key as it was typed to its bytes. With `--hex`, that decodes the hexadecimal digits.
 type DecodeKey<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
 
 /// Builds the transaction. An error names the option and the text that could not be parsed.

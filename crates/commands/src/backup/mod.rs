@@ -21,8 +21,8 @@ use ring::digest::{Context, SHA256};
 
 use crate::Failure;
 
-/// How many times a download may begin. A node cancels one if several together need too much
-/// memory.
+/// How many times a download may begin. A node cancels a download if all its downloads together
+/// need too much memory.
 const MAX_ATTEMPTS: usize = 20;
 /// How long each request after the download may delay the exit.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -45,8 +45,8 @@ struct Progress {
 
 /// Downloads a backup, reports it to the cluster for its metrics, and returns its summary.
 ///
-/// The download survives broken connections. It starts over if its node fails or cancels it, unless
-/// part of it has already gone to standard output. The client's timeout applies to each chunk.
+/// The download survives broken connections. It starts over if its node fails or cancels the
+/// export, unless the target is standard output. The client's timeout applies to each chunk.
 pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary>, Failure> {
     target.check()?;
     let leftover = PartialFile::removed_if_killed().map_err(Failure::Signals)?;
@@ -62,8 +62,8 @@ pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary
             ),
         });
     for _ in 0..MAX_ATTEMPTS {
-        // If an earlier attempt failed for a cause that is not limited to its node, this request
-        // reports that cause.
+        // If an earlier attempt failed because of a problem of the whole cluster, this request
+        // fails too and reports the cause.
         let first = client.export(None)?;
         let export = first.value.export;
         let saved =
@@ -77,7 +77,7 @@ pub(crate) fn make(client: &Client, target: &Target<'_>) -> Result<Reply<Summary
             ));
             continue;
         }
-        // If this request is lost, the export expires.
+        // Ignore a failure, because the node then lets the export expire.
         _ = client.with_timeout(REPORT_TIMEOUT).end_export(export);
         saved?;
         if let Err(error) = client.with_timeout(REPORT_TIMEOUT).record_backup() {

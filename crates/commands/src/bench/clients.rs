@@ -35,7 +35,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 struct BenchClient {
     driver: Driver,
     requests: BTreeMap<CallId, InFlightRequest>,
-    /// When the driver needs its next turn.
+    /// When `driver` needs its next turn.
     due: Instant,
     /// Whether the client is in `Clients::ready`.
     is_ready: bool,
@@ -61,8 +61,8 @@ pub(super) enum Phase {
 
 /// The benchmark's clients, and the event loop that drives them.
 ///
-/// Invariants: `free` names each working client once for every further request that it may have in
-/// flight. `next_due` is no later than any client's `due`.
+/// Invariants: `free` holds the index of each client that sends requests, once for every further
+/// request that the client may have in flight. `next_due` is no later than any client's `due`.
 pub(super) struct Clients<'a> {
     arguments: &'a BenchArguments,
     workload: Workload,

@@ -71,7 +71,8 @@ pub(super) fn measure(
         if is_over.load(Ordering::Relaxed) {
             shared().pace.stop(now);
         }
-        // A waiter outlasts any outage, so the benchmark has to give up on its clients.
+        // A client that waits for the lock never times out, even in an outage. So stop the
+        // benchmark if no client has acquired the lock for too long.
         if now.since(acquired_at) >= options.timeout * MAX_FAILED_TIMEOUTS {
             measurements.on_error(Error::TimedOut);
             break;

@@ -55,7 +55,7 @@ pub(crate) fn run(
     options: &Options,
     json: bool,
 ) -> Result<bool, Failure> {
-    // If the limit stays too low, connecting fails later with an error.
+    // If the limit on file descriptors stays too low, connecting fails later with an error.
     net::raise_descriptor_limit();
     // After the first signal, the benchmark stops and prints its summary.
     let is_over = exit_on_second_signal().map_err(cannot_run)?;
@@ -136,7 +136,7 @@ fn prepare(clients: &mut Clients<'_>, arguments: &BenchArguments) -> Result<(), 
     // The first request goes alone, and decides which cluster is measured.
     run_unmeasured(clients, Phase::WarmUp, 1)?;
     clients.use_one_cluster();
-    // Send as many requests as can be in flight. Capacity is used in FIFO order, so every client
+    // Send as many requests as can be in flight. The clients get requests in turn, so every client
     // opens its connections.
     let requests = u64::from(arguments.clients * arguments.pipeline);
     for begun in (1..requests).step_by(MAX_CONCURRENT_CONNECTS as usize) {

@@ -10,8 +10,8 @@ use mio::{Events, Poll, Registry, Token};
 const TIMER: Token = Token(usize::MAX);
 const EVENTS: usize = 1024;
 
-/// A poll with an additional timer on Linux, where its timeout has only millisecond resolution. The
-/// timeout of kqueue is precise.
+/// A poll with an additional timer on Linux, because epoll's timeout has only millisecond
+/// resolution. Other systems use kqueue, whose timeout is precise.
 pub(super) struct SocketPoll {
     poll: Poll,
     events: Events,

@@ -87,8 +87,8 @@ impl Watchers {
         Ok(Self { client: clients[0].clone(), shared, threads })
     }
 
-    /// Waits until every watcher has received all events so far. Passes the error of each watcher
-    /// that has not to `on_error`.
+    /// Waits until every watcher has received all events so far, and returns their measurements. If
+    /// a watcher fails or times out, passes its error to `on_error`.
     pub(super) fn finish(self, mut on_error: impl FnMut(Error)) -> Deliveries {
         let last = self.client.get("bench/").map(|reply| reply.revision).map_err(&mut on_error);
         _ = self.shared.last.set(last.unwrap_or(Revision(0)));

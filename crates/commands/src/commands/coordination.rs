@@ -47,8 +47,9 @@ impl Runner<'_> {
         };
         let lease = granted.map_err(|error| Failure::before("the key was not written", error))?;
         let result = self.writer()?.put_with_lease(key, value, lease);
-        // All runs with the same write id share one lease. Whichever of them granted it, another
-        // may have attached the key, so that lease is left to expire.
+        // Revoke the lease only if this run has no write id. All runs with the same write id share
+        // one lease, and another run may have attached the key to it, so a shared lease is left to
+        // expire.
         if identity.is_none()
             && result.as_ref().is_err_and(|error| error.is_definite() && !error.is_transient())
         {
@@ -78,8 +79,8 @@ impl Runner<'_> {
                 Err(Error::Store(StoreError::LeaseExists(_))) => {}
                 granted => return granted.map(|_| id),
             }
-            // The earlier command may have failed before its put, and the key must still get its
-            // full TTL.
+            // An earlier run with the same write id granted this lease, and may have failed before
+            // its put. Renew the lease, so that the key gets its full TTL.
             match self.client.renew_lease(id) {
                 Err(Error::Store(StoreError::LeaseNotFound(_))) => {}
                 renewed => return renewed.map(|_| id),
@@ -164,8 +165,9 @@ impl Runner<'_> {
         if once {
             return Ok(DONE);
         }
-        // A failed renewal is repeated, so a long timeout only delays the report. But slow disks
-        // can delay every renewal, which does no harm up to half of the TTL.
+        // Shorten the timeout: a failed renewal is repeated anyway, so a long timeout only delays
+        // the report of an outage. But allow at least half of the TTL, because slow disks can delay
+        // every renewal that long without harm.
         self.client.set_timeout(self.options.timeout.min(REPORT_AFTER.max(reply.value / 2)));
         // Report an outage once, not once per renewal.
         self.client.on_retryable_error(|_| {});

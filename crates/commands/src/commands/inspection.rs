@@ -20,12 +20,13 @@ use crate::usage::Level;
 const MAX_PASSES: usize = 16;
 /// The locks are printed whenever this many are complete, which limits the memory.
 const BATCH_LOCKS: usize = 1_000;
-/// A holder's value is read only up to this size, in bytes. A longer one is data and not a name.
+/// A lock holder's value is read only up to this size, in bytes. A longer value is unlikely to be a
+/// name that identifies the holder.
 const MAX_VALUE_BYTES: u64 = 1_024;
 
 impl Runner<'_> {
-    /// Prints the `limit` largest segments below `prefix`, and repeats that for a segment that has
-    /// most of the bytes.
+    /// Groups the keys below `prefix` by their next path segment, and prints the `limit` largest
+    /// groups. If one group has most of the bytes, breaks it down in the same way.
     pub(super) fn du(&mut self, prefix: &OsString, limit: usize) -> Result<u8, Failure> {
         let counted = Arc::new(AtomicU64::new(0));
         let shown = Arc::clone(&counted);
@@ -37,7 +38,8 @@ impl Runner<'_> {
         let mut next = Some(Level { prefix: self.settings.name(prefix)?, ..Level::default() });
         for _ in 0..MAX_PASSES {
             let Some(empty) = next else { break };
-            // A level with one segment says nothing that the next level does not.
+            // Drop the previous level if it has only one segment, because the next level then shows
+            // the same keys in more detail.
             levels.pop_if(|level| level.largest.len() == 1 && level.other_count == 0);
             let level;
             (level, lease_bytes) = self.break_down(empty, limit, &counted)?;
@@ -49,8 +51,9 @@ impl Runner<'_> {
         done(self.output.usage(&levels, lease_bytes, &store))
     }
 
-    /// Fills `level` from all its pages, and adds their keys and changes to `counted`. Also returns
-    /// what the leases count towards the quota, in bytes.
+    /// Reads all pages of the usage below the prefix of `level`, and returns the filled level with
+    /// the bytes that leases count towards the quota. Adds the number of keys and changes to
+    /// `counted`.
     fn break_down(
         &self,
         mut level: Level,
@@ -119,7 +122,8 @@ impl Runner<'_> {
         Ok(DONE)
     }
 
-    /// Reads the short values of the holders. A holder that has released its lock since keeps none.
+    /// Reads the value of each lock's holder, if it has at most `MAX_VALUE_BYTES`. The value stays
+    /// `None` if the holder has released the lock in the meantime.
     fn read_values(&self, locks: &mut [HeldLock]) -> Result<(), Error> {
         for batch in locks.chunks_mut(BATCH_LOCKS) {
             let has_value =

@@ -85,7 +85,8 @@ pub(crate) fn run(
                 | Error::Rejected { reason: Rejection::NoSpace, .. }
         )
     {
-        // Only the nodes know whether a member is slow or stopped, and what fills its disk.
+        // Print the nodes' warnings, because only the nodes know whether a member is slow or
+        // stopped, and what fills its disk.
         runner.client.set_timeout((options.timeout / 10).min(MAX_DIAGNOSIS_TIME));
         let nodes = runner.client.cluster_status().unwrap_or_default();
         let statuses = nodes.into_iter().flat_map(|node| node.status);
@@ -252,7 +253,8 @@ impl Runner<'_> {
         let deadline = limit.map(|limit| Instant::now() + limit);
         let newcomer = Newcomer::of(change, &self.client)?;
         let mut reply = self.client.change_members(change)?;
-        // The change is committed, so a failure to list the members costs only the advice.
+        // Ignore a failure to list the members. The change is already committed, so only the advice
+        // is lost.
         if let Some(advice) = newcomer
             .and_then(|newcomer| newcomer.advice(&self.client.members().ok()?.value.members))
         {
@@ -460,7 +462,8 @@ fn done(printed: io::Result<()>) -> Result<u8, Failure> {
     ended(DONE, printed)
 }
 
-/// Returns `status`, unless printing failed for a reason other than a closed pipe.
+/// Returns `status` if printing succeeded or hit a closed pipe. Otherwise returns the error from
+/// printing.
 fn ended(status: u8, printed: io::Result<()>) -> Result<u8, Failure> {
     ignore_broken_pipe(printed)?;
     Ok(status)

@@ -10,7 +10,8 @@ use crate::top::{Sampler, TopArguments};
 use crate::{Failure, names};
 
 impl Runner<'_> {
-    /// Prints samples of the load. The exit status is 1 if the last one lacks a member.
+    /// Prints samples of the load. Returns the exit status 1 if a member's report is missing from
+    /// the last sample.
     pub(super) fn top(&mut self, flags: &TopArguments) -> Result<u8, Failure> {
         let is_live = io::stdout().is_terminal() && flags.count.is_none();
         let count = flags.count.unwrap_or(if is_live { u64::MAX } else { 1 });

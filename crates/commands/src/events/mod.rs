@@ -57,7 +57,8 @@ impl Report {
             let Some((name, password)) = user else { return client.journal() };
             let has_leader = node.status.as_ref().is_ok_and(|status| status.leader.is_some());
             match client.journal_as(name, password) {
-                // A member that is still catching up can check the token of an ordinary login.
+                // A member that is still catching up cannot check the password itself. Log in
+                // through the leader instead, because the member can check the resulting token.
                 Err(Error::Store(StoreError::Auth(AuthError::NotCaughtUp))) if has_leader => {
                     client.journal()
                 }
@@ -110,7 +111,7 @@ impl Report {
         self.journals.iter().filter_map(oldest_if_full).max()
     }
 
-    /// Prints a table of the events, and then what it may lack.
+    /// Prints a table of the events, followed by notes on which events may be missing.
     pub(crate) fn print(&self, out: &mut impl Write) -> io::Result<()> {
         let row = |event: &Event| {
             vec![format_time(event.unix_ms), event.by.to_string(), event.message.clone()]
@@ -131,7 +132,7 @@ impl Report {
         Ok(())
     }
 
-    /// Returns the events and what they may lack as one JSON object.
+    /// Returns one JSON object with the events, and with notes on which events may be missing.
     pub(crate) fn json(&self) -> Value {
         let event = |event: &Event| {
             json!({

@@ -13,10 +13,12 @@ use kvstore_core::types::{LogIndex, NodeId, Term};
 use kvstore_protocol::client::journal::{Action, Fact, Journal, Record, VacancyCause};
 use kvstore_protocol::client::{MemberNames, Warning, WarningKind};
 
-/// A gateway's report belongs to a transfer or a download only if their times differ by at most
-/// this many milliseconds. Unlike a change, those two have no log index to identify them.
+/// A gateway's report of a request is matched with a leadership transfer or a download only if
+/// their times differ by at most this many milliseconds. Unlike changes of users or members, those
+/// have no log index to match by.
 const MAX_REPORT_DELAY_MS: u64 = 10_000;
-/// The kind of the event that follows all others of its term.
+/// The kind of the event for a lost leader that no election has followed. It is sorted after all
+/// other events of its term.
 const NO_LEADER: &str = "no_leader";
 
 /// One line of the timeline.
@@ -26,7 +28,8 @@ pub(super) struct Event {
     /// The kind of event, as JSON shows it.
     pub(super) kind: &'static str,
     pub(super) term: Term,
-    /// The log entry of a change, or the last one in a download.
+    /// The log index of a change of users or members, or of the last entry that a download
+    /// includes.
     pub(super) index: Option<LogIndex>,
     /// The member that was elected, lost, started, stopped, downloaded from or warned about.
     pub(super) node: Option<NodeId>,
@@ -116,7 +119,8 @@ impl Records<'_> {
         events
     }
 
-    /// Returns the election of `leader`. `terms` reach from its predecessor's term to its own.
+    /// Returns the event for the election of `leader`. `terms` starts at the previous leader's term
+    /// and ends at the term of this election.
     fn election(&self, unix_ms: u64, leader: NodeId, terms: Range<Term>) -> Event {
         let (mut code, mut words) = ("unknown", "no member that responded knows why".to_owned());
         let mut by = Requester::default();
@@ -154,7 +158,7 @@ impl Records<'_> {
         vacancies.min_by_key(|(_, _, cause)| Reverse(*cause))
     }
 
-    /// Returns the code and the words for the loss of `leader`.
+    /// Returns the JSON code and the description of why `leader` stopped leading.
     fn describe(&self, leader: Option<NodeId>, cause: &VacancyCause) -> (&'static str, String) {
         use VacancyCause::*;
         let old = leader.map_or("the leader".into(), |id| format!("node {}", self.names.label(id)));
@@ -189,7 +193,8 @@ impl Records<'_> {
                 Action::ChangeMembers(index) => ("members", index),
                 Action::Transfer(_) | Action::Download(_) => continue,
             };
-            // One entry can have several records, so take all from the first member to apply it.
+            // One log entry can produce several records on each member. Use only those of the first
+            // member that applied the entry.
             if recorded_by.entry(index).or_insert(node) != &node {
                 continue;
             }
@@ -229,7 +234,8 @@ impl Records<'_> {
         self.records.iter().filter_map(event).collect()
     }
 
-    /// Returns an event for the first member to have a warning, and one for the last to drop it.
+    /// Returns up to two events per warning: one when the first member raised it, and one when the
+    /// last member cleared it.
     fn warnings(&self) -> Vec<Event> {
         let mut open: BTreeMap<_, (u64, &Warning, BTreeSet<NodeId>)> = BTreeMap::new();
         let mut events = Vec::new();
@@ -251,7 +257,8 @@ impl Records<'_> {
                 observers.retain(|other| !self.restarts_before_end(at, *other, warning));
                 if observers.is_empty() {
                     let seconds = (record.unix_ms - *began_ms).div_ceil(1000);
-                    // The advice after the colon no longer applies.
+                    // Keep only the part of the message before the colon, because the advice after
+                    // it no longer applies.
                     let problem = first.message.split(": ").next().unwrap_or_default();
                     let message = format!("ended after {seconds} s: {problem}");
                     events.push(Event { kind: "warning_ended", message, ..event });
@@ -262,8 +269,9 @@ impl Records<'_> {
         events
     }
 
-    /// Returns whether `node` starts again, after the record at the index `from`, before it records
-    /// the end of `warning`. It may have been down for long, so its time for that end is useless.
+    /// Returns whether `node` restarts before it records the end of `warning`, looking at the
+    /// records from index `from` on. Such a node may have been down for a long time, so its record
+    /// does not show when the warning ended.
     fn restarts_before_end(&self, from: usize, node: NodeId, warning: &Warning) -> bool {
         let mut later = self.records[from..].iter().filter(|(other, _)| *other == node);
         let next = later.find_map(|(_, record)| match &record.fact {
@@ -286,8 +294,8 @@ impl Records<'_> {
                 else {
                     return None;
                 };
-                // A leader records a request before it is committed, and a later leader may use its
-                // index for another entry.
+                // Match a node's record of a request by term too. A leader records a request before
+                // it is committed, and a later leader may use the same index for another entry.
                 let is_match = match is_reported {
                     false => record.term == done.term,
                     true => has_index || delay(record) <= MAX_REPORT_DELAY_MS,
@@ -298,7 +306,8 @@ impl Records<'_> {
             requests.min().map(|(_, user, address)| Requester { user, address, via: None })
         };
         match (closest(false), closest(true)) {
-            // A report is only a claim, so it hides nothing that the node has seen itself.
+            // A gateway's report cannot be verified, so keep the user that the node saw, and show
+            // the address that the node saw as `via`.
             (Some(seen), Some(reported)) => {
                 Requester { user: seen.user, address: reported.address, via: seen.address }
             }

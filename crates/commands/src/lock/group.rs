@@ -85,7 +85,8 @@ impl Leader {
         Group(Pid::from_child(&self.0))
     }
 
-    /// Returns whether the process has exited, or has stopped since the last call.
+    /// Returns how the process has changed: it has exited, or has stopped since the last call.
+    /// Returns `None` if neither has happened.
     pub(super) fn change(&self) -> io::Result<Option<Change>> {
         // Waiting only for a stop fails if the process has already exited, which the second call
         // reports.
@@ -115,7 +116,7 @@ impl Drop for Leader {
         while is_running(self.group().0, Duration::MAX) {
             thread::sleep(POLL_INTERVAL);
         }
-        // The main process may have moved to another group.
+        // Also kill the main process directly, because it may have moved to another group.
         _ = self.0.kill();
         _ = self.0.wait();
     }
@@ -129,9 +130,9 @@ impl Drop for Leader {
 pub(super) fn launcher_main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let parent = arguments.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
     let Some(program) = arguments.next() else { return ExitCode::FAILURE };
-    // Until it is continued, this process must die with `kv_client`. Afterwards the watchdog ends
-    // the group. It may be killed too, so Linux also sends SIGTERM. SIGKILL would leave no time to
-    // clean up.
+    // Until it is continued, this process must die with `kv_client`, so its parent-death signal is
+    // SIGKILL. Afterwards the watchdog ends the group. In case the watchdog is killed too, the
+    // parent-death signal becomes SIGTERM, which leaves the command time to clean up.
     let is_continued = set_parent_process_death_signal(Some(Signal::KILL)).is_ok()
         && getppid() == parent
         && kill_process(getpid(), Signal::STOP).is_ok()

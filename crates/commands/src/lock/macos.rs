@@ -9,8 +9,8 @@ use rustix::process::{Pid, Signal, test_kill_process_group};
 
 use super::schedule::now;
 
-/// Does nothing, because macOS has no such signal. Only the watchdog ends the command of a killed
-/// `kv_client`.
+/// Does nothing, because macOS cannot signal a process when its parent dies. Only the watchdog ends
+/// the command of a killed `kv_client`.
 pub(super) fn set_parent_process_death_signal(_: Option<Signal>) -> io::Result<()> {
     Ok(())
 }

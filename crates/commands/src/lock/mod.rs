@@ -3,8 +3,8 @@
 //! The guarantee is that no process in the command's process group runs once the lease can expire.
 //! Three processes take part, each in a separate process group:
 //!
-//! - `kv_client` renews the lease. Its [`supervisor`] forwards signals to the command, lends it the
-//!   [`terminal`], and ends it when the [`schedule`] says so.
+//! - `kv_client` renews the lease. Its [`supervisor`] forwards signals to the command, gives the
+//!   command control of the [`terminal`], and ends it at the time in the [`schedule`].
 //! - The [`watchdog`] has a copy of that schedule, and follows it if `kv_client` is killed or
 //!   stopped.
 //! - The command leads its process [`group`]. It starts only once the watchdog has the schedule.
@@ -94,7 +94,8 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
         loop {
             match wait_in_queue(client, claim.clone(), sender.clone(), &events) {
                 Event::Acquired(lock) => break *lock,
-                // A standby that was cut off for a while should remain a standby.
+                // Join the queue again, because a waiter that was cut off for a while should keep
+                // waiting for the lock.
                 Event::Failed(Error::LockLost) => print_error(
                     "kv_client: note: the lease ended while waiting; joining the queue again",
                 ),
@@ -108,7 +109,8 @@ pub(crate) fn run(client: &Client, claim: &Claim, program: &[OsString]) -> Resul
             .map_err(|error| Failure::before(NOT_RUN, error))?
             .ok_or_else(|| Failure::LockHeld(shell_word(&claim.name)))?
     };
-    // Dropping the lock would not wait for the release, and this process is about to exit.
+    // Release the lock explicitly. Dropping it would not wait for the release, and this process is
+    // about to exit.
     match supervisor::run(&lock, claim.ttl, program, &events) {
         Err(error) => {
             _ = lock.release();
@@ -170,7 +172,8 @@ fn wait_in_queue(
 
 /// Starts a thread that turns SIGCHLD and the forwarded signals into events.
 fn receive_signals(events: Sender<Event>) -> io::Result<()> {
-    // A handler would undo `nohup`, both for this process and for the command.
+    // Do not handle SIGHUP if it is ignored. A handler would undo `nohup`, both for this process
+    // and for the command.
     let forwarded = FORWARDED
         .into_iter()
         .filter(|signal| *signal != Signal::HUP || !ignores_signal(signal.as_raw()));

@@ -46,9 +46,9 @@ impl Schedule {
         Self { terminate_at: kill_at.saturating_sub(grace(ttl)), kill_at }
     }
 
-    /// Waits until `lock` leaves a command time to start, and returns the schedule. Returns `None`
-    /// if the lock is lost first. A lock that was acquired just after an outage may still need its
-    /// overdue renewal.
+    /// Waits until the deadline of `lock` is far enough away to start a command, and returns the
+    /// schedule. Returns `None` if the lock is lost first. A lock that was acquired just after an
+    /// outage may still need its overdue renewal.
     pub(super) fn first(lock: &Lock, ttl: Duration) -> Option<Self> {
         let mut wait = Duration::ZERO;
         while !lock.wait_lost(wait) {

@@ -84,7 +84,7 @@ impl Drop for Terminal {
         }
         // A background process that changes the foreground group is stopped by SIGTTOU, and
         // blocking that signal needs unsafe code. So join the foreground group for this one call. A
-        // session leader cannot, but its terminal is released when it exits.
+        // session leader cannot join another group, but its terminal is released when it exits.
         let original = getpgrp();
         if setpgid(None, Some(self.command.0)).is_ok() {
             self.give_to(original);

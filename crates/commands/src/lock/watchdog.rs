@@ -1,7 +1,8 @@
 //! The watchdog: a process that ends the command if `kv_client` is killed or stopped.
 //!
-//! `kv_client` writes a new [`Schedule`] to the watchdog's standard input after each renewal. If it
-//! is killed, the pipe closes. If it is stopped, the last schedule runs out.
+//! `kv_client` writes a new [`Schedule`] to the watchdog's standard input after each renewal. If
+//! `kv_client` is killed, the pipe closes. If it is stopped, the last schedule runs out. In both
+//! cases the watchdog ends the command.
 
 use std::ffi::OsString;
 use std::fs;
@@ -72,8 +73,8 @@ impl Drop for Watchdog {
 pub(super) fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let group = arguments.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
     let Some(group) = group.map(Group) else { return ExitCode::FAILURE };
-    // A service manager signals all processes of a service, and the command may take a while to
-    // exit.
+    // Ignore these signals. A service manager sends them to all processes of a service, and the
+    // watchdog must stay until the command has exited.
     for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTERM] {
         _ = signal_hook::flag::register(signal, Arc::default());
     }

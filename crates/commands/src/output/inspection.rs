@@ -16,7 +16,8 @@ const MAX_SHOWN_VALUE_BYTES: usize = 80;
 
 impl Output {
     /// Prints `levels`, each of which breaks down the largest row of the one before, and then the
-    /// size of the whole `store`. The leases count `lease_bytes` towards its live data.
+    /// size of the whole `store`. `lease_bytes` is the part of the store's live data that leases
+    /// take up.
     pub(crate) fn usage(
         &mut self,
         levels: &[Level],
@@ -83,7 +84,8 @@ fn usage_rows(levels: &[Level], indent: &str) -> Vec<Vec<String>> {
     let mut rows = Vec::new();
     for (at, item) in level.largest.iter().enumerate() {
         let below = if at == 0 { deeper } else { &[] };
-        // The next level has a longer prefix if all keys of this row share that.
+        // If the next level breaks down this row, show that level's prefix. It is longer than the
+        // row's if all keys of the row share more bytes.
         let path = below.first().map_or_else(|| level.path_of(item), |next| next.prefix.clone());
         rows.push(usage_row(item.usage, format!("{indent}{}", row_name(&path))));
         rows.extend(usage_rows(below, &format!("{indent}  ")));
@@ -162,7 +164,8 @@ fn lock_rows(lock: &HeldLock) -> Vec<Vec<String>> {
     std::iter::once(row(state, &lock.holder, value)).chain(waiters).collect()
 }
 
-/// Returns the address of the contender with `key`, and that of its gateway or member.
+/// Describes the address of the client that created the lock key `key`, and the gateway or member
+/// that it came through.
 fn describe_address(key: &LeasedKey) -> String {
     let caller = key.caller_address.map(|address| address.to_string());
     match (&key.origin, caller) {
@@ -212,7 +215,8 @@ fn contender_object(key: &LeasedKey) -> Value {
     object
 }
 
-/// Formats milliseconds in at most two units. It rounds down, so that a lower limit remains one.
+/// Formats milliseconds in at most two units. It rounds down, so that a duration shown as "at
+/// least" stays true.
 fn duration(ms: u64) -> String {
     let seconds = ms / 1_000;
     match seconds {

@@ -252,8 +252,8 @@ impl Output {
 /// which bash can parse. Text that starts with `$'` is quoted too, so that different bytes never
 /// print the same.
 fn scan_field(bytes: &[u8]) -> Cow<'_, str> {
-    // Some tools split lines at Unicode's line and paragraph separators. Its overrides and isolates
-    // can reverse the rest of a line on a terminal.
+    // Also escape Unicode's line and paragraph separators, at which some tools split lines, and its
+    // bidirectional overrides and isolates, which can reverse the rest of a line on a terminal.
     let needs_escape =
         |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     match str::from_utf8(bytes) {

@@ -23,8 +23,8 @@ const MAX_VIA: usize = 2;
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
 
 impl Output {
-    /// Prints a sample as rates, or in JSON as totals. If the text `is_live`, it replaces the
-    /// previous sample on the screen.
+    /// Prints a sample of the load: as rates in text, or as totals in JSON. With `is_live`, the
+    /// text replaces the previous sample on the screen.
     pub(crate) fn top(
         &mut self,
         sample: &Sample,

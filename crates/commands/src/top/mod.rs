@@ -128,7 +128,8 @@ impl Sampler {
 
     /// Collects the reports of the next `seconds`.
     pub(crate) fn sample(&self, seconds: u64) -> Sample<'_> {
-        // A sample ends halfway between two requests, so that each has the same number of them.
+        // Start and end a sample halfway between two polls of the members, so that every sample
+        // covers the same number of polls.
         let start = next_poll(self.origin, Instant::now()) - POLL_INTERVAL / 2;
         let end = start + Duration::from_secs(seconds);
         let mut responded_at = vec![None; self.members.len()];

@@ -11,8 +11,8 @@ use kvstore_protocol::client::load::{Dimension, Load, LoadReport, LoadReports, R
 
 use super::Order;
 
-/// The most rows that a sample keeps from the members, and again from the gateways. The load of
-/// further names counts as other.
+/// The maximum number of rows that a sample keeps from the members. The same limit applies
+/// separately to the gateways. The load of further names is added to the row `(other)`.
 const MAX_SAMPLE_ROWS: usize = 1 << 16;
 
 /// The address of the gateway that has reported a row, or `None` if a member has counted it.
@@ -27,12 +27,13 @@ enum Source {
     Gateway(u64),
 }
 
-/// Loads by table, name and gateway. The name of an address is its text.
+/// The summed loads, by table, row name and reporting gateway. In the tables of addresses, the row
+/// name is the address as text.
 #[derive(Clone, Default)]
 struct Sums {
     loads: BTreeMap<(Dimension, Option<Bytes>, Via), Load>,
-    /// The number of entries in `loads` from members and from gateways. Forged reports therefore
-    /// cannot use up the space for the members' rows.
+    /// The number of entries in `loads` from members and from gateways. They are limited
+    /// separately, so that forged gateway reports cannot use up the space for the members' rows.
     counts: [usize; 2],
 }
 
@@ -43,7 +44,8 @@ impl Sums {
         if !self.loads.contains_key(&key) {
             if *count < MAX_SAMPLE_ROWS {
                 *count += 1;
-                // A slice would keep its whole response allocated.
+                // Copy the name, because it is a slice of the response and would keep all of it
+                // allocated.
                 key.1 = key.1.as_deref().map(Bytes::copy_from_slice);
             } else {
                 key.1 = None;
@@ -97,7 +99,8 @@ impl<'a> Sample<'a> {
             self.on_failure(index, "some of its reports were lost".to_owned());
         }
         for StoredReport { sender, encoded } in reports {
-            // Any client can send any bytes as a report.
+            // Skip a report that does not decode, because any client can send any bytes as a
+            // report.
             if let Ok(report) = take_displayed(encoded) {
                 self.add_report(index, sender.map(from_octets), report);
             }
@@ -107,7 +110,8 @@ impl<'a> Sample<'a> {
     fn add_report(&mut self, index: usize, via: Via, report: LoadReport) {
         let address = &self.members[index].address;
         let host = address.rsplit_once(':').map_or("", |(host, _)| host.trim_matches(['[', ']']));
-        // Every sidecar's callers have a loopback address, so the machine's address says more.
+        // The callers of a gateway on their own machine all have a loopback address. Show that
+        // machine's address instead, which tells them apart.
         let machine = via.as_deref().into_iter().chain([host]).find(|host| !is_loopback(host));
         let prepare = |mut row: Row| {
             if let Dimension::Address | Dimension::Gateway = row.dimension
@@ -117,7 +121,7 @@ impl<'a> Sample<'a> {
                 let shown = machine.filter(|_| is_loopback(&ip)).map_or(ip, str::to_owned);
                 row.name = Some(shown.into());
             }
-            // Only a node measures the gateways.
+            // Drop a gateway's rows for the table of gateways, because only nodes measure gateways.
             (via.is_none() || row.dimension != Dimension::Gateway).then_some(row)
         };
         for row in report.traffic.into_iter().filter_map(prepare) {

@@ -23,7 +23,8 @@ pub(super) struct Candidate {
     /// Responses to this node's RequestVote, or `None` if it has not sent one in the current term.
     votes: Option<Tally>,
     campaign: Campaign,
-    /// Whether this round counts in `campaign.late_rounds`.
+    /// Whether a response to an earlier pre-vote round has arrived during this one, so that it is
+    /// already counted in `campaign.late_rounds`.
     is_late: bool,
     /// When to retry the election. A candidate's timeout starts out shorter than a follower's
     /// election timeout, because the cluster has no leader while the candidate waits.
@@ -208,7 +209,8 @@ impl Candidate {
             return Transition::Stay; // Ignore responses to earlier pre-vote rounds.
         }
         if message.vote_granted {
-            // A voter that learns of the leader's death grants a pre-vote that it has rejected.
+            // A voter may reject a pre-vote, and then grant it after learning that the leader has
+            // died. The grant replaces the rejection.
             self.pre_votes.forget(from);
         }
         self.pre_votes.record(from, message.vote_granted);

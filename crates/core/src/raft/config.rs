@@ -18,8 +18,8 @@ pub struct Config {
     /// The maximum election timeout. A leader steps down if it has not heard from a quorum for this
     /// long.
     pub election_max: Duration,
-    /// Whether a leader that has restarted shortens its first election timeout once it has links to
-    /// all members. A cluster that restarts as a whole then serves sooner.
+    /// Whether a node that was the leader before it restarted shortens its first election timeout
+    /// once it has links to all members. A cluster that restarts as a whole then serves sooner.
     pub resumes_leadership: bool,
     /// The maximum total size, in bytes, of the entries in one AppendEntries. A larger entry is
     /// sent by itself.
@@ -89,15 +89,15 @@ impl Config {
     /// the leader to look for evidence that the leader is dead.
     pub(super) const HOLD: Duration = Duration::from_millis(10);
 
-    /// The longest sync with which a cluster is designed to serve.
+    /// The longest disk sync with which a cluster is designed to keep serving.
     pub const SLOWEST_SYNC: Duration = Duration::from_secs(5);
 
-    /// The longest commit on such disks: the sync in flight, and then two for a write that starts a
-    /// segment.
+    /// The longest commit on disks whose syncs take `SLOWEST_SYNC`. A write waits for the sync in
+    /// flight, and then needs two more if it starts a new log segment.
     pub const SLOWEST_COMMIT: Duration = Self::SLOWEST_SYNC.saturating_mul(3);
 
-    /// For this long after a follower requests a read index, the leader sends it each commit
-    /// without the commit delay. A follower with watches requests one several times within this
-    /// period.
+    /// For this long after a follower requests a read index, the leader sends it each new commit
+    /// index without the `commit_delay`. A follower with watches requests a read index several
+    /// times within this period.
     pub(super) const READER_TIMEOUT: Duration = Duration::from_secs(1);
 }

@@ -155,8 +155,9 @@ impl Core {
         self.voters().contains(self.config.member)
     }
 
-    /// Returns whether an expired timer may start an election. It may not while the term or the
-    /// vote is waiting for the disk, because the election that changed them cannot have ended yet.
+    /// Returns whether an expired timer may start an election. Only a voter that has not withdrawn
+    /// may. It also may not while its term or vote is waiting for the disk, because the election
+    /// that changed them cannot have ended yet.
     pub(super) fn may_campaign(&self) -> bool {
         self.is_voter() && self.is_hard_state_durable() && !self.is_withdrawn
     }
@@ -185,9 +186,10 @@ impl Core {
         self.config.election_max + self.timeouts.extension(&self.config)
     }
 
-    /// Returns the least time to wait for `leader`, or for a quorum if this node is that leader. It
-    /// is zero unless this node and its linked voters are a majority with the leader, but not
-    /// without it.
+    /// Returns the minimum time that a follower waits for `leader`, or that `leader` itself waits
+    /// for a quorum. This is `RETRANSMISSION_TIME` if the voters that this node is connected to,
+    /// including itself, form a majority only together with `leader`. No other leader could be
+    /// elected then. Otherwise it is zero.
     pub(super) fn least_wait(&self, leader: Member) -> Duration {
         let is_linked =
             |voter: Member| voter == self.config.member || self.links.contains_key(&voter);
@@ -248,8 +250,9 @@ impl Core {
         self.links.get(&peer).is_some_and(|linked_at| *linked_at <= time)
     }
 
-    /// Records a stall if a heartbeat response arrives after this node has stepped down in the same
-    /// term. Round 0 responds to no heartbeat of this term, so it does not count.
+    /// Handles a heartbeat response that arrives after this node has stepped down in the same term,
+    /// by recording the delay as a stall in `timeouts`. A response with round 0 belongs to no
+    /// heartbeat of this term, so it does not count.
     pub(super) fn note_late_response(&mut self, now: Instant, from: Member, round: u64) {
         if round != 0
             && let Some(began) = self.timeouts.contact_at.take()
@@ -307,8 +310,8 @@ impl Core {
         }
     }
 
-    /// Returns whether the snapshot covers entries that this log is not known to contain, or ends a
-    /// quarantine.
+    /// Returns whether this node must install the snapshot `id`: the snapshot covers entries that
+    /// this log is not known to contain, or it would end this node's quarantine.
     pub(super) fn needs_snapshot(&self, id: &SnapshotId) -> bool {
         if self.log.term_at(id.index) == Some(id.term) {
             self.is_quarantined() && id.index > self.log.applied()

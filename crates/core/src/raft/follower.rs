@@ -36,7 +36,7 @@ pub(super) struct Follower {
     election_deadline: Instant,
     /// The reason to log for the election that starts if `election_deadline` is reached.
     pub(super) cause: Cause,
-    /// Whether this node led or campaigned before it restarted, and may still
+    /// Whether this node led or campaigned before it restarted, and may still campaign early in
     /// [resume](Self::resume).
     pub(super) may_resume: bool,
     /// The time until which responses to pre-votes are delayed. Set while this node is reconnecting
@@ -47,8 +47,9 @@ pub(super) struct Follower {
     held: Vec<(Member, PreVote)>,
     /// The last pre-vote that this node rejected because it still trusted its leader, and when.
     rejected: Option<(Member, PreVote, Instant)>,
-    /// When this node may start its pre-vote if the voter before it cannot win. Set from evidence
-    /// of the leader's death until the node hears of another leader or election.
+    /// The earlier time at which this node starts its pre-vote if the voter that campaigns before
+    /// it cannot win. It is set on evidence of the leader's death, and cleared when the node hears
+    /// of another leader or election.
     earlier_turn: Option<Instant>,
     /// The number of the pre-vote that this node sent to the leader after a TimeoutNow, to confirm
     /// that the leader still wants to transfer leadership.
@@ -62,11 +63,13 @@ enum Backlog {
     Empty,
     /// Bytes are waiting. They count as contact, because a heartbeat may be queued behind them.
     Unread,
-    /// The last backlog held no heartbeat although one was overdue, so bytes do not count as
-    /// contact until the next connection, or the next message that only a leader sends.
+    /// Waiting bytes do not count as contact, because the last ones contained no heartbeat although
+    /// one was overdue. This lasts until the next connection, or the next message that only a
+    /// leader sends.
     ///
     /// A leader that can send but not receive steps down, and goes on sending pre-votes and status
-    /// messages. Those would otherwise keep its followers sticky whenever they arrive in pieces.
+    /// messages. Whenever those arrive in pieces, they would otherwise count as contact, and its
+    /// followers would keep rejecting candidates.
     Ignored,
 }
 
@@ -141,15 +144,16 @@ impl Follower {
         self.held.push((from, message));
     }
 
-    /// Remembers a pre-vote that this node has rejected for the sake of its leader. The candidate
-    /// may only have been the first to notice that the leader is dead.
+    /// Remembers a pre-vote that this node has rejected because it still trusts its leader. The
+    /// candidate may only have been the first to notice that the leader is dead.
     pub(super) fn on_rejected_for_leader(&mut self, now: Instant, from: Member, message: PreVote) {
         self.rejected = Some((from, message, now));
     }
 
-    /// Takes over the turn of a candidate that this node has rejected although the leader is dead,
-    /// if that candidate cannot win without this node. With five voters or more it still can, and a
-    /// second candidate could split the vote.
+    /// Handles this node's rejection of the candidate `from` for its outdated log, after the leader
+    /// has died. If `from` cannot win without this node's vote, this node campaigns earlier in its
+    /// place. With five voters or more `from` can still win, and a second candidate could split the
+    /// vote.
     pub(super) fn on_rejected_as_outdated(&mut self, core: &Core, from: Member) {
         let voters = core.voters();
         // Neither the dead leader nor this node votes for the candidate.
@@ -159,8 +163,9 @@ impl Follower {
         }
     }
 
-    /// Returns the election deadline, or the end of the [least wait](Core::least_wait) for the
-    /// leader if that is later. The link to one more voter ends that wait immediately.
+    /// Returns when this node gives up on the leader: at the election deadline, or at the end of
+    /// the [least wait](Core::least_wait) if that is later. The least wait no longer applies once
+    /// this node connects to one more voter.
     fn gives_up_at(&self, core: &Core) -> Instant {
         match self.leader.map(|leader| core.least_wait(leader)) {
             None | Some(Duration::ZERO) => self.election_deadline,
@@ -225,7 +230,7 @@ impl Follower {
 
     /// Notes that everything that has arrived from `from` has been read. If that was the leader's
     /// backlog, and this node has still had no heartbeat or entries for the minimum election
-    /// timeout, then no heartbeat was queued behind it.
+    /// timeout, further unread bytes no longer count as contact with the leader.
     pub(super) fn on_drained(&mut self, now: Instant, from: Member, core: &Core) {
         if self.leader == Some(from) && self.backlog == Backlog::Unread {
             let is_overdue = now.since(self.heard_at) >= core.election_min() + self.stalled;
@@ -283,9 +288,10 @@ impl Follower {
         }
     }
 
-    /// Lets a restarted leader campaign early once it has links to all members. A member that knew
-    /// its data to be rolled back would have rejected the link. If the cluster has a new leader,
-    /// that leader sends a heartbeat on the new link before the shortened timeout expires.
+    /// Lets a restarted leader campaign early once it has links to all members. The links show that
+    /// this node's data was not rolled back, because a member that knew of a rollback would have
+    /// rejected its link. If the cluster has a new leader, that leader sends a heartbeat on the new
+    /// link before the shortened timeout expires.
     pub(super) fn resume(&mut self, core: &Core, now: Instant) {
         let is_linked =
             |member: &Member| *member == core.config.member || core.links.contains_key(member);
@@ -298,7 +304,8 @@ impl Follower {
     /// pre-vote without waiting for the election timeout. Each surviving voter waits a different
     /// time, to avoid a split vote.
     ///
-    /// A pre-vote that this node has just rejected for that leader's sake gets a second response.
+    /// If this node has just rejected a pre-vote because it trusted that leader, it responds to
+    /// that pre-vote a second time.
     pub(super) fn on_peer_dead(&mut self, core: &mut Core, now: Instant, peer: Member) {
         if self.leader != Some(peer) {
             return;
@@ -309,8 +316,9 @@ impl Follower {
         self.election_deadline = self.election_deadline.min(turn(rank));
         self.earlier_turn = rank.checked_sub(1).map(turn);
         self.cause = Cause::LostConnection;
-        // An older pre-vote may be from before the leader died, and show an outdated log. If its
-        // sender is still a candidate, it is about to ask again.
+        // Respond again only to a pre-vote from the last heartbeat interval. An older one may be
+        // from before the leader died, and show an outdated log. If its sender is still a
+        // candidate, it is about to ask again.
         if let Some((from, message, at)) = self.rejected.take()
             && now.since(at) < core.config.heartbeat
             && self.held.iter().all(|(candidate, _)| *candidate != from)

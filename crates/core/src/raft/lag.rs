@@ -2,18 +2,20 @@
 //!
 //! The leader times *laps*. A lap begins when the leader notes its commit index, and ends when the
 //! follower has stored that entry. A follower with a slow disk or a long link has long laps, but
-//! they stay as short as a few of its writes. The laps of a follower that cannot handle the load
-//! grow instead, because more entries are committed during each lap than during the one before.
+//! each takes no longer than a few of its log writes. The laps of a follower that cannot handle the
+//! load grow instead, because more entries are committed during each lap than during the one
+//! before.
 
 use super::Config;
 use crate::time::Duration;
 use crate::types::LogIndex;
 
-/// The number of consecutive laps that show whether a lag is steady. Their two halves are compared,
-/// because a single lap takes one sync or two, depending on when it begins.
+/// The number of consecutive laps that show whether a lag is steady. The total of the first half is
+/// compared with that of the second, because a single lap takes one sync or two, depending on when
+/// it begins.
 const STEADY_LAPS: usize = 6;
-/// A lap may take as long as this many of the follower's writes. An entry can wait for the
-/// follower's window and for a sync in progress before it is written itself.
+/// A lap may take as long as this many of the follower's log writes. Before an entry is written
+/// itself, it may have to wait for space in the flow-control window and for a sync in progress.
 const WRITES_PER_LAP: u32 = 3;
 
 /// The laps of one follower. They are counted in heartbeat intervals, so equal laps compare as
@@ -64,20 +66,22 @@ impl Lag {
         self.is_steady
     }
 
-    /// Returns by how much the follower lags more than writes of the duration `write` explain, or
-    /// `None` if it has not finished a lap yet.
+    /// Returns how much longer the follower's latest lap took than is normal if one of its log
+    /// writes takes `write`. Returns `None` if it has not finished a lap yet.
     pub(super) fn excess(&self, config: &Config, write: Duration) -> Option<Duration> {
         self.recent[STEADY_LAPS - 1].map(|_| self.least_excess(config, write))
     }
 
-    /// Like [`Self::excess`], but returns what the first lap has shown so far instead of `None`.
+    /// Returns the same as [`Self::excess`]. During the first lap, returns the excess so far
+    /// instead of `None`.
     pub(super) fn least_excess(&self, config: &Config, write: Duration) -> Duration {
         let lap = self.recent[STEADY_LAPS - 1].unwrap_or(0).max(self.current);
         (config.heartbeat * lap).saturating_sub(longest_lap(write))
     }
 }
 
-/// Returns how long a member may take to store a committed entry if a write takes it `write`.
+/// Returns the longest normal time for a member to store a committed entry, if one of its log
+/// writes takes `write`.
 pub fn longest_lap(write: Duration) -> Duration {
     write.min(Config::SLOWEST_COMMIT) * WRITES_PER_LAP
 }

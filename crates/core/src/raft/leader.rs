@@ -99,8 +99,9 @@ impl Leader {
     /// within the maximum election timeout (thesis 6.2) or the disk has hung.
     pub(super) fn tick(&mut self, core: &mut Core, now: Instant) -> Transition {
         self.tick_transfer(core, now);
-        // A follower that lags may need entries from the hung disk. With two voters, no other
-        // leader could commit either.
+        // Step down if the disk has hung, because a lagging follower may need entries from it. With
+        // two voters or fewer that would not help, because no other leader could commit without
+        // this node.
         let is_hung = core.latency.is_hung(now) && core.voters().len() > 2;
         if self.has_fresh_quorum(core, now, core.election_max()) && !is_hung {
             Transition::Stay
@@ -123,8 +124,8 @@ impl Leader {
         now < self.quorum_expires_at(core, window) || now < self.grace_until
     }
 
-    /// Returns when the last contact with a majority is older than `window`, and than the
-    /// [least wait](Core::least_wait).
+    /// Returns when the leader loses its quorum: `window` after its last contact with a majority,
+    /// or after the [least wait](Core::least_wait) if that is longer.
     fn quorum_expires_at(&self, core: &Core, window: Duration) -> Instant {
         self.heard_quorum_at() + window.max(core.least_wait(core.config.member))
     }
@@ -366,11 +367,13 @@ impl Leader {
         self.confirm_rounds(core, now, from);
     }
 
-    /// Confirms the rounds that have a majority now that `from` has acknowledged one.
+    /// Confirms the heartbeat rounds that a majority has now acknowledged, after a response from
+    /// `from`, and responds to the reads that waited for them.
     fn confirm_rounds(&mut self, core: &mut Core, now: Instant, from: Member) {
         let acked = self.voters().map(|progress| progress.acked_round);
         let reached = quorum::reached(acked.chain([self.rounds.current()]));
-        // After a stall of this process, a response may be late only because it was read late.
+        // Record how long the quorum took to respond, except after a stall of this process. A
+        // response may then be late only because it was read late.
         if now >= self.grace_until
             && let Some(began) = self.rounds.awaited_since(reached)
             && core.is_linked_since(from, began)
@@ -476,8 +479,9 @@ impl Leader {
         if core.latency.is_hung(now) {
             return StepDown::HungDisk(core.latency.pending(now));
         }
-        // The last responses before a partition arrive at slightly different times. With the whole
-        // timeout as the window, the latest of them would count as a voter that still responds.
+        // Count the voters that have responded within half of the election timeout. The last
+        // responses before a partition arrive at slightly different times, so with the whole
+        // timeout the latest of them would still count as responding.
         let window = core.election_max() / 2;
         let responding = self.voters().filter(|voter| now.since(voter.heard_at) < window).count();
         StepDown::NoQuorum { responding, others: self.voters().count() }

@@ -17,16 +17,19 @@ pub struct MemberProgress {
     pub match_index: LogIndex,
     /// When the leader last received a response from the member.
     pub heard_at: Instant,
-    /// Whether the member's lag is steady, and within a few of its writes.
+    /// Whether the member keeps up: its lag is not growing, and is no longer than a few of its log
+    /// writes take.
     pub is_ready: bool,
-    /// By how much the member lags more than the duration of its writes explains, or `None` if that
-    /// is not known yet.
+    /// How much the member's lag exceeds what the duration of its log writes explains, or `None` if
+    /// that is not known yet.
     pub excess_lag: Option<Duration>,
-    /// The same or, while it is not known, as much of it as the leader has observed.
+    /// The same as `excess_lag`. While that is not known, the excess that the leader has observed
+    /// so far.
     pub least_excess_lag: Duration,
     /// How long the member takes to acknowledge entries on its current connection.
     pub latency: WriteLatency,
-    /// The shortest round trip on that connection, or zero if none has been measured yet.
+    /// The shortest round trip on the member's current connection, or zero if none has been
+    /// measured yet.
     pub round_trip: Duration,
     /// The bytes of entries and snapshot chunks that the member has not acknowledged yet.
     pub in_flight_bytes: usize,

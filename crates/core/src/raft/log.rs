@@ -20,9 +20,9 @@ use crate::wire::entry::{Configuration, Entry, Member, MemberRecord, Payload, Sn
 /// Invariants, asserted wherever they could break:
 /// 1. `entries` is contiguous and ends at `last`. All earlier entries after the base are on this
 ///    node's disk.
-/// 2. Terms never decrease from one entry to the next. Nor do timestamps, unless a faulty leader
-///    has replaced the entries after one that was on disk only. A lower timestamp then counts as
-///    the previous one.
+/// 2. Terms never decrease from one entry to the next. Nor do timestamps, with one exception: a
+///    faulty leader can append a lower timestamp after an entry that is on disk only, whose
+///    timestamp cannot be checked. The lower timestamp then counts as equal to the previous one.
 /// 3. base ≤ `applied` ≤ `committed` ≤ last index.
 /// 4. An entry at or below `committed` is never changed or truncated.
 /// 5. `stable` ≤ last index, and all entries up to `stable` are on this node's disk.
@@ -34,7 +34,7 @@ use crate::wire::entry::{Configuration, Entry, Member, MemberRecord, Payload, Sn
 pub struct Log {
     /// The latest durable snapshot. The base is at or before its index.
     pub(super) snapshot: Option<Snapshot>,
-    /// The base, followed by the first entry of each later term.
+    /// The position of the log's base, followed by that of the first entry of each later term.
     term_starts: Vec<Position>,
     entries: VecDeque<Entry>,
     /// Entries that were read back from disk, starting with the next one to apply.
@@ -145,7 +145,8 @@ impl Log {
         {
             self.on_removed(&entry);
         }
-        // A burst of tiny entries can leave a queue of many megabytes.
+        // Shrink the queue, because a burst of tiny entries can leave it with many megabytes of
+        // unused capacity.
         if self.entries.capacity() / 8 > self.entries.len().max(128) {
             self.entries.shrink_to(2 * self.entries.len());
         }
@@ -577,8 +578,8 @@ impl Log {
         self.entry(index).or_else(|| self.to_apply.peek(index))
     }
 
-    /// Returns the index from which committed entries should be read back, unless `enough_bytes`
-    /// are waiting.
+    /// Returns the index from which committed entries should be read back from disk in order to be
+    /// applied. Returns `None` if no read is needed, or if `enough_bytes` have already been read.
     pub(super) fn wanted_to_apply(&self, enough_bytes: usize) -> Option<LogIndex> {
         self.to_apply
             .wanted(self.applied.next(), self, enough_bytes)

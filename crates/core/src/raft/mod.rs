@@ -91,8 +91,9 @@
 //!
 //! # Not implemented
 //!
-//! - Clock leases. They would save a round trip per read, but a paused machine could then violate
-//!   safety. They also rule out electing a new leader as soon as the old one appears to be dead.
+//! - Leader leases, with which a leader serves reads by its clock alone. They would save a round
+//!   trip per read, but a paused machine could then violate safety. They also rule out electing a
+//!   new leader as soon as the old one appears to be dead.
 //! - Joint consensus (section 6). Members change one at a time, and learners catch up before they
 //!   vote. A joint configuration would last about a millisecond, yet add a second majority to every
 //!   rule.

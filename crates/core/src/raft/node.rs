@@ -78,8 +78,9 @@ impl Raft {
         let mut follower = Follower::new(&mut core, now, now);
         follower.may_resume =
             config.resumes_leadership && hard_state.voted_for == Some(config.member);
-        // A node that is alone has no leader to wait for. A single voter with learners does wait
-        // one timeout, so that they can reject it if its data directory has been rolled back.
+        // A node that is the only member has no leader to wait for. A single voter with learners
+        // does wait one election timeout, so that the learners can reject it if its data directory
+        // has been rolled back.
         if core.is_voter() && core.log.members().len() == 1 {
             follower.campaign_at(now, Cause::OnlyVoter);
         }
@@ -342,12 +343,14 @@ impl Raft {
         }
     }
 
-    /// Reports that `from` had applied the log up to `index` when it was in `term`. A follower of
-    /// `from` commits up to there, if its entry at `index` is from that term.
+    /// Reports that `from` had applied the log up to `index` when it was in `term`. If `from` is
+    /// this node's leader and the local entry at `index` is from `term`, this node commits up to
+    /// `index`.
     ///
-    /// The leader of `term` created that entry, and its log contains every entry that is committed
-    /// by then (section 5.4). So it is the entry that `from` has applied. A heartbeat would report
-    /// the commit only a sync and a round trip later, once the follower has acknowledged the entry.
+    /// This is safe because the leader of `term` created the local entry, and that leader's log
+    /// contains every entry that is committed by then (section 5.4). So the local entry is the one
+    /// that `from` has applied. A heartbeat would report the commit only a sync and a round trip
+    /// later, once the follower has acknowledged the entry.
     pub fn on_leader_applied(&mut self, from: Member, term: Term, index: LogIndex) {
         let is_followed = !self.is_leader() && self.leader() == Some(from);
         if is_followed && self.core.log.term_at(index) == Some(term) {

@@ -124,9 +124,9 @@ impl Progress {
         }
     }
 
-    /// Returns the index from which entries should be read back for this follower, unless
-    /// `enough_bytes` are waiting. A probe needs no entries, so nothing is read until the logs are
-    /// known to match.
+    /// Returns the index from which entries should be read back from disk for this follower.
+    /// Returns `None` if no read is needed, or if `enough_bytes` have already been read. A probe
+    /// needs no entries, so nothing is read until the logs are known to match.
     pub(super) fn wanted_entries(&self, log: &Log, enough_bytes: usize) -> Option<LogIndex> {
         if self.state != ProgressState::Replicate {
             return None;

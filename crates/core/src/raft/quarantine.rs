@@ -6,17 +6,18 @@
 //! snapshot ends the quarantine, and keeps the entries after the snapshot, because the member may
 //! have acknowledged them.
 //!
-//! A quarantined member is never chosen as a successor. It may still win an election, because its
-//! log may be the only one with the latest committed entries. The caller must then make it
-//! [resign](Raft::resign).
+//! A leader never transfers leadership to a quarantined member. Such a member may still win an
+//! election, because its log may be the only one with the latest committed entries. The caller must
+//! then make it [resign](Raft::resign).
 
 use super::node::Raft;
 use crate::types::LogIndex;
 use crate::wire::entry::Member;
 
 impl Raft {
-    /// Records that `member`, which may be this node, is quarantined at the applied index `at`, or
-    /// is no longer quarantined. A peer's record is dropped with its link.
+    /// Records that `member`, which may be this node, is quarantined at the applied index `at`.
+    /// With `None`, records that it is no longer quarantined. What is recorded about a peer is
+    /// forgotten when the link to it is lost.
     pub fn set_quarantined(&mut self, member: Member, at: Option<LogIndex>) {
         match at {
             Some(index) => self.core.quarantined.insert(member, index),

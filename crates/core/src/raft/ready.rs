@@ -173,8 +173,8 @@ pub enum RaftEvent {
     },
 }
 
-/// The maximum number of messages that wait for the next disk write. Raft tolerates the loss of
-/// further ones, which a node with a hung disk would otherwise collect without limit.
+/// The maximum number of messages that wait for the next disk write. Further ones are dropped,
+/// which Raft tolerates. A node with a hung disk would otherwise collect them without limit.
 const MAX_PROMISES: usize = 4096;
 
 /// Outgoing messages that the caller has not collected yet.

@@ -1,4 +1,5 @@
-//! Keeps candidates apart when votes take long to sync.
+//! Prevents repeated split votes when votes take long to sync. A *rival* is another node that
+//! campaigns.
 //!
 //! Raft relies on a candidate's vote requests arriving before the next node times out (section
 //! 5.6). But they are sent only once the candidate's own vote is durable. If that takes longer than
@@ -19,25 +20,29 @@ use super::Config;
 use super::node::{Raft, Role};
 use crate::time::{Duration, Instant};
 
-/// The deadlines of the rules for slow votes.
+/// The deadlines with which a node with a slow disk avoids split votes. The module documentation
+/// gives the rules.
 #[derive(Debug, Default)]
 pub(super) struct Rivals {
     /// This node ignores pre-votes until this time.
     ignored_until: Instant,
-    /// This node waits for no further rival until this time, so a rival that cannot win does not
-    /// block it forever.
+    /// Until this time, granting a pre-vote does not postpone this node's campaign again. A rival
+    /// that cannot win therefore does not block it forever.
     next_wait_at: Instant,
 }
 
 impl Raft {
-    /// Returns how long this node's latest write has taken, if it is slow.
+    /// Returns how long this node's latest log write has taken, or `None` unless that exceeds a
+    /// heartbeat interval.
     fn slow_write(&self, now: Instant) -> Option<Duration> {
-        // A longer write was a hang, which says nothing about the next write.
+        // Limit the result: a write that took longer than `SLOWEST_SYNC` was a hang, which says
+        // nothing about the next write.
         let took = self.core.latency.latest(now).min(Config::SLOWEST_SYNC);
         (took > self.core.config.heartbeat).then_some(took)
     }
 
-    /// Applies rule 1 after this node has granted a pre-vote.
+    /// Postpones this node's campaign after it has granted a pre-vote, if its disk is slow (rule
+    /// 1).
     pub(super) fn wait_for_rival(&mut self, now: Instant) {
         if let Some(write) = self.slow_write(now)
             && now >= self.core.rivals.next_wait_at
@@ -48,13 +53,15 @@ impl Raft {
         }
     }
 
-    /// Returns whether rule 2 applies.
+    /// Returns whether this node ignores pre-votes, because its slow disk is storing a vote or has
+    /// just stored one (rule 2).
     pub(super) fn ignores_pre_votes(&self, now: Instant) -> bool {
         let is_storing = !self.core.is_hard_state_durable() && self.slow_write(now).is_some();
         is_storing || now < self.core.rivals.ignored_until && self.leader().is_none()
     }
 
-    /// Applies rules 2 and 3 after this node's vote has become durable.
+    /// Ignores pre-votes and postpones this node's campaign for a while after its vote has become
+    /// durable, if its disk is slow (rules 2 and 3).
     pub(super) fn wait_for_winner(&mut self, now: Instant) {
         if let Some(write) = self.slow_write(now)
             && self.leader().is_none()

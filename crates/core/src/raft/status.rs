@@ -84,7 +84,8 @@ impl<'a> Status<'a> {
         self.core.election_max()
     }
 
-    /// Returns the stall because of which the election timeouts are extended, if they are.
+    /// Returns the recurring stall that currently extends the election timeouts, or `None` if they
+    /// are not extended.
     pub fn recurring_stall(self) -> Option<Stall> {
         self.core.timeouts.recurring()
     }

@@ -12,9 +12,10 @@
 //! and every read, because no read relies on a clock lease. A voter that still hears from the
 //! leader rejects the pre-vote, so a wrong presumption of a minority does not even change the term.
 //!
-//! The first follower's pre-vote can fail in two ways, and neither should cost a whole turn. If it
-//! arrives before the voter has noticed anything, the voter rejects it, and responds again once it
-//! has the evidence too. If the voter has the longer log, the voter starts its own pre-vote early.
+//! The pre-vote of the first follower to campaign can fail in two ways, and neither should delay
+//! the election until the next follower is due. If it arrives before a voter has noticed the
+//! leader's death, the voter rejects it, and responds again once it has the evidence too. If the
+//! voter has the longer log, the voter starts its own pre-vote early.
 
 use super::log::Position;
 use super::node::{Raft, Role};
@@ -133,9 +134,9 @@ impl Raft {
         }
     }
 
-    /// Reports that this process was paused or blocked from `began` until `now`. The peers' silence
-    /// meanwhile proves little: a leader has sent no heartbeats to answer, and nodes that share a
-    /// host stall together.
+    /// Reports that this process was paused or blocked from `began` until `now`. Having heard
+    /// nothing from the peers in that time does not mean that they have failed: a stalled leader
+    /// has sent no heartbeats to respond to, and nodes that share a host stall together.
     pub fn on_stalled(&mut self, began: Instant, now: Instant) {
         match &mut self.role {
             Role::Follower(follower) => follower.on_stalled(began, now, &self.core),
@@ -145,7 +146,7 @@ impl Raft {
     }
 
     /// Responds to a pre-vote with whether this node would vote for the sender (thesis 9.6). The
-    /// response changes neither the term nor the vote, and the election timer only on a
+    /// response changes neither the term nor the vote. It changes the election timer only on a
     /// [slow disk](super::rivals) or after the leader's death.
     pub(super) fn on_pre_vote(&mut self, now: Instant, from: Member, message: PreVote) {
         if self.ignores_pre_votes(now) {

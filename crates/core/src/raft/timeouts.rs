@@ -16,9 +16,9 @@
 //! A single stall changes nothing, and nor does a leader that froze and was replaced. The next
 //! failover is then as fast as the first.
 //!
-//! A short timeout gains nothing if the linked voters are a majority only together with the leader,
-//! as when one of three is down. No other leader could be elected without it, so both sides wait
-//! for at least [`RETRANSMISSION_TIME`].
+//! A short timeout gains nothing if the connected voters are a majority only together with the
+//! leader, as when one of three is down. No other leader could be elected then, so the leader and
+//! its followers wait for each other for at least [`RETRANSMISSION_TIME`].
 
 use std::cmp::Reverse;
 
@@ -32,8 +32,8 @@ const MEMORY: Duration = Duration::from_secs(20);
 /// A wait of more than this many maximum election timeouts is an outage, which no timeout should
 /// outlast.
 const OUTAGE_TIMEOUTS: u32 = 6;
-/// The time in which TCP sends a lost packet three more times, after 200, 400 and 800 ms. It
-/// delivers nothing that follows the packet until then.
+/// The time in which TCP retransmits a lost packet three times, after waits of 200, 400 and 800 ms.
+/// TCP delivers nothing that follows the packet until a retransmission arrives.
 pub(super) const RETRANSMISSION_TIME: Duration = Duration::from_millis(1_500);
 
 /// A long wait for a message from another member, or for the local disk.
@@ -82,8 +82,8 @@ impl Timeouts {
         }
     }
 
-    /// Records that a local write has ended at `now`, on a disk whose writes take this `typical`
-    /// time.
+    /// Records that a local log write has ended at `now`, on a disk whose writes usually take
+    /// `typical`. That counts as a stall if it is long enough.
     pub(super) fn on_write(&mut self, config: &Config, typical: Duration, now: Instant) {
         let length = typical.min(config.election_max * OUTAGE_TIMEOUTS);
         self.record(config, Stall { member: config.member, length, ended: now });

@@ -18,8 +18,9 @@ use crate::time::{Duration, Instant};
 use crate::wire::entry::Member;
 use crate::wire::raft::{Message, TimeoutNow};
 
-/// The time, beyond the election timeout, that a target gets to catch up in a cluster that commits
-/// quickly. Proposals are rejected meanwhile, and the target may be minutes behind.
+/// The time, beyond the election timeout, that the target of a transfer gets to catch up in a
+/// cluster that commits quickly. It is limited because proposals are rejected meanwhile, and the
+/// target may be minutes behind.
 const LAGGING_TARGET_ALLOWANCE: Duration = Duration::from_millis(700);
 
 /// A leadership transfer in progress. The leader rejects proposals during it, so that the target
@@ -69,9 +70,9 @@ impl Leader {
     }
 
     /// Returns the best leadership transfer target among the connected voters that satisfy
-    /// `may_lead`. Prefers a voter that is no arbiter, then one that keeps up with the log and is
-    /// not leaving the cluster, then the highest match index, then the highest priority, then the
-    /// most recent heartbeat acknowledged, then the lowest id.
+    /// `may_lead`. In order, it prefers: a voter that is not an arbiter; one that keeps up with the
+    /// log and is not leaving the cluster; the highest match index; the highest priority; the most
+    /// recent heartbeat acknowledged; and the lowest id.
     ///
     /// The match index comes before the priority, so that a leader that must leave does not wait
     /// for a preferred voter with a slow disk. A priority counts only if the voter responds, has
@@ -136,8 +137,9 @@ impl Leader {
         core.election_max() + longest_lap(self.progress[&to].latency.typical())
     }
 
-    /// Returns how long writes may wait for a target to catch up: the maximum election timeout, and
-    /// a few writes of the fastest majority or [`LAGGING_TARGET_ALLOWANCE`] if that is longer.
+    /// Returns how long a transfer may block writes while its target catches up. That is the
+    /// maximum election timeout plus the longer of two times: a few log writes of the fastest
+    /// majority, and [`LAGGING_TARGET_ALLOWANCE`].
     fn longest_pause(&self, core: &Core, now: Instant) -> Duration {
         let voters = self.progress.values().filter(|progress| progress.is_voter);
         let writes = voters.map(|voter| match now.since(voter.seen_at) < core.election_max() {
@@ -230,8 +232,8 @@ impl Leader {
 impl Raft {
     /// Starts transferring leadership to `to`. The transfer has succeeded once `to` is the leader.
     /// It has failed if [`transferring_to`](super::Status::transferring_to) is `None` and this node
-    /// is still the leader, unless it was [confirmed](super::Status::has_confirmed_transfer), in
-    /// which case it may still succeed.
+    /// is still the leader. The exception is a [confirmed](super::Status::has_confirmed_transfer)
+    /// transfer, which may still succeed later.
     ///
     /// # Errors
     /// If the transfer cannot start. The node's state is then unchanged.

@@ -207,7 +207,8 @@ impl Window {
             return;
         }
         if was_idle {
-            // The follower may have been paused during this one heartbeat, so use the lowest.
+            // Use the lowest latency among the delayed responses, because the follower may have
+            // been paused during this one heartbeat.
             self.round_trip = Some(delayed.lowest_latency);
             self.delayed = None;
         } else {

@@ -1,7 +1,7 @@
 //! A node that can no longer store anything, but keeps running.
 //!
-//! A *withdrawn* node does not lead, campaign, vote or acknowledge. To the others, it looks like a
-//! node whose messages are lost, so it may take part again at any time.
+//! A *withdrawn* node does not lead, campaign, vote or acknowledge. To the other nodes, it looks
+//! like a node whose messages are lost, so it can safely take part again at any time.
 
 use super::latency::WriteLatency;
 use super::node::{Raft, Role, Transition};
@@ -19,7 +19,8 @@ impl Raft {
         self.respond_to_held(now);
         self.core.outbox.forget_promises();
         self.core.timeouts.contact_at = None;
-        // The write in flight may never complete, which does not mean that the disk hangs.
+        // Stop timing the write in flight. It may never complete, which must not be mistaken for a
+        // hung disk.
         self.core.latency = WriteLatency::default();
     }
 

@@ -6,7 +6,8 @@
 //! share packet buffers in the same way (Choudhury and Hahne, "Dynamic Queue Length Thresholds for
 //! Shared-Memory Packet Switches", 1998).
 //!
-//! Shares nest: a proxy's share is divided among its [`Caller`]s by the same rule.
+//! Shares nest: the share of a proxy, such as a gateway, is divided among its [`Caller`]s by the
+//! same rule.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -42,8 +43,8 @@ impl Account {
         Self(super::fnv1a(name.as_bytes()).max(1))
     }
 
-    /// Returns the account of the machine at `address`. One machine can use any loopback address,
-    /// and usually any address in its IPv6 /64.
+    /// Returns the account of the machine at `address`. All loopback addresses share one account,
+    /// and so do all addresses in an IPv6 /64, because one machine can use any of them.
     #[must_use]
     pub fn of_machine(address: SocketAddr) -> Self {
         Self::named(&match address.ip().to_canonical() {
@@ -107,12 +108,13 @@ impl Certified {
 
 /// A caller of a proxy such as `kv_gateway`: one connection of one client.
 ///
-/// The clients share a limit, and the connections of a client share that client's allowance. A lone
-/// caller can therefore use 225/256 of a limit. It leaves capacity for other clients, and also for
-/// other programs that cannot be told apart from it except by their connection.
+/// A proxy's clients share its limit, and the connections of a client share that client's
+/// allowance. A lone caller can therefore use 225/256 of the limit (15/16 of 15/16). That leaves
+/// capacity for other clients, and for other programs that have the same identity but their own
+/// connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Caller {
-    /// The caller's identity or, if it has none, its host.
+    /// The account of the caller's user or certificate or, if it has neither, of its host.
     pub client: Account,
     /// The caller's connection. No connection of another client has the same account.
     pub connection: Account,
@@ -123,22 +125,22 @@ impl Caller {
     /// sender.
     pub const NONE: Self = Self { client: Account::ANONYMOUS, connection: Account::ANONYMOUS };
 
-    /// Returns the caller on the connection from `address` that its proxy has numbered `number`.
-    /// `account` is that of its certificate, if it has one.
+    /// Returns the caller on a proxy's connection from `address`. `number` is the proxy's number
+    /// for that connection, and `account` is that of the caller's certificate, if it has one.
     #[must_use]
     pub fn new(account: Option<Account>, address: SocketAddr, number: u64) -> Self {
         let client = account
             .unwrap_or_else(|| Account::named(&format!("host/{}", address.ip().to_canonical())));
-        // A lease outlives its connection. Ports are reused, and every proxy process uses the same
-        // numbers, so with only one of the two a new connection could be charged for an old one's
-        // leases.
+        // Include both the address and the number. Ports are reused, and every proxy process uses
+        // the same numbers. With only one of the two, a new connection could be charged for the
+        // leases of an old one, which outlive it.
         Self {
             client,
             connection: Account::named(&format!("connection/{}/{address}/{number}", client.0)),
         }
     }
 
-    /// Returns this caller's connection as one of another `client`.
+    /// Returns the caller for the same connection, but belonging to another `client`.
     #[must_use]
     pub fn with_client(self, client: Account) -> Self {
         Self {

@@ -245,19 +245,19 @@ impl ClusterTime {
 pub struct ClusterId(pub u128);
 
 impl ClusterId {
-    /// The bits that a restored cluster inherits. They are 0 if its data came from a snapshot that
-    /// etcd wrote, which names no cluster.
+    /// The bits of the id that a restored cluster inherits from the cluster that its data came
+    /// from. They are 0 if the data came from a snapshot that etcd wrote, which names no cluster.
     const ORIGIN_MASK: u128 = (1 << 48) - 1;
 
-    /// Returns the id of a cluster that is restored from the data of this one. Its other bits come
-    /// from `random`.
+    /// Returns the id of a cluster that is restored from the data of this one. It keeps the low 48
+    /// bits of this id, and takes the others from `random`.
     #[must_use]
     pub fn restored(self, random: u128) -> Self {
         Self((random & !Self::ORIGIN_MASK) | (self.0 & Self::ORIGIN_MASK))
     }
 
-    /// Returns whether this cluster's data has the same origin as that of `old`, or was restored
-    /// from an unknown one.
+    /// Returns whether this cluster may have been restored from the data of `old`: both have the
+    /// same origin, or this cluster's origin is unknown.
     #[must_use]
     pub fn may_be_restored_from(self, old: Self) -> bool {
         [0, old.0 & Self::ORIGIN_MASK].contains(&(self.0 & Self::ORIGIN_MASK))

@@ -292,7 +292,8 @@ impl Writer {
         self.required_cluster_version = self.required_cluster_version.max(version);
     }
 
-    /// Returns the lowest cluster version that allows all written values, or 0 if any does.
+    /// Returns the lowest cluster version that allows all written values, or 0 if every version
+    /// allows them.
     pub fn required_cluster_version(&self) -> u32 {
         self.required_cluster_version
     }
@@ -366,11 +367,12 @@ impl Writer {
     /// # Panics
     /// Panics at 4 GiB or more. Size limits reject such values earlier.
     pub fn byte_string(&mut self, bytes: &[u8]) {
-        /// The bytes reserved for the fields that follow a string for which the buffer has grown.
+        /// The extra bytes that are reserved after a large string, for the fields that follow it.
         const SPARE_BYTES: usize = 128;
 
         self.count(bytes.len());
-        // A large string would fill the new buffer exactly, and the next field would copy it again.
+        // Reserve extra space. A large string would otherwise fill the new buffer exactly, and the
+        // next field would cause another reallocation and copy.
         if bytes.len() > self.capacity() {
             self.reserve(bytes.len() + SPARE_BYTES);
         }

@@ -76,8 +76,8 @@ impl fmt::Display for Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PublicKey(pub [u8; 32]);
 
-/// A random value that only the nodes with the cluster's log know. A member uses it to show that it
-/// was admitted, if the other node's log is too old to have the member's key.
+/// A random value that only the nodes with the cluster's log know. A member uses it to prove that
+/// it has joined the cluster, if its peer's log is too old to have the member's public key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ClusterSecret(pub [u8; 32]);
 
@@ -148,8 +148,8 @@ impl Field<Option<Goal>> for Goal {
     }
 }
 
-/// How much a member is preferred as the leader. A higher number is preferred, and the default is
-/// 1. It never affects a vote.
+/// How much a member is preferred as the leader. A higher number is preferred.
+/// The default is 1. The priority never affects a vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LeaderPriority(pub u8);
 
@@ -208,8 +208,8 @@ pub struct MemberRecord {
     /// do not interpret them.
     pub metadata: Bytes,
     /// The member's public key, or `None` until it has been recorded. Reset it when an operator
-    /// replaces the member. It stays when `directory` changes because the holder of this key has
-    /// set its data aside.
+    /// replaces the member. Keep it when `directory` changes only because the node with this key
+    /// has set its data aside.
     pub key: Option<PublicKey>,
     /// How much the member is preferred as the leader. It stays when `directory` changes.
     pub priority: LeaderPriority,
@@ -246,8 +246,10 @@ impl MemberRecord {
         Some(Member { id: self.id, incarnation: self.directory? })
     }
 
-    /// Returns the only address from which a new data directory may join under this id, if there is
-    /// one. That is the address of an invitation, or of a lost member whose metadata can name it.
+    /// Returns the only address from which a new data directory may join under this id, or `None`
+    /// if it may join from anywhere. The address is fixed if the member was invited at an address.
+    /// It is also fixed for a member that awaits a new directory and has metadata, which can name
+    /// its address.
     pub fn invited_at(&self) -> Option<&str> {
         let is_fixed = self.directory.is_none() || self.is_awaited() && !self.metadata.is_empty();
         (is_fixed && !self.address.is_empty()).then_some(&self.address)
@@ -275,7 +277,8 @@ impl Field<Bytes> for Metadata {
     }
 
     fn take(bytes: &mut Reader, name: &'static str) -> DecodeResult<Bytes> {
-        // A slice would keep the whole input buffer allocated for as long as the member exists.
+        // Copy the bytes, because a slice would keep the whole input buffer allocated for as long
+        // as the member exists.
         Ok(Bytes::copy_from_slice(&bytes.byte_string(name, MAX_METADATA_BYTES)?))
     }
 }
@@ -382,8 +385,8 @@ impl Field for Configuration {
         });
     }
 
-    /// Decodes a configuration. Unless it is only displayed, this fails if its cluster version is
-    /// too new for this build.
+    /// Decodes a configuration. Fails if its cluster version is too new for this build, unless the
+    /// reader ignores unknown fields because the data is only displayed.
     fn take(bytes: &mut Reader, _: &'static str) -> DecodeResult<Self> {
         let cluster = take(bytes, "cluster")?;
         let cluster_version = bytes.u32()?;
@@ -404,7 +407,8 @@ impl Field for Configuration {
     }
 }
 
-/// The codec for a configuration whose receiver need not be a member. It leaves out the secret.
+/// The codec for a configuration that may be sent to a receiver that is not a member. It leaves out
+/// the cluster's secret.
 pub struct WithoutSecret;
 
 impl Field<Configuration> for WithoutSecret {

@@ -25,8 +25,9 @@ use super::codec::Writer;
 /// The first two bytes of every frame. They reveal a peer that speaks another protocol, such as
 /// HTTP.
 pub const MAGIC: [u8; 2] = *b"KV";
-/// The version of the framing. The hellos name the versions of the payloads, so that programs of
-/// different releases can still explain why they reject each other.
+/// The version of the framing. The versions of the payloads are separate, and are named in the
+/// hello messages. So programs of different releases can still exchange frames that explain why
+/// they reject each other.
 pub const VERSION: u8 = 1;
 /// The size of a frame header, in bytes.
 pub const HEADER_BYTES: usize = 12;

@@ -29,13 +29,14 @@
 //! 1. **Data that is only displayed or counted** is decoded with [`Displayed`], which ignores
 //!    unknown fields. No other decoder does.
 //! 2. **A request** with an unknown field is rejected as unsupported, because the field could be a
-//!    condition. The connection stays open, also if it is a link over which the request was
-//!    relayed. A response has a new field or variant, such as a new error, only if the request has
-//!    used something new. So a node that has relayed the request can decode its response.
-//! 3. **Replicated data, and everything else that nodes decide by,** gains a field only with a new
-//!    [cluster version](super::cluster_version), which `#[since]` names. A write is embedded in its
-//!    log entry, so the leader rejects one that needs a later version than the cluster has. An
-//!    unknown field in the log stops the node.
+//!    condition that must not be ignored. The connection stays open, even if it is a link between
+//!    nodes over which the request was relayed. A response has a new field or variant, such as a
+//!    new error, only if the request has used something new. So a node that has relayed the request
+//!    can decode its response.
+//! 3. **Replicated data, and all other data on which nodes base decisions,** gains a field only
+//!    with a new [cluster version](super::cluster_version), which `#[since]` names. A write is
+//!    embedded in its log entry, so the leader rejects one that needs a later version than the
+//!    cluster has. An unknown field in the log stops the node.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

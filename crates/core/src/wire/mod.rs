@@ -40,10 +40,11 @@ pub const MAX_HELLO_BYTES: u32 = 16 << 10;
 /// maximum size, which a compare-and-set or an event with its previous value needs, and every valid
 /// transaction.
 pub const MAX_CLIENT_FRAME_BYTES: u32 = (2 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + (4 << 10)) as u32;
-/// The same limit while no transaction or value exceeds [`USUAL_REQUEST_BYTES`].
+/// The maximum frame payload to or from a client, in bytes, if no transaction or value exceeds
+/// [`USUAL_REQUEST_BYTES`].
 pub const USUAL_FRAME_BYTES: usize = 2 * (MAX_KEY_BYTES + USUAL_REQUEST_BYTES) + (4 << 10);
-/// The maximum payload of a response, in bytes. Only a value above
-/// [`USUAL_REQUEST_BYTES`] can make one larger, because a pair or an event is never split.
+/// The usual maximum payload of a response, in bytes. A response is larger only if it has a value
+/// above [`USUAL_REQUEST_BYTES`], because a pair or an event is never split.
 pub const MAX_RESPONSE_BYTES: usize = USUAL_FRAME_BYTES - (1 << 10);
 /// The maximum total size of the entries in one AppendEntries message. A single entry may be
 /// larger.

@@ -9,7 +9,7 @@ use super::network::{Fate, Rule};
 
 /// The most nodes in a cluster.
 const MAX_NODES: u64 = 5;
-/// The times that a message may travel, in percent of the heartbeat interval. With slower
+/// The allowed travel times of a message, in percent of the heartbeat interval. With slower
 /// messages, a second follower would often time out before the first has won its election.
 const TRAVEL_PERCENT: RangeInclusive<u64> = 10..=80;
 
@@ -23,9 +23,10 @@ pub(super) enum Action {
     Repeat(usize),
     /// Sends a read to a node. A local read takes the node's value without asking other nodes.
     Read { node: usize, key: String, is_local: bool },
-    /// Starts a client that keeps requesting a large value from a node, in place of an earlier one.
+    /// Starts a client that keeps requesting a large value from a node. It replaces any earlier
+    /// client of this kind.
     Download(usize),
-    /// Makes that client read its responses, or stop reading them.
+    /// Makes the client that `Download` started read its responses, or stop reading them.
     SetReading(bool),
     /// Kills a node with SIGKILL.
     Kill(usize),
@@ -37,7 +38,7 @@ pub(super) enum Action {
     Cut { ends: [usize; 2], is_cut: bool },
     /// Drops the message with this id.
     Drop(u64),
-    /// Replaces the rules of the network.
+    /// Replaces the rules that decide which messages are delivered, held or dropped.
     Rules(Vec<Rule>),
     /// Sets the time that a message travels, in percent of the heartbeat interval.
     Travel(u64),

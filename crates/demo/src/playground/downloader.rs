@@ -16,8 +16,8 @@ const KEY: Bytes = Bytes::from_static(b"big");
 const VALUE_BYTES: usize = 32 << 10;
 /// The time between two requests. At this rate, the node's buffer takes over a second to fill.
 const REQUEST_PERIOD: Duration = Duration::from_millis(40);
-/// The most reads from the socket in one tick, so that the buffer also empties slowly enough to be
-/// watched.
+/// The most reads from the socket in one tick. The limit makes the node's output buffer empty
+/// slowly enough to be watched.
 const READS_PER_TICK: usize = 4;
 
 /// The client, which sends its requests without waiting for their responses.
@@ -34,7 +34,7 @@ pub(super) struct Downloader {
 
 impl Downloader {
     /// Connects to the leader, which has the index `node` and listens on `address`, and writes the
-    /// value.
+    /// large value that the client then requests.
     pub(super) fn start(node: usize, address: &str) -> Result<Self> {
         let write = put("downloader", KEY, vec![b'.'; VALUE_BYTES].into())?;
         let connection = Connection::open(address, &[hello(), encode(1, write)].concat())
@@ -49,7 +49,8 @@ impl Downloader {
         })
     }
 
-    /// Sends a request if one is due after the time `elapsed`, and reads unless it has stopped.
+    /// Advances the client's time by `elapsed`. Sends a request if one is due, and reads responses
+    /// if `is_reading` is set.
     pub(super) fn advance(&mut self, elapsed: Duration) {
         let Some(connection) = &mut self.connection else { return };
         let mut is_open = true;
@@ -57,7 +58,8 @@ impl Downloader {
         if self.since_request >= REQUEST_PERIOD {
             self.since_request = Duration::ZERO;
             self.requests += 1;
-            // A local read needs no messages between the nodes, which would crowd the picture.
+            // Use a stale read. It needs no messages between the nodes, which would crowd the
+            // page's animation.
             let get = RequestBody::Get { key: KEY, stale: true };
             is_open = connection.send(&encode(self.requests, get)).is_ok();
         }

@@ -43,9 +43,10 @@ const MAX_BODY_BYTES: u64 = 2 << 10;
 const MAX_DISCARDED_BYTES: u64 = 1 << 20;
 /// How long a read or a write may block.
 const IO_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most snapshots that wait for one page.
+/// The most snapshots of the playground's state that are queued for one browser page.
 const MAX_QUEUED_SNAPSHOTS: usize = 256;
-/// Another site could otherwise show the page in a frame, and trick the user into clicking on it.
+/// The extra headers of every response. Without `X-Frame-Options`, another site could show the page
+/// in a frame, and trick the user into clicking on it.
 const HEADERS: [(&str, &str); 2] = [("X-Frame-Options", "DENY"), ("Cache-Control", "no-store")];
 
 /// Returns the playground's page: the live view in `view_html`, followed by the controls.
@@ -110,7 +111,8 @@ fn read_request(mut stream: &TcpStream) -> io::Result<Result<(Head, Vec<u8>), Re
 }
 
 /// Rejects a request that another site has caused. A browser names that site in `Origin`, which it
-/// sends with every `POST`. After DNS rebinding, the two headers agree, but `Host` is not loopback.
+/// sends with every `POST`. After DNS rebinding, `Origin` matches `Host`, but `Host` is then not a
+/// loopback name.
 fn check_origin(head: &Head) -> Result<(), Response> {
     head.check_host(&[])?;
     let is_allowed = match head.header("origin") {

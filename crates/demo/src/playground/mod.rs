@@ -2,7 +2,7 @@
 //!
 //! The page sends [`Action`]s through [`http`], and receives a snapshot of the [`Stage`] about 30
 //! times a second. The main thread owns all state, and the other threads only read and write
-//! sockets. The lecture's scenes and the history exist only in the page.
+//! sockets. The scripted scenes and the history of past states exist only in the page's JavaScript.
 
 mod action;
 mod connection;
@@ -28,17 +28,18 @@ use self::action::Action;
 use self::stage::Stage;
 use crate::DefaultTiming;
 
-/// The values of `--slow`. With less, [`TICK`] would be a large part of a heartbeat interval. With
-/// more, the nodes would reject the timeouts.
+/// The allowed values of `--slow`. With a lower one, [`TICK`] would be a large part of a heartbeat
+/// interval. With a higher one, the nodes would reject the resulting timeouts.
 pub(super) const SLOW_FACTORS: RangeInclusive<i64> = 5..=200;
 /// How often the messages between the nodes move.
 const TICK: Duration = Duration::from_millis(10);
-/// The shortest time between two snapshots for the page.
+/// The shortest time between two snapshots of the playground's state that are sent to the page.
 const SNAPSHOT_PERIOD: Duration = Duration::from_millis(30);
 
 /// A request from another thread to the main thread.
 enum Command {
-    /// Performs an action, and sends back the number of the cluster or the reason for a failure.
+    /// Performs an action. Sends back the number of the current cluster, which rises with each
+    /// reset, or the reason for a failure.
     Act(Action, Sender<Result<u64>>),
     /// Sends snapshots to a new viewer.
     Watch(SyncSender<String>),
@@ -48,7 +49,7 @@ enum Command {
 /// A page that receives snapshots.
 struct Viewer {
     snapshots: SyncSender<String>,
-    /// The number of the first report that this page has not received.
+    /// The number of the first event in `Reports` that this page has not received.
     next_report: u64,
 }
 

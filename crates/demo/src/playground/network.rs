@@ -1,8 +1,8 @@
 //! The network between the nodes, in which Raft's messages travel slowly enough to be watched.
 //!
-//! A message moves from 0 at its sender to 1 at its receiver, and is written to the receiver's
-//! socket only then. From [`MIDPOINT`] on, a cut link or a [`Rule`] can drop or hold it. Raft
-//! tolerates both lost and reordered messages.
+//! A message's position moves from 0 at its sender to 1 at its receiver, and the message is written
+//! to the receiver's socket only at 1. From [`MIDPOINT`] on, a cut link or a [`Rule`] can drop or
+//! hold it. Raft tolerates both lost and reordered messages.
 //!
 //! Other frames are not shown and take no time. A cut link drops the nodes' status messages too,
 //! but not their handshakes, so it carries messages again as soon as it is healed.
@@ -43,8 +43,8 @@ pub(super) enum Fate {
     Drop,
 }
 
-/// Decides the fate of certain messages. With rules, a scene does not depend on which timer happens
-/// to expire first.
+/// A rule that decides whether certain messages are delivered, held or dropped. With rules, a
+/// scripted scene does not depend on which timer happens to expire first.
 pub(super) struct Rule {
     /// The rule applies to a message whose description has all these fields and values.
     pub(super) pattern: Map<String, Value>,
@@ -72,8 +72,8 @@ pub(super) struct Network {
     heartbeat: Duration,
     packets: Receiver<Packet>,
     messages: Vec<InFlight>,
-    /// The ends of connections, which must not overtake the messages that were sent before them.
-    /// Each has the id of the first message after it.
+    /// The packets that close a connection, which must not overtake the messages that were sent
+    /// before them. Each is paired with the id of the first message that was sent after it.
     closes: Vec<(u64, Packet)>,
     cuts: BTreeSet<[usize; 2]>,
     /// The commands of the latest entries, by index and term, which together identify an entry.

@@ -1,5 +1,6 @@
-//! Collects the events of each node's live view, so that the page needs only one connection. A
-//! browser allows six per port, which five nodes and the playground would use up.
+//! Collects the events (here called reports) of each node's live view, so that the page needs only
+//! one connection. A browser allows six connections per port, which five nodes and the playground
+//! would use up.
 
 use std::collections::VecDeque;
 use std::io;
@@ -43,7 +44,8 @@ impl Reports {
         }
     }
 
-    /// Discards the kept reports. The numbering continues, because the viewers remain.
+    /// Discards the kept reports. The numbering continues, because the open pages remember how far
+    /// they have read.
     pub(super) fn clear(&mut self) {
         self.kept.clear();
     }

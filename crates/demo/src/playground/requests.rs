@@ -1,6 +1,7 @@
 //! The playground's client. It sends each request once, to one node, and shows that node's response.
 //!
-//! The client library would retry on other nodes, and so hide what a class is meant to see.
+//! The client library would retry on other nodes, and so hide the redirects and failures that the
+//! playground is meant to show.
 
 use std::collections::VecDeque;
 

@@ -19,7 +19,8 @@ use crate::{DefaultTiming, current_program};
 
 /// A node that has not been killed.
 struct Process {
-    /// A dead node has no proxy, so that connections to it are refused.
+    /// The node's proxy. It is dropped when the node is killed, so that connections to a dead node
+    /// are refused.
     _proxy: Proxy,
     events: Connection,
     is_frozen: bool,
@@ -27,9 +28,9 @@ struct Process {
 
 /// Whether the cluster as a whole runs.
 ///
-/// A node does not count the time in which it was stopped against its peers, provided that it had
-/// heard from them shortly before. After a pause, the nodes must therefore exchange a heartbeat
-/// before the next one. Otherwise, the second pause would cause an election.
+/// A node does not count the time in which it was stopped towards its election timeout, provided
+/// that it had heard from its peers shortly before. After one pause, the nodes must therefore
+/// exchange a heartbeat before the next pause. Otherwise, the second pause would cause an election.
 #[derive(Clone, Copy, PartialEq)]
 enum Playback {
     Running { may_pause_at: Instant },
@@ -40,7 +41,8 @@ enum Playback {
 /// One cluster and everything that has been done to it. Only the main thread may use it, because
 /// Linux kills a node when the thread that started it exits.
 pub(super) struct Stage {
-    /// Counts the clusters, so that the page notices a new one.
+    /// The number of this cluster, which rises with each reset, so that the page notices a new
+    /// cluster.
     number: u64,
     slow: u32,
     timing: DefaultTiming,
@@ -135,7 +137,8 @@ impl Stage {
                 }
             }
             Action::Resume => {
-                // Allow for a round trip, with a margin.
+                // Do not pause again until the nodes have exchanged a heartbeat, which takes a
+                // round trip plus a margin.
                 let may_pause_at = Instant::now() + self.network.travel_time() * 5 / 2;
                 self.playback = Playback::Running { may_pause_at };
                 self.stop_or_continue()?;
@@ -171,7 +174,8 @@ impl Stage {
         Ok(())
     }
 
-    /// Returns the state for a page, with the reports from `next_report` on, which it advances.
+    /// Returns the playground's state for a page, with the nodes' events from the number
+    /// `next_report` on. Advances `next_report` past them.
     pub(super) fn snapshot(&self, next_report: &mut u64) -> Value {
         let conditions = self.processes.iter().map(|process| match process {
             None => "dead",

@@ -16,8 +16,8 @@ const KEPT_BYTES: usize = 1 << 10;
 const SEALED_BYTES: usize = 64 << 10;
 
 /// A socket with input and output buffers and its readiness state. The stream does not interpret
-/// the bytes. With TLS, both buffers hold plaintext. An owner names the socket's type `S` if it
-/// needs that type's other methods, or moves the stream to another thread.
+/// the bytes. With TLS, both buffers hold plaintext. The socket is a trait object by default. Use a
+/// concrete type `S` to call that type's other methods, or to move the stream to another thread.
 ///
 /// Invariants: `readable` and `writable` are false only if the last read or write showed that the
 /// socket is not ready, and no event has arrived since. `read_closed` and `write_closed` are never

@@ -83,11 +83,11 @@ pub enum Operation {
         id: LeaseId,
         /// How long the lease lives after its grant and after each renewal, in milliseconds.
         ttl_ms: u64,
-        /// The caller of a proxy whose share the lease uses, within the share of the write's
-        /// sender. A proxy cannot count its callers' leases itself, because they outlive it and
-        /// expire without notice.
+        /// If a proxy sent the write, the proxy's caller, whose share of the lease limit the lease
+        /// counts against. That share lies within the proxy's own. A proxy cannot count its
+        /// callers' leases itself, because they outlive it and expire without notice.
         caller: Caller,
-        /// The address of that caller, which `kv_client locks` shows.
+        /// The address of the proxy's caller, which `kv_client locks` shows.
         caller_address: Option<SocketAddr>,
     },
     /// Ends a lease and deletes its keys in one revision.
@@ -100,8 +100,8 @@ pub enum Operation {
         /// The oldest revision that can still be read or watched afterwards.
         revision: Revision,
     },
-    /// Sets how long a revision stays in the history after the next one, unless its space is needed
-    /// earlier.
+    /// Sets how long a revision stays in the history after the next revision is created, unless its
+    /// space is needed earlier.
     SetHistoryAge {
         /// The new limit, in milliseconds of cluster time.
         max_age_ms: u64,
@@ -137,10 +137,10 @@ pub enum Outcome {
     },
     /// The transaction was applied, with these results.
     Txn(TxnResult),
-    /// The transaction was applied, but its pairs exceed a response, take too long to compute, or
-    /// are no longer in the history. This outline has its branches and its numbers of deleted keys,
-    /// but no pairs and no counts of ranges. The client reads those with
-    /// [`RequestBody::ResultPage`](super::RequestBody::ResultPage).
+    /// The transaction was applied, but its key-value pairs are omitted: they exceed a response,
+    /// take too long to compute, or are no longer in the history. This *outline* says which
+    /// branches ran and how many keys were deleted, but has no pairs and no counts of ranges. The
+    /// client reads those with [`RequestBody::ResultPage`](super::RequestBody::ResultPage).
     Outline(TxnResult),
     /// The lease was created.
     LeaseGranted {
@@ -169,23 +169,25 @@ pub enum Command {
         /// The write itself.
         write: Write,
     },
-    /// Changes the tokens, or the root password.
+    /// Changes the login tokens, or the root password.
     Users(UserCommand),
     /// Removes the ephemeral sessions and the tokens that have expired as of this entry's
     /// timestamp.
     ExpireSessions,
-    /// Makes the deadline of each of these leases local to the leader, which renews them in its
-    /// memory for the rest of its term.
+    /// Renews these leases, and lets the leader renew them again in its memory, without further log
+    /// entries, for the rest of its term.
     RenewLeases(Vec<LeaseId>),
-    /// Ends a lease, unless an entry after the one at the index `version` has renewed it, or has
-    /// granted its id again.
+    /// Ends a lease. Has no effect if an entry after the index `version` has renewed the lease, or
+    /// has granted its id again.
     ExpireLease {
         /// The id of the lease.
         id: LeaseId,
-        /// The index of the last entry that had granted or renewed it when the leader decided.
+        /// The index of the last entry that had granted or renewed the lease when the leader
+        /// decided to expire it.
         version: LogIndex,
     },
-    /// Only logs the cluster time, from which the next leader resumes.
+    /// Changes nothing, and only records the cluster time in the log. The next leader resumes the
+    /// clock from there.
     Timestamp,
     /// Sets the limits on stored data. The leader derives them from the voters' memory and disks.
     SetStorageLimits(StorageLimits),
@@ -199,8 +201,8 @@ pub struct StorageLimits {
     pub quota_bytes: u64,
     /// A further limit on the history, while voters are low on disk space or memory.
     pub history_bytes: u64,
-    /// A further limit on the keys, values and leases, while the majority needs a voter that cannot
-    /// hold the quota.
+    /// A further limit on the keys, values and leases. It applies while there is no majority
+    /// without a voter that lacks the capacity for the whole quota.
     pub live_bytes: u64,
 }
 

@@ -1,4 +1,5 @@
-//! The pages in which an operator reads what fills the store, and who keeps its leased keys alive.
+//! The paged responses behind `kv_client du` and `kv_client locks`, which show what fills the store
+//! and who keeps its leased keys alive.
 //!
 //! A node limits the work of each page, and keeps nothing between pages. Each page shows the store
 //! as it is when that page is read.
@@ -14,16 +15,17 @@ use super::prefix::shared_length;
 use super::range::{ITEM_BYTES, MAX_BOUND_BYTES};
 use crate::limited_fields::Key;
 
-/// What some keys and their history count as stored. See [`quota`](super::quota).
+/// The space that a group of keys and their history use, counted as for the
+/// [`quota`](super::quota).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpaceUsage {
     /// The number of keys that exist.
     pub keys: u64,
-    /// What those keys count towards the quota, in bytes.
+    /// The bytes that the existing keys count towards the quota.
     pub live_bytes: u64,
     /// The number of puts and deletions in the history, including those of deleted keys.
     pub changes: u64,
-    /// What those changes count towards the size of the history, in bytes.
+    /// The bytes that the puts and deletions count towards the size of the history.
     pub history_bytes: u64,
 }
 
@@ -47,16 +49,16 @@ impl AddAssign for SpaceUsage {
 /// The usage of the keys that share the next segment after the requested prefix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SegmentUsage {
-    /// The [segments](super::prefix) that all those keys share after the prefix, up to the next `/`
-    /// or `:` at most. It is empty for the key that equals the prefix.
+    /// The [segments](super::prefix) that all keys of this group share after the requested prefix,
+    /// up to the next `/` or `:` at most. It is empty for the key that equals the prefix.
     pub segment: Bytes,
-    /// The usage of those keys.
+    /// The space that the keys of this group use.
     pub usage: SpaceUsage,
 }
 
 impl SegmentUsage {
-    /// Adds the `usage` of further keys, which continue with `rest` after `prefix`, if they belong
-    /// to this segment. Returns whether they do.
+    /// Adds `usage` to this segment if it is the usage of further keys of this segment, and returns
+    /// whether it is. Those keys consist of `prefix` followed by `rest`.
     pub fn absorb(&mut self, prefix: &[u8], rest: &[u8], usage: SpaceUsage) -> bool {
         let Some(length) = shared_length(prefix, &self.segment, rest) else { return false };
         self.segment.truncate(length);
@@ -70,8 +72,8 @@ impl SegmentUsage {
 pub struct UsageCursor {
     /// The first key to count.
     pub key: Bytes,
-    /// The first revision whose change of that key is counted. One key can have more changes than
-    /// fit in a page.
+    /// The first revision whose change of `key` is counted. It is needed because one key can have
+    /// more changes than fit in a page.
     pub revision: Revision,
 }
 
@@ -98,7 +100,7 @@ impl UsagePage {
 /// The way by which the last grant or renewal of a lease has reached the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseOrigin {
-    /// The current leader has no record of one.
+    /// The current leader has no record of a grant or renewal of the lease.
     Unknown,
     /// A connection from this `HOST:PORT`, which belongs to a client or to a gateway.
     Address(String),
@@ -117,7 +119,8 @@ pub struct LeasedKey {
     pub value_bytes: u64,
     /// The time since the key was created, in milliseconds of cluster time.
     pub age_ms: u64,
-    /// Whether `age_ms` is exact. It is a lower limit once the history has dropped the creation.
+    /// Whether `age_ms` is exact. It is only a lower limit once the key's creation has been dropped
+    /// from the history.
     pub is_age_exact: bool,
     /// The key's lease.
     pub lease: LeaseId,
@@ -132,7 +135,7 @@ pub struct LeasedKey {
     /// The user that last granted or renewed the lease or, if `origin` is unknown, the user that
     /// the lease is charged to. It is `None` if there is no such user.
     pub user: Option<String>,
-    /// The way by which that request has reached the leader.
+    /// The way by which the lease's last grant or renewal has reached the leader.
     pub origin: LeaseOrigin,
 }
 

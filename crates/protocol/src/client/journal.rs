@@ -25,7 +25,8 @@ pub enum JournalRequest {
         name: String,
         /// The user's password.
         password: Secret,
-        /// The caller whose turn the check uses, as in a login.
+        /// The proxy's caller for which the password is checked. As with logins, callers take turns
+        /// at these checks.
         caller: Caller,
     },
     /// Reports for which caller a gateway has performed an action. The response is empty.
@@ -51,7 +52,8 @@ pub struct Journal {
 pub struct Record {
     /// The time on that node's clock, in milliseconds since the Unix epoch.
     pub unix_ms: u64,
-    /// The term that the observation is about. For a change, that is the term of its log entry.
+    /// The term that the observation is about. For a change of users or members, that is the term
+    /// of its log entry.
     pub term: Term,
     /// What the node observed.
     pub fact: Fact,
@@ -89,7 +91,8 @@ pub enum Fact {
         message: String,
         /// The user that requested the action, if the node knows one.
         user: Option<String>,
-        /// The member that the action has changed, if any. It may publish its name only later.
+        /// The member that the action has changed, if any. It is recorded by id, because the member
+        /// may publish its name only later.
         member: Option<NodeId>,
     },
     /// A client requested an action, which may have failed afterwards.
@@ -105,9 +108,9 @@ pub enum Fact {
     },
     /// The node began or ceased to have warnings of one kind about one member.
     Warned {
-        /// The warning, as it was at its beginning.
+        /// The warning, as it was when it began.
         warning: Warning,
-        /// Whether this record is about its end.
+        /// Whether this record marks the end of the warning instead of its beginning.
         has_ended: bool,
     },
 }
@@ -127,12 +130,12 @@ pub enum Action {
 
 /// Why the cluster needed a new leader.
 ///
-/// The nodes can give different causes for one election, and the greatest is the most informative.
-/// A leader that was cut off only appears unresponsive to the others, for example, and one that has
-/// shut down can appear to have crashed.
+/// The nodes can give different causes for one election. The variants are ordered so that a later
+/// one is more informative. For example, a leader that was cut off only appears unresponsive to the
+/// others, and one that has shut down can appear to have crashed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum VacancyCause {
-    /// The leader saw a later term, and does not know why that began.
+    /// The leader saw a later term, and does not know why that term began.
     Deposed,
     /// The node has not known a leader since it started.
     Start,
@@ -152,7 +155,8 @@ pub enum VacancyCause {
     Stalled(u64),
     /// The leader stepped down after a log sync had hung for this many milliseconds.
     HungDisk(u64),
-    /// The leader decided to transfer leadership. The text completes "because".
+    /// The leader decided to transfer leadership. The text is the reason, worded to follow
+    /// "because".
     SteppedAside(String),
     /// The leader transferred leadership at a client's request.
     Requested,
@@ -160,7 +164,8 @@ pub enum VacancyCause {
     ShutDown,
 }
 
-/// A group of records that share a limit, so that a flood of one kind displaces no other.
+/// A group of journal records that share a limit, so that a flood of records of one topic displaces
+/// none of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topic {
     /// Elections, their causes, and requests to transfer leadership.

@@ -1,7 +1,8 @@
 //! The renewal of many leases in one request.
 //!
 //! A renewal waits for a commit, and the requests in flight on a connection are limited. Without
-//! batches, the speed of the disks would therefore limit the number of leases.
+//! batches, the speed of the disks would therefore limit how many leases one connection can keep
+//! alive.
 
 use kvstore_core::types::LeaseId;
 use kvstore_core::wire::MAX_ADDRESS_BYTES;
@@ -20,7 +21,7 @@ pub struct LeaseBatch {
 /// The leases that one user renews in a [`LeaseBatch`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaseGroup {
-    /// The user, or `None` for the user of the request.
+    /// The proof of the user that renews these leases, or `None` for the user of the request.
     pub proof: Option<Proof>,
     /// The leases to renew. There is at least one.
     pub ids: Vec<LeaseId>,

@@ -138,10 +138,10 @@ pub struct MemberInfo {
 pub struct Roster {
     /// The committed configuration or, for a stale request, the latest one in the node's log.
     pub configuration: Configuration,
-    /// The node's term and the configuration's index, on which a change can be based if the node is
-    /// the leader.
+    /// The node's term and the configuration's index. If the node is the leader, a client can send
+    /// them with a `ChangeMembers` request.
     pub seen: SeenMembers,
-    /// The leader of that term, if the node knows it.
+    /// The leader of the term in `seen`, if the node knows it.
     pub leader: Option<NodeId>,
     /// The members that respond to the leader and are at most one second behind it. A follower
     /// lists only itself.

@@ -8,8 +8,8 @@ use kvstore_core::wire::{DecodeError, DecodeResult, MAX_ADDRESS_BYTES, Reader, W
 
 /// The names of those members that have one.
 ///
-/// The code that words a message inserts the names, with [`label`](Self::label). An id in a
-/// suggested command stays an id, because names need not be unique.
+/// Code that builds a message inserts the names with [`label`](Self::label). A command that a
+/// message suggests uses ids instead, because names need not be unique.
 ///
 /// Invariant: a name has no control characters, and at most [`MAX_ADDRESS_BYTES`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,8 +89,9 @@ impl MemberNames {
         nodes_in_words(&Vec::from_iter(ids.iter().map(|id| self.label(*id))))
     }
 
-    /// Returns ` name="m1"`, or an empty string if the member `id` has no name. A log line with a
-    /// field `id=` ends with this. The field itself keeps the id, because scripts parse it.
+    /// Returns a field such as ` name="m1"`, or an empty string if the member `id` has no name.
+    /// Append it to a log line that has an `id=` field. That field keeps the numeric id, because
+    /// scripts parse it.
     #[must_use]
     pub fn log_field(&self, id: NodeId) -> String {
         self.get(id).map(|name| format!(" name={name:?}")).unwrap_or_default()

@@ -7,7 +7,8 @@
 //! Where a segment ends does not depend on the rest of the key. The keys that share a segment are
 //! therefore adjacent in key order, and can be added up in one pass with fixed memory.
 
-/// The most levels in the result of [`prefix_of`]. Three reach Kubernetes' namespaces.
+/// The most levels in the result of [`prefix_of`]. Three are enough to include a Kubernetes
+/// namespace, as in `/registry/pods/default/`.
 const MAX_LEVELS: usize = 3;
 /// [`prefix_of`] looks at no more than this many bytes of a key.
 const MAX_PREFIX_BYTES: usize = 127;
@@ -57,9 +58,9 @@ pub fn shared_length(prefix: &[u8], first: &[u8], second: &[u8]) -> Option<usize
 
 /// Returns the one prefix under which a key, or a range that starts at it, is counted.
 ///
-/// That is the key's first three levels, but none after a colon, where an id usually follows. For a
-/// key without levels, it is the first segment. The result is never empty: it is a zero byte for a
-/// range of all keys, as in etcd's API.
+/// The prefix is the key's first three levels, each of which ends with `/` or `:`. It stops at a
+/// colon, because an id usually follows there. For a key without levels, it is the first segment.
+/// The result is never empty: it is a zero byte for a range of all keys, as in etcd's API.
 #[must_use]
 pub fn prefix_of(key: &[u8]) -> &[u8] {
     if key.is_empty() {

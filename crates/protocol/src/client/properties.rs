@@ -31,7 +31,7 @@ pub enum Timing {
     Now,
     /// Once the node has applied a read index, which makes the request linearizable.
     Read,
-    /// With the turn's other reads, but without a read index.
+    /// Together with the turn's other reads, but without waiting for a read index.
     Stale,
     /// After the node has read its clock again, because a TTL must not start before the request
     /// arrived.
@@ -76,7 +76,8 @@ pub enum Subject<'a> {
     Lease(&'a LeaseId, &'a Option<Bytes>),
     /// The list of all leases.
     Leases,
-    /// An operator's walk over all keys with a prefix, and the key at which its page starts.
+    /// One page of an operator's walk over all keys with a prefix. The fields are the prefix, and
+    /// the key at which the page starts.
     Inspection(&'a Bytes, &'a Bytes),
     /// The renewal of a lease.
     Renewal(&'a LeaseId),
@@ -84,8 +85,8 @@ pub enum Subject<'a> {
     Renewals(&'a LeaseBatch),
     /// A read of the users and roles.
     Users(&'a UserQuery),
-    /// The state of the cluster, or the watches that the connection was already permitted to
-    /// create.
+    /// A request that needs no permission, such as a read of the cluster's state, or a message
+    /// about watches that the connection was already permitted to create.
     Status,
     /// The administration of the cluster.
     Admin,

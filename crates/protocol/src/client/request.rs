@@ -36,17 +36,17 @@ pub struct Request {
 pub struct RequestOptions {
     /// A leader that did not respond to the client. The node should not redirect the client there.
     pub unresponsive_leader: Option<UnresponsiveLeader>,
-    /// The user for whom the request is made.
+    /// The user that makes the request.
     pub requester: Requester,
     /// The largest result to return, as [`payload_bytes`](super::ResponseBody::payload_bytes)
     /// counts it. A larger one fails with [`ResultTooLarge`](super::StoreError::ResultTooLarge).
     /// Responses share a connection, so a client can use this to keep large ones from delaying
     /// small ones. It is allowed only if the request [can be limited](RequestBody::can_be_limited).
     pub max_result_bytes: Option<u32>,
-    /// The log index that a read must reflect, if it need not be any newer. A node that has applied
-    /// that index, and has caught up since its start, serves the read without asking the leader.
-    /// Any other node serves it linearizably. It is allowed only if the request
-    /// [can be local](RequestBody::can_be_local).
+    /// Allows a read to be served locally, provided that it reflects the log up to this index. A
+    /// node that has applied that index, and has caught up since its start, serves the read without
+    /// asking the leader. Any other node serves it linearizably. The option is allowed only if the
+    /// request [can be local](RequestBody::can_be_local).
     pub local_after: Option<LogIndex>,
     /// The IPv6 or mapped IPv4 address of the caller for which a gateway sends the request. It only
     /// decides under which address [`top`](super::load) shows the request's work.
@@ -60,9 +60,9 @@ pub struct UnresponsiveLeader {
     pub id: NodeId,
     /// The term in which that node was the leader.
     pub term: Term,
-    /// Whether the client has concluded that only its link to this leader is at fault. A follower
-    /// of this leader then relays the request, instead of holding it until another leader is
-    /// elected.
+    /// Whether the client has concluded that the leader is alive, and that only its own connection
+    /// to the leader is at fault. A follower of this leader then relays the request, instead of
+    /// holding it until another leader is elected.
     pub relay: bool,
 }
 
@@ -95,8 +95,8 @@ pub enum RequestBody {
     /// metrics. Only the client knows this, because it can still fail after the last chunk was
     /// sent.
     RecordBackup,
-    /// Requests the receiving node's [reports of the load](super::load), and makes it keep
-    /// counting.
+    /// Requests the receiving node's [reports of the load](super::load), and makes it keep counting
+    /// its load.
     Top {
         /// The number of the last report that the client has, or `None` to begin with the next.
         after: Option<u64>,
@@ -137,7 +137,7 @@ pub enum RequestBody {
         /// Whether to respond immediately from the node's local state, which may be out of date.
         stale: bool,
     },
-    /// Reads a later page of a range, or one page of the pairs that an
+    /// Reads a later page of a range, or one page of the pairs that a transaction's
     /// [outline](super::Outcome::Outline) omits. Unlike a [`Range`](Self::Range), it may read a
     /// compacted revision, if the node has retained it.
     ResultPage {
@@ -229,7 +229,8 @@ pub enum RequestBody {
         /// At least 128 random bits. The client chooses them, so that every attempt creates the
         /// same token.
         token: Secret,
-        /// The caller of a proxy whose turn the login uses, or [`Caller::NONE`].
+        /// The proxy's caller that logs in, or [`Caller::NONE`]. Callers take turns at the password
+        /// checks.
         caller: Caller,
     },
     /// Requests the hash for a user's new password. If that is the current password, the response
@@ -239,7 +240,7 @@ pub enum RequestBody {
         name: String,
         /// The new password, of at most 72 bytes.
         password: Secret,
-        /// A random number.
+        /// A random salt for the new hash.
         salt: u128,
     },
     /// Reads the users and roles.
@@ -312,8 +313,8 @@ impl RequestBody {
     /// Returns whether this is a stale read of keys or the first request of a watch, which may
     /// have a [`local_after`](RequestOptions::local_after).
     ///
-    /// A resumed watch is always linearizable. A node that is cut off ends its watches, and would
-    /// otherwise create and end them again and again.
+    /// A resumed watch is always linearizable. A node that is cut off ends its watches, so if it
+    /// could resume them locally, it would create and end them again and again.
     #[must_use]
     pub fn can_be_local(&self) -> bool {
         match self {

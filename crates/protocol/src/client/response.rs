@@ -84,7 +84,7 @@ pub enum ResponseBody {
     /// The responding node's reports of the load.
     Top(LoadReports),
     /// Asks a gateway for its [report of the load](super::load::LoadReport). The node sends it with
-    /// id 0, and only to a gateway that has offered reports.
+    /// id 0, and only to a gateway whose hello has set `sends_reports`.
     ReportWanted,
     /// The requested part of the responding node's journal.
     Journal(Journal),
@@ -99,7 +99,8 @@ pub enum ResponseBody {
     Range(RangeResult),
     /// The result of a read-only transaction.
     Txn(TxnResult),
-    /// The result of a read-only transaction without its pairs. See [`Outcome::Outline`].
+    /// The result of a read-only transaction without its key-value pairs, which the client must
+    /// read separately. See [`Outcome::Outline`].
     Outline(TxnResult),
     /// The state of the history, and of the quota that it shares with the live data.
     History(HistoryInfo, QuotaStatus),
@@ -161,7 +162,8 @@ pub struct HistoryInfo {
     pub max_bytes: u64,
     /// The age of the oldest change in the history, in milliseconds of cluster time.
     pub age_ms: u64,
-    /// How long a revision is kept after the next one, in milliseconds of cluster time.
+    /// How long a revision is kept after the next revision is created, in milliseconds of cluster
+    /// time.
     pub max_age_ms: u64,
 }
 

@@ -117,7 +117,8 @@ pub struct Warning {
     pub message: String,
 }
 
-/// The kind of a [`Warning`]. The most severe kind comes first, and is the least.
+/// The kind of a [`Warning`]. The variants are ordered by severity, so the most severe kind sorts
+/// first.
 ///
 /// [`NodeStatus::warnings`] omits the kinds that follow from the status's other fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -136,7 +137,7 @@ pub enum WarningKind {
     UnusedFiles,
     /// The reporting node has no connection to the member.
     Unreachable,
-    /// The member cannot hold the cluster's quota, so it may run out of memory.
+    /// The member has too little capacity for the cluster's quota, so it may run out of memory.
     Small,
     /// A certificate of the member expires soon, or cannot be reloaded.
     Certificate,

@@ -89,7 +89,8 @@ pub enum StoreError {
     /// The write would grow the keys, values and leases beyond the cluster's quota.
     #[error("the write would exceed the cluster's quota of {quota_bytes} bytes; delete keys")]
     QuotaExceeded {
-        /// The cluster's quota in bytes, or the lower limit of a voter that the majority needs.
+        /// The cluster's quota in bytes. If there is no majority without a voter that can hold
+        /// less, it is that voter's lower limit.
         quota_bytes: u64,
     },
     /// The user may not make the request, or a change of the users is invalid.

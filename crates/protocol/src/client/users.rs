@@ -70,7 +70,7 @@ impl Field for Secret {
 /// How a request shows who its user is. Nodes ignore it while authentication is off.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Proof {
-    /// The caller of a proxy has presented nothing.
+    /// The caller of a proxy has presented no token and no certificate.
     Missing,
     /// The token of an earlier [`LogIn`](super::RequestBody::LogIn).
     Token(Secret),
@@ -81,7 +81,8 @@ pub enum Proof {
 
 layout! { enum Proof "proof" { 0 => Missing, 1 => Token(token), 2 => Certificate(name) } }
 
-/// The party for which a request is made. The default is the connection itself, without a user.
+/// The user on whose behalf a request is made. The default names no user, so the request is made
+/// for the connection itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requester {
     /// The user. If this is set, even a request for the status needs a valid user.
@@ -91,7 +92,8 @@ pub struct Requester {
 }
 
 impl Requester {
-    /// Returns the requester that is just the user of `proof`.
+    /// Returns a requester for the user that `proof` identifies, which need not have the role
+    /// `root`.
     #[must_use]
     pub fn user(proof: Proof) -> Self {
         Self { proof: Some(proof), needs_root: false }
@@ -125,7 +127,7 @@ pub enum Access {
     Read,
     /// Putting and deleting.
     Write,
-    /// Both of the others.
+    /// Both `Read` and `Write`.
     ReadWrite,
 }
 
@@ -147,20 +149,21 @@ pub struct Grant {
 
 layout! { struct Grant { keys, access } }
 
-/// A change of the users, the roles or the switch. Names must be [valid](is_valid_name).
+/// A change of the users, the roles, or whether authentication is on. Names must be
+/// [valid](is_valid_name).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserChange {
     /// Turns authentication on. The user [`ROOT`] must have the role of that name.
     Enable,
     /// Turns authentication off, and ends all tokens.
     Disable,
-    /// Adds a user with a hash from [`HashPassword`](super::RequestBody::HashPassword), or one that
-    /// can never have a password.
+    /// Adds a user with a password hash from [`HashPassword`](super::RequestBody::HashPassword).
+    /// With `None`, adds a user that can never have a password.
     AddUser(String, Option<Secret>),
     /// Deletes a user, and ends its tokens.
     DeleteUser(String),
-    /// Replaces a user's hash, and ends its tokens if that differs. A user without a password keeps
-    /// having none.
+    /// Replaces a user's password hash, and ends the user's tokens if the new hash differs. A user
+    /// without a password keeps having none.
     SetPassword(String, Secret),
     /// Gives a role to a user.
     GrantRole {
@@ -205,7 +208,7 @@ layout! {
 /// A linearizable read of the users and roles.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserQuery {
-    /// Requests [`UserReport::Switch`].
+    /// Requests whether authentication is on, as a [`UserReport::Switch`].
     Switch,
     /// Lists the name of the request's user, or nothing if authentication is off. Every user may
     /// ask.
@@ -214,9 +217,9 @@ pub enum UserQuery {
     Users,
     /// Lists the names of all roles.
     Roles,
-    /// Lists the roles of a user, which that user may do too.
+    /// Lists the roles of a user. Users may ask this about themselves.
     RolesOf(String),
-    /// Lists the grants of a role, which its users may do too.
+    /// Lists the grants of a role. Users may ask this about their own roles.
     GrantsOf(String),
 }
 
@@ -234,7 +237,7 @@ layout! {
 /// The result of a [`UserQuery`] or of [`HashPassword`](super::RequestBody::HashPassword).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum UserReport {
-    /// The state of the whole table.
+    /// Whether authentication is on, and the revision of the table of users and roles.
     Switch {
         /// Whether requests need a user.
         is_enabled: bool,
@@ -267,8 +270,8 @@ pub enum UserCommand {
     LogIn {
         /// The user's name.
         name: String,
-        /// The hash that the password has matched. The login fails if the user has another one by
-        /// now.
+        /// The hash that the password has matched. The login fails if the user's hash has changed
+        /// since then.
         hash: Secret,
         /// The new token.
         token: TokenId,
@@ -286,8 +289,8 @@ pub enum UserCommand {
     SetRoot {
         /// The hash of the password.
         hash: Secret,
-        /// The revision that the table must have, so that a delayed command cannot undo a later
-        /// change.
+        /// The revision that the table of users must have, so that a delayed command cannot undo a
+        /// later change.
         revision: u64,
     },
 }
@@ -366,7 +369,7 @@ pub enum AuthError {
          {MAX_USER_TABLE_BYTES} bytes; delete some"
     )]
     TableFull,
-    /// The node cannot check a password by itself, because its users may be out of date.
+    /// The node cannot check a password by itself, because its table of users may be out of date.
     #[error(
         "the node cannot check passwords, because it has not caught up with a leader; read its log \
          instead"

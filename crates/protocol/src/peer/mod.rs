@@ -51,7 +51,7 @@ pub enum PeerMessage {
     /// The sender's latest configuration, committed or not, from which a lagging member learns the
     /// addresses of the others, and their keys.
     Introduction(Configuration),
-    /// Asks the leader to propose a command.
+    /// Asks the leader to propose a command about users, such as a renewal of login tokens.
     Users(UserCommand),
     /// Informs the target of a leadership transfer that a client has requested it.
     ManualTransfer,

@@ -7,13 +7,15 @@ use kvstore_core::wire::{Bytes, MAX_MEMBERS};
 /// A probe of a link, or its echo.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkProbe {
-    /// Whether this is the response to a probe, which repeats its time and its padding.
+    /// Whether this is the response to a probe. The response repeats the probe's `sent_at` and
+    /// `padding`.
     pub is_echo: bool,
     /// When the probe was sent, in nanoseconds on its sender's clock.
     pub sent_at: u64,
-    /// Bytes without a meaning. A probe without any measures the round trip.
+    /// Filler bytes that make the probe large. A probe without padding measures the round trip.
     pub padding: Bytes,
-    /// In an echo, how many milliseconds padding has added to the sender's own probes of each link.
+    /// In an echo, the sender's own measurements: for its link to each member, how many
+    /// milliseconds longer a padded probe has taken than an empty one.
     pub delays: Vec<(Member, u64)>,
 }
 

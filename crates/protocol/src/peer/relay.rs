@@ -7,8 +7,8 @@ use kvstore_core::wire::{Bytes, DecodeResult, Reader, Writer};
 
 use crate::client::{Request, RequestError, Response};
 
-/// A request from a client that cannot reach the leader. The sender has checked what it claims
-/// about its caller, and never sends this message twice.
+/// A request from a client that cannot reach the leader. The relaying follower has already checked
+/// what the request claims about its caller, and never sends this message twice.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RelayRequest {
     /// The sender's boot number. The response repeats it, because request ids start again after a

@@ -70,7 +70,7 @@ pub trait Disk: Debug {
     /// Returns the path of the file `name`, for use in messages.
     fn path_of(&self, name: &str) -> String;
 
-    /// Returns the file that another process would find at the path of `name` now.
+    /// Returns the id of the file that another process would find at the path of `name` now.
     fn look_up(&mut self, _name: &str) -> io::Result<FileId> {
         Err(ErrorKind::Unsupported.into())
     }
@@ -114,7 +114,7 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Makes all earlier writes to the file durable.
     fn sync(&self) -> io::Result<()>;
 
-    /// Returns what [`Disk::look_up`] returns for this file.
+    /// Returns this file's id, which can be compared with the result of [`Disk::look_up`].
     fn id(&self) -> io::Result<FileId> {
         Err(ErrorKind::Unsupported.into())
     }
@@ -189,8 +189,8 @@ const LOCK: &str = "lock";
 pub struct FileDisk {
     path: PathBuf,
     directory: Arc<File>,
-    /// The open lock file. `None` for a backup's directory, and for a directory without that file
-    /// that this process has not occupied.
+    /// The open lock file. It is `None` for a backup's directory. It is also `None` if a data
+    /// directory has no lock file yet, until `occupy` creates one.
     lock: Option<Arc<File>>,
     is_read_only: bool,
     workers: Option<Workers>,
@@ -356,9 +356,9 @@ fn lock_directory(path: &Path, taken: Result<(), TryLockError>) -> OpenResult {
     }
 }
 
-/// Returns the `result` of a sync, unless it only says that the file system cannot sync, as many
-/// network shares cannot. Use it only outside a data directory, where no acknowledged write depends
-/// on the sync.
+/// Returns the `result` of a sync, but turns it into `Ok` if the file system does not support
+/// syncing, as on many network shares. Use this only outside a data directory, where no
+/// acknowledged write depends on the sync.
 ///
 /// # Errors
 /// Returns every other error in `result`.
@@ -378,11 +378,10 @@ fn parent_of(path: &Path) -> &Path {
 fn create_durably(path: &Path) -> io::Result<()> {
     let parent = parent_of(path);
     if path.is_dir() {
-        // An earlier process may have crashed between creating the directory and syncing its
-        // parent. Creating the directory would have required access to the parent. If the parent
-        // cannot be opened, kvstore therefore did not create the directory, and there is nothing to
-        // sync.
-        // The same holds if the parent cannot be synced, as in a read-only file system image.
+        // Sync the parent, because an earlier process may have crashed after creating the directory
+        // and before that sync. If the parent cannot be opened, kvstore cannot have created the
+        // directory, so there is nothing to sync. The same holds if the parent cannot be synced, as
+        // in a read-only file system image.
         return File::open(parent).map_or(Ok(()), |parent| ignore_unsupported(parent.sync_all()));
     }
     create_durably(parent)?;

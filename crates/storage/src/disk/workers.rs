@@ -9,8 +9,9 @@ use kvstore_core::worker::{Wake, Worker};
 use super::FileDisk;
 use crate::{FinishedJob, Job, JobKind};
 
-/// The capacity of each worker's job queue. Only the queue of drops can fill up, because the other
-/// jobs are limited in number or submitted only after the previous one has completed.
+/// The capacity of each worker's job queue. Only the queue for `JobKind::Drops` can fill up,
+/// because the other jobs are limited in number or submitted only after the previous one has
+/// completed.
 const MAX_JOBS: usize = 256;
 
 /// How long the event loop waits for a log write before it continues without the result. Requests
@@ -44,14 +45,14 @@ impl Workers {
         Ok(Self(workers))
     }
 
-    /// Queues a job on the worker for its kind. Returns the result of a log write that completes
-    /// within [`LOG_WAIT`].
+    /// Queues a job on the worker for its kind. Returns the job's result if it is a log write that
+    /// completes within [`LOG_WAIT`], and `None` otherwise.
     pub(super) fn begin(&self, job: Job) -> Option<FinishedJob> {
         let worker = &self.0[&job.kind()];
         match job.kind() {
             JobKind::Log => return worker.run_within(job, LOG_WAIT),
-            // If the queue is full, the caller frees the value. That limits the memory that waits
-            // to be freed.
+            // If the queue is full, the job's value is dropped here, on the calling thread. That
+            // limits the memory that waits to be freed.
             JobKind::Drops => _ = worker.submit(job),
             _ => worker.submit(job).expect("the job queue never fills up"),
         }

@@ -13,7 +13,8 @@
 //!
 //! Dropped bytes stay in the file until they are overwritten, but cannot become valid again. The
 //! next record starts at the same offset and contains the new boot number, so the checksum chain
-//! diverges. Any sync positions in the dropped bytes remain true.
+//! diverges. Headers in the dropped bytes may still say how far the log was synced, which is
+//! harmless because it remains true.
 
 mod entries;
 
@@ -144,7 +145,7 @@ pub(super) fn segment_numbers(disk: &mut dyn Disk) -> OpenResult<Vec<u64>> {
 /// Fails with [`OpenError::OldFormat`], or if the directory cannot be listed.
 pub fn check_format(disk: &mut dyn Disk) -> OpenResult {
     for number in segment_numbers(disk)? {
-        // Recovery reports a segment that cannot be read.
+        // Skip a segment that cannot be read: recovery reports that error later.
         if let Ok((file, _)) = open(disk, &segment_name(number))
             && let Ok(page) = disk::read_exact(&file, 0, PAGE_BYTES)
             && let Err(HeaderError::Version(..segment::VERSION)) = SegmentHeader::decode(&page)
@@ -157,8 +158,8 @@ pub fn check_format(disk: &mut dyn Disk) -> OpenResult {
 
 /// Replays the whole log into `survey`, which stays `None` for a new directory. If `node` is given,
 /// the log must belong to that node. After an error, `survey` holds the state replayed so far.
-/// `entry_bytes` limits the memory for the most recent entries. A `known` snapshot is used instead
-/// of the snapshot's file.
+/// `entry_bytes` limits the memory for the most recent entries. If the caller already has the
+/// snapshot, it passes it as `known`, and the snapshot's file is not read.
 pub(super) fn survey(
     disk: &mut dyn Disk,
     node: Option<NodeId>,

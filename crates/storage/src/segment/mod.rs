@@ -38,10 +38,10 @@
 //! the chain, and (3) its payload is within the file and matches its checksum. A segment's records
 //! are the unbroken run of valid records after the header page.
 //!
-//! A **marker** is not part of the chain. It says how far the log is synced, until a later record
-//! carries that information. It is written, without a sync, at the start of the page after the last
-//! record. The next record may overwrite it. Because the marker is in a separate page, damage to
-//! the last record's page does not destroy it.
+//! A **marker** is a record that is not part of the chain. It says how far the log is synced, until
+//! a later record carries that information. It is written, without a sync, at the start of the page
+//! after the last record. The next record may overwrite it. Because the marker is in a separate
+//! page, damage to the last record's page does not destroy it.
 
 use std::ops::Range;
 

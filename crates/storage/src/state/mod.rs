@@ -250,7 +250,8 @@ impl LogSummary {
         self.state.snapshot.replace(id)
     }
 
-    /// Returns the oldest known position, followed by the first entry of each later term.
+    /// Returns the index and term of the oldest known position in the log, followed by those of the
+    /// first entry of each later term.
     pub(super) fn term_starts(&self) -> &[(LogIndex, Term)] {
         &self.term_starts
     }

@@ -81,7 +81,8 @@ pub enum EtcdSnapshotError {
     /// The data exceeds the limit that the caller has set.
     #[error("its data needs a quota of {live_bytes} bytes")]
     TooLarge {
-        /// What the keys and leases count towards the quota, or an upper limit of that.
+        /// The bytes that the keys and leases count towards the quota, or an upper limit on that
+        /// number.
         live_bytes: u64,
     },
     /// The file's revision is above [`EtcdSnapshot::MAX_REVISION`].
@@ -103,7 +104,7 @@ pub enum EtcdSnapshotError {
     Key {
         /// The start of the key, quoted and escaped.
         key: String,
-        /// The limit or rule that the pair breaks.
+        /// The limit or rule that the key or its value breaks.
         cause: BuildError,
     },
 }

@@ -1,8 +1,8 @@
 //! Builds a state machine from a snapshot of etcd.
 //!
 //! The file is in the order of revisions, but the state is built in the order of keys. So a first
-//! pass notes where the latest put of each key is, and a second pass reads those. Only the state
-//! holds values.
+//! pass notes where the latest put of each key is, and a second pass reads those puts. The first
+//! pass keeps no values, so each value is in memory only once.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
@@ -29,34 +29,34 @@ const SLICE_BYTES: usize = 256 << 10;
 /// The number of bytes of a key that a message shows.
 const SHOWN_KEY_BYTES: usize = 100;
 const UNDECODABLE_CHANGE: &str = "a change of a key cannot be decoded";
-/// The number of revisions for which [`EtcdSnapshot::key_digests`] has an entry, at most.
+/// The maximum number of revisions for which [`EtcdSnapshot::key_digests`] has an entry.
 const MAX_DIGESTS: usize = 1 << 18;
 /// The end of the key of a CORRUPT alarm, which is the protobuf encoding of the alarm's type.
 const CORRUPT_ALARM: [u8; 2] = [0x10, 2];
 
-/// Describes the record of a key's latest put.
+/// Where the record of a key's latest put is in the file.
 struct Location {
     offset: u64,
     record_bytes: u32,
-    /// What the pair counts towards the quota.
+    /// The bytes that the key and its value count towards the quota.
     live_bytes: u32,
     checksum: u32,
 }
 
 impl Location {
-    /// Returns the record's share of a digest. Sums of bare CRCs would collide too often, because
-    /// CRCs are linear.
+    /// Returns the number that this record adds to the digest of all keys. It hashes the record's
+    /// CRC again, because CRCs are linear and their sums would collide too often.
     fn hash(&self) -> u64 {
         Hash64::new(self.checksum.into()).finish()
     }
 }
 
-/// The result of the first pass.
+/// The result of the first pass over the file, which locates the latest put of each key.
 #[derive(Default)]
 struct KeyIndex {
     locations: BTreeMap<Box<[u8]>, Location>,
-    /// What the pairs count towards the quota. If that exceeds the reader's limit, `locations` may
-    /// be incomplete.
+    /// The bytes that the keys and values count towards the quota. If that exceeds the reader's
+    /// `max_bytes`, `locations` may be incomplete.
     live_bytes: u64,
     revision: Revision,
     digests: BTreeMap<Revision, u64>,
@@ -90,14 +90,14 @@ pub struct EtcdSnapshot {
     pub has_corrupt_alarm: bool,
     /// The index of an entry of etcd's log, up to which the file includes all entries.
     pub applied_index: u64,
-    /// Whether the file includes no later entry. Before 3.5, etcd stored the index only when a key
-    /// changed.
+    /// Whether the file includes no entry after `applied_index`. Before 3.5, etcd stored that index
+    /// only when a key changed.
     pub is_index_exact: bool,
     /// The members that etcd has added and not removed. After a restore by etcd 3.4, they are those
     /// of the old cluster.
     pub member_ids: Vec<NodeId>,
-    /// The digest of all pairs after each recent change. It is equal on all healthy members of one
-    /// etcd cluster.
+    /// For each recent revision, the digest of all key-value pairs at that revision. It is equal on
+    /// all healthy members of one etcd cluster.
     pub key_digests: BTreeMap<Revision, u64>,
     /// What the operator should know about the data in `state`, as one or two sentences each.
     pub data_warnings: Vec<String>,
@@ -132,10 +132,12 @@ impl EtcdSnapshot {
         Self::read_within(file, u64::MAX)
     }
 
-    /// Does the same as [`EtcdSnapshot::read`], unless the data exceeds a quota of `max_bytes`.
+    /// Reads and verifies `file` like [`EtcdSnapshot::read`], but fails if the data exceeds a quota
+    /// of `max_bytes`.
     ///
     /// # Errors
-    /// Also fails with [`Error::TooLarge`], before any value is held in memory.
+    /// Fails like `read`, and with [`Error::TooLarge`] if the data exceeds the quota. That is
+    /// detected before any value is held in memory.
     pub fn read_within(mut file: impl Read + Seek, max_bytes: u64) -> Result<Self, Error> {
         let file_bytes = file.seek(SeekFrom::End(0))?;
         let mut database = BoltReader::open(file)?;
@@ -206,8 +208,8 @@ impl EtcdSnapshot {
 /// Checks that the file contains the whole database, and verifies its checksum. Returns whether it
 /// has one.
 ///
-/// The size tells the two kinds of file apart. `member/snap/db` consists of whole pages, including
-/// unused ones at its end, and a snapshot has a checksum after its last page.
+/// The file's size tells a snapshot from etcd's `member/snap/db`. The latter consists of whole
+/// pages, including unused ones at its end, whereas a snapshot has a checksum after its last page.
 fn verify_checksum(
     database: &mut BoltReader<impl Read + Seek>,
     file_bytes: u64,
@@ -232,8 +234,9 @@ fn verify_checksum(
     Ok(true)
 }
 
-/// Replays the `key` bucket. Stops noting locations if the keys alone exceed `max_bytes`, because
-/// they might exhaust the memory. The size in the result is then an upper limit.
+/// Replays the `key` bucket to find the latest put of each key. Stops noting locations if the keys
+/// alone exceed `max_bytes`, because they might exhaust the memory. The result's `live_bytes` is
+/// then an upper limit.
 ///
 /// An unfinished compaction does not affect the result, because etcd removes the oldest changes
 /// first. An empty record only raises the revision: `etcdutl snapshot restore --bump-revision`
@@ -311,7 +314,7 @@ fn read_meta(
             meta.cluster =
                 ClusterId(entry.value.first_chunk().copied().map_or(0, u128::from_be_bytes));
         }
-        // This key is new in etcd 3.5.
+        // The key `term` is new in etcd 3.5, so it shows that the applied index is exact.
         meta.is_index_exact |= entry.key == "term";
         Ok(())
     })?;
@@ -329,8 +332,8 @@ fn add_leases(
         live_bytes += LEASE_BYTES;
         let lease = LeaseRecord::decode(entry.value.clone());
         let lease = lease.map_err(|_| entry.damaged("a lease cannot be decoded"))?;
-        // etcd also raises a TTL that is too short. Only its old versions granted more than the
-        // maximum, 285 years.
+        // Clamp the TTL to kvstore's range. etcd also raises a TTL that is too short, and only its
+        // old versions granted more than the maximum, 285 years.
         let ttl_ms = u64::try_from(lease.ttl_seconds).unwrap_or(0).saturating_mul(1000);
         let added =
             builder.add_lease(LeaseId(lease.id), ttl_ms.clamp(MIN_LEASE_TTL_MS, MAX_LEASE_TTL_MS));
@@ -339,8 +342,9 @@ fn add_leases(
     Ok(live_bytes)
 }
 
-/// Adds the pairs at `locations`. Returns a warning if some name a lease that does not exist. etcd
-/// keeps such a key until it is deleted, so it gets no lease here.
+/// Adds the key-value pairs at `locations` to `builder`. Returns a warning if some keys have a
+/// lease that does not exist. etcd keeps such a key until it is deleted, so it is added without a
+/// lease.
 fn add_pairs(
     database: &mut BoltReader<impl Read + Seek>,
     locations: impl Iterator<Item = Location>,

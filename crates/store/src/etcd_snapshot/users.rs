@@ -1,4 +1,5 @@
-//! Reads and writes the three buckets in which etcd keeps its users, its roles and the switch.
+//! Reads and writes the three buckets in which etcd keeps its users, its roles and the *switch*,
+//! which says whether authentication is on.
 
 use std::io::{Read, Seek};
 
@@ -18,8 +19,9 @@ pub(super) const ROLES_BUCKET: &[u8] = b"authRoles";
 const ENABLED_KEY: &[u8] = b"authEnabled";
 const REVISION_KEY: &[u8] = b"authRevision";
 
-/// The largest table that is imported, in bytes. A reset of the root password can take a table
-/// slightly beyond its limit, and the snapshot of that table must still be restorable.
+/// The maximum size of an imported table of users and roles, in bytes. A reset of the root password
+/// can take a table slightly beyond `MAX_USER_TABLE_BYTES`, and a backup of that table must still
+/// be restorable.
 const MAX_IMPORTED_BYTES: usize = MAX_USER_TABLE_BYTES + (64 << 10);
 
 /// etcd's message `authpb.User`.
@@ -67,8 +69,9 @@ impl GrantRecord {
     }
 }
 
-/// Reads the table of users, and adds a warning to `warnings` if it drops any grant. A damaged
-/// switch is an error, because taking it as off would open the store.
+/// Reads the table of users and roles, and adds a warning to `warnings` if it drops any grant.
+/// Damage to the record of whether authentication is on is an error, because assuming "off" would
+/// open the store to every client.
 pub(super) fn read(
     database: &mut BoltReader<impl Read + Seek>,
     [switch, users, roles]: [Option<Entry>; 3],
@@ -117,7 +120,8 @@ pub(super) fn read(
     }));
     let encoded = to_bytes(&content);
     check_size(encoded.len())?;
-    // A node must be able to load its own snapshot of this table.
+    // Check that the table can be decoded again, because a node must be able to load its own
+    // snapshot of it.
     take_whole::<Content>(encoded).map_err(|error| Error::Users(error.to_string()))?;
     Ok(Table::new(content))
 }

@@ -22,13 +22,14 @@ const EMPTY_BUCKETS: [&[u8]; 4] = [b"alarm", b"cluster", b"members", b"members_r
 /// Encodes a clone of the state machine, one slice at a time. It reads the values from the clone,
 /// and adds only an index of 16 bytes per key and 40 bytes per page.
 ///
-/// The snapshot looks like that of an etcd that has just been compacted to the revision after the
-/// state's.
+/// The snapshot looks as if it came from an etcd that has just been compacted at the state's
+/// revision plus one.
 pub struct EtcdSnapshotWriter {
     database: BoltWriter,
     /// The part of a page that has not been returned yet.
     pending: Bytes,
-    /// The hash of the bytes returned so far, or `None` once it has been returned itself.
+    /// The running SHA-256 of the bytes returned so far, or `None` once the final checksum has been
+    /// returned.
     checksum: Option<Context>,
     is_corrupt: Arc<AtomicBool>,
 }
@@ -36,9 +37,10 @@ pub struct EtcdSnapshotWriter {
 impl EtcdSnapshotWriter {
     /// Lays out the snapshot of `state`. This reads every pair, so do not call it on an event loop.
     pub fn new(state: StateMachine) -> Self {
-        // etcd accepts a watch that starts at its compacted revision, and the snapshot lacks the
-        // deletes of the state's revision. With an extra, empty revision, a watch that has seen
-        // those resumes, and every earlier one fails.
+        // The snapshot lacks the deletes of the state's revision, and etcd accepts a watch that
+        // starts at its compacted revision. So the snapshot claims a compaction at an extra, empty
+        // revision. A watch that has seen the state's revision can then resume, and an earlier one
+        // fails instead of missing those deletes.
         let revision = state.revision();
         let end = revision.next();
         let is_corrupt = Arc::default();
@@ -143,7 +145,8 @@ fn meta_bucket(revision: Revision, cluster: ClusterId) -> Bucket {
         (FINISHED_COMPACTION.to_vec(), revision_key(revision, 0)),
         (SCHEDULED_COMPACTION.to_vec(), revision_key(revision, 0)),
         (CLUSTER.to_vec(), cluster.0.to_be_bytes().to_vec()),
-        // The last applied entry of etcd's log. Its restore replaces the number.
+        // The index of the last applied entry of etcd's log. The value does not matter, because
+        // etcd's restore replaces it.
         (b"consistent_index".to_vec(), 1_u64.to_be_bytes().to_vec()),
     ])
 }

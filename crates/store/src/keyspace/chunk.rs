@@ -13,14 +13,15 @@ use crate::store::{KeyValues, Leaf, Pair, Span, shrink};
 /// A chunk is full at this many changes. Fewer would make more chunks for a read of the past to
 /// search, and more would make inserting into the index slow.
 const MAX_CHANGES: usize = 4096;
-/// A chunk is also full at this size without its shared values. An append copies that much if a
-/// clone shares the chunk.
+/// A chunk is also full at this size in bytes, not counting the long values that it shares. If a
+/// clone of the history shares the chunk, an append must first copy up to this much.
 pub(super) const MAX_PACKED_BYTES: usize = 512 << 10;
-/// A chunk is also full at this size as stored. A compaction frees only whole chunks.
+/// A chunk is also full once its changes add this many bytes to the size of the history. The limit
+/// is needed because a compaction frees only whole chunks.
 const MAX_BYTES: u64 = 8 << 20;
 
-/// A reader uses the index only if it leaves at most `1 / SPARSE_DIVISOR` of the changes. Putting
-/// more of them in order would take longer than examining all.
+/// A reader uses a chunk's index only if its search finds at most `1 / SPARSE_DIVISOR` of the
+/// changes. Sorting more matches by age would take longer than examining all changes.
 const SPARSE_DIVISOR: usize = 8;
 
 /// A change's revision, and the number of changes before it in that revision.
@@ -37,8 +38,8 @@ pub(super) enum Kind {
     Delete,
 }
 
-/// The size in bytes and the digest of all changes up to some point. The difference of two
-/// describes the changes between them.
+/// The size in bytes and the digest of all changes up to some point. Subtracting the `Sums` of two
+/// points gives those of the changes between them.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Sums {
     pub(super) bytes: u64,
@@ -51,11 +52,11 @@ pub(super) struct Mark {
     pub(super) revision: Revision,
     pub(super) timestamp: ClusterTime,
     pub(super) before: Sums,
-    /// The index of the first of those changes.
+    /// The index in `Chunk::changes` of the revision's first change in this chunk.
     change: usize,
 }
 
-/// Consecutive changes.
+/// Consecutive changes of the history.
 ///
 /// Invariants:
 /// - `changes` is not empty, and `marks` has one element for each of their revisions.
@@ -63,8 +64,9 @@ pub(super) struct Mark {
 #[derive(Clone, Default)]
 pub(super) struct Chunk {
     pub(super) first: Position,
-    /// The start of the *run* of the last change: the longest sequence of changes with ascending
-    /// keys that ends there. It may lie in an earlier chunk.
+    /// The position at which the *run* of the chunk's last change starts. A run is the longest
+    /// sequence of changes with ascending keys that ends at that change. It may start in an earlier
+    /// chunk.
     pub(super) run_start: Position,
     /// What the changes have added to the store's digest, as a wrapping sum.
     pub(super) digest_change: u64,
@@ -144,11 +146,11 @@ impl Chunk {
         Self { first, ..Self::default() }
     }
 
-    /// Returns whether the chunk does not take the change at `next`, given the sums of the whole
-    /// history.
+    /// Returns whether the change at `next` must go into a new chunk. `sums` covers the whole
+    /// history so far.
     pub(super) fn is_full(&self, next: Position, sums: Sums) -> bool {
-        // The end of a large revision gets a chunk of its own, so that compacting that revision
-        // frees all of it.
+        // A chunk that holds the end of a large revision takes no later revision, so that
+        // compacting the large one frees all its chunks.
         next.1 == 0 && self.first.1 as usize >= MAX_CHANGES
             || self.changes.len() == MAX_CHANGES
             || self.pairs.packed_bytes() >= MAX_PACKED_BYTES
@@ -194,7 +196,8 @@ impl Chunk {
 
         let is_earlier = |other: &u16| self.pairs.key((*other).into()) <= self.pairs.key(at.into());
         let index = &mut self.by_key[kind as usize];
-        // Large deletes and bulk loads arrive in key order.
+        // Check the end of the index first, because large deletes and bulk loads arrive in key
+        // order.
         let is_last = index.last().is_none_or(is_earlier);
         index.insert(if is_last { index.len() } else { index.partition_point(is_earlier) }, at);
     }
@@ -248,8 +251,8 @@ impl<'a> Tail<'a> {
         })
     }
 
-    /// Returns the first change and all changes to `keys`, oldest first. Returns the other changes
-    /// too if the index would not save time.
+    /// Returns the tail's first change and all its changes to `keys`, oldest first. If searching
+    /// the index would not save time, it returns every change of the tail instead.
     pub(super) fn candidates(self, keys: &Span) -> impl Iterator<Item = Candidate<'a>> + use<'a> {
         let Chunk { first, pairs, changes, marks, by_key, .. } = self.chunk;
         let mut consecutive = self.change..changes.len();
@@ -338,7 +341,7 @@ impl<'a> Tail<'a> {
     }
 
     /// Returns the oldest change of this kind to each of `keys`, in ascending or descending key
-    /// order. The position is that of the change's first pair.
+    /// order. Each change is given as the position of its first pair in `Chunk::pairs`.
     fn oldest(
         self,
         kind: Kind,

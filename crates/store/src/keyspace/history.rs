@@ -19,20 +19,21 @@ use kvstore_protocol::client::HistoryInfo;
 use super::chunk::{Candidate, Change, Chunk, KeyAndRevision, Kind, Mark, Position, Sums, Tail};
 use crate::store::{Hash64, Hashed, Pair, SharedValue, Span};
 
-/// How long a revision can still be read after the next one, unless the cluster sets another time.
-/// Kubernetes compacts every five minutes, to the revision of five minutes ago.
+/// How long a revision stays readable after the next revision has replaced it, unless the cluster
+/// sets another time. Kubernetes compacts every five minutes, to the revision of five minutes ago.
 pub const DEFAULT_HISTORY_AGE_MS: u64 = 10 * 60 * 1000;
 
 /// The history is cut in steps of `1 / SLACK_DIVISOR` of its limits, so that most writes drop
 /// nothing.
 const SLACK_DIVISOR: u64 = 64;
-/// As in etcd, a watch can start at the compacted revision, unless its changes exceed this size.
-/// Otherwise deleting everything and then compacting would free no memory.
+/// As in etcd, a watch can start at the compacted revision, unless that revision's changes exceed
+/// this size. Without this limit, deleting everything and then compacting would free no memory.
 const MAX_COMPACTED_REVISION_BYTES: u64 = 8 << 20;
 /// If the newest revision alone exceeds the size limit of the history, a watch can still start at
 /// it, unless its changes also exceed this size.
 const MAX_NEWEST_REVISION_BYTES: u64 = 2 << 20;
-/// What a revision counts as stored besides its pairs: the size of a [`Mark`].
+/// The bytes that each revision adds to the size of the history besides its pairs: the size of a
+/// [`Mark`].
 const MARK_BYTES: u64 = 40;
 /// The hash seeds (domains) of one change and of the whole history.
 const CHANGE_DOMAIN: u64 = 20;
@@ -45,7 +46,7 @@ const HISTORY_DOMAIN: u64 = 21;
 /// - `retained` is not after `start`. Every change from there on is in `chunks`. The first chunk
 ///   may also hold earlier changes, which are never visible.
 /// - A revision changes each key at most once.
-/// - `open` is zero between log entries.
+/// - `open`, the number of changes in the incomplete revision, is zero between log entries.
 #[derive(Clone)]
 pub struct History {
     chunks: VecDeque<Arc<Chunk>>,
@@ -82,8 +83,8 @@ impl Default for HistoryLimits {
 struct Start {
     /// The revision of a compaction, or 0 if there was none. It is the oldest that can be read.
     compacted: Revision,
-    /// The oldest revision that can be watched. It is `compacted`, or the next one if that is
-    /// large.
+    /// The oldest revision that can be watched. It is `compacted`, or the next revision if the
+    /// changes of `compacted` were too large to keep.
     watchable: Revision,
     /// The sums over all changes before `watchable`.
     dropped: Sums,
@@ -163,7 +164,7 @@ impl History {
     /// that revision.
     ///
     /// Changes that the history no longer [retains](History::retains) are missing from the result,
-    /// so check that first.
+    /// so first check that it retains `revision`.
     pub fn since(&self, revision: Revision, skip: usize) -> impl Iterator<Item = Change<'_>> {
         self.tails(self.retained_position(revision, skip))
             .flat_map(Tail::changes)
@@ -191,7 +192,8 @@ impl History {
     /// ordered by key and then by revision, from `start` onwards. All sizes add up to
     /// [`History::bytes`].
     ///
-    /// This merges the indexes of all chunks, so it searches each before it returns.
+    /// This merges the indexes of all chunks, so the call searches every chunk even if the caller
+    /// takes only one item.
     pub(crate) fn sizes_by_key<'a>(
         &'a self,
         start: KeyAndRevision<'_>,
@@ -227,8 +229,9 @@ impl History {
     /// Returns the index of the first chunk after `index` that may have a change to `keys`, or else
     /// the number of chunks.
     ///
-    /// A large delete is one run of ascending keys, in which a binary search finds any range.
-    /// Otherwise each of a million watches of the deleted keys would search every chunk of it.
+    /// A large delete is one run of ascending keys across many chunks, so a binary search finds the
+    /// chunks with `keys`. Without that search, each of a million watches of the deleted keys would
+    /// search every chunk of the delete.
     fn next_to_search(&self, index: usize, keys: &Span) -> usize {
         let current = &self.chunks[index];
         let is_past_keys = !keys.end.is_after(current.last_key());
@@ -332,8 +335,8 @@ impl History {
         self.appended.bytes - self.sums_before(revision.max(self.retained.watchable)).bytes
     }
 
-    /// Returns the oldest retained revision from which the changes take at most `bytes`. It may be
-    /// the next revision.
+    /// Returns the oldest retained revision from which the changes take at most `bytes`. If the
+    /// newest revision alone takes more, returns the revision after it.
     pub fn oldest_within(&self, bytes: u64) -> Revision {
         self.search(self.retained.watchable, |revision| self.bytes_from(revision) <= bytes)
     }
@@ -346,8 +349,9 @@ impl History {
         })
     }
 
-    /// Returns the first revision from `low` onwards that passes `test`, as all later ones must, or
-    /// else the next revision.
+    /// Returns the first revision from `low` onwards that passes `test`, or the revision after the
+    /// newest if none does. This is a binary search, so once a revision passes, all later ones must
+    /// pass too.
     fn search(&self, Revision(mut low): Revision, test: impl Fn(Revision) -> bool) -> Revision {
         let mut high = self.newest.next().0;
         if test(Revision(low)) {
@@ -419,8 +423,9 @@ impl History {
         let max_bytes = max_bytes.min(free_bytes);
         let step_ms = (max_age_ms / SLACK_DIVISOR).max(1);
         let time = ClusterTime(now.0.saturating_sub(max_age_ms) / step_ms * step_ms);
-        // Repeating this for the same time would change nothing, so a node that has loaded a
-        // snapshot agrees.
+        // `expired_before` only saves work: repeating this step for the same time would change
+        // nothing. So a node that has loaded a snapshot, which lacks that field, compacts the same
+        // revisions.
         if time != std::mem::replace(&mut self.expired_before, time) {
             let revision = self.current_before(time);
             if self.mark(revision.max(self.watchable())).is_some_and(|mark| mark.timestamp < time) {
@@ -439,7 +444,8 @@ impl History {
     }
 
     /// Drops the changes before `revision`, which must be between the oldest and the newest
-    /// revision. Also drops its own changes if they are large.
+    /// revision. Also drops the changes of `revision` itself if they exceed
+    /// `MAX_COMPACTED_REVISION_BYTES`.
     pub(crate) fn compact(&mut self, revision: Revision) {
         self.compact_keeping(revision, MAX_COMPACTED_REVISION_BYTES);
     }

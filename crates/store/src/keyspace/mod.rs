@@ -86,7 +86,7 @@ impl Keyspace {
 
     /// Returns the digest that the store had at `revision`, where 0 means now. The digest is a sum,
     /// so it is enough to subtract what later changes added. That reads the pairs of at most one
-    /// chunk, which it adds to `work_bytes`.
+    /// chunk, and this work is added to `work_bytes`.
     pub(super) fn digest_at(&self, revision: Revision, work_bytes: &mut u64) -> StoreResult<u64> {
         let revision = if revision == Revision(0) { self.revision() } else { revision };
         self.at(revision)?;
@@ -107,8 +107,8 @@ impl Keyspace {
         Ok(View::within(self, revision.next(), 0, &[]))
     }
 
-    /// Returns the first page of `range`, unless its revision is before `readable` or the page
-    /// exceeds `max_bytes`. Adds the work that this takes to `work_bytes`.
+    /// Returns the first page of `range`. Fails if the range's revision is before `readable` or the
+    /// page exceeds `max_bytes`. Adds the work that this takes to `work_bytes`.
     pub(super) fn range(
         &self,
         range: &Range,

@@ -3,8 +3,8 @@
 //! A key that existed before revision `R` is in exactly one of two places. If it has not changed
 //! since, it is in the store. Otherwise it is the previous pair of its first change since. Both
 //! cases are recognized by a mod revision below `R`. The store and each later chunk of the history
-//! list their pairs in key order, so merging them finds a page of the past, and searching them
-//! counts its range, without a look at the other changes.
+//! list their pairs in key order. Merging these lists therefore yields a page of past keys, and
+//! binary searches in them count the keys of a range. Changes outside the range are never examined.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -26,16 +26,18 @@ pub const MAX_EXAMINED: u64 = 1 << 19;
 
 /// Skipping this many pairs that are newer than the revision being read counts as examining one.
 const SKIPPED_PAIRS_PER_KEY: u64 = 2;
-/// A page in key order ends early after skipping this many, which takes a few milliseconds.
+/// A page in key order ends early after skipping this many pairs that are newer than the revision
+/// being read. Skipping them takes a few milliseconds.
 const MAX_SKIPPED_PAIRS: u32 = 1 << 16;
-/// The most work of searching one chunk of the history.
+/// The maximum work of searching one chunk of the history, in the unit of
+/// `StateMachine::work_bytes`.
 pub(crate) const CHUNK_WORK_BYTES: u64 = 13 * EXAMINED_KEY_BYTES;
 /// Comparing this many bytes counts as examining one more key.
 const COMPARED_BYTES_PER_KEY: usize = 128;
 /// The work of examining one small key, in the unit of `StateMachine::work_bytes`.
 pub(crate) const EXAMINED_KEY_BYTES: u64 = COMPARED_BYTES_PER_KEY as u64;
-/// A stored value counts as up to this many compared bytes even if it is skipped, because finding
-/// the length of a shared value is a cache miss.
+/// Examining a pair counts up to this many bytes of its value as compared, even if the value is not
+/// read, because finding the length of a shared value is a cache miss.
 pub(crate) const SKIPPED_VALUE_BYTES: usize = 512;
 /// The fixed cost of ordering two pairs, in compared bytes.
 const ORDERING_BYTES: usize = 32;
@@ -76,7 +78,8 @@ impl Budget {
         self.spend(work_of_examining(compared_bytes))
     }
 
-    /// Counts one pair that is too new, of which only `key` is compared.
+    /// Counts one pair that is skipped because it is newer than the revision being read. Only its
+    /// `key` is compared.
     fn skip(&mut self, key: &[u8]) -> StoreResult {
         self.spend(work_of_examining(key.len()) / SKIPPED_PAIRS_PER_KEY)
     }
@@ -202,9 +205,9 @@ impl<'a> View<'a> {
         page.finish(count, budget)
     }
 
-    /// Offers to `page` those of `pairs` that were put before this view, of which there are
-    /// `remaining`. If the range is sorted by key, the pairs come in its order, so one more than
-    /// fits in a page or in the result is enough.
+    /// Offers to `page` those of `pairs` that were put before this view's revision. `remaining` is
+    /// their number. If the range is sorted by key, the pairs arrive in the page's order, so this
+    /// stops after the first pair that does not fit in the page or the result.
     fn offer_older(
         self,
         mut pairs: impl Iterator<Item = Pair<'a>>,
@@ -326,8 +329,9 @@ impl<'a, 'r> Page<'a, 'r> {
         Ok(true)
     }
 
-    /// Counts the work of comparing each candidate `passes` times. A sort cannot be interrupted, so
-    /// this comes first and assumes the worst case: pairs that differ only in their last byte.
+    /// Charges `budget` for comparing each candidate `passes` times. A sort cannot be interrupted,
+    /// so call this before sorting. It assumes the worst case: pairs that differ only in their last
+    /// byte.
     fn count_ordering(&self, passes: u32, budget: &mut Budget) -> StoreResult {
         let compared = |pair: &Pair<'_>| {
             if self.range.sort == SortTarget::Value { pair.data_bytes() } else { pair.key.len() }
@@ -357,7 +361,8 @@ impl<'a, 'r> Page<'a, 'r> {
             if self.is_exceeded_by(pairs.len() + 1, bytes) {
                 return Ok(RangeResult { pairs, more: true, count });
             }
-            // The result itself counts as an item, as do this pair and the earlier ones.
+            // Add 2 because the result itself and this pair each count as an item, besides the
+            // earlier pairs.
             if (pairs.len() + 2) * ITEM_BYTES + bytes > budget.max_result_bytes() {
                 return Err(StoreError::ResultTooLarge);
             }

@@ -1,4 +1,6 @@
-//! The deadlines of leases, and the order in which the replicated ones expire.
+//! The deadlines of leases. A deadline is *replicated* if every node can compute it from the log,
+//! and *local* if only the leader knows it. This module also keeps the replicated ones in the order
+//! of their expiry.
 
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterTime, LeaseId, Term};
@@ -44,7 +46,8 @@ impl EndedTerm {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Due(ClusterTime, LeaseId);
 
-/// A renewed lease. All TTLs of one term start together, so this order is that of expiry within it.
+/// A renewed lease, ordered by term and then by TTL. The TTLs of all leases of one term restart
+/// together when it ends, so those leases expire in this order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Renewed {
     term: Term,
@@ -79,7 +82,8 @@ pub(super) struct Deadlines {
 
 // Queries.
 impl Deadlines {
-    /// Returns the replicated deadline of `lease`, or `None` if it is local to the leader.
+    /// Returns the replicated deadline of `lease`, or `None` if it was renewed in the current term,
+    /// so that only the leader knows its deadline.
     pub(super) fn of(&self, lease: &LeaseRecord) -> Option<ClusterTime> {
         match lease.deadline {
             Deadline::At(time) => Some(time),
@@ -115,12 +119,14 @@ impl Deadlines {
         granted.chain(renewed).map(|due| due.1)
     }
 
-    /// Returns the number of leases whose deadline is local to the leader.
+    /// Returns the number of leases that were renewed in the current term, whose deadlines only the
+    /// leader knows.
     pub(super) fn count_local(&self) -> usize {
         self.renewed.len() - self.renewed.rank(&start_of(self.term))
     }
 
-    /// Returns the number of terms that a snapshot must list.
+    /// Returns the number of ended terms in which an existing lease was last renewed. A snapshot
+    /// must list them.
     pub(super) fn count_ended(&self) -> usize {
         self.ended.len()
     }
@@ -162,8 +168,9 @@ impl Deadlines {
         }
     }
 
-    /// Starts `term` at `timestamp`, which makes every local deadline a replicated one. Does nothing
-    /// unless `term` is later than the current one.
+    /// Starts `term` at `timestamp`. Each lease that was last renewed in the previous term then has
+    /// a deadline that every node knows: `timestamp` plus its TTL. Does nothing unless `term` is
+    /// later than the current one.
     pub(super) fn begin_term(&mut self, term: Term, timestamp: ClusterTime) {
         if term <= self.term {
             return;
@@ -177,8 +184,8 @@ impl Deadlines {
         }
     }
 
-    /// Adds a term before its leases are inserted. Returns `false` if it is not an earlier term, or
-    /// has been added already.
+    /// Adds an ended term, which must happen before its leases are inserted. Returns `false` if it
+    /// is not earlier than the current term, or has been added already.
     pub(super) fn add_ended(&mut self, ended: EndedTerm) -> bool {
         let is_new = ended.term < self.term && self.ended.get(&ended.term).is_none();
         if is_new {

@@ -13,7 +13,8 @@
 //! A lease whose deadline has passed can still be renewed until it is removed. Its keys still exist
 //! then, and the renewal keeps them.
 //!
-//! Leases have no owner. The account that granted a lease only pays for its slot in the table.
+//! Leases have no owner. A lease only counts against the share of the lease table that the granting
+//! account may use.
 
 mod deadlines;
 
@@ -43,8 +44,9 @@ pub struct LeaseRecord {
     /// How long the lease lives after its grant or its last renewal, in milliseconds of cluster
     /// time.
     pub ttl_ms: u64,
-    /// The index of the entry that granted the lease or last renewed it. An expiry names this, and
-    /// so has no effect if a renewal, or another grant of the id, comes before it in the log.
+    /// The index of the entry that granted the lease or last renewed it. An `ExpireLease` entry
+    /// contains the version that it expects. It therefore has no effect if a renewal, or another
+    /// grant of the id, comes before it in the log.
     pub version: LogIndex,
     deadline: Deadline,
     pub(super) payer: Payer,
@@ -52,13 +54,14 @@ pub struct LeaseRecord {
 
 layout! { struct LeaseRecord { id, ttl_ms, version, deadline, payer } }
 
-/// The party that has granted a lease, and whose shares of the table it uses.
+/// The client that has granted a lease. The lease counts against that client's shares of the lease
+/// table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Payer {
     /// The identity that granted the lease.
     pub(crate) account: Account,
-    /// The caller for which it did so. Any client can name any caller, so this only divides the
-    /// share of `account`.
+    /// The caller on whose behalf `account` granted the lease, as a gateway does. Any client can
+    /// name any caller, so this only subdivides the share of `account`.
     pub(crate) caller: Caller,
     /// The address of that caller, so that every later leader can report it.
     pub(crate) caller_address: Option<SocketAddr>,
@@ -66,11 +69,14 @@ pub(crate) struct Payer {
 
 layout! { struct Payer { account, caller, caller_address } }
 
-/// The accounts that lead to one share, outermost first, followed by [`Account::ANONYMOUS`].
+/// Identifies one share of the lease table. Shares are nested: an account's contains its callers',
+/// and a caller's contains its connections'. The array lists the accounts from the outermost down
+/// to this share's, padded with [`Account::ANONYMOUS`].
 type Share = [Account; 3];
 
 impl Payer {
-    /// Returns the nested shares, outermost first, each with the account that has it.
+    /// Returns the nested shares that this payer's leases count against, outermost first, each with
+    /// the account that has it.
     fn shares(self) -> impl Iterator<Item = (Account, Share)> {
         let accounts = [self.account, self.caller.client, self.caller.connection];
         let shares =
@@ -176,20 +182,20 @@ impl Leases {
         found.map(|(items, at)| &items[at]).take_while(move |item| item.0 == id).map(|item| &item.1)
     }
 
-    /// Returns the last cluster time at which `lease` cannot expire, or `None` if that deadline is
-    /// local to the leader.
+    /// Returns the last cluster time at which `lease` cannot expire, or `None` if only the leader
+    /// knows that deadline.
     pub fn replicated_deadline(&self, lease: &LeaseRecord) -> Option<ClusterTime> {
         self.deadlines.of(lease)
     }
 
-    /// Returns the earliest replicated deadline, or `None` if all deadlines are local. The deadlines
-    /// that an election has restarted count as `extra` later.
+    /// Returns the earliest deadline that the log determines, or `None` if only the leader knows
+    /// all deadlines. `extra` is added to each deadline that an election has restarted.
     pub fn earliest_deadline(&self, extra: Duration) -> Option<ClusterTime> {
         self.deadlines.earliest(extra)
     }
 
-    /// Returns the leases whose replicated deadline is before `time`. The deadlines that an election
-    /// has restarted count as `extra` later.
+    /// Returns the leases whose deadline the log determines and is before `time`. `extra` is added
+    /// to each deadline that an election has restarted.
     ///
     /// The comparison is strict because timestamps are rounded down: two that differ by exactly the
     /// TTL may have been taken almost a millisecond less than the TTL apart.
@@ -198,7 +204,7 @@ impl Leases {
         self.deadlines.before(time, extra, deadline_of)
     }
 
-    /// Returns the number of leases whose deadline is local to the leader.
+    /// Returns the number of leases whose deadline only the leader knows.
     pub fn count_local(&self) -> usize {
         self.deadlines.count_local()
     }
@@ -213,8 +219,8 @@ impl Leases {
         self.attached_bytes
     }
 
-    /// Rejects a grant if the table is full or has `max_leases`, or `payer` has used one of its
-    /// shares.
+    /// Rejects a grant if the number of leases has reached the table's limit or `max_leases`, or if
+    /// `payer` has used up one of its shares.
     pub(super) fn check_capacity(&self, payer: Payer, max_leases: u64) -> StoreResult {
         let limit = self.limit.min(max_leases);
         let free = limit.saturating_sub(self.len() as u64);
@@ -262,7 +268,7 @@ impl Leases {
 
     /// Returns the most bytes that all leases take in a snapshot.
     pub(super) fn snapshot_bytes(&self) -> u64 {
-        // A lease has this size if its caller's address is of IPv6.
+        // The size of the largest encoded lease, which is one whose caller has an IPv6 address.
         const ITEM_BYTES: u64 = 82;
         const TERM_BYTES: u64 = 21;
         ITEM_BYTES * self.len() as u64 + TERM_BYTES * self.deadlines.count_ended() as u64
@@ -315,14 +321,14 @@ impl Leases {
         true
     }
 
-    /// Adds a term that was read from a snapshot, before its leases. Returns `false` if it is not
-    /// an earlier term, or is a duplicate.
+    /// Adds an ended term that was read from a snapshot. Call this before inserting that term's
+    /// leases. Returns `false` if it is not earlier than the current term, or is a duplicate.
     pub(super) fn insert_term(&mut self, ended: EndedTerm) -> bool {
         self.deadlines.add_ended(ended)
     }
 
-    /// Makes the deadline of a lease local, for the entry at the index `version`. Returns whether
-    /// the lease exists.
+    /// Records that the entry at the index `version` has renewed a lease. From now on, only the
+    /// leader knows the lease's deadline. Returns whether the lease exists.
     pub(super) fn renew(&mut self, id: LeaseId, version: LogIndex) -> bool {
         let Some(&before) = self.get(id) else { return false };
         let after = LeaseRecord { version, deadline: Deadline::RenewedIn(self.term()), ..before };
@@ -331,7 +337,8 @@ impl Leases {
         true
     }
 
-    /// Starts `term` at `timestamp`, and gives each lease with a local deadline a whole TTL.
+    /// Starts `term` at `timestamp`, and gives a whole TTL to each lease that was renewed in the
+    /// previous term.
     pub(super) fn begin_term(&mut self, term: Term, timestamp: ClusterTime) {
         self.deadlines.begin_term(term, timestamp);
     }
@@ -345,7 +352,8 @@ impl Leases {
         }
     }
 
-    /// Replaces a record whose deadline has already been removed.
+    /// Replaces the record `before` with `after`. The caller must already have removed `before`
+    /// from `self.deadlines`.
     fn replace(&mut self, before: &LeaseRecord, after: LeaseRecord) {
         self.records.insert(after);
         self.deadlines.insert(&after);

@@ -1,15 +1,15 @@
 //! Decides whether the session table has space for a write, and evicts idle sessions if it has not.
 //!
-//! **A session lives for one lifetime after its last write, unless it is evicted.** When a quota is
-//! reached, closed ids are evicted first and then the sessions that have been idle longest, but
-//! nothing within its grace period. So new clients are accepted as long as the quota can hold one
-//! grace period's worth of them.
+//! **A session lives for `SessionLimits::lifetime` after its last write, unless it is evicted.**
+//! When a quota is reached, the remembered ids of closed sessions are evicted first, and then the
+//! sessions that have been idle longest. Nothing is evicted within its grace period. So new clients
+//! are accepted as long as the quota can hold all that arrive in one grace period.
 //!
 //! **No identity can fill a table.** A session is charged to the sender of its last write, which is
-//! limited to its [allowance]. An id with a creation time in the future
-//! ("postdated") cannot be evicted one grace period after its write, so an identity's postdated ids
-//! may use only half of each limit. The other half frees up within the grace period, even if all
-//! clients share one identity.
+//! limited to its [allowance]. An id with a creation time in the future ("postdated") stays
+//! protected from eviction for longer than one grace period after its write. An identity's
+//! postdated ids may therefore use only half of each limit. The other half frees up within the
+//! grace period, even if all clients share one identity.
 //!
 //! [allowance]: kvstore_core::types::account::Account::allowance
 

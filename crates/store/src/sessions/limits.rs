@@ -4,7 +4,8 @@ use kvstore_core::time::Duration;
 use kvstore_core::types::ClusterTime;
 use kvstore_protocol::client::{SESSION_GRACE, SESSION_LIFETIME, SESSION_WINDOW};
 
-/// A smaller quota on stored data leaves sessions as much memory as this one, in bytes.
+/// When the session limits are derived from the quota on stored data, a smaller quota counts as
+/// this many bytes.
 const MIN_DATA_BYTES: u64 = 64 << 20;
 
 /// Limits on sessions.

@@ -22,9 +22,9 @@
 //!    saves them in its snapshots, so a new leader or a restarted node also recognizes the retry.
 //!
 //! Memory is limited, so results and sessions are eventually discarded. A retry that arrives after
-//! that is rejected, because it might be a duplicate. There are two exceptions, in which it can be
-//! applied again: its named session was closed, or the cluster was restored from a backup, which
-//! has no sessions.
+//! that is rejected, because it might be a duplicate. In two cases, a retry can be applied again:
+//! if its named session was closed, or if the cluster was restored from a backup, which has no
+//! sessions.
 //!
 //! A session is *named* if the user chose its id. Otherwise it is *ephemeral*, and its id consists
 //! of a random number and a creation time, `born`. Such an id is recent for 30 seconds, and its
@@ -59,9 +59,10 @@
 //! **An ephemeral session expires** one [lifetime](SessionLimits::lifetime) after its last write.
 //! If the table is full, an idle session can be [evicted](capacity) earlier.
 //!
-//! **An old id can be proven unused.** If it is newer than every forgotten id, it never had a
-//! session, so none of its writes was or will be applied. `SessionExpired` reports this, and the
-//! client can then safely resend the write under a new id.
+//! **An old id can be proven unused.** If it has no session, is not remembered as closed, and is
+//! newer than every forgotten id, it never had a session. So none of its writes was or will be
+//! applied. `SessionExpired` reports this, and the client can then safely resend the write under a
+//! new id.
 //!
 //! **Named sessions never expire.** A write under a closed name opens a new session, so a name must
 //! be closed only when none of its writes is still in flight.
@@ -110,7 +111,7 @@ struct PendingWrite<'a> {
     receipt: &'a Receipt,
     timestamp: ClusterTime,
     holder: Holder,
-    /// The limits under the current quota on stored data.
+    /// The session limits, lowered to suit the current quota on stored data.
     limits: SessionLimits,
     /// The resources that the writer's account used before any session was evicted for this write.
     held_before: Holding,
@@ -161,8 +162,8 @@ pub(super) enum SessionCheck {
 ///   time.
 /// - No id has an open session and is also in `ended`.
 /// - No quota in `limits` is exceeded. Closed ids count as sessions. A table grows only
-///   [within](SessionLimits::within) the quota on stored data, but does not shrink when that is
-///   lowered.
+///   [within](SessionLimits::within) the limits derived from the quota on stored data, but does not
+///   shrink when that quota is lowered.
 #[derive(Clone)]
 pub(super) struct Sessions {
     pub(super) limits: SessionLimits,
@@ -220,8 +221,8 @@ impl Sessions {
     /// Checks a validated write against its session and, if the write is new, stores `receipt` as
     /// its result.
     ///
-    /// The write's acknowledgement is processed even if the write is rejected, so a client at its
-    /// limit can still free space.
+    /// The results that the write acknowledges are discarded even if the write is rejected, so a
+    /// client at its limit can still free space.
     pub(super) fn record_if_new(
         &mut self,
         Sender { account, is_owner }: Sender,

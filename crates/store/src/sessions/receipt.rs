@@ -8,8 +8,9 @@ use kvstore_protocol::client::{MAX_MISMATCH_BYTES, MAX_TXN_ITEMS, StoreError};
 
 use crate::store::Hash64;
 
-/// The maximum size of a trace, in bytes. It has at most one number per operation and one for the
-/// outermost transaction, and five bytes can count more keys than fit in memory.
+/// The maximum size in bytes of a transaction's trace, which lists the branches that it took and
+/// how many keys each delete removed. A trace has at most one number per operation and one for the
+/// outermost transaction. Five bytes per number can count more keys than fit in memory.
 pub(crate) const MAX_TRACE_BYTES: usize = 5 * (MAX_TXN_ITEMS + 1);
 
 /// The compact result of an applied write.
@@ -33,8 +34,9 @@ pub(crate) enum Summary {
     Txn {
         /// Whether the transaction changed a key, and so created the receipt's revision.
         changed: bool,
-        /// Variable-length integers in the order of execution: 1 or 0 for each transaction whose
-        /// compares held or not, and the number of deleted keys for each delete.
+        /// Variable-length integers in the order of execution. Each transaction, including a nested
+        /// one, adds 1 if its compares held and 0 if not. Each delete adds its number of deleted
+        /// keys.
         trace: Bytes,
     },
     LeaseGranted {
@@ -63,7 +65,7 @@ impl Summary {
         Self::Mismatch { current: current.map(cut), truncated }
     }
 
-    /// Returns the number of bytes that the summary holds outside itself.
+    /// Returns the number of bytes that the summary holds on the heap.
     pub(super) fn heap_bytes(&self) -> usize {
         match self {
             Self::Mismatch { current: Some(bytes), .. } | Self::Txn { trace: bytes, .. } => {

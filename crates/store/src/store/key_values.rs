@@ -4,9 +4,9 @@
 //! bytes: | pair 0 | pair 1 | ...        ends: the end offset of each pair, u32
 //! ```
 //!
-//! A search therefore touches only a few adjacent pages, and small pairs have little memory
+//! A search therefore touches only a few adjacent memory pages, and small pairs have little memory
 //! overhead. With one allocation per pair, almost every step of a search would be a cache miss.
-//! Only long values are elsewhere.
+//! Only long values have separate allocations (`SharedValue`).
 
 use std::ops::Range;
 
@@ -86,16 +86,16 @@ impl KeyValues {
         });
     }
 
-    /// Offers the pairs from position `from` on to `take`, and removes those for which it returns
-    /// `true`, until it has done so `most` times.
+    /// Passes the pairs from position `from` on to `take`, and removes those for which it returns
+    /// `true`. Stops after removing `most` pairs.
     pub(crate) fn remove_if(
         &mut self,
         from: usize,
         most: usize,
         mut take: impl FnMut(Pair<'_>) -> bool,
     ) {
-        // Reading a shared value is a cache miss, so load them all first. The CPU overlaps the
-        // misses of this loop. It cannot do so below, where atomic reference counts change.
+        // Reading a shared value is a cache miss, so load them all first. Here the CPU can overlap
+        // the misses. It cannot do so in the loop below, which changes atomic reference counts.
         std::hint::black_box(
             self.shared[from..].iter().take(most).flatten().map(SharedValue::hash).max(),
         );

@@ -109,15 +109,15 @@ impl Store {
         let pair = Pair { key, value, mod_revision: revision, lease, ..Pair::default() };
         self.pairs.change(pair.key, |pairs, at| {
             let previous = at.ok().map(|at| pairs.pair(at).hashed());
-            // A put that keeps the key's value must not copy it, or a small transaction could
-            // double the data.
+            // If a put keeps the key's current value, share that value instead of copying it.
+            // Otherwise a small transaction could double the memory that the data uses.
             let kept = previous.filter(|previous| std::ptr::eq(previous.pair.value, pair.value));
             let shared = kept
                 .and_then(|kept| kept.pair.shared)
                 .cloned()
                 .or_else(|| SharedValue::new(pair.value));
             let (create_revision, version) = previous.map_or((revision, 1), |previous| {
-                // A backup can contain any version.
+                // Saturate, because a restored backup can contain any version number.
                 (previous.pair.create_revision, previous.pair.version.saturating_add(1))
             });
             let new = Pair { shared: shared.as_ref(), create_revision, version, ..pair }.hashed();

@@ -27,8 +27,8 @@ const PAIR_DOMAIN: u64 = 1;
 
 /// A value with its hash, so that replacing or deleting it does not read its bytes.
 ///
-/// The bytes have an allocation of their own. With a header, a value of 2 KiB would be rounded up
-/// to 2.5 KiB.
+/// The value's bytes have an allocation of their own. If they shared one with the reference counts
+/// and the hash, the allocator would round a value of 2 KiB up to 2.5 KiB.
 #[derive(Clone)]
 pub(crate) struct SharedValue(Arc<(Box<[u8]>, u64)>);
 
@@ -43,8 +43,8 @@ impl SharedValue {
         self.0.1
     }
 
-    /// Moves the value to a new allocation, unless that would leave a copy behind or it has memory
-    /// pages of its own.
+    /// Moves the value to a new allocation. Does nothing if other references would keep the old one
+    /// alive, or if the value is so large (64 KiB) that it has memory pages of its own.
     pub(crate) fn reallocate(&mut self) {
         if Arc::strong_count(&self.0) == 1 && self.as_ref().len() < 64 << 10 {
             self.0 = Arc::new((*self.0).clone());
@@ -126,8 +126,8 @@ impl<'a> Pair<'a> {
         self.key.len() + self.value.len()
     }
 
-    /// Returns what the pair counts as stored, in bytes. It is close to the memory that the pair
-    /// uses.
+    /// Returns the bytes that the pair counts towards the quota. That is close to the memory that
+    /// the pair uses.
     pub(crate) fn stored_bytes(&self) -> u64 {
         quota::stored_bytes(self.key, self.value)
     }

@@ -100,8 +100,8 @@ impl Spans {
             Some((start, _)) if self.contains(&span.start) => start.clone(),
             _ => span.start.clone(),
         };
-        // The spans that overlap the new one are merged into it. The keys below `covered` are dealt
-        // with.
+        // Merge the spans that overlap the new one into it. The new span's keys below `covered`
+        // were already in the set, or have been passed to `on_new`.
         let mut covered = End::Before(span.start.clone());
         while let Some((start, _)) = self.0.range::<Bytes, _>(&first..).next()
             && span.end.is_after(start)

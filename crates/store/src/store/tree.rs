@@ -242,7 +242,8 @@ impl<L: Leaf> Tree<L> {
         let result = act(leaf, at);
         let after = leaf.len();
         let right = leaf.split(at.unwrap_or_else(|at| at));
-        // Most changes affect only the leaf. The others descend from the root again.
+        // Most changes affect only the leaf. A change that also affects the branches descends from
+        // the root again to update them.
         if after != before {
             self.recount(&path, before, after);
         }

@@ -5,9 +5,9 @@
 //!    lists the changes. It depends only on replicated state, so every node decides alike.
 //! 2. The state machine performs the [`Step`]s, which cannot fail. So a write is never applied in
 //!    part.
-//! 3. [`results`] reads the response from the history. A retry repeats only this phase. If the
-//!    pairs are too many, the response is an outline without them, and the client reads them in
-//!    pages.
+//! 3. [`results`] reads the response from the history. A retry repeats only this phase. If there
+//!    are too many key-value pairs, the response omits them (`Outcome::Outline`), and the client
+//!    reads them in pages.
 
 mod plan;
 mod results;
@@ -20,12 +20,14 @@ pub(super) use results::{outcome, results};
 use super::store::PAIR_WORK_BYTES;
 
 /// Returns the work of validating `txn` and looking up its ranges, in the unit of
-/// `StateMachine::work_bytes`. It arises even if the transaction is rejected or finds no key.
+/// `StateMachine::work_bytes`. This work is done even if the transaction is rejected or finds no
+/// key.
 pub(super) fn fixed_work_bytes(txn: &Txn) -> u64 {
     txn.item_count() as u64 * PAIR_WORK_BYTES
 }
 
-/// Returns the oldest revision that a range of `txn` names, or `current` if that is older.
+/// Returns the oldest revision that a range of `txn` names, or `current` if no range names an older
+/// one.
 pub fn oldest_read(txn: &Txn, current: Revision) -> Revision {
     txn.ops().fold(current, |oldest, op| match op {
         Op::Range(range) if range.revision != Revision(0) => oldest.min(range.revision),

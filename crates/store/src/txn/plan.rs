@@ -49,7 +49,7 @@ pub(crate) enum Step {
 #[derive(Clone, Default)]
 pub(crate) struct Plan {
     pub(crate) steps: SmallVec<[Step; 1]>,
-    /// The keys that planning examined.
+    /// The work that planning has done by examining keys.
     pub(crate) budget: Budget,
 }
 
@@ -74,8 +74,8 @@ impl Plan {
         if self.changes_keys() { current.next() } else { current }
     }
 
-    /// Returns whether the plan is certain to need little work beside that for the bytes of its
-    /// entry.
+    /// Returns whether the plan's work is certain to be small, apart from handling the bytes of its
+    /// log entry.
     pub(crate) fn is_small(&self) -> bool {
         !matches!(&self.steps[..], [Step::DeleteAll(_)] | [_, _, ..])
     }
@@ -135,16 +135,16 @@ impl Plan {
 
 /// Walks through the branches that a transaction takes.
 ///
-/// It reads only the state before the transaction. That is what compares see, also nested ones. It
-/// is enough for puts and deletes too, because no other operation of a valid transaction writes a
-/// key that is put.
+/// It reads only the state before the transaction, which is what all compares see, even nested
+/// ones. That state is enough for puts and deletes too, because a valid transaction never puts a
+/// key that another of its operations writes.
 struct Planner<'a> {
     keyspace: &'a Keyspace,
     leases: &'a Leases,
     plan: Plan,
     /// See [`Summary::Txn`].
     trace: Vec<u8>,
-    /// The keys that earlier operations delete.
+    /// The keys that earlier operations of this transaction delete.
     deleted: Spans,
     /// The error of the first range with an unavailable revision. As in etcd, the error of a put
     /// takes precedence, even if the put comes later.

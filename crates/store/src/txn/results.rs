@@ -11,8 +11,8 @@ use crate::keyspace::{Budget, Change, Keyspace, PageLimits, View};
 use crate::sessions::{Receipt, Summary};
 use crate::store::{Pair, take_varint};
 
-/// The pairs of a result do not fit in a response, take too long to read, or are no longer in the
-/// history.
+/// The error that a transaction's key-value pairs cannot be returned: they do not fit in a
+/// response, take too long to read, or are no longer in the history.
 struct Unavailable;
 
 impl From<StoreError> for Unavailable {
@@ -35,7 +35,8 @@ pub(crate) fn outcome(
         Summary::LeaseGranted { id, ttl_ms } => Outcome::LeaseGranted { id, ttl_ms },
         Summary::Failed(error) => Outcome::Failed(error),
         Summary::Txn { changed, trace } => {
-            // A client can construct a different operation with the same fingerprint.
+            // The receipt is a transaction's, but `operation` may be something else, because a
+            // client can forge a retry whose hash matches that of a different operation.
             let Operation::Txn(txn) = operation else { return Outcome::Done };
             results(keyspace, txn, receipt.revision, changed, &trace, budget)
                 .map_or_else(Outcome::Outline, Outcome::Txn)
@@ -43,8 +44,9 @@ pub(crate) fn outcome(
     }
 }
 
-/// Returns the results of `txn`, which left the store at `revision`, or as `Err` only their outline
-/// (see [`Outcome::Outline`]). See [`Summary::Txn`] for `changed` and `trace`.
+/// Returns the results of `txn`, which left the store at `revision`. If their key-value pairs are
+/// unavailable, returns `Err` with the results without pairs (see [`Outcome::Outline`]). See
+/// [`Summary::Txn`] for `changed` and `trace`.
 pub(crate) fn results(
     keyspace: &Keyspace,
     txn: &Txn,
@@ -65,8 +67,9 @@ pub(crate) fn results(
     }
 }
 
-/// Returns the results of `txn` without their pairs, and advances `trace` past them. Only the trace
-/// of a different transaction can be too short.
+/// Returns the results of `txn` without their key-value pairs, and advances `trace` past them. A
+/// trace that is too short is tolerated, because a forged retry can come with the trace of a
+/// different transaction.
 fn outline(txn: &Txn, trace: &mut &[u8]) -> TxnResult {
     let succeeded = take_varint(trace) == Some(1);
     let results = txn.branch(succeeded).iter().map(|op| match op {
@@ -97,7 +100,7 @@ struct Replay<'a> {
 }
 
 impl<'a> Replay<'a> {
-    /// Adds the pairs to `outline`, which must be that of `txn`.
+    /// Adds the key-value pairs to `outline`, which must be the result of `txn` without its pairs.
     fn txn(&mut self, txn: &Txn, outline: &mut TxnResult) -> Result<(), Unavailable> {
         for (op, result) in txn.branch(outline.succeeded).iter().zip(&mut outline.results) {
             self.op(op, result)?;
@@ -112,7 +115,8 @@ impl<'a> Replay<'a> {
                 if put.previous {
                     *previous = self.previous_pairs(&KeyRange::key(put.key.clone()), 1)?.pop();
                 }
-                // If the history is gone, any later range fails too and does not need this pair.
+                // Remember the put pair for later ranges. If the history is compacted, the error
+                // can be ignored, because those ranges fail too.
                 self.puts
                     .extend(self.changes().ok().and_then(|mut changes| changes.next()?.pair()));
                 self.done += 1;

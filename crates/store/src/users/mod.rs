@@ -72,8 +72,8 @@ impl Users {
         self.table.digest.wrapping_add(self.tokens.digest())
     }
 
-    /// Returns a hash of who may do what. It ignores the passwords, the tokens and the table's
-    /// revision.
+    /// Returns a hash of the users, the roles and their permissions. It ignores the passwords, the
+    /// tokens and the table's revision.
     pub fn permissions_digest(&self) -> u64 {
         let mut content = Content { revision: 1, ..self.table.content.clone() };
         for user in content.users.values_mut() {
@@ -129,7 +129,8 @@ impl Users {
         })
     }
 
-    /// Replaces the table, and ends the tokens that the new one no longer supports.
+    /// Replaces the table. Ends the tokens of users that were deleted or whose password changed,
+    /// and all tokens if authentication is now off.
     pub(super) fn set_table(&mut self, table: Arc<Table>) {
         let old = std::mem::replace(&mut self.table, table);
         let new = &self.table.content;
@@ -146,7 +147,8 @@ impl Users {
         timestamp: ClusterTime,
         command: UserCommand,
     ) -> Result<(), AuthError> {
-        // With deadlines in whole seconds, one entry per second can expire all tokens.
+        // Round deadlines up to whole seconds, so that one log entry per second is enough to expire
+        // all tokens on time.
         let deadline = |ttl_ms| {
             ClusterTime(
                 timestamp.plus(Duration::from_millis(ttl_ms)).0.div_ceil(1000).saturating_mul(1000),
@@ -179,7 +181,8 @@ impl Users {
                 content.roles.entry(ROOT.to_owned()).or_default();
                 content.is_enabled = true;
                 content.revision = content.revision.wrapping_add(1);
-                // This ignores the table's limits, so that the operator can always get in.
+                // Skip the check of the table's limits, so that the operator can always regain
+                // access as root.
                 self.set_table(Arc::new(Table::new(content)));
             }
         }

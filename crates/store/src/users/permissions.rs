@@ -87,17 +87,18 @@ impl StateMachine {
         if result.is_ok() || matches!(write.client, ClientId::Named(_)) {
             return result;
         }
-        // The id of an ephemeral session is random, so a write that has it comes from that
-        // session's client.
+        // The check has failed, but a few writes of ephemeral sessions are exempt. The id of such a
+        // session is random, so a write that has it comes from that session's client.
         let is_exempt = match &write.operation {
-            // A proxy has no user with which it could close its sessions.
+            // A client may always close its own session, because a gateway has no user with which
+            // it could do so.
             Operation::CloseSession { client } => {
                 *client == write.client && self.sessions.is_open(client)
             }
-            // These results can contain values.
+            // A retry of these is never exempt, because their recorded results can contain values.
             Operation::Txn(_) | Operation::CompareAndSet { .. } => false,
-            // The first attempt may have ended its own author's token, for example by changing the
-            // password.
+            // A retry may get its recorded result. The first attempt may have ended its own
+            // author's token, for example by changing the password.
             _ => self.is_recorded(write),
         };
         if is_exempt { Ok(()) } else { result }
@@ -152,7 +153,8 @@ impl Permissions<'_> {
             Subject::Range(range) | Subject::Page(range) => self.may_read(&range.keys),
             Subject::Watch(keys) => self.may_read(keys),
             Subject::Renewal(id) => self.may_use_lease(*id),
-            // The leader checks each lease of a batch as a renewal of its own.
+            // Deny a whole batch of renewals: the leader checks each of its leases separately, as a
+            // `Subject::Renewal`.
             Subject::Renewals(_) => false,
             Subject::Lease(id, Some(_)) => self.readable.covers_lease(self.leases, *id),
             Subject::Leases => {
@@ -191,9 +193,10 @@ impl Permissions<'_> {
         }
     }
 
-    /// Returns whether the user may write in a session. A name is protected like a key, and an open
-    /// session also belongs to the user of its last write. Another user could otherwise forge a
-    /// retry, and get the recorded result.
+    /// Returns whether the user may write in the session of `client`. For a named session, the user
+    /// needs write permission on the key with the same name. If the session is open, its last write
+    /// must also be this user's. Another user could otherwise forge a retry, and get the recorded
+    /// result.
     fn may_use_session(&self, client: &ClientId) -> bool {
         let ClientId::Named(name) = client else { return true };
         // A session has no owner if its last write was made while authentication was off.
@@ -202,8 +205,8 @@ impl Permissions<'_> {
             && owner.is_none_or(|owner| owner == Account::of_user(self.name))
     }
 
-    /// Checks both branches at every depth, so that the verdict reveals nothing about the compared
-    /// keys.
+    /// Returns whether the user may run `txn`. It checks both branches at every depth, so that the
+    /// verdict reveals nothing about the compared keys.
     fn may_run(&self, txn: &Txn) -> bool {
         txn.compares.iter().all(|compare| self.may_read(&compare.keys))
             && txn.ops().all(|op| match op {

@@ -53,7 +53,8 @@ impl Role {
         grants.sort_by(|first, second| first.keys.start.cmp(&second.keys.start));
         let mut role = Self::default();
         for Grant { keys, access } in &mut grants {
-            // A slice would keep a whole log record or snapshot in memory.
+            // Copy the keys. A slice of the buffer that they were decoded from would keep a whole
+            // log record or snapshot in memory.
             keys.detach();
             if *access != Access::Write {
                 role.readable.insert(Span::of(keys), drop);
@@ -66,7 +67,8 @@ impl Role {
     }
 }
 
-/// Only the grants of a role are stored.
+/// Encodes the roles. Only their grants are stored, and the readable and writable keys are derived
+/// again on decoding.
 impl Field<BTreeMap<String, Arc<Role>>> for Role {
     fn put(roles: &BTreeMap<String, Arc<Role>>, out: &mut Writer) {
         out.list(roles.iter(), |out, (name, role)| {
@@ -81,7 +83,7 @@ impl Field<BTreeMap<String, Arc<Role>>> for Role {
     }
 }
 
-/// The users, the roles and the switch.
+/// The users, the roles, and whether authentication is on.
 ///
 /// Invariant: no change takes the role [`ROOT`] from the user of that name while `is_enabled` is
 /// set.
@@ -101,8 +103,9 @@ impl Default for Content {
     }
 }
 
-/// The roles of each user, or `None` for one that has the role [`ROOT`]. Every request needs this,
-/// and searching the two ordered maps of a [`Content`] would be most of the cost of its check.
+/// The roles of each user, or `None` for a user that has the role [`ROOT`]. This is a cache for the
+/// permission check of every request. Searching the two ordered maps of a [`Content`] would be most
+/// of that check's cost.
 #[cfg_attr(
     not(test),
     expect(
@@ -233,7 +236,8 @@ impl Content {
         Ok(true)
     }
 
-    /// Returns whether the user or role `name` is the one that the operator needs to get in.
+    /// Returns whether the user or role `name` must not be removed. That applies to `root` while
+    /// authentication is on, because the operator needs it for access.
     fn is_protected(&self, name: &str) -> bool {
         self.is_enabled && name == ROOT
     }

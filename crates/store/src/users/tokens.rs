@@ -12,8 +12,8 @@ use kvstore_protocol::client::users::{MAX_TOKENS_PER_ENTRY, TokenId};
 
 use crate::store::Hash64;
 
-/// The most tokens. At the limit, a login ends the longest unused token of the user that has the
-/// most.
+/// The maximum number of tokens. At the limit, a login ends a token of the user that has the most:
+/// the one that has been unused for longest.
 pub const MAX_TOKENS: usize = 32_768;
 /// The seed for a token's hash.
 const TOKEN_DOMAIN: u64 = 23;

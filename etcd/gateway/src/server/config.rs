@@ -16,12 +16,12 @@ pub struct Config {
     pub listen: Vec<Endpoint>,
     /// The listener's certificate, or `None` to serve plain text.
     pub listen_tls: Option<Credential>,
-    /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any
-    /// name.
+    /// The host names that the `Host` header of an HTTP/1.1 request may have besides loopback
+    /// names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
-    /// The most concurrent calls on one HTTP/2 connection. Clients make further ones wait. As in
-    /// etcd, all JSON calls together count as one such connection. With `None`, only
-    /// [memory](crate::server::limits::max_streams) limits their number.
+    /// The maximum number of concurrent calls on one HTTP/2 connection. Clients hold back further
+    /// calls until one ends. As in etcd, all JSON calls together count as one such connection. With
+    /// `None`, only [memory](crate::server::limits::max_streams) limits their number.
     pub max_streams: Option<u32>,
     /// How to reach the cluster.
     pub service: ServiceConfig,

@@ -24,12 +24,13 @@ const WRITE_BYTES_PER_TURN: usize = 512 << 10;
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
 enum Phase {
-    /// Too few bytes have arrived to tell the protocol. Only a shutdown sets a deadline.
+    /// Too few bytes have arrived to tell the protocol. The connection is closed at `until`, which
+    /// is set only when the gateway shuts down.
     Detecting {
         until: Instant,
     },
     Open(Box<dyn Protocol>),
-    /// The connection goes to the node in this turn.
+    /// The connection will be passed to the node in this process during this turn.
     ForNode,
     /// The protocol has ended. The rest of the output is sent, and input is discarded until the
     /// caller closes. Closing with unread input would reset the connection, and the caller could
@@ -52,14 +53,15 @@ pub(super) struct Connection {
     phase: Phase,
     /// Whether the next byte is the first, and may begin a TLS handshake.
     may_start_tls: bool,
-    /// The bytes that TLS has read without yielding any input. It may keep them all.
+    /// The bytes that TLS has read without yielding any plaintext. They count as held memory,
+    /// because TLS may be buffering all of them.
     handshake_bytes: usize,
-    /// Whether the input waits for the end of [`Shared::is_starting`].
+    /// Whether the connection's input is held back until [`Shared::is_starting`] is false.
     is_held: bool,
     /// Whether the last write stopped at `WRITE_BYTES_PER_TURN`.
     has_more_output: bool,
-    /// The time until which the caller counts as reading, and the bytes that it has taken since
-    /// that was set.
+    /// The time until which the caller counts as reading its responses, and the bytes that the
+    /// socket has accepted since that time was last extended.
     reading: (Instant, usize),
     /// Whether the caller has shown a certificate that was accepted.
     pub(super) is_authenticated: bool,
@@ -124,8 +126,8 @@ impl Connection {
         buffer: &mut [u8],
         shared: &Rc<Shared>,
     ) -> io::Result<()> {
-        // The last step of a TLS handshake may have read the hello earlier in this turn. All input
-        // is then for the node.
+        // An earlier read in this turn, for the last step of the TLS handshake, may have found a
+        // native client's hello. All further input is then for the node.
         if let Phase::ForNode = self.phase {
             return Ok(());
         }
@@ -149,7 +151,8 @@ impl Connection {
         {
             self.stream.secure(tls.accept_offering(&PROTOCOLS))?;
         }
-        // A TLS record may be incomplete, or hold no data.
+        // The read may have yielded no plaintext, because a TLS record can be incomplete or hold no
+        // data.
         if self.stream.input.is_empty() {
             return Ok(());
         }
@@ -218,8 +221,8 @@ impl Connection {
         matches!(self.phase, Phase::ForNode)
     }
 
-    /// Returns the account of the caller's certificate or else of its machine, which may have many
-    /// addresses.
+    /// Returns the account of the caller's certificate. Without a certificate, returns the account
+    /// of the caller's machine, which may cover many addresses.
     pub(super) fn account(&self) -> Account {
         match self.peer {
             Some(address) if !self.is_authenticated => Account::of_machine(address),
@@ -231,8 +234,8 @@ impl Connection {
         !self.is_held && !matches!(&self.phase, Phase::Open(protocol) if !protocol.wants_input())
     }
 
-    /// Writes output until the socket blocks or the turn's share is used. If the protocol has
-    /// ended, adds the numbers of the calls that this cancels to `cancelled`.
+    /// Writes output until the socket blocks or `WRITE_BYTES_PER_TURN` is reached. If the protocol
+    /// has ended, adds the numbers of the calls that this cancels to `cancelled`.
     pub(super) fn write(&mut self, now: Instant, cancelled: &mut Vec<u64>) -> io::Result<()> {
         let unsent_before = self.stream.unsent();
         self.stream.flush()?;
@@ -317,13 +320,15 @@ impl Connection {
             || matches!(&self.phase, Phase::Open(protocol) if protocol.has_work())
     }
 
-    /// Returns whether the caller has recently taken a substantial amount of output.
+    /// Returns whether the caller has read at least `PROGRESS_BYTES` of output recently.
     pub(super) fn is_reading(&self, now: Instant) -> bool {
         now < self.reading.0
     }
 
-    /// Returns [`Protocol::large_progress`] without the bytes that the socket has not taken. One
-    /// piece of a response can have more bytes than a slow caller reads in a minute.
+    /// Returns how much of its large responses the connection has sent:
+    /// [`Protocol::large_progress`] minus the bytes that the socket has not accepted yet. Those
+    /// must not count, because one piece of a response can have more bytes than a slow caller reads
+    /// in a minute.
     pub(super) fn large_progress(&self) -> Option<usize> {
         let Phase::Open(protocol) = &self.phase else { return None };
         Some(protocol.large_progress()?.saturating_sub(self.stream.unsent()))

@@ -40,14 +40,14 @@ struct Entry {
     /// A value of [`Connection::large_progress`], and the time by which that must have grown by
     /// [`PROGRESS_BYTES`].
     large_progress: Option<(usize, Instant)>,
-    /// The connection's share of `quota`, from the start of an authorized call until it is idle
-    /// again. Without one, it is in `idle`.
+    /// The connection's share of `quota`, from the start of an authorized call until the connection
+    /// is idle again. A connection without a permit is in `idle`.
     permit: Option<Permit>,
     /// Whether the connection has ever had a permit. Until then, activity does not improve its
     /// place in `idle`, so unauthenticated callers cannot make a new connection the first to be
     /// closed while it logs in.
     has_been_busy: bool,
-    /// The time under which the connection is in `idle`.
+    /// The time with which the connection is listed in `idle`, or `None` if it is not listed.
     idle_since: Option<Instant>,
     /// A timer that fires at or before the connection's deadline.
     timer: Option<(Instant, TimerKey)>,
@@ -77,12 +77,12 @@ pub(super) struct Connections {
     /// The `held_bytes` of all loops, each rounded down to a multiple of [`READ_BYTES`]. Small
     /// calls therefore seldom write to memory that the loops share.
     held_pool: Pool,
-    /// The `entries` of all loops.
+    /// The number of `entries` in all loops together.
     open_pool: Pool,
-    /// The `unauthenticated` connections of all loops.
+    /// The number of `unauthenticated` connections in all loops together.
     unauthenticated_pool: Pool,
     sums: Sums<6>,
-    /// The connections that read and write in the next step. It may name closed ones.
+    /// The connections that will read and write next. It may contain the ids of closed ones.
     scheduled: Vec<u64>,
     /// The connections without a permit, longest idle first.
     idle: BTreeSet<(Instant, u64)>,
@@ -93,16 +93,20 @@ pub(super) struct Connections {
     unauthenticated: BTreeSet<u64>,
     timers: TimerWheel<u64>,
     held_bytes: usize,
-    /// When to end calls, while the loop is above its budget.
+    /// When the next eviction is due, which ends calls to free memory. It is set only while the
+    /// loop is above its memory budget.
     eviction_at: Option<Instant>,
-    /// When to show the other loops who holds this one's memory, before that eviction.
+    /// When to publish a `Survey`, which shows the other loops which clients hold this loop's
+    /// memory. That happens before `eviction_at`.
     survey_at: Option<Instant>,
-    /// Whether the last eviction has waited for another loop to end the calls of a larger client.
+    /// Whether the last eviction stopped early, so that another loop could first end the calls of a
+    /// client that holds more memory.
     has_deferred: bool,
-    /// The clients that keep the table above its budget with connections that are reading.
+    /// The clients whose connections the last eviction spared because they were reading. Their
+    /// large responses wait while the loop is above its budget.
     spared: BTreeSet<Account>,
-    /// The time since which every eviction has left 1.5 times the budget in use, at which all
-    /// clients wait.
+    /// The time since which every eviction has left at least `max_held_bytes` in use. At that
+    /// level, the large responses of all clients wait.
     all_waiting_since: Option<Instant>,
     /// The calls that wait for `held_bytes` to fall below the budget.
     starved: BTreeSet<CallKey>,
@@ -152,9 +156,10 @@ impl Connections {
         }
     }
 
-    /// Closes a connection if a new one needs its place: the oldest of too many unauthenticated
-    /// ones, or else the one that has been idle longest if all loops are at the limit. Returns
-    /// `false` if none is idle, so that the new one must be closed.
+    /// Closes a connection if a new one needs its place. If too many connections are
+    /// unauthenticated, it closes the oldest of those. If all loops together are at the limit on
+    /// connections, it closes the one that has been idle longest. Returns `false` if none is idle,
+    /// so that the new one must be closed.
     fn make_space(&mut self) -> bool {
         let max_unauthenticated = max_unauthenticated(self.shared.budget_bytes(), self.quota.max);
         if self.unauthenticated.len() >= self.unauthenticated_pool.limit(max_unauthenticated)
@@ -188,8 +193,8 @@ impl Connections {
         if !self.make_space() {
             return Ok(());
         }
-        // Otherwise a slow caller would drain several MiB from the kernel unseen, and appear to
-        // read nothing.
+        // Limit the kernel's send buffer. Otherwise a slow caller could read several MiB from it
+        // without the gateway noticing, and would appear to read nothing.
         if let Err(error) = stream.socket().limit_unsent() {
             log::debug!("cannot limit the unsent bytes of connection {id}: {error}");
         }
@@ -340,7 +345,8 @@ impl Connections {
         Ok(())
     }
 
-    /// Returns the next input that comes from the table, rather than from a protocol.
+    /// Returns the next input for the service that this table generates itself: the cancellation of
+    /// a closed connection's call, or `Input::Writable` for a call that waited for memory.
     pub(super) fn next_input(&mut self) -> Option<(CallKey, Input)> {
         if let Some(call) = self.cancelled.pop_front() {
             return Some((call, Input::Cancelled));
@@ -408,7 +414,8 @@ impl Connections {
             entry.is_scheduled = false;
             let mut cancelled = Vec::new();
             let result = entry.connection.write(self.now, &mut cancelled);
-            // Connections that only probe or scrape the gateway are not client traffic.
+            // Count the bytes only for a connection that has had an authorized call. Connections
+            // that only probe or scrape the gateway are not client traffic.
             if entry.has_been_busy {
                 self.received_bytes += std::mem::take(&mut entry.connection.received_bytes);
                 self.sent_bytes += std::mem::take(&mut entry.connection.sent_bytes);
@@ -437,8 +444,10 @@ impl Connections {
         self.sums.publish(self.metrics());
     }
 
-    /// Gives the callers [`OVER_BUDGET_GRACE`] to read. A survey visits all connections, so it
-    /// follows only if there are other loops, and this one stays above its budget for a moment.
+    /// Schedules an eviction after [`OVER_BUDGET_GRACE`], which gives the callers time to read. If
+    /// there are other loops, it also schedules a `Survey` of this loop's memory for them. That
+    /// visits all connections, so it is delayed briefly in case memory falls below the budget
+    /// first.
     fn schedule_eviction(&mut self) {
         self.eviction_at = Some(self.now + OVER_BUDGET_GRACE);
         self.survey_at = self.shared.limits.pools.next_check(self.now);
@@ -447,7 +456,8 @@ impl Connections {
     fn cancel_eviction(&mut self) {
         if self.eviction_at.take().is_some() {
             (self.survey_at, self.has_deferred) = (None, false);
-            // Another loop must not find the memory still in use, and no client that holds it.
+            // Publish the lower total before withdrawing the survey. Otherwise another loop could
+            // see the memory as still in use, but find no client that holds it.
             self.publish_held_bytes();
             lock(&self.shared.surveys).remove(&self.index);
         }
@@ -478,9 +488,11 @@ impl Connections {
         sum
     }
 
-    /// Returns all connections in the order in which they lose calls. Each is ranked by what its
-    /// client holds once all its larger connections are closed. What the client holds `elsewhere`
-    /// counts only for a large connection, because closing a small one would gain nothing.
+    /// Returns all connections in the order in which an eviction ends their calls, highest rank
+    /// first. A connection's rank is the bytes that its client would hold if all of that client's
+    /// larger connections were closed. `elsewhere` has the bytes that each client holds in other
+    /// loops. They count only for a large connection, because closing a small one would gain
+    /// nothing.
     fn rank(&self, elsewhere: &BTreeMap<Account, usize>) -> BinaryHeap<(usize, u64)> {
         let mut holders: Vec<_> =
             self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
@@ -551,20 +563,23 @@ impl Connections {
         self.held_bytes >= self.budget(200)
     }
 
-    /// Ends calls on the largest connection of the client that holds the most, until a quarter of
-    /// the budget is free. Freeing less would let their callers fill it again immediately.
+    /// Ends calls on the largest connection of the client that holds the most memory, until a
+    /// quarter of the budget is free. Freeing less would let their callers fill the budget again
+    /// immediately.
     ///
-    /// A call that is reading will free its memory. So a connection that is reading loses only its
-    /// stalled calls, unless the table is far over its budget, or all clients have waited for
-    /// [`READING_TIME`]. Fast readers free their memory well before that. A client that holds less
-    /// than one in another loop is spared once, because that loop should end the other's calls.
+    /// A call whose caller is reading will free its memory by itself. So a connection that is
+    /// reading loses only its stalled calls, unless the table is far over its budget, or all
+    /// clients have waited for [`READING_TIME`]. Fast readers free their memory well before that.
+    /// If a client in another loop holds more than the next one here, this loop stops once, so that
+    /// the other loop can end that client's calls first.
     fn evict_largest(&mut self) {
         let (now, budget_bytes) = (self.now, self.shared.budget_bytes());
         let elsewhere = self.survey_of_others();
         let is_urgent = self.is_far_over_budget();
         let may_defer = !std::mem::take(&mut self.has_deferred) && !is_urgent;
         let rival = elsewhere.stalled.values().copied().max().filter(|_| may_defer).unwrap_or(0);
-        // Readers in other loops will free their memory too.
+        // Do not count the memory of connections that are reading in other loops, because it will
+        // be freed without an eviction.
         let goal = self.held_pool.limit_after(budget_bytes / 4 * 3, elsewhere.reading);
         let mut holders = self.rank(&elsewhere.stalled);
         let bytes_before = self.held_bytes;
@@ -625,7 +640,8 @@ impl Connections {
     }
 
     /// Ends large calls of a connection to free up to `bytes`. Closes the connection instead if it
-    /// has none, or reads nothing at all. Returns whether it is still open.
+    /// has no large call, or if its caller has stopped reading. Returns whether the connection is
+    /// still open.
     fn free_memory(&mut self, id: u64, bytes: usize) -> bool {
         let connection = &self.entries[&id].connection;
         let is_frozen = connection.stream.unsent() > 0 && !connection.is_reading(self.now);
@@ -706,7 +722,7 @@ impl Connections {
         self.cancelled.extend(numbers.into_iter().map(|number| CallKey { connection, number }));
     }
 
-    /// Asks every caller to leave once its calls have ended.
+    /// Asks every caller to close its connection once its calls have ended.
     pub(super) fn shut_down(&mut self) {
         self.schedule_all();
         for entry in self.entries.values_mut() {
@@ -723,7 +739,8 @@ impl Connections {
         {
             return Instant::ZERO;
         }
-        // Other loops may free memory for the calls that wait.
+        // Check again soon if calls wait for memory, because other loops may free some without
+        // waking this one.
         let recheck_at =
             self.shared.limits.pools.next_check(self.now).filter(|_| !self.starved.is_empty());
         let times = [self.timers.next_wake(), self.eviction_at, self.survey_at, recheck_at];
@@ -757,15 +774,15 @@ impl Connections {
         out.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to callers.", sent);
     }
 
-    /// Responds to a connection's last request for a page. Over HTTP/2, anyone can ask for
-    /// thousands of them at once.
+    /// Responds to a connection's last request for a page, such as `/metrics`. It then enforces the
+    /// memory budget, because any HTTP/2 client can request thousands of pages at once.
     pub(super) fn send_page(&mut self, connection: u64, reply: kvstore_http::Response) {
         self.with_protocol(connection, |protocol| protocol.send_page(reply));
         self.enforce_budget();
     }
 
-    /// One turn can produce any number of responses, so the limit on memory cannot wait for its
-    /// end.
+    /// Ends calls immediately if the loop holds twice its memory budget. One turn can produce any
+    /// number of responses, so this check cannot wait for the end of the turn.
     fn enforce_budget(&mut self) {
         if self.is_far_over_budget() {
             self.evict_largest();
@@ -829,8 +846,8 @@ impl Output for Connections {
     }
 }
 
-/// Returns whether the responses of `method` wait for the memory that other connections hold.
-/// Writes and keep-alives never do.
+/// Returns whether the responses of `method` are held back while the gateway is above its memory
+/// budget. Those of writes and keep-alives never are.
 fn waits_for_memory(method: Method) -> bool {
     use Method::{Leader, Observe, Range, RangeStream, Watch};
     matches!(method, Watch | Range | RangeStream | Leader | Observe)

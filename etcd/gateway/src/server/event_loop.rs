@@ -138,7 +138,8 @@ impl EventLoop {
         let timeout = (until < Instant::MAX).then(|| until.since(self.clock.now()));
         match self.poll.poll(&mut self.events, timeout) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {
-                // Input may have arrived while the process was stopped, and must precede timeouts.
+                // Poll again without waiting. Input may have arrived while the process was
+                // suspended, and must be handled before any timeout.
                 return self.wait(Instant::ZERO, observe);
             }
             result => result?,
@@ -194,8 +195,8 @@ impl EventLoop {
         }
         let service_due = self.service.turn(now, &mut self.connections);
         for (connection, caller) in self.service.take_authenticated() {
-            // A connection beyond its user's share stays unprotected, and its next call is
-            // rejected.
+            // Ignore the error for a connection beyond its user's share. The connection can then
+            // still be closed to make space for a new one, and its next call is rejected.
             _ = self.connections.mark_busy(connection, caller);
         }
         self.connections.end_turn();
@@ -226,9 +227,11 @@ impl EventLoop {
         }
     }
 
-    /// Adds the connections that have been assigned to this loop, and follows the shutdown.
+    /// Adds the connections that have been assigned to this loop, and starts this loop's shutdown
+    /// if the gateway is shutting down.
     fn take_orders(&mut self, now: Instant) {
-        // No connection is assigned after a shutdown has begun, so this order misses none.
+        // Read the shutdown state before taking the assigned connections. No connection is assigned
+        // after a shutdown has begun, so this order misses none.
         let shutdown = self.loops.shutdown();
         let assigned = self.loops.take_assigned(self.index);
         let has_new = !assigned.is_empty();
@@ -237,7 +240,8 @@ impl EventLoop {
                 log::debug!("cannot register a connection: {error}");
             }
         }
-        // The next connection must not be assigned to close one that these have already closed.
+        // Report the occupancy now. Adding these connections may have closed idle ones, and the
+        // next new connection must not be assigned here to replace one that is already closed.
         if has_new {
             self.loops.report(self.index, self.connections.occupancy());
         }
@@ -283,7 +287,7 @@ impl EventLoop {
         service.on_input(now, call, input, connections);
     }
 
-    /// Gives a connection to the node, if that must serve it.
+    /// Passes a connection to the node in this process, if it is one that the node must serve.
     fn pass_to_node(&mut self, id: u64) {
         let Some(node) = &self.loops.node else { return };
         let Some(node_connections) = &self.shared.node_connections else { return };
@@ -306,7 +310,8 @@ impl EventLoop {
         if page == Page::Health && self.service.is_corrupt(now) {
             return pages::unhealthy("ALARM CORRUPT");
         }
-        // A member that relays has no vote, so a rollout must not go on to the next one.
+        // Report "not ready" while the node only relays calls to another node. It has no vote then,
+        // so a rolling restart must not go on to the next node.
         let is_relaying = self.loops.node.as_ref().is_some_and(|node| node.is_relaying());
         page.render(self.is_ready() && !is_relaying, || {
             self.metrics_page.get_or_init(|| self.metrics(now).into()).clone()

@@ -1,4 +1,5 @@
-//! Limits the JSON calls of all loops together, and lets those that wait begin in order of arrival.
+//! Limits the number of concurrent JSON calls in all loops together. Each running call has a
+//! *slot*, and the others wait for one in order of arrival.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -31,7 +32,7 @@ pub struct JsonSlots {
 }
 
 impl JsonSlots {
-    /// Returns the access to the same slots for the loop in which `wake` causes a turn.
+    /// Returns a handle to the same slots for another loop. `wake` must cause a turn of that loop.
     pub(super) fn for_loop(&self, wake: &Wake) -> Self {
         let queue = Arc::clone(&self.queue);
         Self { queue, woken: Arc::default(), wake_loop: Some(Arc::clone(wake)) }
@@ -73,8 +74,8 @@ impl fmt::Debug for JsonSlots {
     }
 }
 
-/// A call's slot or its place in the queue, until it is dropped. The default belongs to a call that
-/// is exempt.
+/// A call's slot or its place in the queue, until this is dropped. The default value is for a call
+/// that is exempt from the limit, and never waits.
 #[derive(Default)]
 pub(super) struct JsonSlot(Option<(Arc<Mutex<Queue>>, u64)>);
 

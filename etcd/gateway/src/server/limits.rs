@@ -1,19 +1,20 @@
-//! The limits on what one call or connection can make grow. [`shares`](crate::shares) has those
+//! The limits on the resources of one call or connection. [`shares`](crate::shares) has the limits
 //! that all callers share.
 //!
-//! A call that does not read waits, and holds back no other call. The gateway's total, the *memory
-//! budget*, is [`Limit::BufferBytes`](crate::shares::Limit::BufferBytes). Above it, large watch
-//! events and large ranges wait. It is enforced by ending calls of the clients that hold the most,
-//! so that other callers do not wait for them. A call that is reading is spared, and only the calls
-//! of its client wait, until such calls hold half as much again.
+//! A call whose caller does not read has to wait, and holds back no other call. The *memory
+//! budget*, [`Limit::BufferBytes`](crate::shares::Limit::BufferBytes), limits the requests and
+//! unsent responses of the whole gateway. Above it, large watch events and large ranges wait. The
+//! gateway then ends calls of the clients that hold the most, so that other callers do not wait for
+//! them. A call whose caller is reading is spared. Only that client's calls wait then, unless the
+//! total reaches 1.5 times the budget.
 
 use std::time::Duration;
 
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
 use kvstore_protocol::client::MAX_TXN_ITEMS;
 
-/// The limit on the request of a unary call. It follows from this limit on the keys and values of a
-/// write, in bytes.
+/// The limit on the size of a unary call's request. The field is the limit on the keys and values
+/// of a write, in bytes, from which the methods derive the limit for each encoding.
 #[derive(Clone, Copy, Debug)]
 pub struct RequestLimit(pub usize);
 
@@ -40,7 +41,8 @@ impl Default for RequestLimit {
 /// required certificate. Beyond it, the oldest of them is closed. They have no timeout, because an
 /// overloaded client can take minutes for a burst of handshakes.
 pub fn max_unauthenticated(budget_bytes: usize, max_connections: usize) -> usize {
-    // An ordinary handshake holds less than one record.
+    // Allow as many as the budget has space for, given that an ordinary handshake holds less than
+    // one TLS record.
     (budget_bytes / kvstore_tls::MAX_RECORD_BYTES).min(max_connections / 2).max(1)
 }
 
@@ -50,8 +52,8 @@ pub fn max_streams(budget_bytes: usize) -> usize {
     budget_bytes / 2 / CALL_OVERHEAD_BYTES
 }
 
-/// Returns the total size of the large requests that one connection has in progress, in bytes.
-/// Further ones wait in their caller's memory.
+/// Returns the limit on the total size of the large requests that one connection has in progress,
+/// in bytes. Flow control keeps further ones waiting at the caller.
 pub fn upload_bytes(budget_bytes: usize) -> usize {
     budget_bytes.div_ceil(16)
 }
@@ -59,8 +61,8 @@ pub fn upload_bytes(budget_bytes: usize) -> usize {
 /// The most steps of TLS handshakes in one turn. A handshake has two, and each takes a fraction of
 /// a millisecond, or a few with a large RSA key.
 pub const HANDSHAKE_STEPS_PER_TURN: usize = 4;
-/// The number of connections that wait for a step of their handshake or for their loop's next turn.
-/// If every loop has this many, new connections are left in the listener's backlog.
+/// The limit on a loop's connections that wait for a step of their handshake or for the loop's next
+/// turn. If every loop has this many, new connections are left in the listener's backlog.
 pub const MAX_WAITING_HANDSHAKES: usize = 64;
 /// The most open connections to the `--http` listener. They do not count against the limit on
 /// connections.
@@ -80,12 +82,12 @@ pub const MAX_JSON_ELEMENTS: usize = 8 * MAX_TXN_ITEMS;
 
 /// The unsent bytes at which a call stops taking requests and events.
 pub const CALL_UNSENT_BYTES: usize = 256 << 10;
-/// The bytes that wait for a connection's socket or window, at which it takes no more events and
-/// results. Keep-alive streams are exempt.
+/// The number of unsent bytes, waiting for the socket or the connection's flow-control window, at
+/// which a connection takes no more events and results. Keep-alive streams are exempt.
 pub const CONNECTION_UNSENT_BYTES: usize = 8 << 20;
 
-/// The time for which callers may drain a burst that exceeds the memory budget. At twice the
-/// budget, they get none.
+/// The time that callers get to read a burst of responses that exceeds the memory budget, before
+/// their calls are ended. At twice the budget, calls are ended immediately.
 pub const OVER_BUDGET_GRACE: Duration = Duration::from_secs(1);
 /// A request or a response makes *progress* each time that this many more bytes are transferred.
 pub const PROGRESS_BYTES: usize = 64 << 10;

@@ -198,13 +198,13 @@ impl Listener {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        // A launcher may already have replaced the file with the socket of this process's
-        // successor.
+        // Remove the socket's file only if it is still this listener's. A launcher may already have
+        // replaced it with the socket of this process's successor.
         if let ListenAddress::Unix(path) = &self.endpoint.address
             && let Source::Unix { inode, .. } = self.source
             && fs::symlink_metadata(path).is_ok_and(|metadata| metadata.ino() == inode)
         {
-            // The next start replaces a socket that is left.
+            // Ignore errors, because the next start replaces a socket file that is left behind.
             _ = fs::remove_file(path);
         }
     }

@@ -85,8 +85,9 @@ impl Loops {
         lock(&self.loads).iter().any(Load::is_accepting)
     }
 
-    /// Passes `connection` to the loop that has the fewest. If the loops already have
-    /// `max_connections`, passes it to the one whose connection has been idle longest.
+    /// Passes `connection` to the loop that has the fewest connections. If all loops together
+    /// already have `max_connections`, passes it to the loop with the connection that has been idle
+    /// longest, which can be closed to make space.
     pub(super) fn assign(&self, connection: NewConnection, max_connections: usize) {
         let mut loads = lock(&self.loads);
         let is_full = loads.iter().map(Load::connections).sum::<usize>() >= max_connections;
@@ -111,8 +112,8 @@ impl Loops {
         std::mem::take(&mut lock(&self.loads)[index].assigned)
     }
 
-    /// Records the connections of the loop `index`, which has added or closed all that it has
-    /// taken.
+    /// Records the `occupancy` of the loop `index`. The loop must have added or closed every
+    /// connection that it has taken with `take_assigned`.
     pub(super) fn report(&self, index: usize, occupancy: Occupancy) {
         let mut loads = lock(&self.loads);
         let was_accepting = loads.iter().any(Load::is_accepting);

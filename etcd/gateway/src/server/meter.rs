@@ -29,8 +29,8 @@ use crate::service::Service;
 pub(super) struct Readings {
     /// The gateway's random id.
     gateway: u64,
-    /// The number of reports that the gateway has made. A loop counts for [`SAMPLING_TIMEOUT`]
-    /// after this has changed, and needs no lock to notice the change.
+    /// The number of reports that the gateway has made. A loop keeps counting calls for
+    /// [`SAMPLING_TIMEOUT`] after each change of this number, and needs no lock to notice a change.
     reports: AtomicU64,
     tally: Mutex<Tally>,
     /// The open watches of each loop, by the loop's index.
@@ -38,7 +38,7 @@ pub(super) struct Readings {
 }
 
 impl Readings {
-    /// Creates the empty readings of the gateway with this random id.
+    /// Creates empty `Readings` for the gateway whose random id is `gateway`.
     pub(super) fn new(gateway: u64) -> Self {
         Self { gateway, ..Self::default() }
     }
@@ -47,12 +47,13 @@ impl Readings {
 /// The caller and the keys of an open call.
 struct Call {
     user: Option<Arc<str>>,
-    /// The caller's token, until the nodes have said whose it is.
+    /// The caller's token, until the nodes have reported which user it belongs to.
     token: Option<Secret>,
     address: [u8; 16],
-    /// The prefix of the latest request.
+    /// The key prefix of the call's latest request.
     prefix: Name,
-    /// Whether the call can stay open for any time. Its requests are then counted immediately.
+    /// Whether the call is *lasting*: a stream or a wait for a lock, which can stay open for any
+    /// time. Its requests are counted immediately.
     is_lasting: bool,
     /// The load of a call that is not lasting. It is counted when the call ends, by which time the
     /// user of a new token is usually known.
@@ -76,17 +77,19 @@ impl Call {
 
 /// Something that has happened to a call in this turn.
 enum Record {
-    /// A request of a lasting call, with its prefix.
+    /// A request of a call that can stay open for any time, with its key prefix.
     Request(Name, Load),
-    /// A response of a lasting call, with the id of its watch if it has one, and its size in bytes.
+    /// A response of a call that can stay open for any time, with the id of its watch if it has
+    /// one, and its size in bytes.
     Response(Option<i64>, usize),
     Ended,
 }
 
 /// Counts the calls of one loop.
 ///
-/// Invariant: `calls` has every open call that is lasting, because `top` may start later. It has
-/// the other calls only if they were opened while the meter was counting.
+/// Invariant: `calls` has every open call that is lasting (see `Call::is_lasting`), because
+/// `kv_client top` may start while it is open. It has the other calls only if they were opened
+/// while the meter was counting.
 pub(super) struct Meter {
     /// The index of the loop.
     index: usize,
@@ -135,7 +138,8 @@ impl Meter {
             is_lasting,
             load: Load::default(),
         };
-        // The service may have forgotten the token by the time that `top` starts.
+        // Look up the user now, because the service may have forgotten the token by the time that
+        // `kv_client top` starts.
         if is_lasting {
             call.find_user(service);
         }
@@ -186,7 +190,7 @@ impl Meter {
         }
     }
 
-    /// Notes that a call has ended. It may already have done so.
+    /// Notes that a call has ended. It is harmless to call this twice.
     pub(super) fn on_ended(&mut self, key: CallKey) {
         if self.census.is_some() {
             self.records.push((key, Record::Ended));
@@ -201,7 +205,7 @@ impl Meter {
         let Some(link) = service.take_report_request() else { return false };
         let Readings { gateway, reports, tally, watches } = &*self.readings;
         let age = now.since(self.last_report.1);
-        // All members ask at about the same time, and only the first gets the report.
+        // All nodes ask for a report at about the same time, and only the first gets one.
         if self.census.is_some() && age < MIN_REPORT_INTERVAL {
             return false;
         }
@@ -220,8 +224,8 @@ impl Meter {
         true
     }
 
-    /// Counts the records of this turn, and starts or stops counting. Returns whether the first
-    /// count of the watches needs another turn.
+    /// Counts the records of this turn, and starts or stops counting. Returns whether the initial
+    /// count of the open watches is incomplete, and so needs another turn.
     pub(super) fn end_turn(&mut self, now: Instant, service: &Service) -> bool {
         self.count_records(service);
         let reports = self.readings.reports.load(Relaxed);
@@ -275,7 +279,7 @@ impl Meter {
     }
 }
 
-/// Merges the `rows` of all loops into tables of the usual size.
+/// Merges the `rows` of all loops into one list, within the usual size limits of a `Tally`.
 fn merged<'a>(rows: impl Iterator<Item = &'a Row>) -> Vec<Row> {
     let mut tally = Tally::default();
     rows.for_each(|row| tally.add_row(row));

@@ -91,9 +91,10 @@ impl CallMetrics {
     pub(super) fn begin(&self, method: Method, deadline: Option<Instant>) -> CallTimer {
         lock(&self.methods)[method as usize].started += 1;
         let began = self.now.get();
-        // A client cancels a call when its deadline passes, which is slightly earlier than it does
-        // here. If that counted as a cancellation, an outage would cause no failures. Streams and
-        // waiters time out in normal use.
+        // Count a cancellation in the last tenth of the timeout as a timeout. A client cancels a
+        // call when its deadline passes, which happens slightly earlier there than here. If that
+        // counted as a cancellation, an outage would show no failures. Streams and waits for locks
+        // are excluded, because they time out in normal use.
         let overdue_at = match deadline {
             Some(deadline) if !method.is_streaming() && !method.is_waiter() => {
                 began + deadline.since(began) / 10 * 9
@@ -114,8 +115,8 @@ impl CallMetrics {
             Some(_) => Code::UNKNOWN.0,
         };
         metrics.handled[code as usize] += 1;
-        // The wait for a lock is no latency of the store, and would fire etcd's alert on slow
-        // requests.
+        // Record no latency for a call that waits for a lock. That wait is not the store's latency,
+        // and would fire etcd's alert on slow requests.
         if !call.method.is_waiter() {
             metrics.latency.record(now.since(call.began), 1);
         }

@@ -68,10 +68,11 @@ use crate::shares::Limit;
 /// The most event loops of one gateway.
 pub const MAX_LOOPS: usize = 64;
 const SIGNALS: Token = Token(usize::MAX - 1);
-/// The stack of a further loop's thread, in bytes. It equals that of the main thread.
+/// The stack size of the thread of each loop except the first, in bytes. It equals that of the main
+/// thread.
 const STACK_BYTES: usize = 8 << 20;
 /// The file descriptors that callers may not use, so that the gateway can always reach the nodes
-/// and serve `--http`. Each further loop needs half as many.
+/// and serve `--http`. Each loop after the first reserves half as many again.
 const RESERVED_DESCRIPTORS: u64 = 256;
 /// The further descriptors that are left to a node in the same process, for its files and
 /// unverified connections.
@@ -79,14 +80,15 @@ const NODE_DESCRIPTORS: u64 = 2_048;
 
 /// A node that runs in the gateway's process. No method may block.
 pub trait LocalNode: Send + Sync {
-    /// Returns a network in which every connection leads to the node, and has its events in
-    /// `registry`.
+    /// Returns a `Network` in which every connection leads to the node, and reports its readiness
+    /// through `registry`.
     fn network(&self, registry: Registry) -> Arc<dyn Network>;
 
     /// Returns whether the node's event loop has started.
     fn is_running(&self) -> bool;
 
-    /// Returns whether the network's connections currently lead to another member instead.
+    /// Returns whether the connections of `network` currently lead to another node instead of the
+    /// local one.
     fn is_relaying(&self) -> bool;
 
     /// Returns the number of client connections for which the node has memory.
@@ -218,7 +220,7 @@ impl Server {
         self.first.turn(now);
         self.due = accept_due.min(self.probes.turn(now, |page| self.first.render(page, now)));
 
-        // The other loops need the probes of the first, so that one ends last.
+        // The first loop ends last, because the other loops depend on its probes of the cluster.
         let is_overdue = now >= self.first.loops.shutdown().exit_at;
         while self.running > 0
             && let Some(result) =
@@ -234,7 +236,8 @@ impl Server {
     /// event.
     fn accept(&mut self, now: Instant) -> Instant {
         let EventLoop { loops, poll, shared, .. } = &self.first;
-        // Asking for each listener would let a flood on the first keep out the others.
+        // Check `may_accept` once for all listeners. Checking before each one would let a flood on
+        // the first listener keep out the others.
         let may_accept = self.listeners.iter().any(|it| it.due <= now) && loops.may_accept();
         let mut due = Instant::MAX;
         for listener in &mut self.listeners {
@@ -276,7 +279,7 @@ fn prepare_loops(config: &Config) -> io::Result<Vec<Setup>> {
     let polls = (0..limits.loops()).map(|_| Poll::new()).collect::<io::Result<Vec<_>>>()?;
     let waker = |poll: &Poll| -> io::Result<Wake> {
         let waker = Waker::new(poll.registry(), WAKER)?;
-        // If the wake-up fails, the next turn collects the result.
+        // Ignore a failed wake-up: the loop finds the pending work in its next turn.
         Ok(Arc::new(move || _ = waker.wake()))
     };
     let wakers = polls.iter().map(waker).collect::<io::Result<_>>()?;

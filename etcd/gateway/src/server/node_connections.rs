@@ -14,7 +14,8 @@ use crate::api::FixedLimit;
 use crate::pool::lock;
 use crate::shares::{Limit, Limits};
 
-/// The longest first frame, in bytes. A client's hello is empty so far.
+/// The maximum size of a native client's first frame, its hello, in bytes. In the current protocol,
+/// a hello has no payload.
 const MAX_HELLO_BYTES: u32 = 1 << 10;
 
 /// The connections that the node has taken over.
@@ -22,7 +23,8 @@ const MAX_HELLO_BYTES: u32 = 1 << 10;
 pub struct NodeConnections {
     /// Whether the node's event loop has started.
     pub(super) is_node_running: Cell<bool>,
-    /// The number of such connections of each caller. The node's thread lowers it.
+    /// The number of connections that the node has taken over from each caller. The node's thread
+    /// lowers it when it closes one.
     open: Arc<Mutex<Usage>>,
     max_open: usize,
     limits: Limits,
@@ -42,8 +44,8 @@ impl Drop for Slot {
 
 impl NodeConnections {
     /// Allows the node up to `max_clients` connections, but at most half of the gateway's
-    /// [`Limit::Connections`]. The gateway cannot close them to make space, so callers without a
-    /// login could otherwise lock out all of etcd's clients.
+    /// [`Limit::Connections`]. The gateway cannot close the node's connections to make space, so
+    /// callers without a login could otherwise lock out all of etcd's clients.
     pub(super) fn new(limits: &Limits, max_clients: usize) -> Self {
         let max_open = max_clients.min(limits.get(Limit::Connections) / 2);
         Self {
@@ -86,8 +88,9 @@ pub(super) fn is_native(input: &[u8]) -> bool {
     input.starts_with(&frame::MAGIC[..1])
 }
 
-/// Returns whether the first frame has arrived completely. The node must not wait for the rest,
-/// because it reads unidentified connections ahead of all clients.
+/// Returns whether the first frame has arrived completely. Only then is the connection passed to
+/// the node. The node reads unidentified connections ahead of all clients, so it must not be left
+/// waiting for a slow hello.
 pub(super) fn has_hello(input: &[u8]) -> Result<bool, FrameError> {
     Ok(frame::cut(&mut BytesMut::from(input), MAX_HELLO_BYTES)?.is_some())
 }

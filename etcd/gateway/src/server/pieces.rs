@@ -57,14 +57,15 @@ pub(super) struct Pieces {
     /// The encoded fields after the last section, until the last piece.
     pub(super) tail: Vec<u8>,
     held_bytes: usize,
-    /// The share of a limit that the pairs count against instead of the memory budget, and the
-    /// bytes of keys and values that it does not cover.
+    /// The `Permit` that the pairs count against instead of the memory budget, and the bytes of
+    /// keys and values that it does not cover.
     permit: Option<(Permit, usize)>,
 }
 
 impl Pieces {
-    /// Takes the content of `response` if its pairs are large. Keeps `permit`, which has counted
-    /// them so far, if they would congest a connection.
+    /// Takes the content of `response` if its pairs exceed `MAX_WHOLE_BYTES`, and otherwise returns
+    /// `None`. `permit` has counted the pairs against a limit so far. It is kept if they are large
+    /// enough to congest a connection.
     pub(super) fn take(
         response: &mut Response,
         encoding: Encoding,
@@ -94,8 +95,9 @@ impl Pieces {
         Some(pieces)
     }
 
-    /// Returns the memory held by the key-value pairs that are not encoded yet, in bytes. Those
-    /// that a permit covers count as just enough to leave their call without capacity.
+    /// Returns the memory held by the key-value pairs that are not encoded yet, in bytes. Pairs
+    /// that a permit covers count as only `CALL_UNSENT_BYTES`, which is just enough to stop their
+    /// call from sending more.
     pub(super) fn held_bytes(&self) -> usize {
         self.permit.as_ref().map_or(self.held_bytes, |(_, bytes)| CALL_UNSENT_BYTES.max(*bytes))
     }
@@ -113,8 +115,8 @@ impl Pieces {
     }
 
     /// Appends `events`, as the protobuf field `field` or as JSON objects with commas between them.
-    /// They count as just enough bytes to leave their call without capacity, because the service
-    /// limits their memory.
+    /// The service already limits their memory, so they count as only `CALL_UNSENT_BYTES`, which is
+    /// just enough to stop their call from sending more.
     pub(super) fn add_events(&mut self, events: SharedEvents, field: Option<u32>) {
         self.held_bytes = self.held_bytes.max(CALL_UNSENT_BYTES);
         self.add_list(List::Events(events), field);
@@ -130,7 +132,8 @@ impl Pieces {
     }
 
     fn add_json(&mut self, response: &mut Response) {
-        // A pair that cannot exist marks the place of each list. An empty list has no field.
+        // Replace each list with a pair that cannot exist, encode the rest, and split the text at
+        // those markers. Empty lists are skipped, because JSON omits their fields.
         let marker = KeyValue { version: -1, ..KeyValue::default() };
         let mut lists = Vec::new();
         for_each_list(response, &mut |pairs| {
@@ -277,8 +280,8 @@ fn pair_len(mut pair: KeyValue) -> usize {
 
 /// Shortens the value of `pair`, and returns the number of characters that its JSON form has lost.
 fn shorten_value(pair: &mut KeyValue) -> usize {
-    // Base64 has 4 characters for each 3 bytes. The first group stays, because an empty value has
-    // no field.
+    // Base64 has 4 characters for each 3 bytes. Keep the first 3 bytes, because JSON would omit the
+    // field of an empty value.
     let omitted = 4 * pair.value.len().div_ceil(3).saturating_sub(1);
     pair.value.truncate(3);
     omitted

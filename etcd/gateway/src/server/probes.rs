@@ -70,7 +70,7 @@ pub(super) struct Probes(BTreeMap<u64, Probe>);
 
 impl Probes {
     /// Adds a connection. At the limit, closes the oldest one, because a real probe needs only a
-    /// turn or two, and records that in the limits.
+    /// turn or two. That is recorded as reaching `FixedLimit::ProbeConnections`.
     pub(super) fn add(&mut self, new: NewConnection, shared: &Shared) -> io::Result<()> {
         let (id, closes_at) = (new.id, new.accepted_at + PROBE_TIMEOUT);
         // This listener speaks only HTTP/1.1, which needs no ALPN.

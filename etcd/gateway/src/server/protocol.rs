@@ -25,8 +25,8 @@ use crate::shares::{Limit, Limits};
 /// The bytes with which every HTTP/2 connection begins.
 pub const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// The state that the connections of one loop share. Each further loop has a clone, which shares
-/// the JSON slots, the node's connections, the metrics of calls, the limits and the surveys.
+/// The state that the connections of one loop share. Each loop has its own clone. The clones share
+/// `json_slots`, `node_connections`, `metrics`, `limits` and `surveys`.
 #[derive(Clone, Debug, Default)]
 pub struct Shared {
     /// The listener's certificate, or `None` if it serves plain text.
@@ -57,16 +57,16 @@ pub struct Shared {
     pub limits: Limits,
     /// The number of calls that were reset to free the memory that they held.
     pub evicted_calls: Cell<usize>,
-    /// The survey of each loop that is above its memory budget, by the loop's index.
+    /// For each loop that is above its memory budget, by its index: which clients hold its memory.
     pub surveys: Arc<Mutex<BTreeMap<usize, Survey>>>,
 }
 
 /// The memory that the connections of one or more loops hold, in bytes.
 #[derive(Debug, Default)]
 pub struct Survey {
-    /// The total of the connections that are reading.
+    /// The total of the connections whose callers are reading their responses.
     pub(super) reading: usize,
-    /// The total of each client's other connections.
+    /// The total of the remaining connections, for each client.
     pub(super) stalled: BTreeMap<Account, usize>,
 }
 
@@ -90,8 +90,8 @@ impl Shared {
             && ["/", "/events"].contains(&head.path.as_str())
     }
 
-    /// Returns what a JSON call of `method` must hold until it ends. The other arguments are those
-    /// of [`JsonSlots::take`].
+    /// Returns the slot that a JSON call of `method` must hold until it ends, which limits the
+    /// number of concurrent JSON calls. The other arguments are those of [`JsonSlots::take`].
     pub(super) fn take_json_slot(&self, method: Method, connection: u64, call: &Waker) -> JsonSlot {
         // Public methods are exempt, so that a caller without credentials cannot occupy the slots.
         let max = self.max_streams.filter(|_| !method.is_public());
@@ -125,9 +125,9 @@ pub(super) struct CallState {
 /// The calls that [`Protocol::end_calls`] may end.
 #[derive(Clone, Copy, Debug)]
 pub enum Victims {
-    /// Those whose own caller has stopped reading a response or sending a request.
+    /// The calls whose own caller has stopped reading a response or sending a request.
     Stalled,
-    /// Those that hold at least half as much as the connection's average call.
+    /// The calls that hold at least half as much memory as the connection's average call.
     Large,
 }
 
@@ -158,7 +158,8 @@ pub trait Protocol {
     /// Returns whether [`next_event`](Self::next_event) has work that needs no further input.
     fn has_work(&self) -> bool;
 
-    /// Returns the next bytes for the caller, or none. Leaving them here applies back-pressure.
+    /// Returns the next bytes to send to the caller, which may be empty. The owner applies
+    /// back-pressure by not calling this.
     fn take_output(&mut self, now: Instant) -> Vec<u8>;
 
     /// Returns the method of an open call.
@@ -211,7 +212,8 @@ pub trait Protocol {
     /// Returns the bytes of memory that the caller's requests and responses hold.
     fn held_bytes(&self) -> usize;
 
-    /// See [`Output::is_full`](crate::call::Output::is_full).
+    /// Returns whether the call's own unsent responses have reached its limit. See
+    /// [`Output::is_full`](crate::call::Output::is_full).
     fn is_full(&self, call: u64) -> bool;
 
     /// Ends calls among `victims` until `bytes` of memory are free, starting with the one that has
@@ -221,8 +223,9 @@ pub trait Protocol {
         0
     }
 
-    /// Returns a count of the bytes that have been taken, or `None` unless a large response waits
-    /// for the connection itself. A response is large if it is encoded as its caller reads.
+    /// Returns a running count of the output bytes that have been taken, from which the owner can
+    /// tell whether the caller makes progress. Returns `None` unless a large response waits for the
+    /// connection itself. A response is large if it is encoded as its caller reads.
     fn large_progress(&self) -> Option<usize>;
 
     /// Ends the protocol, and returns the calls that the service still regards as open.

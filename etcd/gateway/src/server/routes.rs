@@ -27,8 +27,8 @@ pub(super) fn grpc_method(path: &str) -> Result<Method, Status> {
     Err(Status::new(Code::UNIMPLEMENTED, message))
 }
 
-/// Returns the method at a JSON path or the error for a call to it, or `None` if etcd has no such
-/// path either.
+/// Returns the method at a JSON path. Returns an error for a path that etcd serves but the gateway
+/// does not, and `None` if etcd has no such path either.
 pub(super) fn json_method(path: &str) -> Option<Result<Method, Status>> {
     let path = JSON_PREFIXES.iter().find_map(|prefix| path.strip_prefix(prefix))?;
     if let Some(method) = Method::ALL.iter().find(|method| method.json_paths().contains(&path)) {

@@ -10,7 +10,8 @@ pub(super) const PROTOCOLS: [&str; 2] = ["h2", "http/1.1"];
 pub(super) fn explain(error: &TlsError) -> String {
     match error {
         TlsError::Plain => "it does not use TLS: use an https:// URL".to_owned(),
-        // Many clients withhold a certificate that the handshake shows to be unacceptable.
+        // The client may have a certificate: many clients withhold one that the handshake shows to
+        // be unacceptable.
         TlsError::Protocol(rustls::Error::NoCertificatesPresented) => {
             "it presented no certificate: give it one from a CA in --trusted-ca-file, with a \
              P-256, P-384, Ed25519 or RSA key"

@@ -25,8 +25,9 @@ pub(super) enum AuthCall {
         token: String,
         caller: Caller,
     },
-    /// Gets the hash for the change that `then` creates. Hashing first keeps the password out of
-    /// the log, and gives every attempt of the write the same content.
+    /// Asks a node to hash the password, and then makes the change that `then` creates from the
+    /// hash. Hashing first keeps the password out of the log, and gives every attempt of the write
+    /// the same content.
     Hash {
         name: String,
         password: Secret,
@@ -43,7 +44,8 @@ impl AuthCall {
             |name, password, then| Self::Hash { name, password: Secret::new(password), then };
         Ok(match request {
             Request::Authenticate(request) => Self::LogIn {
-                // No user has the empty name, so the login fails like that of any unknown user.
+                // Replace an invalid name with the empty one. No user has that name, so the login
+                // fails like that of any unknown user.
                 name: if is_valid_name(&request.name) { request.name } else { String::new() },
                 password: Secret::new(request.password),
                 token: format!("{:032x}", rand::random::<u128>()),
@@ -54,8 +56,8 @@ impl AuthCall {
             Request::RoleList(_) => Self::Query(UserQuery::Roles),
             Request::UserGet(request) => Self::Query(UserQuery::RolesOf(request.name)),
             Request::RoleGet(request) => Self::Query(UserQuery::GrantsOf(request.role)),
-            // etcd's only error for a name says that it is empty, and makes Go's client log in
-            // again.
+            // Reject an invalid name with kvstore's own error. etcd's only error for a name says
+            // that it is empty, and makes Go's client log in again.
             Request::UserAdd(AuthUserAddRequest { name, .. })
             | Request::RoleAdd(AuthRoleAddRequest { name })
                 if !name.is_empty() && !is_valid_name(&name) =>

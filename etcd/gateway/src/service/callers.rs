@@ -20,25 +20,28 @@ use super::verdicts::{User, Verdicts};
 use crate::call::CallHead;
 use crate::shares::{Limit, Limits};
 
-/// The most questions at the nodes.
+/// The maximum number of requests in flight that ask the nodes which user a caller is.
 const MAX_QUESTIONS: usize = 64;
-/// The age from which the next use of a proof asks the nodes again.
+/// How long the user of a `Proof` (a token or a certificate's name) is cached. The next use after
+/// that asks the nodes again.
 const REFRESH_AFTER: Duration = Duration::from_secs(10);
 
-/// The questions of one loop about its callers.
+/// One loop's requests that ask the nodes which users its callers are.
 #[derive(Default)]
 pub(super) struct Callers {
-    /// The most proofs that are remembered. At the limit, all are forgotten.
+    /// The maximum number of tokens and certificate names whose users are cached. At the limit, the
+    /// cache is cleared.
     max_known: usize,
-    /// The running request about each proof, and the connections that have presented it, by their
-    /// ids.
+    /// For each token or certificate name that is being looked up: the request in flight, and the
+    /// connections that have presented it, by their ids.
     questions: BTreeMap<Proof, (RequestId, BTreeMap<u64, Caller>)>,
     /// The connections that have turned out to be authenticated.
     pub(super) accepted: Vec<(u64, Caller)>,
 }
 
 impl Callers {
-    /// Creates an empty record, which can remember a proof for every call that `limits` allow.
+    /// Creates an empty `Callers`, whose cache has space for the user of every call that `limits`
+    /// allow.
     pub(super) fn new(limits: &Limits) -> Self {
         Self { max_known: limits.get(Limit::Calls), ..Self::default() }
     }
@@ -52,8 +55,8 @@ impl Callers {
         head: &mut CallHead,
         cluster: &mut Cluster,
     ) -> bool {
-        // One machine must not get more turns at guessing passwords by using several of its
-        // addresses.
+        // Charge a login to the caller's machine, which must not get more attempts at guessing
+        // passwords by using several of its addresses.
         if head.method.is_public()
             && head.common_name.is_none()
             && let Some(address) = head.address
@@ -94,7 +97,8 @@ impl Callers {
         }
     }
 
-    /// Takes note of the result of any request, and returns whether that was one of the questions.
+    /// Takes note of the result of any request to the nodes. Returns whether it was one of this
+    /// module's requests for a caller's user.
     pub(super) fn on_finished(
         &mut self,
         now: Instant,

@@ -27,8 +27,8 @@ use crate::pool::lock;
 
 /// The pause between the end of one probe and the start of the next.
 const PROBE_PAUSE: Duration = Duration::from_millis(250);
-/// The same pause in a member whose last probe has succeeded. Each probe makes the leader send an
-/// extra round of heartbeats.
+/// Replaces `PROBE_PAUSE` in a gateway with a node in its process, if the last probe has succeeded.
+/// It is longer because each probe makes the leader send an extra round of heartbeats.
 const HEALTHY_PROBE_PAUSE: Duration = Duration::from_millis(500);
 /// The pause between probes until the cluster id is known. It is short because all calls are
 /// waiting.
@@ -39,7 +39,7 @@ const WARNINGS_PAUSE: Duration = Duration::from_secs(1);
 /// A request in the nodes' own protocol.
 #[derive(Clone)]
 pub(super) enum NodeRequest {
-    /// A write, which the driver applies at most once.
+    /// A write, which is applied at most once although the client may retry it.
     Write(Operation),
     /// A read of keys or leases, which fails if its result exceeds this many bytes.
     Limited(RequestBody, u32),
@@ -57,31 +57,31 @@ impl NodeRequest {
         }
     }
 
-    /// Returns the driver that the request must use.
+    /// Returns which of the two `Driver`s of a `Cluster` must send the request.
     fn route(&self) -> Route {
         match self {
             Self::Other(body) if body.can_be_limited() => Route::Reader,
             Self::Limited(..) | Self::Other(RequestBody::Export(_)) => Route::Reader,
-            // The reader identifies the cluster. The other driver sends nothing before that, and
-            // then uses the same.
+            // `Cluster::reader` learns the cluster's id from this request. The main `Driver` sends
+            // nothing before that, and then uses the same cluster.
             Self::Other(RequestBody::Status) => Route::Reader,
             Self::Other(_) | Self::Write(_) => Route::Main,
         }
     }
 }
 
-/// One of the two drivers of a [`Cluster`].
+/// Selects one of the two `Driver`s (non-blocking clients) of a [`Cluster`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Route {
     Main,
     Reader,
 }
 
-/// Identifies a request among those of both drivers.
+/// Identifies a request among those of both `Driver`s of a `Cluster`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct RequestId(Route, CallId);
 
-/// A request that a driver is working on.
+/// A request to the nodes that has been started and has not finished.
 #[derive(Clone, Copy)]
 pub(super) struct Started {
     pub(super) id: RequestId,
@@ -102,18 +102,19 @@ const AVAILABILITY: usize = 0;
 /// other probe is stuck.
 const WARNINGS: usize = 1;
 
-/// One cluster, as one loop sees it through two drivers. After a restore, the service creates a new
-/// `Cluster`.
+/// One loop's access to the cluster, through two `Driver`s: non-blocking clients, each with its own
+/// connections. After a restore, the service creates a new `Cluster`.
 pub(super) struct Cluster {
-    /// The driver for writes, renewals, watches and probes.
+    /// The client for writes, renewals, watches and probes.
     pub(super) driver: Driver,
-    /// The driver for reads. The size of a result is unknown until it arrives, so on shared
-    /// connections a burst of large ones would delay everything else.
+    /// The client for reads, which has its own connections. The size of a result is unknown until
+    /// it arrives, so on shared connections a burst of large ones would delay everything else.
     reader: Driver,
     pub(super) knowledge: SharedKnowledge,
-    /// The latest list of the cluster's members that this loop's drivers have received.
+    /// The latest list of the cluster's members that `driver` and `reader` have been given.
     members: Arc<[MemberAddress]>,
-    /// The member whose node runs in this process, if any. The drivers then use no other node.
+    /// The member whose node runs in this process, if any. `driver` and `reader` then use no other
+    /// node.
     pub(super) local: Option<LocalMember>,
     /// The writes that `driver` is working on.
     pub(super) writes: FxHashSet<CallId>,
@@ -124,12 +125,13 @@ pub(super) struct Cluster {
     /// The addresses of the voters or, until a leader has responded, of all members.
     voters: Vec<String>,
     succession: Succession,
-    /// When a read of the local node timed out, until the next probe shows whether the node only
-    /// lags.
+    /// When a probe's read from the local node timed out. It is kept until the next probe shows
+    /// whether the node only lags or the cluster is unavailable.
     timed_out_at: Option<Instant>,
     /// When the latest probe for availability began.
     probed_at: Instant,
-    /// The timeout of the next probes. Over a long round trip, a fixed one would end them all.
+    /// The timeout of the next probes. It adapts to the duration of the last one, because with a
+    /// distant cluster, a fixed timeout would make every probe fail.
     probe_timeout: Duration,
 }
 
@@ -141,7 +143,8 @@ impl Cluster {
         knowledge: SharedKnowledge,
         is_first: bool,
     ) -> Self {
-        // etcd's API has no way to retry a write under its id.
+        // Do not keep writes with an unknown outcome for a later retry, because etcd's API has no
+        // way to retry a write under its id.
         driver.dispatcher.discard_unknown_writes();
         let probe_at = if is_first { Instant::ZERO } else { Instant::MAX };
         Self {
@@ -161,14 +164,16 @@ impl Cluster {
         }
     }
 
-    /// Makes both drivers declare that they belong to a gateway. If this loop `sends_reports`, it
-    /// does so through the driver that its probes keep connected.
+    /// Makes `driver` and `reader` tell the nodes that they belong to a gateway. If `sends_reports`
+    /// is set, this loop also offers load reports. They go through `driver`, because its probes
+    /// keep it connected.
     pub(super) fn declare_gateway(&mut self, sends_reports: bool) {
         self.driver.dispatcher.declare_gateway(sends_reports);
         self.reader.dispatcher.declare_gateway(false);
     }
 
-    /// Locks the shared knowledge. The other methods do so too, so the result must not be kept.
+    /// Locks the `Knowledge` that all loops share. The other methods lock it too, so drop the guard
+    /// before calling any of them.
     pub(super) fn known(&self) -> MutexGuard<'_, Knowledge> {
         lock(&self.knowledge)
     }
@@ -184,9 +189,9 @@ impl Cluster {
         Some(self.known().header.at(revision))
     }
 
-    /// Returns the highest revision that any response has reported, or 0, which means unknown, if
-    /// the gateway has started during the current outage. A node that has restarted too knows only
-    /// the revision of its last snapshot.
+    /// Returns the highest revision that any response has reported. Returns 0, which means unknown,
+    /// if the gateway has started during the current outage. The nodes' reports are unreliable
+    /// then, because a node that has restarted too knows only the revision of its last snapshot.
     pub(super) fn revision(&self) -> Revision {
         let known = self.known();
         if known.availability.is_in_first_outage() { Revision(0) } else { known.header.revision }
@@ -284,17 +289,19 @@ impl Cluster {
         self.dispatcher(route).awaits_response(call)
     }
 
-    /// Records a poll event for the next turn. Each driver ignores the tokens of the other.
+    /// Records a poll event for the next turn. Each of the two `Driver`s ignores the tokens of the
+    /// other.
     pub(super) fn on_event(&mut self, token: Token, readiness: Readiness) {
         self.driver.on_readiness(token, readiness);
         self.reader.on_readiness(token, readiness);
     }
 
-    /// Gives both drivers a turn, and returns when the next is due. If the local member
-    /// `is_relaying`, their connections lead to another machine.
+    /// Gives `driver` and `reader` a turn, and returns when the next is due. `is_relaying` says
+    /// that the local node passes requests on to another node, so that the connections lead to
+    /// another machine.
     ///
-    /// They build their requests only now. A serializable read therefore reflects every response
-    /// that any loop had sent when the call arrived.
+    /// The requests are built only during this call. A serializable read therefore reflects every
+    /// response that any loop had sent when the caller's request arrived.
     pub(super) fn turn(&mut self, now: Instant, is_relaying: bool) -> Instant {
         let known = lock(&self.knowledge);
         let has_new_members = !Arc::ptr_eq(&self.members, &known.members);
@@ -304,8 +311,8 @@ impl Cluster {
             if let Some(cluster) = &known.cluster {
                 dispatcher.use_cluster(cluster);
             }
-            // An idle driver would otherwise lose the cluster if all members were replaced between
-            // two of its refreshes.
+            // Pass on the latest members. An idle `Driver` would otherwise lose the cluster if all
+            // members were replaced between two of its own refreshes of that list.
             if has_new_members && !self.members.is_empty() {
                 dispatcher.learn_members(&self.members);
             }
@@ -326,7 +333,8 @@ impl Cluster {
         })
     }
 
-    /// Counts a write as failed unless the cluster has applied or rejected it.
+    /// Forgets a request that has ended. A write counts as failed unless `is_decided`, which means
+    /// that the cluster has applied or rejected it.
     fn on_ended(&mut self, route: Route, call: CallId, is_decided: bool) {
         let is_write = route == Route::Main && self.writes.remove(&call);
         if is_write && !is_decided {
@@ -406,14 +414,16 @@ impl Cluster {
     ///
     /// Probes ask for the cluster id until that is known. After that they come in pairs, and need
     /// no permission. A request for the members shows that the leader can be reached. A
-    /// linearizable read of the history's size then shows that it has a majority. A member needs no
-    /// addresses of other nodes, so it repeats only the read until that fails or the term changes.
+    /// linearizable read of the history's size then shows that the leader has a majority. A gateway
+    /// with a node in its process needs no addresses of other nodes, so it repeats only the read
+    /// until that fails or the term changes.
     fn on_probed(&mut self, now: Instant, probe: Started, result: &CallResult) {
         let may_be_distant = matches!(result, Ok(_) | Err(Error::TimedOut));
         let needed = if may_be_distant { now.since(self.probed_at) * 2 } else { Duration::ZERO };
         self.probe_timeout = needed.clamp(PROBE_TIMEOUT, LEADERLESS_AFTER);
         let was_identified = self.is_identified();
-        // A lag counts as an outage once it makes ordinary calls time out.
+        // A timeout may only mean that the local node lags behind the leader. That counts as an
+        // outage only once it has lasted long enough for ordinary calls to time out.
         let may_lag = self.local.is_some()
             && self.known().availability.has_succeeded_within(DEFAULT_TIMEOUT, now);
         let failed_at = self.timed_out_at.take().unwrap_or(now);
@@ -424,10 +434,12 @@ impl Cluster {
                     ResponseBody::Status(status) => self.on_status(status),
                     _ => {}
                 }
-                // This comes last, because the other loops start calls once the id is known.
+                // Record the reply last, because that can publish the cluster id, and the other
+                // loops start calls as soon as they see it.
                 self.known().on_probed(now, probe.is_for_leader, reply);
             }
-            // If the leader responds to the next probe, the node only lags.
+            // Do not count a failure yet. If the leader responds to the next probe, the local node
+            // only lags.
             Err(Error::TimedOut) if may_lag && !probe.is_for_leader => {
                 self.timed_out_at = Some(now)
             }
@@ -464,7 +476,8 @@ impl Cluster {
         };
     }
 
-    /// Records the members in a node's status, and makes all drivers use that node's cluster.
+    /// Records the members in a node's status, and makes the `Driver`s of all loops use that node's
+    /// cluster.
     fn on_status(&mut self, status: &NodeStatus) {
         self.voters = status.members.iter().map(|member| member.address.clone()).collect();
         if status.cluster.is_ok() {
@@ -472,7 +485,7 @@ impl Cluster {
         }
     }
 
-    /// Records the voters, and the members for all drivers.
+    /// Records the voters, and publishes the members for the `Driver`s of all loops.
     fn on_members(&mut self, list: &MemberList) {
         let voters = list.records().filter(|record| record.role == MemberRole::Voter);
         self.voters = voters.map(|record| record.address.clone()).collect();
@@ -484,7 +497,8 @@ impl Cluster {
         let begins_outage = self.known().availability.on_failure(now);
         // While the node in this process is starting, its own log says what it is waiting for.
         if begins_outage && (self.is_identified() || self.local.is_none()) {
-            // A warning outlasts its cause, so it must not replace the error.
+            // Log the cluster's warnings after the error and not instead of it, because a warning
+            // can outlast its cause.
             log::warn!("the cluster is unavailable: {error}{}", self.diagnosis());
         }
     }

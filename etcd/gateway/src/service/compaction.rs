@@ -11,9 +11,9 @@ use kvstore_protocol::client::users::ROOT;
 
 use super::cluster::{Cluster, NodeRequest, RequestId};
 
-/// The time between two compactions, which is etcd's. Each ends the watches and paged lists that
-/// are further behind than the kept revisions, so a shorter one would fail clients that etcd
-/// serves.
+/// The time between two compactions, which is the same as in etcd. Each compaction ends the watches
+/// and paged lists that are further behind than the kept revisions, so a shorter period would fail
+/// clients that etcd serves.
 const PERIOD: Duration = Duration::from_mins(5);
 
 /// Asks the local node once in each [`PERIOD`] whether it leads, and compacts if so.
@@ -45,7 +45,8 @@ impl Compaction {
             Some(revision) => NodeRequest::Write(Operation::Compact { revision }),
             None => NodeRequest::Other(RequestBody::Roster { stale: true }),
         };
-        // The node accepts this claim without a certificate, because it comes from its own process.
+        // Act as root. The node accepts this claim without a certificate, because it comes from its
+        // own process.
         let root = Requester::user(Proof::Certificate(ROOT.to_owned()));
         let started = cluster.start(now, now + DEFAULT_TIMEOUT, root, request);
         self.started = Some(started.expect("the request has no keys or values").id);
@@ -69,7 +70,8 @@ impl Compaction {
                     (self.revision, self.due) = (Some(revision), now);
                 }
             }
-            // This includes a history that is already shorter, as in every idle cluster.
+            // The error may only mean that the history is already compacted that far, which is
+            // normal in an idle cluster.
             Err(error) => log::debug!("the history was not compacted: {error}"),
         }
     }

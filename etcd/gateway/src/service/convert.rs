@@ -8,8 +8,8 @@ use kvstore_core::types::ClusterId;
 
 use crate::api::{Code, FixedLimit, KeyValue, Status};
 
-/// Reduces a cluster id to the 64 bits that etcd's API has for it. Clients take 0 to mean that
-/// there is none.
+/// Reduces a cluster id to the 64 bits that etcd's API has for it. The result is never 0, which
+/// etcd's clients take to mean "no id".
 pub fn short_id(id: ClusterId) -> u64 {
     ((id.0 >> 64) as u64 ^ id.0 as u64).max(1)
 }
@@ -42,8 +42,8 @@ pub(super) fn key_value(pair: client::KeyValue) -> KeyValue {
     }
 }
 
-/// Returns the status for an error of the client: etcd's own if it has one, and otherwise the
-/// client's text.
+/// Returns the status for an error of `kvstore_client`: etcd's equivalent error if there is one,
+/// and otherwise the error's own text.
 ///
 /// The code is never `Unknown`, after which Patroni may demote its primary.
 pub(super) fn status(error: &Error) -> Status {
@@ -68,12 +68,13 @@ pub(super) fn status(error: &Error) -> Status {
         Error::Rejected { reason: Rejection::TooLarge, .. } => {
             Status::REQUEST_TOO_LARGE.at(FixedLimit::ResultSize)
         }
-        // The client's text would suggest a retry under the write's id, which etcd's API cannot
-        // express.
+        // Do not use the error's own text, which suggests a retry under the write's id. etcd's API
+        // cannot express that.
         Error::Unknown { reason, .. } => {
             Status::new(Code::UNAVAILABLE, format!("kvstore: outcome unknown: {reason}"))
         }
-        // The client's text is about a transaction, which the caller may not have sent.
+        // Do not use the error's own text, which speaks of a transaction although the caller may
+        // not have sent one.
         Error::ResultsLost { revision, .. } => Status::new(
             Code::UNAVAILABLE,
             format!(
@@ -82,7 +83,8 @@ pub(super) fn status(error: &Error) -> Status {
             ),
         ),
         Error::ClusterReplaced { .. } => CLUSTER_REPLACED,
-        // `Unauthenticated` is about the gateway's certificate, not the caller's.
+        // `Unauthenticated` is about the gateway's certificate, not the caller's, so the caller
+        // only sees the cluster as unavailable.
         Error::Unauthenticated(_)
         | Error::DifferentClusters { .. }
         | Error::SessionExpired
@@ -98,7 +100,8 @@ pub(super) fn status(error: &Error) -> Status {
 /// Returns the status for a request that the client has rejected without sending it.
 pub(super) fn unsent_status(error: &Error) -> Status {
     match error {
-        // The gateway has already checked the size of the whole request.
+        // The gateway has already checked the size of the whole request, so `TooLarge` below can
+        // only be about a key.
         Error::Rejected { reason: Rejection::Unsupported, .. } => {
             with_text(Code::UNIMPLEMENTED, error)
         }
@@ -118,8 +121,8 @@ pub(super) fn unexpected_response() -> Status {
 pub(super) const CLUSTER_REPLACED: Status =
     Status::fixed(Code::UNAVAILABLE, "kvstore: the cluster was replaced, for example by a restore");
 
-/// The status that ends a stream whose token has ended. After its code, clients log in again and
-/// resume the stream.
+/// The status that ends a stream whose token is no longer valid. Its code is `Unavailable`, after
+/// which clients log in again and resume the stream.
 pub(super) const LOG_IN_AGAIN: Status =
     Status::fixed(Code::UNAVAILABLE, "kvstore: invalid auth token; log in again");
 

@@ -1,4 +1,5 @@
-//! The copies of large revisions. They belong to one cluster, and `watch::large` fetches them.
+//! The gateway's copies of the events of large revisions, which are fetched once and shared by all
+//! watches that need them. `watch::large` fetches them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use crate::shares::Holdings;
 /// behind.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The events that a fetch asks for.
+/// Selects the events that are fetched from a node for one copy: those of one revision in a range
+/// of keys.
 #[derive(PartialEq)]
 pub(super) struct Scope {
     revision: Revision,
@@ -29,11 +31,11 @@ pub(super) struct Fetch {
     pub(super) scope: Scope,
     /// The caller that caused the fetch.
     pub(super) caller: Caller,
-    /// That caller's user.
+    /// The token or certificate name of that caller, whose permissions apply to the fetch.
     pub(super) proof: Proof,
 }
 
-/// The result of a fetch.
+/// A copy: the fetched events of one large revision, or the error of that fetch.
 pub(super) struct Fetched {
     fetch: Fetch,
     events: Result<Arc<Vec<EncodedEvent>>, Error>,
@@ -58,7 +60,8 @@ pub(super) struct Copies {
 
 impl Copies {
     /// Returns the events of `revision` that `filter` selects, or the error of their fetch. Returns
-    /// `None` if no copy serves the call that has `head`.
+    /// `None` if there is no copy that the watch can use. `head` belongs to the watch's call, and
+    /// identifies its user.
     pub(super) fn get(
         &mut self,
         revision: Revision,
@@ -69,8 +72,8 @@ impl Copies {
         // There can be a copy for each of a million ranges, so only those that start closest to the
         // watch's range are examined. Missing a wider copy only costs another fetch.
         let (_, closest) = self.fetched.range_mut(..=scope.start()).next_back()?;
-        // A wider fetch may have failed only because it was too large, and another user's only
-        // because it was denied.
+        // Reuse a failed fetch only if it had the same scope and user. A wider fetch may have
+        // failed only because it was too large, and another user's only because it was denied.
         let fetched = closest.iter_mut().find(|Fetched { fetch, events, .. }| {
             fetch.scope == scope && fetch.proof == head.proof()
                 || events.is_ok() && fetch.scope.covers(&scope)
@@ -88,8 +91,8 @@ impl Copies {
         self.changes += 1;
     }
 
-    /// Removes and returns the copies that have been unused for [`LINGER`]. With `keeps_all`, only
-    /// notes since when each has been unused.
+    /// Removes and returns the copies that have been unused for [`LINGER`]. If `keeps_all` is set,
+    /// it removes none, and only notes since when each has been unused.
     pub(super) fn take_unused(&mut self, now: Instant, keeps_all: bool) -> Vec<Fetched> {
         let is_needed = |fetched: &mut Fetched| {
             fetched.events.as_ref().is_ok_and(|events| Arc::strong_count(events) > 1)
@@ -135,8 +138,9 @@ impl Fetched {
         Self { fetch, events: events.map(Arc::new), by_key, bytes, unused_since: None }
     }
 
-    /// Returns the events that `filter` selects. Their indexes reach only from the first to the
-    /// last of its keys, so that a narrow watch does not examine a whole wide copy.
+    /// Returns the events that `filter` selects. The result's range of indexes reaches only from
+    /// the first to the last event of a watched key, so that a narrow watch does not examine a
+    /// whole wide copy.
     fn select(&self, filter: &EventFilter) -> Result<SharedEvents, Error> {
         let all = self.events.clone()?;
         let key = |index: &usize| all[*index].key();

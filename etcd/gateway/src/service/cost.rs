@@ -1,12 +1,12 @@
 //! Judges from a request alone how much work it can cause at the nodes.
 //!
 //! Only a node knows how many keys a range holds, and it serves cheap requests first. The gateway
-//! merely has to keep the requests that may be expensive from taking the places of those that
-//! cannot be.
+//! only has to keep requests that may be expensive from using up the capacity for requests that are
+//! certainly cheap.
 
 use crate::api::{RangeRequest, RangeStreamRequest, Request, TxnRequest};
 
-/// A transaction with more compares and operations than this counts as a scan.
+/// A transaction with more compares and operations than this counts as one scan (see `scans`).
 const MAX_SMALL_ITEMS: usize = 16;
 
 /// Counts the *scans* of `request`: the parts that may touch far more data than they send or

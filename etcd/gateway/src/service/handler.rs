@@ -58,7 +58,7 @@ pub(super) enum Handler {
     },
     Status,
     ListAlarms,
-    /// `HashKV` with its revision, or `Hash`, which has none.
+    /// A `HashKV` call with its revision, or a `Hash` call, which has no revision.
     Hash(Option<Revision>),
     /// An alarm ends by itself, so there is nothing to disarm. The call makes a read, so that it
     /// fails if the cluster is unavailable.
@@ -69,7 +69,7 @@ pub(super) enum Handler {
     /// fails.
     CheckTransferee(NodeId),
     Transfer(NodeId),
-    /// A change of the members, which only a gateway with a local member serves.
+    /// A change of the members, which only a gateway with a node in its process serves.
     ChangeMember(Box<Change>),
     Auth(Box<AuthCall>),
 }
@@ -160,9 +160,9 @@ impl Handler {
         })
     }
 
-    /// Returns the next request to the nodes. If `stale` is set, which requires
-    /// [`has_stale_fallback`](Self::has_stale_fallback), it is one that a node can serve without a
-    /// leader. `is_member` says whether the gateway has a local member.
+    /// Returns the next request to the nodes. If `stale` is set, the request is one that a node can
+    /// serve without a leader; that requires [`has_stale_fallback`](Self::has_stale_fallback).
+    /// `is_member` says whether a node runs in the gateway's process.
     pub(super) fn request(&self, stale: bool, is_member: bool) -> NodeRequest {
         NodeRequest::Other(match self {
             Self::Write { operation, .. } => return NodeRequest::Write(operation.clone()),
@@ -174,7 +174,8 @@ impl Handler {
             Self::LeaseLeases => RequestBody::ListLeases,
             Self::ChangeMember(change) => change.request(),
             Self::MemberList { .. } if is_member => RequestBody::Roster { stale },
-            // A member of etcd serves these from its local state.
+            // etcd serves these calls from the local member's state, without a leader, so do the
+            // same.
             Self::Status | Self::Defragment | Self::CheckTransferee(_) if is_member => {
                 RequestBody::Roster { stale: true }
             }
@@ -192,9 +193,10 @@ impl Handler {
         })
     }
 
-    /// Returns whether the call is linearizable only while that succeeds, because its caller
-    /// accepts a response that is out of date. A member's serializable reads need no fallback: its
-    /// node decides whether they need the leader.
+    /// Returns whether the call may fall back on a stale read when a linearizable one fails,
+    /// because its caller accepts a response that is out of date. With a node in the gateway's
+    /// process, serializable reads need no fallback: that node decides whether they need the
+    /// leader.
     pub(super) fn has_stale_fallback(&self, is_member: bool) -> bool {
         match self {
             Self::Read { is_serializable, .. } => *is_serializable && !is_member,
@@ -209,8 +211,8 @@ impl Handler {
         matches!(self, Self::Read { is_streamed: true, .. })
     }
 
-    /// Takes the response that a streamed range has before its last one, after
-    /// [`on_result`](Self::on_result) has returned `None`.
+    /// Takes the next partial response of a streamed range. Call this after
+    /// [`on_result`](Self::on_result) has returned `None`, which means that more pages follow.
     pub(super) fn take_part(&mut self) -> Option<Response> {
         let Self::Read { pager, is_streamed: true, .. } = self else { return None };
         let kvs = pager.take_pairs()?.into_iter().map(convert::key_value).collect();
@@ -227,7 +229,8 @@ impl Handler {
     /// Returns the administrative action that `reply` confirms, if there is one.
     pub(super) fn action(&self, reply: &Completion) -> Option<Action> {
         match (self, &reply.value) {
-            // The response to a retry does not have the index of the change.
+            // Skip a cached result, because the response to a retry does not have the log index of
+            // the change.
             (Self::Auth(_), ResponseBody::Written { cached: false, .. })
                 if self.login().is_none() =>
             {
@@ -279,8 +282,9 @@ impl Handler {
         }
     }
 
-    /// Returns the status with which the call ends if it fails with `status`. Once a write has been
-    /// applied, that says so, because a caller takes most errors to mean that it was not.
+    /// Returns the status with which the call ends if it fails with `status`. If the write has been
+    /// applied, the returned status says so, because a caller takes most errors to mean that it was
+    /// not.
     pub(super) fn failure(&self, status: Status) -> Status {
         if status == Status::NO_LEADER
             && matches!(self, Self::ChangeMember(change) if change.may_be_applied())
@@ -332,8 +336,8 @@ impl Handler {
         Completion { value, revision, index, node, .. }: Completion,
         cluster: &Cluster,
     ) -> Option<Response> {
-        // A restarted node serves these calls before it has applied its log again, so the revision
-        // in its response may be too low.
+        // Use the highest known revision for these calls. A restarted node serves them before it
+        // has applied its log again, so the revision in its response may be too low.
         let is_status = matches!(self, Self::MemberList { .. } | Self::Status | Self::ListAlarms);
         let header = cluster.header(if is_status { cluster.revision() } else { revision });
         Some(match (self, value) {

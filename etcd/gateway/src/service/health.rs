@@ -58,7 +58,8 @@ impl Health {
                 self.calls.insert(call, Stage::Watching);
                 self.notify(call, out);
             }
-            // The specification keeps this stream open, because the service could appear later.
+            // The watched service is unknown. gRPC's specification keeps the stream open, because
+            // the service could appear later.
             _ => {
                 self.calls.insert(call, Stage::UnknownService);
                 let status = ServingStatus::ServiceUnknown as i32;

@@ -20,8 +20,8 @@ use crate::call::{CallHead, CallKey, Encoding, Input};
 use crate::pool::Pool;
 use crate::shares::{Holdings, Limit, Limits, Permit, Quota};
 
-/// The number of unanswered renewals that the streams share: as many as can be at the nodes. A
-/// stream's requests are paused while it has its share.
+/// The number of unanswered renewals that all streams share: as many as can be in flight to the
+/// nodes. A stream's requests are paused while it holds its full share.
 const SHARED_RENEWALS: usize = MAX_RENEWAL_REQUESTS * LeaseBatch::MAX_LEASES;
 /// The number of renewals that a stream may have unanswered or unread, whatever other callers do.
 const RESERVED_RENEWALS: usize = 128;
@@ -47,12 +47,14 @@ struct Stream {
     first: usize,
     /// The number of the first renewal that has never been started.
     next: usize,
-    /// The renewals that a batch has skipped. Each waits for a request of its own.
+    /// The renewals that the leader has skipped in a batch. Each waits to be sent again in a
+    /// request of its own.
     skipped: VecDeque<usize>,
     /// The stream's place in the queue, and the time by which its turn must come.
     ticket: Option<(Ticket, Instant)>,
-    /// The number of responses sent since the stream last had capacity. A few are sent regardless,
-    /// because another caller may be the reason why it has none.
+    /// The number of responses sent since the stream's call last had capacity. Up to
+    /// `RESERVED_RENEWALS` are sent even without capacity, because another caller's unread
+    /// responses may be the cause.
     unread: usize,
     is_paused: bool,
     has_more_requests: bool,
@@ -76,7 +78,7 @@ impl Stream {
     }
 }
 
-/// A request at the nodes.
+/// A request to the nodes that is in flight, and renews one or more leases.
 struct Running {
     started: Started,
     /// The number of leases in the request.
@@ -95,9 +97,9 @@ pub(super) struct KeepAlives {
     queue: BTreeMap<Ticket, CallKey>,
     last_ticket: u64,
     running: BTreeMap<RequestId, Running>,
-    /// The `running` requests of all loops.
+    /// The number of `running` requests in all loops together.
     running_pool: Pool,
-    /// The `unanswered` renewals of all loops.
+    /// The number of `unanswered` renewals in all loops together.
     unanswered_pool: Pool,
 }
 
@@ -193,7 +195,8 @@ impl KeepAlives {
         }
     }
 
-    /// Shows the other loops what this one holds. Call it in every turn.
+    /// Publishes this loop's numbers of requests and renewals to the other loops. Call it in every
+    /// turn.
     pub(super) fn publish(&mut self) {
         self.running_pool.set(self.running.len());
         self.unanswered_pool.set(self.unanswered.total());
@@ -237,7 +240,8 @@ impl KeepAlives {
         (Requester::default(), RequestBody::RenewLeases(LeaseBatch { groups }))
     }
 
-    /// Handles the result of the driver's call `id`. Does nothing if that call has no renewals.
+    /// Handles the result of the request `id` to the nodes. Does nothing if that request is not one
+    /// for renewals.
     pub(super) fn on_finished(&mut self, id: RequestId, result: CallResult, turn: &mut Turn) {
         let Some(Running { started, count, parts }) = self.running.remove(&id) else { return };
         let result = result.inspect(|reply| turn.cluster.on_success(turn.now, started, reply));
@@ -253,8 +257,8 @@ impl KeepAlives {
             for (number, result) in numbers.zip(part) {
                 let ttl = match *result {
                     RenewalResult::Renewed { ttl_ms } => lease::ttl_seconds(ttl_ms),
-                    // An unknown lease is not an error, which would end the renewals of the
-                    // stream's other leases.
+                    // Report an unknown lease with a TTL of 0. An error would end the renewals of
+                    // the stream's other leases.
                     RenewalResult::NotFound => 0,
                     RenewalResult::Skipped => {
                         stream.skipped.push_back(number);
@@ -272,9 +276,9 @@ impl KeepAlives {
     fn fail(&mut self, key: CallKey, error: &Error, turn: &mut Turn) {
         let Some(stream) = self.streams.get(&key) else { return };
         let status = match error {
-            // Patroni does not log in again for a renewal: it demotes its primary. It retries only
-            // if the code is `Unavailable` and the text is not etcd's. Its watch gets a new token
-            // meanwhile.
+            // Report an ended token as `Unavailable`, with a text that is not etcd's. Only then
+            // does Patroni retry a renewal. After etcd's error, it would demote its primary instead
+            // of logging in again. Its watch gets a new token meanwhile.
             Error::Store(StoreError::Auth(error))
                 if error.needs_login() && stream.head.encoding == Encoding::Json =>
             {
@@ -302,10 +306,11 @@ impl KeepAlives {
         }
         let held = stream.renewals.len();
         if stream.renewals.capacity() > 4 * held.max(RESERVED_RENEWALS) {
-            // No limit counts the capacity that a burst leaves behind.
+            // Release the memory that a burst has left unused, because no limit counts it.
             stream.renewals.shrink_to_fit();
         }
-        // A proxy puts many clients on one connection, so its streams divide its share too.
+        // A proxy puts many clients on one connection, so the connection's share is divided further
+        // among its streams.
         let free = self.unanswered.allowance(caller, self.unanswered_pool.limit(SHARED_RENEWALS));
         let has_its_share = caller.connection.allowance(held as u64, free) == 0;
         let is_full =

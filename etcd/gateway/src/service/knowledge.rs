@@ -20,8 +20,8 @@ use crate::api::ResponseHeader;
 
 /// How long a probe waits for its response, unless recent probes were slow.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long no leader must be reachable before calls fail for it. Kubernetes lists everything again
-/// after that error, so an ordinary election must not cause it.
+/// How long the cluster must have no reachable leader before calls fail with "no leader".
+/// Kubernetes lists everything again after that error, so an ordinary election must not cause it.
 pub(super) const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
 
 pub(super) type SharedKnowledge = Arc<Mutex<Knowledge>>;
@@ -35,7 +35,7 @@ pub(super) struct Knowledge {
     pub(super) availability: Availability,
     local_node: LocalNode,
     pub(super) warnings: Warnings,
-    /// The cluster that all drivers must use, and the address of one of its nodes.
+    /// The cluster that the `Driver`s of all loops must use, and the address of one of its nodes.
     pub(super) cluster: Option<(ClusterId, String)>,
     /// All members, at the last probe that has listed them.
     pub(super) members: Arc<[MemberAddress]>,
@@ -45,7 +45,8 @@ pub(super) struct Knowledge {
     /// The number of writes that the cluster did not confirm before their deadline or their
     /// cancellation.
     pub(super) failed_writes: u64,
-    /// Whether the cluster has the local member's name and client URLs, if there is such a member.
+    /// Whether the cluster has stored the name and client URLs of the member whose node runs in
+    /// this process, if there is one.
     pub(super) is_published: bool,
     pub(super) verdicts: Verdicts,
     /// The large revisions of this cluster that have been read for watches.
@@ -60,9 +61,9 @@ enum LocalNode {
     /// The gateway is standalone.
     #[default]
     Absent,
-    /// The node has not served a linearizable read yet. Callers stop waiting for it at this time:
-    /// [`LEADERLESS_AFTER`] after the last successful probe. They therefore keep waiting while it
-    /// reaches the leader.
+    /// The node has not served a linearizable read yet. New connections wait for it until the given
+    /// time, which is [`LEADERLESS_AFTER`] after the last successful probe. They therefore keep
+    /// waiting as long as the node can reach the leader.
     CatchingUp(Instant),
     Serving,
 }
@@ -76,7 +77,8 @@ impl Knowledge {
         Arc::new(Mutex::new(Self { local_node, ..Self::default() }))
     }
 
-    /// Returns whether the local node serves or has found no leader, or there is no local node.
+    /// Returns whether callers no longer need to wait for the local node to start: it serves reads,
+    /// it has found no leader in time, or there is no local node.
     pub(super) fn has_started(&self, now: Instant) -> bool {
         !matches!(self.local_node, LocalNode::CatchingUp(wait_until) if now < wait_until)
     }
@@ -136,8 +138,8 @@ pub(super) struct HeaderValues {
     pub(super) member: NodeId,
     term: Term,
     pub(super) revision: Revision,
-    /// With a local member, the log index that serializable reads and new watches must reflect. It
-    /// covers every response that has counted towards `revision`.
+    /// With a node in this process, the log index that serializable reads and new watches must
+    /// reflect. It covers every response that has counted towards `revision`.
     pub(super) index: Option<LogIndex>,
 }
 
@@ -162,8 +164,9 @@ impl HeaderValues {
     fn on_success(&mut self, reply: &Completion, local_node: LocalNode) {
         let is_member = local_node != LocalNode::Absent;
         self.term = self.term.max(reply.term);
-        // A member requests the list only as a probe. If that moved the headers ahead of a node
-        // that lags, the node would need a leader for serializable reads.
+        // Ignore the revision in a list of members once the local node serves. The gateway then
+        // requests that list only as a probe, from the leader. If it moved the headers ahead of a
+        // lagging local node, that node would need a leader for serializable reads.
         if !matches!((local_node, &reply.value), (LocalNode::Serving, ResponseBody::Members(_))) {
             self.revision = self.revision.max(reply.revision);
             self.index = self.index.max(is_member.then_some(reply.index));
@@ -173,7 +176,8 @@ impl HeaderValues {
             ResponseBody::Status(status) => {
                 let reported = status.cluster.as_ref().ok().copied().map(short_id);
                 self.cluster_id = self.cluster_id.or(reported);
-                // A member's status is that of another member while the calls are relayed.
+                // With a local node, do not use `status.id`: while calls are relayed, the status is
+                // that of another node.
                 self.member =
                     if is_member { reply.node } else { status.leader.unwrap_or(status.id) };
             }
@@ -232,7 +236,8 @@ impl Availability {
             self.leader_term = reply.term;
             self.leader_changes += 1;
         }
-        // A leader lists the members even if it can commit nothing.
+        // A list of members does not show that the cluster is available, because a leader returns
+        // it even if it can commit nothing.
         if !matches!(reply.value, ResponseBody::Members(_)) {
             self.on_available(now);
         }

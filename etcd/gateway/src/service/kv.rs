@@ -90,8 +90,8 @@ pub fn delete_range(request: DeleteRangeRequest) -> Result<DeleteRange, Status> 
     Ok(DeleteRange::new(keys(request.key, request.range_end)?).with_previous(request.prev_kv))
 }
 
-/// Returns whether a transaction consists of serializable ranges. Unlike in etcd, one without any
-/// operation does not, because its caller has not asked for stale compares.
+/// Returns whether a transaction consists of serializable ranges. Unlike in etcd, a transaction
+/// without any operation is not serializable, because its caller has not asked for stale compares.
 pub(super) fn is_serializable(request: &TxnRequest) -> bool {
     let mut ops = request.success.iter().chain(&request.failure).peekable();
     ops.peek().is_some()
@@ -117,8 +117,8 @@ fn bounds(min: i64, max: i64) -> RevisionBounds {
     RevisionBounds { min: Revision(min), max: Revision(unsigned(max)) }
 }
 
-/// Checks and translates a transaction whose lists may have `max_ops` items each. As in etcd, a
-/// nested transaction may use only what the longest list of its parent leaves.
+/// Checks and translates a transaction whose lists may have `max_ops` items each. As in etcd, the
+/// limit for a nested transaction is `max_ops` minus the length of its parent's longest list.
 pub fn txn(request: TxnRequest, max_ops: usize) -> Result<Txn, Status> {
     let longest = request.compare.len().max(request.success.len()).max(request.failure.len());
     let ops_left =

@@ -1,4 +1,5 @@
-//! Decides which of the queued calls of one class starts next, and when.
+//! Decides which queued call starts next, and when. Each class of calls has its own queue, called a
+//! *lane*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
@@ -12,15 +13,16 @@ use crate::shares::Holdings;
 /// No call starts while the results that a lane is waiting for are expected to exceed this many
 /// bytes.
 const MAX_EXPECTED_BYTES: usize = 8 << 20;
-/// No call starts while a lane's requests at the nodes exceed this many bytes. It does not grow
-/// with the memory, because the small writes of other callers wait behind these bytes in the log.
+/// No call starts while a lane's requests in flight exceed this many bytes. The limit does not grow
+/// with the gateway's memory, because the small writes of other callers wait behind these bytes in
+/// the log.
 const MAX_REQUEST_BYTES: usize = 4 << 20;
 
 /// The calls of one class that are queued or at the nodes.
 ///
-/// Clients take turns, and so do the connections of each client. A connection starts the call with
-/// the lowest key, unless it has its fair share of the places at the nodes. Calls that the
-/// nodes delay therefore cannot take all places.
+/// Clients take turns, and so do the connections of each client. A lane has a limited number of
+/// *places* for calls in flight. A connection starts its oldest queued call, unless it already has
+/// its fair share of those places. Calls that the nodes delay therefore cannot take all places.
 ///
 /// Invariant: `queued` has no empty entry at either level.
 pub(super) struct Lane {
@@ -39,7 +41,7 @@ pub(super) struct Lane {
     pools: [Pool; 2],
 }
 
-/// What a call takes of its lane while it is at the nodes.
+/// The resources of its lane that a call uses while its request is in flight.
 #[derive(Clone, Copy)]
 pub(super) struct Claim {
     /// The caller whose turns and places the call takes.
@@ -57,7 +59,7 @@ struct Rotation<T> {
 }
 
 impl<T> Rotation<T> {
-    /// Returns the members in the order of their next turns.
+    /// Returns the accounts with their values, in the order of their next turns.
     fn iter(&self) -> impl Iterator<Item = (&Account, &T)> {
         self.members.range((Excluded(self.last), Unbounded)).chain(self.members.range(..=self.last))
     }
@@ -84,7 +86,7 @@ impl Lane {
         }
     }
 
-    /// Returns this lane, expecting results of this many bytes until it has seen some.
+    /// Returns this lane with `result_bytes` as its initial estimate of the size of a result.
     pub(super) fn expecting(self, result_bytes: usize) -> Self {
         Self { result_bytes, ..self }
     }
@@ -94,8 +96,8 @@ impl Lane {
         self.started.total()
     }
 
-    /// Returns the queued call whose turn it is, if the limits allow it to start. The callers share
-    /// the places that they have, and at most `free` more.
+    /// Returns the queued call whose turn it is, if the limits allow it to start. Fair shares are
+    /// computed from the places that are in use plus at most `free` more.
     pub(super) fn next(&self, free: usize) -> Option<CallKey> {
         if self.queued.members.is_empty() || self.is_full_at(self.started()) {
             return None;
@@ -112,8 +114,8 @@ impl Lane {
         })
     }
 
-    /// Returns whether `caller` can start a call that is not queued here, and still leave a place
-    /// for one that is.
+    /// Returns whether `caller` can start a call in this lane without queueing it here, and still
+    /// leave a place for a call that is queued later.
     pub(super) fn has_spare_place(&self, caller: Caller) -> bool {
         self.queued.members.is_empty()
             && !self.is_full_at(self.started() + 1)
@@ -127,7 +129,7 @@ impl Lane {
             || started * self.result_bytes >= results.limit(MAX_EXPECTED_BYTES)
     }
 
-    /// Shows the other loops what this one has at the nodes.
+    /// Publishes the places and bytes that this loop has in flight to the other loops.
     fn publish(&mut self) {
         self.places.set(self.started());
         let amounts = [self.request_bytes, self.started() * self.result_bytes];
@@ -185,7 +187,7 @@ impl Lane {
         self.has_progress = true;
     }
 
-    /// Returns whether a result has arrived since the last call.
+    /// Returns whether a result has arrived since this method was last called.
     pub(super) fn take_progress(&mut self) -> bool {
         std::mem::take(&mut self.has_progress)
     }

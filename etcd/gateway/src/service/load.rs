@@ -11,8 +11,8 @@ use super::Service;
 use crate::call::CallKey;
 
 impl Service {
-    /// Declares to the nodes that the server counts the callers of this service, so that they do
-    /// not count its requests too. Call it before the first turn.
+    /// Declares to the nodes that this gateway counts the load of its own callers, so that the
+    /// nodes do not count its requests a second time. Call it before the first turn.
     pub(crate) fn declare_gateway(&mut self) {
         self.is_declared = true;
         self.cluster.declare_gateway(self.is_first);
@@ -38,8 +38,8 @@ impl Service {
         self.basic.watches.first_key(call, id)
     }
 
-    /// Returns the call, the id and the start of the keys of each watch after `last` in order, or
-    /// of all watches if it is `None`.
+    /// Returns the call, the id and the first watched key of each watch that comes after `last`, in
+    /// order. If `last` is `None`, returns all watches.
     pub(crate) fn watches_after(
         &self,
         last: Option<(CallKey, i64)>,

@@ -40,8 +40,8 @@ fn with_gateways(mut members: Vec<Member>, cluster: &Cluster) -> Vec<Member> {
             member.client_urls.push(url.clone());
         }
     }
-    // In etcd, every member that has started has a client URL, and some tools read the first
-    // without checking.
+    // Give the remaining members a URL too. In etcd, every member that has started has a client
+    // URL, and some tools read the first without checking.
     let remaining = members.iter_mut().filter(|member| member.client_urls.is_empty());
     for (member, url) in remaining.zip(cluster.advertised.iter().cycle()) {
         member.client_urls.push(url.clone());
@@ -75,7 +75,8 @@ fn has_role(roster: &Roster, id: NodeId, role: MemberRole) -> bool {
     roster.configuration.record(id).is_some_and(|record| record.role == role)
 }
 
-/// Returns the active alarms. `NOSPACE` belongs to the member that the gateway claims to be.
+/// Returns the active alarms. `NOSPACE` is reported for the member whose id the gateway puts in
+/// response headers.
 pub(super) fn alarms(known: &Knowledge) -> Vec<AlarmMember> {
     let alarm = |id: NodeId, kind: AlarmType| AlarmMember { member_id: id.0, alarm: kind as i32 };
     let has_no_space = !known.quota.alarm.is_empty();
@@ -94,8 +95,9 @@ pub(super) fn status_response(
     known: &Knowledge,
 ) -> Option<StatusResponse> {
     let (leader, raft_index, is_learner) = match body {
-        // A local member reports the end of its log. Operators compare this index to find the most
-        // complete member, which may have restarted without a leader.
+        // With a local node, report the last index of its log, not the commit index. Operators
+        // compare this index to find the most complete node, which may have restarted without a
+        // leader.
         ResponseBody::Roster(roster) => {
             let is_learner = has_role(roster, known.header.member, MemberRole::Reader);
             (roster.leader, roster.last_index, is_learner)
@@ -104,8 +106,8 @@ pub(super) fn status_response(
         ResponseBody::Status(status) => (status.leader, applied, false),
         _ => return None,
     };
-    // The history is left out: it fills what the live data leaves of the quota, so the store would
-    // always look full.
+    // The size leaves out the history, which fills whatever the live data leaves of the quota. With
+    // it, the store would always look full.
     let db_size = signed(known.quota.live_bytes).max(1);
     let no_leader = leader.is_none().then(|| Status::NO_LEADER.message.into_owned());
     // A slow member is not listed, because tools take any error here to mean that the endpoint is

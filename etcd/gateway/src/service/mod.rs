@@ -18,8 +18,8 @@
 //! | `compaction` | limits the history to a number of revisions |
 //! | `succession` | decides whether to serve a restored cluster |
 //!
-//! Nothing here deals with a failover. The driver retries every request until its deadline, and
-//! applies a write at most once.
+//! Nothing here deals with a failover. The client of the cluster (`Driver`) retries every request
+//! until its deadline, and ensures that a write is applied at most once.
 
 mod auth;
 mod callers;
@@ -86,8 +86,8 @@ use crate::shares::{LimitLog, Limits};
 /// passed, that there is no leader, that an idle watch has reached a revision, and that a large
 /// revision is unused.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
-/// The number of successive pairs of drivers that get different poll tokens, so that none sees a
-/// late event of another.
+/// The number of sets of poll tokens. When the cluster is replaced, the new pair of `Driver`s takes
+/// the next set, so that it sees no late event of the previous pair.
 const DRIVER_GENERATIONS: usize = 512;
 
 type Result<T> = std::result::Result<T, Error>;
@@ -179,14 +179,14 @@ impl Sibling {
 }
 
 /// The state on which a service must act even if none of its calls has an input. If one loop
-/// notices that it changes, the others need a turn.
+/// notices a change, it must wake the other loops.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct ServiceConditions {
     generation: usize,
     is_identified: bool,
-    /// Whether callers gain nothing from waiting any longer for a node that has just started: it
-    /// serves, or it has found no leader. In that case, operators need its status and its list of
-    /// members.
+    /// Whether callers gain nothing from waiting any longer for a local node that has just started:
+    /// it serves, or it has found no leader. Without a leader, calls are accepted because operators
+    /// need the node's status and its list of members.
     pub has_started: bool,
     is_ready: bool,
 }
@@ -198,9 +198,9 @@ pub struct ServiceConditions {
 pub struct Service {
     config: ServiceConfig,
     registration: Registration,
-    /// The number of pairs of drivers before the current one, modulo [`DRIVER_GENERATIONS`].
+    /// The number of times that the `Driver`s have been replaced, modulo [`DRIVER_GENERATIONS`].
     generation: usize,
-    /// The source of the drivers' seeds.
+    /// The source of the random seeds for new `Driver`s.
     rng: StdRng,
     cluster: Cluster,
     callers: Callers,
@@ -216,10 +216,10 @@ pub struct Service {
     publication: Option<Publication>,
     compaction: Option<Compaction>,
     sums: Sums<4>,
-    /// Whether another member serves the calls. The local member may then be a clone, whose URLs
-    /// must not replace those of the original, so the publication waits.
+    /// Whether the local node relays the calls to another node. It may then be a clone, whose URLs
+    /// must not replace those of the original, so `publication` waits.
     is_relaying: bool,
-    /// Whether the drivers declare to the nodes that they belong to a gateway.
+    /// Whether the `Driver`s tell the nodes that they belong to a gateway.
     is_declared: bool,
     next_expiry: Instant,
     is_shutting_down: bool,
@@ -285,7 +285,8 @@ impl Service {
         let part = match &input {
             Input::Opened(head) => Part::of(head.method),
             Input::Request(request) => Part::of(request.method()),
-            // The steps of these calls are in other parts too, under the same key.
+            // Check the locks first, because the current step of a Lock or Election call is also
+            // among the unary calls or the watches, under the same key.
             _ if self.locks.contains(call) => Part::Locks,
             _ if self.health.contains(call) => Part::Health,
             _ if self.basic.unary.contains(call) => Part::Unary,
@@ -377,7 +378,7 @@ impl Service {
         due.min(self.cluster.next_probe())
     }
 
-    /// Passes each of the drivers' results to the owner of its request.
+    /// Passes the result of each finished request to the part of the service that started it.
     fn dispatch_results(&mut self, now: Instant, out: &mut dyn Output) {
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         while let Some((id, result)) = turn.cluster.next_finished() {
@@ -405,7 +406,7 @@ impl Service {
         }
     }
 
-    /// Starts again with new drivers if another cluster has taken the place of the old one. Its
+    /// Starts again with new connections if another cluster has taken the place of the old one. Its
     /// history differs, so all calls end, and callers see a new cluster id when they retry.
     fn follow_successor(&mut self, now: Instant, out: &mut dyn Output) {
         let Some((successor, knowledge)) = self.cluster.known().successor.clone() else { return };
@@ -451,22 +452,24 @@ impl Service {
         self.end_streams(now, Status::STOPPED, out);
     }
 
-    /// Reports that the local node has exited because it was removed, which completes the calls
-    /// that asked for that.
+    /// Reports that the local node has exited because its member was removed. That completes the
+    /// `MemberRemove` calls that asked for the removal.
     pub fn on_member_removed(&mut self, now: Instant, out: &mut dyn Output) {
         self.basic.unary.on_member_removed(&mut Turn { now, cluster: &mut self.cluster, out });
     }
 
-    /// Returns whether the cluster has stored the local member's name and client URLs, or there is
-    /// no member that may publish them.
+    /// Returns whether the cluster has stored the local member's name and client URLs. Also returns
+    /// `true` if there is nothing to store: the gateway has no local node, or that node only relays
+    /// calls.
     pub fn is_published(&self) -> bool {
         self.cluster.known().is_published || self.is_relaying
     }
 
-    /// Records whether another member serves the calls in place of the local node.
+    /// Records whether another node serves the calls in place of the local node.
     pub fn set_relaying(&mut self, is_relaying: bool) {
         let has_changed = std::mem::replace(&mut self.is_relaying, is_relaying) != is_relaying;
-        // The client would otherwise retry a request of the publication through the other member.
+        // Stop the publication while relaying, and restart it afterwards. Its request in flight
+        // would otherwise be retried through the other node.
         if has_changed && let Some(publication) = &mut self.publication {
             let restart_at = if is_relaying { Instant::MAX } else { Instant::ZERO };
             publication.reset(restart_at, &mut self.cluster);
@@ -550,7 +553,8 @@ struct BasicCalls {
     watches: Watches,
 }
 
-/// The current time and the two sides of the service, which a part needs to advance its calls.
+/// What a part of the service needs to advance its calls: the current time, the cluster, and the
+/// output to the callers.
 struct Turn<'a> {
     now: Instant,
     cluster: &'a mut Cluster,
@@ -581,8 +585,8 @@ impl Part {
     }
 }
 
-/// Creates the two drivers of a [`Cluster`], with the poll tokens of `generation`. Without a
-/// `successor`, they use the first cluster that responds.
+/// Creates the two `Driver`s (non-blocking clients) of a [`Cluster`], with the poll tokens of
+/// `generation`. Without a `successor`, they use the first cluster that responds.
 fn connect(
     config: &ServiceConfig,
     registration: &Registration,

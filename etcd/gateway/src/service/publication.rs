@@ -22,7 +22,8 @@ const CONFLICT_PAUSE: Duration = Duration::from_millis(5);
 /// The pause after any other failure.
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
-/// A publication that is not complete yet. It retries the attributes indefinitely.
+/// The task of storing the local member's name and client URLs in the cluster, until it is
+/// complete. It retries indefinitely.
 pub(super) struct Publication {
     local: LocalMember,
     /// The current attempt. It is created once the member's id is known.
@@ -36,8 +37,8 @@ pub(super) struct Publication {
 }
 
 impl Publication {
-    /// Creates the publication of `local`. Fails if its attributes would leave no space for other
-    /// peer URLs.
+    /// Creates the task that stores the name and URLs of `local`. Fails if they would leave too
+    /// little space in the member's metadata for a later change of its peer URLs.
     pub(super) fn new(local: LocalMember) -> Result<Self, Error> {
         let bytes = local.attributes.encoded_len();
         let limit = MAX_METADATA_BYTES - MAX_PEER_URL_BYTES;
@@ -60,8 +61,8 @@ impl Publication {
             let change = self.change.get_or_insert_with(|| Change::publish(cluster.member()));
             let for_attributes = || NodeRequest::Other(change.request());
             let request = self.history_request.clone().unwrap_or_else(for_attributes);
-            // The node accepts this claim without a certificate, because it comes from its own
-            // process.
+            // Act as root. The node accepts this claim without a certificate, because it comes from
+            // its own process.
             let root = Requester::user(Proof::Certificate(ROOT.to_owned()));
             let started = cluster.start(now, now + DEFAULT_TIMEOUT, root, request);
             self.started = Some(started.expect("the attributes are within the limits").id);
@@ -120,7 +121,8 @@ impl Publication {
                 return Some(Self { due: now, ..self });
             }
             Ok(_) => {}
-            // A cluster that rejects writes must not keep a member from becoming ready.
+            // Give up instead of retrying, because a cluster that rejects writes must not keep this
+            // node from becoming ready.
             Err(error) => {
                 log::warn!("cannot set how long the history is kept until the next start: {error}")
             }

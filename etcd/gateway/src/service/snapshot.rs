@@ -4,9 +4,9 @@
 //! the caller has capacity for it. The file ends with its checksum, so a call that fails leaves
 //! nothing that looks complete.
 //!
-//! While there seems to be no leader, the gateway also requests a *local* export, and uses
-//! whichever begins first. The ordinary request keeps running, because a node may already be
-//! encoding its export, or the leader may return.
+//! While there seems to be no leader, the gateway also requests a *local* export, which one node
+//! makes from its own log, and uses whichever export begins first. The ordinary request keeps
+//! running, because a node may already be encoding its export, or the leader may return.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,9 +24,11 @@ use crate::api::{Code, FixedLimit, SnapshotResponse, Status};
 use crate::call::{CallHead, CallKey, Input};
 use crate::shares::{Limit, Limits, Permit, Quota};
 
-/// How long a node may take for one chunk. Before the first, it reads all pairs.
+/// How long a node may take to send one chunk. It is long because the node reads all key-value
+/// pairs before the first chunk.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long a call may wait for its caller. A node releases an idle export after 30 seconds.
+/// How long a call may wait for its caller to send its request or to read. It is below the 30
+/// seconds after which a node releases an idle export.
 const MAX_STALL: Duration = Duration::from_secs(25);
 
 /// What a call is waiting for.
@@ -34,9 +36,9 @@ const MAX_STALL: Duration = Duration::from_secs(25);
 enum Waiting {
     /// The caller's request, or capacity for the next chunk, since this time.
     Caller(Instant),
-    /// The start of the request for the next chunk, since this time.
+    /// The next call of `start_queued`, which requests the next chunk. The wait began at this time.
     Turn(Instant),
-    /// The response to that request.
+    /// A node's response to this request for a chunk.
     Node(RequestId),
 }
 
@@ -154,7 +156,8 @@ impl Snapshots {
             }
             download.is_local = true;
         }
-        // If the slower request has begun an export too, that export expires.
+        // Cancel the slower of the two requests for the first chunk. If it has begun an export too,
+        // that export expires on its node.
         for other in download.requests().filter(|other| *other != id) {
             turn.cluster.cancel(other);
         }
@@ -181,9 +184,9 @@ impl Snapshots {
         let database_bytes = remaining_bytes.saturating_sub(ETCD_CHECKSUM_BYTES);
         turn.out.send(key, SnapshotResponse { remaining_bytes: database_bytes, blob }.into());
         if remaining_bytes == 0 {
-            // Nothing waits for the response. If the request is lost, the last backup only appears
-            // older than it is. A local export may be outdated, so it must not silence the alert
-            // about old backups.
+            // Record in the cluster that a backup was made, without waiting for the response. If
+            // the request is lost, the last backup only appears older than it is. A local export
+            // may be outdated, so it must not silence the alert about old backups.
             if !download.is_local {
                 download.request(DEFAULT_TIMEOUT, RequestBody::RecordBackup, turn);
             }
@@ -193,8 +196,8 @@ impl Snapshots {
         }
     }
 
-    /// Releases the abandoned downloads that no node is working for, so that their requests are not
-    /// retried.
+    /// Releases the abandoned downloads that have no attempt in flight at a node, so that their
+    /// requests are not retried.
     pub(super) fn release_abandoned(&mut self, turn: &mut Turn) {
         self.downloads.retain(|_, download| {
             let is_over = download.is_abandoned

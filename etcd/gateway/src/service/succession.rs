@@ -65,10 +65,10 @@ enum Obstacle {
 /// What the gateway has observed of other clusters.
 #[derive(Default)]
 pub(super) struct Succession {
-    /// The time of the previous check. Only later dials count, so a pause of this process leaves no
-    /// stale evidence.
+    /// The time of the previous check. Only dials after it count as evidence, so that results from
+    /// before a pause of this process are not used.
     checked_at: Instant,
-    /// The cluster that every check has accepted since the given time.
+    /// The cluster that every check since the given time has accepted as the successor.
     candidate: Option<(ClusterId, Instant)>,
     /// Logs each [`Obstacle`].
     advice: RateLimitedLog,
@@ -80,7 +80,8 @@ pub(super) struct Succession {
 }
 
 impl Succession {
-    /// Starts again, because a probe has shown that the cluster is available.
+    /// Resets the evidence for switching clusters, because a probe has shown that the current
+    /// cluster is available.
     pub(super) fn on_available(&mut self, dispatcher: &Dispatcher) {
         self.note_others(dispatcher);
         self.concurrent.clone_from(&self.others);
@@ -118,7 +119,7 @@ impl Succession {
         let absences = dispatcher.absences(std::mem::replace(&mut self.checked_at, now));
         let previous = self.candidate.take();
         let verdict = match error {
-            // A driver never recovers from this error.
+            // A `Driver` never recovers from this error, so the operator must restart the gateway.
             Error::DifferentClusters { addresses: [first, second], .. } => {
                 Err(Obstacle::Conflict(first.clone(), second.clone()))
             }
@@ -153,8 +154,8 @@ fn judge(
         }
         Absence::Vacant => None,
     });
-    // A node that is still joining the restored cluster reports a low revision, so judge the best
-    // node.
+    // A node that is still joining the restored cluster reports a low revision, so use the node of
+    // a restored cluster with the highest revision.
     let (is_restored, revision, cluster, address) = others.clone().max()?;
     let may_run: Vec<_> =
         voters.iter().map(String::as_str).filter(|voter| !absences.contains_key(voter)).collect();

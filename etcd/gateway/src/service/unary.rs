@@ -5,27 +5,29 @@
 //!
 //! A node sees each loop as one client. It serves cheap requests first, but it cannot tell the
 //! callers apart, and takes only a limited number of requests. So each [`Class`] of calls has its
-//! own [`Lane`], in which callers take turns, and which starts fewer calls while their results are
-//! large. Calls that have [scans](cost::scans) get few places, so that they cannot keep the others
-//! from reaching a node.
+//! own queue, a [`Lane`], in which callers take turns. A lane starts fewer calls while their
+//! results are large. Only a few calls with [scans](cost::scans) may be in flight, so that they
+//! cannot keep the others from reaching a node.
 //!
 //! The size of a result is unknown until a node has computed it. So a read first asks only for a
-//! small result. If the node has a larger one, the read is repeated in a lane that has few calls at
-//! the nodes. A small read therefore waits only for those few. Nothing else waits for them, because
-//! reads have their own connections to the nodes. While that lane has a spare place, a read borrows
-//! it and asks for its whole result, which saves the repetition.
+//! small result. If the node has a larger one, the read is repeated in the lane for large reads,
+//! which has only a few calls in flight. A small read therefore waits behind at most those few.
+//! Nothing else waits for them, because reads have their own connections to the nodes. While the
+//! lane for large reads has a spare place, a new read borrows it and asks for its whole result,
+//! which saves the repetition.
 //!
 //! A call that times out or is cancelled keeps its place in the lane until the nodes have
 //! responded. Otherwise a caller could give them unlimited work by cancelling each call.
 //!
 //! # Callers that do not read
 //!
-//! A small read does not start while its connection is congested, and a large one does not start
-//! until its caller has capacity. If the caller has none when a large result arrives, that is
-//! discarded, and read again later. A write cannot be repeated, so one that can return pairs does
-//! not start until its caller has capacity, and a connection has only as many of them at the nodes
-//! as the memory allows. No call waits for capacity for longer than [`STALL_TIMEOUT`], unless its
-//! caller is reading earlier responses.
+//! A call has *capacity* while its unsent responses are below their limits. A small read does not
+//! start while its connection is congested, and a large one does not start until it has capacity.
+//! If it has none when a large result arrives, that result is discarded, and read again later. A
+//! write cannot be repeated, so one that can return key-value pairs does not start until it has
+//! capacity, and a connection has only as many of them in flight as the memory allows. No call
+//! waits for capacity for longer than [`STALL_TIMEOUT`], unless its caller is reading earlier
+//! responses.
 //!
 //! # Large results
 //!
@@ -35,16 +37,17 @@
 //!
 //! # Streamed ranges
 //!
-//! `RangeStream` is a large read that sends each page instead of keeping it. It holds nothing here
-//! while it waits for capacity, so only its caller's deadline limits the wait for its own last page
-//! to be read. A wait for the responses of other calls ends after [`STALL_TIMEOUT`], because the
-//! caller may never read those.
+//! `RangeStream` is a large read that sends each page instead of keeping it, so it holds no pages
+//! here while it waits for capacity. If it waits for the caller to read its own previous page, only
+//! the caller's deadline limits that wait. If it waits behind the responses of other calls, it
+//! fails after [`STALL_TIMEOUT`], because the caller may never read those.
 //!
 //! # Serializable reads
 //!
-//! A standalone gateway serves them linearizably while the cluster has a leader. Otherwise a caller
-//! would miss its own writes, because reads and writes go to different nodes. A member's node
-//! serves them from its local state, if that reflects every response of this gateway.
+//! A standalone gateway serves serializable reads linearizably while the cluster has a leader.
+//! Otherwise a caller would miss its own writes, because reads and writes go to different nodes. A
+//! node in the gateway's process serves them from its local state, if that reflects every response
+//! of this gateway.
 
 use std::time::Duration;
 
@@ -64,28 +67,31 @@ use crate::call::{CallHead, CallKey, Input, STALL_TIMEOUT};
 use crate::pool::Places;
 use crate::shares::{Limit, Limits, MAX_STARTED, Permit, Quota};
 
-/// The most logins at the nodes. Wrong ones can wait there for long, so they must leave most of the
-/// places for writes free.
+/// The maximum number of logins in flight to the nodes. Logins with a wrong password can wait there
+/// for long, so they must leave most of the places for writes free.
 const MAX_STARTED_LOGINS: usize = 128;
-/// The largest small request or result, in bytes. Such a result is sent even to a caller that has
-/// no capacity, because the number of reads at the nodes limits those results.
+/// The largest request or result that counts as small, in bytes. A small result is sent even if its
+/// caller is not reading, because the limit on reads in flight also limits the memory of those
+/// results.
 const SMALL_BYTES: u32 = 64 << 10;
-/// The most writes with scans at the nodes, and separately the most such reads. A node rejects the
-/// expensive requests of one connection beyond this number.
+/// The maximum number of writes with scans (see `cost::scans`) in flight, and separately of such
+/// reads. A node rejects the expensive requests of one connection beyond this number.
 const MAX_STARTED_SCANS: usize = 128;
-/// The number of scans in etcd's lock recipe, which has one in each branch.
+/// The most scans that a call may have and still count as one call in its lane. The transaction
+/// with which etcd's clients take a lock has two, one in each branch.
 const MAX_FEW_SCANS: usize = 2;
 /// A call with more than [`MAX_FEW_SCANS`] counts as this many calls in its lane, so few of them
 /// are at the nodes. A node runs expensive calls one at a time, and does not know their callers.
 /// A long queue of them would therefore delay the calls of other callers, and finish no sooner.
 const MANY_SCANS_PLACES: usize = 8;
-/// The most large reads at the nodes. A small read cannot overtake them, so they must be few: 8 at
-/// first, and more only while their results are smaller than a page.
+/// The maximum number of large reads in flight. A small read cannot overtake them, so they must be
+/// few: 8 at first, and more only while their results are smaller than a page.
 const MAX_STARTED_LARGE_READS: usize = 32;
-/// The number of writes with pairs that one connection may have at the nodes, however little memory
-/// the gateway has.
+/// The number of writes that return key-value pairs which one connection may have in flight,
+/// however little memory the gateway has.
 const MIN_WRITES_WITH_PAIRS: usize = 32;
-/// Reads are deferred while the results take more than this fraction of [`Limit::ResultBytes`].
+/// Reads are deferred while the results take more than [`Limit::ResultBytes`] divided by this
+/// number.
 const CROWDED_DIVISOR: usize = 4;
 /// How long a call without a deadline waits if it arrives during an outage. It is the same as in
 /// etcd.
@@ -99,7 +105,8 @@ const SERIALIZABLE_ATTEMPT: Duration = Duration::from_secs(1);
 enum Class {
     /// A read whose result is limited to [`SMALL_BYTES`].
     Read,
-    /// A read that has had a larger result, or has borrowed a place.
+    /// A read whose result has turned out to exceed `SMALL_BYTES`, or a new read that has borrowed
+    /// a spare place in this class's lane.
     LargeRead,
     Write,
     /// A write whose result can be large.
@@ -157,7 +164,8 @@ impl Class {
             Self::WriteWithPairs => lane(limits.started_writes, writes_with_pairs),
             Self::ReadWithScans => lane(MAX_STARTED_SCANS, reads),
             Self::WriteWithScans => lane(MAX_STARTED_SCANS, writes_with_pairs),
-            // The leader decides whose password it checks next, so it must see most logins.
+            // The leader decides whose password it checks next. To do that fairly, it must see most
+            // of the waiting logins, so many may be in flight.
             Self::Login => lane(MAX_STARTED_LOGINS, MAX_STARTED_LOGINS / 8),
         }
     }
@@ -182,12 +190,14 @@ struct Call {
     handler: Handler,
     stage: Stage,
     class: Class,
-    /// The call's claim in any lane except that of [`Class::LargeRead`].
+    /// What the call takes of its lane while it is in flight. In the lane of [`Class::LargeRead`],
+    /// it takes only one place (see `claim_in_lane`).
     claim: Claim,
     /// The class to which the call returns, while it has borrowed a place of [`Class::LargeRead`].
     own_class: Option<Class>,
-    /// When the call fails. If the caller gave no deadline, each page of a result moves it. So do
-    /// the end of a wait for capacity, and the progress of the lane in which it waits for its turn.
+    /// When the call times out. If the caller gave no deadline, this is extended whenever a page of
+    /// the result arrives, a wait for capacity ends, or the lane in which the call is queued makes
+    /// progress.
     deadline: Instant,
     /// Whether the next request is served from one node's local state.
     is_stale: bool,
@@ -201,11 +211,11 @@ struct Call {
     /// The total duration of the finished requests. It excludes the waits for a caller that reads
     /// slowly.
     at_nodes: Duration,
-    /// The total size of their results.
+    /// The total size of the results of the finished requests, in bytes.
     result_bytes: usize,
     /// The call's shares of [`Limit::Calls`] and [`Limit::RequestBytes`].
     _permits: [Permit; 2],
-    /// Its share of [`Limit::ResultBytes`].
+    /// The call's share of [`Limit::ResultBytes`].
     result_permit: Permit,
 }
 
@@ -274,8 +284,9 @@ impl UnaryCalls {
     /// Handles an input of a unary call.
     pub(super) fn on_input(&mut self, key: CallKey, input: Input, turn: &mut Turn) {
         match input {
-            // Calls without a request are limited by the transport. If they counted here, a caller
-            // could fill the limit without sending anything.
+            // Do not count the call towards `Limit::Calls` until its request arrives, or a caller
+            // could fill that limit without sending anything. The transport limits calls without a
+            // request.
             Input::Opened(head) => _ = self.opened.insert(key, head),
             Input::Request(request) => {
                 let Some(head) = self.opened.remove(&key) else { return };
@@ -320,8 +331,8 @@ impl UnaryCalls {
         let result_permit = self.result_quota.take(head.caller, 0)?;
         let timeout = if cluster.is_ready(now) { DEFAULT_TIMEOUT } else { OUTAGE_TIMEOUT };
         let deadline = head.deadline.unwrap_or(now + timeout);
-        // A member has no other node to try, so one failed probe shows that a linearizable attempt
-        // would only wait.
+        // A gateway with a local node has no other node to try, so one failed probe shows that a
+        // linearizable attempt would only wait.
         let is_cut_off = cluster.local.is_some() && cluster.known().availability.is_failing();
         let may_fall_back =
             handler.has_stale_fallback(cluster.local.is_some()) && !head.requires_leader;
@@ -355,8 +366,8 @@ impl UnaryCalls {
         self.result_quota.used() > self.result_quota.max / CROWDED_DIVISOR
     }
 
-    /// Returns the deferred read that may continue now. A read that waits for its caller holds up
-    /// no other.
+    /// Returns the deferred read that may continue now. While memory is short, only one may run at
+    /// a time, but a read that waits for its caller does not count.
     fn next_to_resume(&self) -> Option<CallKey> {
         let key = self.deferred.next(usize::MAX)?;
         let resumed = self.resumed.and_then(|key| self.calls.get(&key));
@@ -379,7 +390,7 @@ impl UnaryCalls {
         writes.map(|class| self.lanes[class as usize].started()).sum()
     }
 
-    /// Shows the other loops how many writes this one has at the nodes. Call it in every turn.
+    /// Publishes this loop's number of writes in flight to the other loops. Call it in every turn.
     pub(super) fn publish(&mut self) {
         self.write_places.set(self.started_writes());
     }
@@ -408,7 +419,9 @@ impl UnaryCalls {
                 self.put(key, call, Stage::Blocked(now));
                 continue;
             }
-            // A read with many scans could keep the place for too long.
+            // A small read borrows a spare place in the lane for large reads, so that it need not
+            // be repeated if its result is large. A read with many scans may not, because it could
+            // keep that place for too long.
             if call.class.is_small_read()
                 && call.claim.places == 1
                 && self.lanes[Class::LargeRead as usize].has_spare_place(call.claim.caller)
@@ -526,8 +539,9 @@ impl UnaryCalls {
         self.put(key, call, if must_wait { Stage::Deferred } else { Stage::Queued });
     }
 
-    /// Counts the pages that `call` holds towards its caller's share. A write that has been applied
-    /// cannot be repeated, so the reads of this loop that hold the most fail before it does.
+    /// Counts the pages that `call` holds towards its caller's share of `Limit::ResultBytes`, and
+    /// fails if they do not fit. A write that has been applied cannot be repeated, so to make space
+    /// for its pages, this first fails the reads of this loop that hold the most.
     fn reserve_result(&mut self, call: &mut Call, turn: &mut Turn) -> Result<(), Status> {
         while let Err(status) =
             self.result_quota.resize(&mut call.result_permit, call.handler.assembled_bytes())
@@ -552,8 +566,9 @@ impl UnaryCalls {
         }
         let has_progress = self.lanes.each_mut().map(Lane::take_progress);
         for (key, call) in &mut self.calls {
-            // A large read has had a first attempt in another lane. Any other call that is queued
-            // again is retrying or polling, which must not last forever.
+            // Extend the deadline of a call that only waits for its turn while its lane makes
+            // progress. That includes a large read, whose first attempt was in another lane. Any
+            // other call that is queued again is retrying or polling, which must not last forever.
             let awaits_turn = matches!(call.stage, Stage::Queued | Stage::Deferred)
                 && (call.at_nodes.is_zero() || call.class == Class::LargeRead);
             if awaits_turn && has_progress[call.class as usize] {
@@ -579,8 +594,8 @@ impl UnaryCalls {
         }
     }
 
-    /// Responds to the calls that have removed the local member, whose node can no longer confirm
-    /// that.
+    /// Responds to the calls that asked to remove the local member. Its node has exited, and so can
+    /// no longer confirm the removal.
     pub(super) fn on_member_removed(&mut self, turn: &mut Turn) {
         for key in self.calls.keys().copied().collect::<Vec<_>>() {
             if let Handler::ChangeMember(change) = &self.calls[&key].handler
@@ -712,8 +727,8 @@ impl Call {
         if !self.may_fall_back {
             self.deadline
         } else if cluster.local.is_some() && !self.is_stale {
-            // A member serves a stale read immediately, so even a short deadline must leave time
-            // for one.
+            // The local node serves a stale read immediately, so limit the linearizable attempt to
+            // half of the remaining time. Even a short deadline then leaves time for a stale one.
             now + SERIALIZABLE_ATTEMPT.min(self.deadline.since(now) / 2)
         } else {
             self.deadline.min(now + SERIALIZABLE_ATTEMPT)
@@ -738,12 +753,14 @@ impl Call {
     fn expiry(&self, now: Instant, is_leaderless: bool) -> Option<Status> {
         let lacks_leader = self.head.requires_leader && is_leaderless;
         match self.stage {
-            // A caller may take "no leader" to mean that its write was not applied.
+            // Report a timeout for a write in flight. A caller may take "no leader" to mean that
+            // its write was not applied.
             Stage::Started(_) if lacks_leader && self.handler.has_effect() => {
                 Some(Status::TIMED_OUT)
             }
             _ if lacks_leader => Some(Status::NO_LEADER),
-            // The driver ends a started request by its deadline, and knows what delayed it.
+            // The `Driver` ends a started request at its deadline, with an error that says what
+            // delayed it.
             Stage::Started(_) => None,
             // However late its deadline is, a frozen caller must not keep its shares indefinitely.
             Stage::Blocked(since) if since + STALL_TIMEOUT <= now => {
@@ -759,11 +776,13 @@ impl Call {
 
 /// Returns the claim of a new call of `caller` that has this many `scans`.
 fn claim(caller: Caller, handler: &Handler, scans: usize, request_bytes: usize) -> Claim {
-    // Behind a proxy, all programs share a connection. The calls that could hold up the others
-    // there take turns with them, as if they had a connection of their own.
+    // Behind a proxy, all programs share a connection. Calls that could hold up the others there,
+    // namely logins and large requests, are therefore queued as if they came from a separate
+    // connection.
     let apart = |group| Caller { connection: caller.with_client(group).connection, ..caller };
     let (caller, places) = if scans > MAX_FEW_SCANS {
-        // These calls count as those of another client, so that a lock overtakes a flood of them.
+        // Calls with many scans count as those of a separate client, so that the same client's lock
+        // calls overtake a flood of them.
         let client = Account::named(&format!("scans/{}", caller.client.0));
         (caller.with_client(client), MANY_SCANS_PLACES)
     } else if let Some((name, _)) = handler.login() {

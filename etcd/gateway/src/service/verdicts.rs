@@ -12,8 +12,8 @@ use kvstore_protocol::client::users::Secret;
 pub(super) struct Verdicts {
     /// Whether authentication was on at the last response.
     pub(super) is_enabled: bool,
-    /// For each accepted proof, the time of that verdict and the user. There is no user if
-    /// authentication was off.
+    /// For each token or certificate name that the nodes have accepted, the time of their response
+    /// and the user. There is no user if authentication was off.
     pub(super) known: BTreeMap<Proof, (Instant, Option<User>)>,
 }
 

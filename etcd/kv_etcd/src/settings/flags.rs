@@ -49,7 +49,8 @@ const WITHOUT_EFFECT: &[(&str, Treatment, &str)] = &[
          socket-reuse-port socket-reuse-address raft-read-timeout= raft-write-timeout=
          experimental-set-member-localaddr",
     ),
-    // The gateway rejects every request from a web page, and does not dial itself.
+    // These are not needed, because the gateway rejects every request from a web page, and does not
+    // dial its own listener as etcd's does.
     (
         "Security features that need no setting",
         Ignored,

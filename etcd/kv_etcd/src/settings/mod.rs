@@ -98,7 +98,7 @@ pub struct Settings {
     pub timing: Timing,
     /// The memory that the node may use, in bytes.
     pub memory_bytes: u64,
-    /// The value of `--max-concurrent-streams`, unless it is 0.
+    /// The value of `--max-concurrent-streams`, or `None` if it is 0 or not set.
     pub max_streams: Option<u32>,
     /// The quota, in bytes. It fits `memory_bytes`.
     pub max_data_bytes: u64,
@@ -118,7 +118,7 @@ pub struct Settings {
     pub log_format: Format,
     /// Where to log: `stderr`, `stdout`, or the paths of files. It is never empty.
     pub log_outputs: Vec<String>,
-    /// The limits on the files among those outputs, if they are rotated.
+    /// The limits on the log files among `log_outputs`, or `None` if they are not rotated.
     pub(crate) log_rotation: Option<Rotation>,
     /// Lines to log once the logger exists, such as the list of ignored flags.
     pub warnings: Vec<String>,
@@ -178,7 +178,8 @@ impl Settings {
             values.urls("initial-advertise-peer-urls", DEFAULT_PEER_URL)?;
         let initial_cluster =
             values.parse("initial-cluster", "a list of NAME=http[s]://HOST:PORT", members)?;
-        // etcd would replace a URL that the list has too, and then reject the list.
+        // Keep the default URL if `--initial-cluster` lists it for this member. etcd would replace
+        // it with the machine's address anyway, and then reject the list for not matching.
         if initial_cluster.as_ref().and_then(|members| members.get(&name))
             != Some(&advertise_peer_urls)
         {
@@ -191,12 +192,14 @@ impl Settings {
         use_machine_address(&mut advertise_client_urls, DEFAULT_CLIENT_URL, &listen_client_urls[0]);
         let mut listen_client_http_urls = values.urls("listen-client-http-urls", "")?;
         let mut listen_metrics_urls = values.urls("listen-metrics-urls", "")?;
-        // etcd then serves no keys at those URLs, so operators leave them without TLS.
+        // Serve only probes and metrics at the HTTP client URLs. With
+        // `--enable-grpc-gateway=false`, etcd serves no keys at those URLs, so operators leave them
+        // without TLS.
         if values.text("enable-grpc-gateway") == Some("false") {
             listen_metrics_urls.append(&mut listen_client_http_urls);
         }
-        // The default would send clients to the wrong address. etcd does not apply this rule to its
-        // file.
+        // With a custom listener, the default advertised URL would send clients to the wrong
+        // address. Like etcd, do not apply this rule to a configuration file.
         let must_advertise = values.text("listen-client-urls").is_some() && !values.is_from_file;
         ensure!(
             !must_advertise || values.text("advertise-client-urls").is_some(),
@@ -206,7 +209,8 @@ impl Settings {
         let has_https = client_urls().any(Url::is_https);
         let has_https_metrics = listen_metrics_urls.iter().any(Url::is_https);
         let hosts = values.list("host-whitelist");
-        // With TLS, a browser checks the name itself.
+        // If all client URLs use TLS, the host needs no check, because a browser then checks the
+        // name itself.
         let allows_any_host = hosts.is_empty()
             || hosts.iter().any(|host| host == "*")
             || client_urls().all(Url::is_https);

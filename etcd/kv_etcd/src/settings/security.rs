@@ -14,8 +14,8 @@ use rustls::SupportedCipherSuite;
 use super::PeerTlsSettings;
 use super::values::Values;
 
-/// Returns the files for client TLS. The flags say whether any listener for clients, or for
-/// metrics, uses them.
+/// Returns the files for client TLS. `has_https` and `has_https_metrics` say whether any listener
+/// for clients, or for metrics, uses them.
 pub(super) fn client_tls(
     values: &Values,
     has_https: bool,
@@ -86,7 +86,8 @@ pub(super) fn cipher_suites(values: &Values) -> Result<Vec<SupportedCipherSuite>
     );
     let mut suites = kvstore_tls::provider().cipher_suites.clone();
     for name in &names {
-        // rustls omits these suites as insecure. A list may still allow them.
+        // Do not reject the names of obsolete suites as unknown. rustls omits them as insecure, but
+        // an existing list may still contain them.
         let is_obsolete = ["TLS_RSA_", "_CBC_", "_RC4_"].iter().any(|part| name.contains(part));
         let is_known = is_obsolete || suites.iter().any(|suite| has_name(*suite, name));
         ensure!(is_known, "unknown suite {name:?} in --cipher-suites: correct or remove it");
@@ -104,7 +105,8 @@ pub(super) fn cipher_suites(values: &Values) -> Result<Vec<SupportedCipherSuite>
     Ok(suites)
 }
 
-/// Returns whether Go calls `suite` by `name`. Its older names for ChaCha20 lack the hash.
+/// Returns whether `name` is Go's name for `suite`. Go's older names for the ChaCha20 suites lack
+/// the suffix `_SHA256`.
 fn has_name(suite: SupportedCipherSuite, name: &str) -> bool {
     let standard = suite.suite().as_str().unwrap_or_default().replace("TLS13_", "TLS_");
     name == standard || name == standard.replace("POLY1305_SHA256", "POLY1305")
@@ -127,8 +129,8 @@ pub(super) fn users(values: &mut Values) -> Result<UserOptions> {
     flags.options(values.text("root-password"))
 }
 
-/// Returns the TTL of tokens in seconds, unless it is the default. For JWTs, etcd takes it from the
-/// option `ttl` and ignores `--auth-token-ttl`.
+/// Returns the TTL of login tokens in seconds, or `None` for the default. For JWTs, etcd takes it
+/// from the option `ttl` of `--auth-token` and ignores `--auth-token-ttl`.
 fn token_ttl(values: &mut Values) -> Result<Option<u64>> {
     let seconds = values.number("auth-token-ttl")?;
     let options = values.list("auth-token");
@@ -145,7 +147,8 @@ fn token_ttl(values: &mut Values) -> Result<Option<u64>> {
     })
 }
 
-/// Returns the cost of new password hashes. etcd starts with the default if the cost is invalid.
+/// Returns the cost of new password hashes, or `None` for the default. As in etcd, an invalid cost
+/// is ignored with a warning.
 fn bcrypt_cost(values: &mut Values) -> Result<Option<u32>> {
     let cost = values.number("bcrypt-cost")?;
     if let Some(cost @ (1..4 | 32..)) = cost {

@@ -23,14 +23,14 @@ const HEARTBEAT_MS: u64 = 100;
 const ELECTION_MS: u64 = 1_000;
 /// etcd's limit on `--election-timeout`.
 const MAX_ELECTION_MS: u64 = 50_000;
-/// The most gateway loops without `--gateway-loops`. A get takes about six times as long in a loop
-/// as on the node's thread, so that thread could not keep more loops busy.
+/// The maximum number of gateway loops if `--gateway-loops` is not set. A get takes about six times
+/// as long in a loop as on the node's thread, so that thread could not keep more loops busy.
 pub(super) const MAX_DEFAULT_LOOPS: usize = 8;
 /// The unit of a duration that a Go program has written to the YAML file as a number.
 const NANOSECOND: Duration = Duration::from_nanos(1);
 
-/// Returns kvstore's timeouts if neither flag is set. Otherwise etcd's rules apply, with its
-/// default for the other.
+/// Returns kvstore's default timing if neither `--heartbeat-interval` nor `--election-timeout` is
+/// set. Otherwise etcd's rules apply, with etcd's default for a flag that is missing.
 pub(super) fn timing(values: &Values) -> Result<Timing> {
     let (heartbeat, election) =
         match (values.number("heartbeat-interval")?, values.number("election-timeout")?) {
@@ -56,8 +56,8 @@ pub(super) fn timing(values: &Values) -> Result<Timing> {
     })
 }
 
-/// Returns the quota in bytes. etcd's quota limits a file, so launchers often set it far above the
-/// machine's memory.
+/// Returns the quota in bytes, lowered to what `memory_bytes` can hold. etcd's quota limits a file,
+/// so launchers often set it far above the machine's memory.
 pub(super) fn quota(values: &mut Values, memory_bytes: u64) -> Result<u64> {
     let max = default_max_data_bytes(memory_bytes);
     Ok(values
@@ -70,7 +70,8 @@ pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
     let default = Tuning::default();
     let max_txn_ops =
         values.number::<i64>("max-txn-ops")?.filter(|ops| *ops > 0).map(i64::unsigned_abs);
-    // The flag applies to the compares and to each of the two branches.
+    // The flag applies separately to the compares and to each of the two branches, so a transaction
+    // can have three times as many items.
     if let Some(ops) = max_txn_ops.filter(|ops| *ops > MAX_TXN_ITEMS as u64 / 3) {
         values.warn(format!(
             "--max-txn-ops is {ops}, but a transaction may have at most {MAX_TXN_ITEMS} compares \
@@ -95,7 +96,8 @@ pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
 /// core except the node's. The standard library counts a container's CPU limit too.
 pub(super) fn gateway_loops(values: &mut Values) -> Result<usize> {
     let cores = available_parallelism().map_or(1, usize::from);
-    // etcd ignores a negative value of its own limits, but here that can only be a mistake.
+    // Reject a negative value. `limit` would ignore it, as etcd does for its own limits, but for
+    // this flag it can only be a mistake.
     values.number::<u64>("gateway-loops")?;
     let given = values.limit("gateway-loops", MAX_LOOPS as u64, "which is kvstore's limit")?;
     Ok(given.map_or(Ok((cores - 1).clamp(1, MAX_DEFAULT_LOOPS)), usize::try_from)?)
@@ -110,8 +112,8 @@ pub(super) fn history_age_ms(values: &Values) -> Result<u64> {
     Ok(retention.map_or(u64::MAX, millis))
 }
 
-/// Returns how many revisions to keep, if their number has a limit. etcd also accepts a duration
-/// here, and counts its nanoseconds.
+/// Returns how many revisions to keep, or `None` if their number has no limit. Like etcd, this also
+/// accepts a duration, and takes its nanoseconds as the number.
 pub(super) fn history_revisions(values: &Values) -> Result<Option<u64>> {
     if !is_by_revision(values)? {
         return Ok(None);
@@ -156,7 +158,8 @@ pub(super) fn log_level(values: &Values) -> Result<LevelFilter> {
     Ok(level.unwrap_or(LevelFilter::Info))
 }
 
-/// Returns the distinct outputs of the log. systemd passes standard error on to its journal.
+/// Returns the distinct outputs of the log. `systemd/journal` becomes standard error, which systemd
+/// passes on to its journal.
 pub(super) fn log_outputs(values: &Values) -> Vec<String> {
     let outputs = values.list("log-outputs").into_iter().map(|output| match output.as_str() {
         "default" | "systemd/journal" => "stderr".to_owned(),

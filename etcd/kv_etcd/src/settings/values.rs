@@ -34,8 +34,8 @@ pub(super) struct Values {
     warnings: Vec<String>,
     /// Whether the values are from `--config-file`.
     pub(super) is_from_file: bool,
-    /// The value of `--check-conversion`. It is not in `given`, because a file that replaced it
-    /// would start a member.
+    /// The value of `--check-conversion`. It is kept outside `given`, which `--config-file`
+    /// replaces. Otherwise a check with a configuration file would start a real member.
     pub(super) snapshot_to_check: Option<String>,
 }
 
@@ -89,7 +89,8 @@ impl Values {
     ) -> Result<()> {
         for (variable, text) in variables {
             let variable = variable.to_string_lossy().into_owned();
-            // A template that lacks the root password must not start an open cluster.
+            // Keep an empty root password, so that it is rejected later. A template that lacks the
+            // password must not start a cluster without authentication.
             if text.is_empty() && !variable.starts_with("ETCD_ROOT_PASSWORD") {
                 continue;
             }
@@ -98,8 +99,8 @@ impl Values {
                 self.ignored.insert(format!("{variable} (unknown)"));
                 continue;
             };
-            // As in etcd, the command line wins if it names a file. Every other conflict is an
-            // error.
+            // As in etcd, a flag overrides its variable only if `--config-file` is set. Otherwise a
+            // conflict between them is an error.
             if self.text("config-file").is_some() && self.given.contains_key(flag.name) {
                 continue;
             }
@@ -139,7 +140,8 @@ impl Values {
         }
         for Value { flag, text, source } in replaced.into_values() {
             if flag.name.starts_with("root-password") && text.is_empty() {
-                // This is rejected later, unless the file has a password.
+                // Keep the empty root password, so that it is rejected later unless the file has a
+                // password.
                 self.given.entry(flag.name).or_insert(Value { flag, text, source });
             } else if self.text(flag.name).unwrap_or_default() != text {
                 ensure!(
@@ -241,8 +243,8 @@ impl Values {
         self.parse(name, "a whole number", |text| text.parse().ok())
     }
 
-    /// Returns a positive number, lowered to `max` with a warning. etcd takes 0 to mean the
-    /// default.
+    /// Returns the number in a flag, lowered to `max` with a warning that gives `reason`. Returns
+    /// `None` unless it is positive, because etcd takes 0 to mean the default.
     pub(super) fn limit(&mut self, name: &str, max: u64, reason: &str) -> Result<Option<u64>> {
         let number = self.number::<i64>(name)?.filter(|number| *number > 0).map(i64::unsigned_abs);
         if let Some(number) = number.filter(|number| *number > max) {
@@ -264,8 +266,8 @@ impl Values {
         Ok(duration.filter(|duration| !duration.is_zero()))
     }
 
-    /// Returns the sorted, distinct URLs of a flag, or those in `default` if it has none. Only
-    /// peers need TCP.
+    /// Returns the sorted, distinct URLs of a flag, or those in `default` if it has none. Peer URLs
+    /// must use TCP, and the others may also be Unix sockets.
     pub(super) fn urls(&self, name: &str, default: &str) -> Result<Vec<Url>> {
         let (parse_one, expected): (fn(&str) -> Option<Url>, _) = if name.contains("peer") {
             (|url| url.parse().ok(), "a list of http://HOST:PORT or https://HOST:PORT")

@@ -10,8 +10,8 @@ use saphyr_parser::{Event, Parser, ScalarStyle};
 /// joined with commas.
 pub(super) fn flatten(text: &str) -> Result<Vec<(String, String)>> {
     let mut pairs = Vec::new();
-    // The keys that lead to the current position. The next scalar is a key if there are fewer than
-    // open mappings.
+    // The keys that lead to the current position. The next scalar is a key if there are fewer keys
+    // than open mappings.
     let mut keys: Vec<String> = Vec::new();
     let mut open_mappings = 0;
     let mut list: Option<Vec<String>> = None;

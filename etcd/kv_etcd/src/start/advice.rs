@@ -2,8 +2,8 @@
 //!
 //! Each message says what is wrong, and then what to do. Commands are in backticks, complete, and
 //! in the order in which to run them. Text in backticks that starts with `--` is flags for the
-//! member's next start. A second way begins with "Alternatively". The test of a careless operator
-//! runs these commands, so none may need a quorum that is missing.
+//! member's next start. A second way begins with "Alternatively". A test plays an operator who runs
+//! these commands without thinking, so none may need a quorum that is missing.
 
 use std::cmp::max_by_key;
 use std::path::{Path, PathBuf};
@@ -38,8 +38,9 @@ impl Advice {
         }
     }
 
-    /// Explains a stop in favour of the member at `address`, whose cluster is `None` if it no
-    /// longer responds. `is_empty` says whether this member has no data.
+    /// Explains why this node has exited in favour of the cluster of the member at `address`.
+    /// `cluster` describes that cluster, or is `None` if it no longer responds. `is_empty` says
+    /// whether this node has no data.
     pub(super) fn yielded(
         &self,
         is_empty: bool,
@@ -148,8 +149,9 @@ impl Advice {
         )
     }
 
-    /// Explains why a copy waits. `cluster` has the reports of the proven members, and `responding`
-    /// has all reports that claim to be from that cluster.
+    /// Explains why a node whose data directory is a copy is waiting. `cluster` has the reports of
+    /// the members that have proven their identity, and `responding` has all reports that claim to
+    /// be from that cluster.
     pub(super) fn copy(
         cluster: &Cluster,
         responding: &Cluster,
@@ -160,7 +162,8 @@ impl Advice {
              until all voters respond{}",
             missing(failures)
         );
-        // The flag is rejected for any newer log, even one at an address that no member records.
+        // Name the node with the newest log of all, because `--force-new-cluster` is rejected if
+        // any node has a newer log, even one at an address that no member records.
         let newest = max_by_key(responding.newest, cluster.newest, |report| report.last_entry);
         if (Cluster { newest, reports: responding.reports.clone() }).may_serve() {
             return message;
@@ -197,7 +200,8 @@ impl Advice {
         )
     }
 
-    /// Returns the steps that make this member a new member of `cluster`.
+    /// Returns the steps that make this node a new member of `cluster`. If that cluster has no
+    /// quorum, returns the advice for restoring one instead.
     pub(super) fn rejoin(&self, cluster: &Cluster) -> String {
         if !cluster.may_serve() {
             return force_advice(cluster.newest);

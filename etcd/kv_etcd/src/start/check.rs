@@ -1,7 +1,7 @@
 //! `--check-conversion`: runs the checks of a conversion on a snapshot, while etcd still serves.
 //!
-//! It writes no file and opens no port. The checks that need all members' stopped files are left to
-//! the conversion.
+//! It writes no file and opens no port. The checks that need the files of all members after etcd
+//! has stopped are left to the conversion.
 
 use std::path::Path;
 use std::time::{Duration, Instant};

@@ -56,17 +56,20 @@ const SNAP_TEXT: &str = "This data directory belongs to kvstore, whose files etc
 pub(super) enum Marker {
     /// The member's [`History`].
     History,
-    /// The addresses of the cluster that the store has joined. They matter while its log is empty.
+    /// The addresses of the members of the cluster that the store has joined. They are needed only
+    /// while its log is empty, and so has no configuration.
     Joined,
     /// Exists from the time that `--force-new-cluster` has acted or was rejected, until a start
     /// without that flag.
     Forced,
-    /// The address of a member in whose favour this one has stopped.
+    /// The address of the member of another cluster in whose favour this node has exited.
     Yielded,
-    /// The value of [`Note::rejoins_as`]. The file is empty in a store that is set aside, so that
-    /// each instance of it that is put back draws another value.
+    /// Marks the store as a copy that must be checked against the other members before it takes
+    /// part. It holds the value of [`Note::rejoins_as`]. In a store that is set aside, the file is
+    /// empty, so that a new random value is drawn each time that the store is put back.
     Unverified,
-    /// The lowest revision at which a restored cluster may start, as this store has proposed it.
+    /// The lowest revision at which a restored cluster may start, as this node has proposed it to
+    /// the other members.
     MinRevision,
 }
 
@@ -96,7 +99,8 @@ impl Marker {
 pub(super) struct Store {
     pub(super) storage: Storage,
     pub(super) recovered: Recovered,
-    /// The state of a snapshot that this process has written. `recovered` then lacks it.
+    /// The state in the snapshot, if this process has just written that snapshot. `recovered` then
+    /// lacks the state.
     pub(super) restored_state: Option<StateMachine>,
 }
 
@@ -150,7 +154,7 @@ pub(super) struct Directory {
 
 impl Directory {
     /// Creates the directory if necessary, locks it, and finishes an interrupted replacement of the
-    /// store. Suspends a store that was set aside and has been put back.
+    /// store. If the store was set aside and has been put back, marks it as a copy (see `suspend`).
     pub(super) fn lock(data_dir: &Path, options: StorageOptions) -> Result<Self> {
         let path = data_dir.join("member");
         check_layout(data_dir, &path)?;
@@ -173,7 +177,8 @@ impl Directory {
     pub(super) fn open(&self) -> Result<Contents> {
         let store_path = self.store_path();
         let exists = store_path.try_exists()?;
-        // etcd's files stay in place until the end of a start, and may be outdated by now.
+        // Do not convert etcd's files again if they were imported before. They stay in place until
+        // the end of a start, and may be outdated by now.
         ensure!(
             exists || self.fingerprint.is_none() || self.has_new_etcd_files(),
             "{} is missing. If this member has never served as kv_etcd, run `rm {}` to convert \
@@ -182,7 +187,8 @@ impl Directory {
             store_path.display(),
             quoted(self.path.join(IMPORTED))
         );
-        // Opening a store without any log file would create an empty log.
+        // Check for log files first, because opening a store without any would create an empty log
+        // and hide the loss.
         let has_run = self.path.join(SNAP).is_file();
         if !exists || has_run && !fs::read_dir(&store_path)?.flatten().any(is_log_file) {
             let path = store_path.display();
@@ -195,14 +201,14 @@ impl Directory {
                 let damage = format!("{path} is damaged at offset {offset} ({what})");
                 return self.describe_damaged(id, &damage);
             }
-            // `kvstore restore` writes no id file.
+            // Retry with the id in the log, because `kvstore restore` writes no id file.
             Err(OpenError::OtherNode { found, .. }) => self.open_store(found)?,
             opened => opened?,
         };
         if !store.has_log() && (self.has(Marker::Unverified) || self.has_new_etcd_files()) {
-            // A cluster may already list this store. The member must not take that place if the
-            // store was set aside, or if etcd may have acknowledged writes that the cluster has not
-            // imported.
+            // Ignore this empty store. A cluster may already list it as a member, but the node must
+            // not act as that member if the store was set aside, or if etcd may have acknowledged
+            // writes that the cluster has not imported.
             return Ok(Contents::default());
         }
         ensure!(
@@ -252,7 +258,8 @@ impl Directory {
         let disk = FileDisk::for_recovery(&self.store_path())?;
         let (mut storage, recovered) =
             Storage::open(disk, id, self.options, Incarnation(rand::random()))?;
-        // The member signs its responses to surveys before its node runs.
+        // Create the key now, because the process signs its responses to other members' questions
+        // before its node runs.
         storage.private_key(rand::random())?;
         Ok(Store { storage, recovered, restored_state: None })
     }
@@ -299,7 +306,8 @@ impl Directory {
         peers: &[String],
     ) -> Result<Store> {
         let mark = |store: &Path| self.change(|_| Marker::Joined.write_to(store, &peers.to_vec()));
-        // A replacement must not pass for the lost directory, whose votes and entries it lacks.
+        // If the cluster awaits a new directory for this member, draw a random incarnation. A
+        // replacement must not pass for the lost directory, whose votes and entries it lacks.
         let incarnation = if record.is_awaited() { None } else { record.directory };
         match current.filter(|store| !store.has_log()) {
             Some(store) if store.recovered.node == record.id => {
@@ -330,8 +338,9 @@ impl Directory {
         Ok(Store { storage, recovered, restored_state: Some(state) })
     }
 
-    /// Replaces the store atomically by one without entries, to which `mark` may add files. Its
-    /// incarnation is random by default. Keeps the old store, unless it is passed as `empty`.
+    /// Replaces the store atomically with one without entries, to which `mark` may add files. The
+    /// new store has `incarnation`, or a random one if that is `None`. The old store is set aside,
+    /// unless it is passed as `empty`, in which case it is deleted.
     fn replace(
         &self,
         empty: Option<Store>,
@@ -380,7 +389,8 @@ impl Directory {
             return Ok(());
         }
         if self.store_path().try_exists()? {
-            // If the operator ever moves this store back, it must not vote.
+            // Mark the old store as unverified, because it must not vote if the operator ever moves
+            // it back.
             File::create(Marker::Unverified.path(&self.path))?.sync_all()?;
             sync(&self.store_path())?;
             let old = unused_path(&self.store_path());
@@ -391,8 +401,8 @@ impl Directory {
         sync(&self.path)
     }
 
-    /// Records that etcd's database, if there is one, is outdated. Call this before other members
-    /// learn of the store.
+    /// Records that etcd's database, if there is one, is outdated because the store supersedes it.
+    /// Call this before other members learn of the store.
     pub(super) fn supersede_etcd(&self) -> Result<()> {
         let Some(fingerprint) = &self.fingerprint else { return Ok(()) };
         self.change(|_| write_durably(&self.path, IMPORTED, fingerprint))
@@ -424,11 +434,11 @@ impl Directory {
         }
     }
 
-    /// Marks the store as a copy, and returns the incarnation with which the member would join
-    /// again.
+    /// Marks the store as a copy, which may be outdated and must not take part until it has been
+    /// checked. Returns the random incarnation with which the node would join again.
     ///
-    /// That incarnation survives a restart, because a cluster may already list it. Each call draws
-    /// a new one, because the member may already have voted with an earlier one.
+    /// That incarnation survives a restart, because a cluster may already list it. Each call of
+    /// this method draws a new one, because the node may already have voted with an earlier one.
     pub(super) fn suspend(&self, reason: &str) -> Result<Incarnation> {
         log::warn!(
             "{reason}, so this member checks its log against the others before it takes part"
@@ -438,8 +448,8 @@ impl Directory {
         Ok(incarnation)
     }
 
-    /// Records that the store has passed all checks. An ordinary restart succeeds even on a full
-    /// disk.
+    /// Records that the store has passed all checks. An ordinary restart has nothing to write here,
+    /// and so succeeds even on a full disk.
     pub(super) fn finish_start(&self) -> Result<()> {
         self.change(Self::shut_out_etcd)?;
         self.remove(Marker::Unverified)
@@ -476,11 +486,12 @@ impl Directory {
             write_durably(&self.path, SNAP, SNAP_TEXT)?;
         }
         if fs::read_dir(&wal).is_ok_and(|mut files| files.next().is_some()) {
-            // This fails if the log is on a disk of its own. It is harmless there, because etcd
-            // cannot start.
+            // This fails if etcd's log is on a disk of its own. Leaving it there is harmless,
+            // because etcd can no longer start.
             _ = fs::rename(&wal, converted.join(WAL));
         }
-        // RKE2 takes this directory as the sign that the member has joined.
+        // Keep an empty directory `wal`, which the Kubernetes distribution RKE2 takes as the sign
+        // that the member has joined.
         fs::create_dir_all(wal)
     }
 
@@ -521,7 +532,7 @@ fn check_layout(data_dir: &Path, member: &Path) -> Result<()> {
 /// comes before any change, so that the older build can still make a backup.
 fn check_formats(data_dir: &Path, member: &Path) -> Result<()> {
     for store in [STORE, NEXT] {
-        // Opening the store reports any other error.
+        // Ignore other errors here, because opening the store reports them later.
         let result =
             FileDisk::read_only(&member.join(store)).and_then(|mut it| check_format(&mut it));
         if let Err(error @ OpenError::OldFormat { .. }) = result {

@@ -1,4 +1,5 @@
-//! The state of the local member, from which the surveys and the rules work.
+//! The state of the local member, which is the input for surveying the other members and for the
+//! start rules.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -18,14 +19,14 @@ pub(super) struct Local {
     pub(super) peers: Vec<String>,
     /// The addresses of the members to which the node has links.
     pub(super) linked: Vec<String>,
-    /// Further addresses to ask, with the time at which this member has last heard from each.
+    /// Further addresses to survey, with the time at which this member last heard from each.
     pub(super) earlier: BTreeMap<String, Instant>,
     /// The cluster that a member without a log forms if it finds none. With `None`, it only joins.
     pub(super) plan: Option<Plan>,
-    /// Why the node cannot run on the store, if that is damaged or missing, or if the member was
-    /// removed.
+    /// Why the node cannot run: its store is damaged or missing, or its member was removed.
     pub(super) defect: Option<String>,
-    /// The address to which an earlier run has [yielded](super::rules::Decision::Yield).
+    /// The address of the member to which an earlier run of this node has
+    /// [yielded](super::rules::Decision::Yield).
     pub(super) yielded_to: Option<String>,
     /// Whether the member is starting with `--force-new-cluster`, even if that has no effect.
     pub(super) has_flag: bool,

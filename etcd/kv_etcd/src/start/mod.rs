@@ -15,7 +15,7 @@
 //! | `set_aside` | the size of the data that no node uses any more |
 //! | `watchdog` | the same rules while the node runs |
 //!
-//! All of this blocks. The process may be killed at any point.
+//! All functions in this module block. They must tolerate that the process is killed at any point.
 
 mod advice;
 mod check;
@@ -57,19 +57,19 @@ use super::peer_address;
 use super::settings::Settings;
 use kv_gateway::url::Url;
 
-/// How long an ordinary restart waits for responses. The watchdog deals with the members that are
-/// slower.
+/// How long an ordinary restart waits for survey responses. Members that respond later are left to
+/// the watchdog.
 const RESTART_SURVEY_TIMEOUT: Duration = Duration::from_millis(200);
 /// The first pause between two surveys. It grows with the time that the member has waited.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 /// The longest pause between two surveys.
 const MAX_PAUSE: Duration = Duration::from_millis(50);
-/// How long a member waits before it first logs why.
+/// How long a member waits for other members before it first logs the reason.
 const FIRST_LOG_DELAY: Duration = Duration::from_millis(500);
 /// How often a member logs again why it cannot serve.
 const LOG_PERIOD: Duration = Duration::from_secs(5);
-/// How long a member that has rejected another's proposal keeps responding, so that the other
-/// reports the conflict too, even if it has only just started.
+/// How long a member keeps responding to surveys after it has rejected another member's proposal.
+/// This lets the other member report the conflict too, even if it has only just started.
 const CONFLICT_LINGER: Duration = Duration::from_millis(500);
 
 /// The inputs of a start, and the node's settings as far as they are decided.
@@ -84,9 +84,10 @@ struct Start<'a> {
     config: ServerConfig,
 }
 
-/// Binds the peer ports, prepares the data directory and creates the node. Blocks for as long as
-/// that needs other members, and logs which. Overwrites the node's id, advertised address, peers
-/// and directory in `config`. The caller must run the watchdog for as long as the node.
+/// Binds the peer ports, prepares the data directory and creates the node. Blocks while the start
+/// depends on other members, and logs which ones it waits for. Overwrites the node's id, advertised
+/// address, peers and directory in `config`. The caller must run the returned watchdog for as long
+/// as the node runs.
 ///
 /// # Errors
 /// Fails if a port or the directory is unusable, or if starting could lose data or create a second
@@ -152,7 +153,8 @@ impl Start<'_> {
             local.report.address = plan.address();
             local.report.note.history.left_out = plan.left_out.clone();
         }
-        // The only member of a cluster has nothing to discard, unless it is a clone or is damaged.
+        // Forcing a cluster of one would discard no member, so the flag acts there only if the
+        // store is a clone or is damaged.
         let is_forceable = local.report.records().len() > 1
             || local.report.record_at(&local.report.address).is_none()
             || local.defect.is_some();
@@ -161,7 +163,8 @@ impl Start<'_> {
         Ok(Local { plan, has_flag: self.settings.force_new_cluster, ..local })
     }
 
-    /// Completes the `report` about a log with the settings, and with the files beside that log.
+    /// Builds the member's local state from the `report` about its log, the settings, and the
+    /// marker files in the data directory.
     fn describe(&mut self, mut report: Report) -> Result<Local> {
         if let Some(private_key) = self.directory.private_key() {
             self.surveyor.private_key = private_key;
@@ -232,7 +235,8 @@ impl Start<'_> {
                     break;
                 }
                 Decision::Fail(message) => {
-                    // A missing store has nothing to force.
+                    // Ignore a failure to record the flag: if the store is missing, a later start
+                    // has nothing to force.
                     _ = self.use_up_flag();
                     if local.plan.is_some() {
                         thread::sleep(CONFLICT_LINGER);
@@ -282,8 +286,9 @@ impl Start<'_> {
         Ok(running)
     }
 
-    /// Records that `--force-new-cluster` has had its outcome, if it is set. A supervisor would
-    /// otherwise repeat the start until the other members happen to be down.
+    /// Records that `--force-new-cluster`, if it is set, has acted or was rejected. Otherwise a
+    /// supervisor would restart the node until the other members happen to be down, and the flag
+    /// would then act.
     fn use_up_flag(&mut self) -> Result<()> {
         if mem::take(&mut self.may_force) {
             self.directory.write(Marker::Forced, &true)?;

@@ -2,9 +2,9 @@
 //!
 //! A cluster forms only once **all** of its members have reported the same [`Plan`], and none has a
 //! log. Without data, their nodes then bootstrap as usual. With etcd's data, the members
-//! [compare](super::comparison) their copies. Those that have the chosen one each write the same
-//! first log, which starts with this data and lists all members. The others start empty and receive
-//! it. So the first write already needs a majority.
+//! [compare](super::comparison) their copies and choose one. Each member that has the chosen copy
+//! writes the same first log, which starts with this data and lists all members. The others start
+//! empty and receive that log. Because it lists all members, even the first write needs a majority.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -41,11 +41,12 @@ pub(super) struct Plan {
     pub(super) left_out: Vec<String>,
     /// The members, sorted by id. They include `local`.
     members: Vec<MemberRecord>,
-    /// Describes the data. All members must have the same text.
+    /// A description of the data with which the cluster starts. All members must propose the same
+    /// text.
     pub(super) source: String,
     /// The highest term that etcd has seen on this member.
     term: Term,
-    /// The revision that this machine's clock gives for a restored snapshot, and otherwise zero.
+    /// For a restored snapshot, a revision derived from this machine's clock, and otherwise zero.
     /// The cluster starts at the highest value that any member proposes, so that it repeats no
     /// revision that was used after the snapshot.
     pub(super) min_revision: Revision,
@@ -57,7 +58,7 @@ struct Import {
     state: StateMachine,
     /// The revision at which the new cluster starts, unless a `min_revision` is higher.
     revision: Revision,
-    /// The digest of the pairs after each recent change.
+    /// The digest of the key-value pairs at each recent revision.
     key_digests: BTreeMap<Revision, u64>,
     summary: Summary,
 }
@@ -90,8 +91,8 @@ impl Start<'_> {
         Ok(Plan::without_data(cluster, local, members))
     }
 
-    /// Plans a cluster with etcd's data, ids and members. `--initial-cluster` often lacks members
-    /// that were added later.
+    /// Plans a cluster with etcd's data, ids and members. The members come from etcd's files,
+    /// because `--initial-cluster` often lacks those that were added later.
     fn plan_import(&self, EtcdFiles { log, database, needed_bytes }: EtcdFiles) -> Plan {
         let is_restored = log.is_restored();
         let state = database.state;
@@ -148,7 +149,8 @@ impl Start<'_> {
         self.set_peers(plan.peers());
         let first_log = plan.first_log(proposals);
         let is_alone = plan.is_empty() && proposals.len() == 1;
-        // A clone that was forced at another address has no claim on the real members.
+        // A clone that was forced at another address records no members as left out, because the
+        // original cluster is not its own.
         let is_clone = self.may_force && !plan.is_forced;
         let Plan { local, left_out, .. } = plan;
         let left_out = if is_clone { Vec::new() } else { left_out };
@@ -219,8 +221,9 @@ impl Plan {
         others.map(|record| record.address.clone()).collect()
     }
 
-    /// Stores `min_revision`, or replaces it by the value that an earlier start has stored. Another
-    /// member may be importing with that value, and both must write the same first log.
+    /// Stores `min_revision` in the data directory, or replaces it by the value that an earlier
+    /// start has stored. Another member may already be importing with the earlier value, and both
+    /// members must write the same first log.
     pub(super) fn pin_min_revision(&mut self, directory: &Directory) -> Result<()> {
         match directory.read(Marker::MinRevision)? {
             Some(proposed) => self.min_revision = proposed,
@@ -245,8 +248,8 @@ impl Plan {
         }
     }
 
-    /// Makes later proposals include the digest of the local pairs at the revision of each member
-    /// in `reports`.
+    /// Makes later proposals include the digest of the local key-value pairs at the revision of
+    /// each member in `reports`.
     pub(super) fn update_digests(&mut self, reports: &[Report]) {
         let Some(Import { key_digests, summary, .. }) = &mut self.data else { return };
         let others = reports
@@ -257,7 +260,7 @@ impl Plan {
     }
 
     /// Returns the configuration, the term and the revision with which this member would import its
-    /// data, if they are valid.
+    /// data. Returns `None` if the plan has no data, or its members are not a valid configuration.
     pub(super) fn first_log(
         &self,
         proposals: &[Proposal],
@@ -268,8 +271,8 @@ impl Plan {
         for (record, proposal) in members.iter_mut().zip(proposals) {
             record.directory = Some(proposal.sender.incarnation);
             record.cluster_version = version;
-            // Only an importer can be the first leader, even in the rare case that a learner was
-            // ahead of all voters.
+            // Only a member that imports the data can be the first leader, so it must be a voter.
+            // This matters in the rare case that a learner was ahead of all voters.
             if record.id == self.local {
                 record.role = MemberRole::Voter;
             }

@@ -28,7 +28,8 @@ impl Proposal {
     /// Returns whether the sender has the data of an etcd cluster that has run with a member at
     /// `address`.
     pub(super) fn converts(&self, address: &String) -> bool {
-        // A restore writes term 1, and etcd's first election raises it.
+        // A restore writes term 1 and etcd's first election raises it, so a higher term shows that
+        // etcd has run.
         self.term > Term(1) && self.addresses.contains(address)
     }
 }

@@ -15,11 +15,12 @@ use super::proposal::Proposal;
 #[derive(Clone, Default)]
 pub(super) struct History {
     /// Whether the member started without data as a cluster of one, and has never had a second
-    /// voter. A wiped disk leads to that.
+    /// voter. A cluster's first member starts like this after its disk is wiped.
     pub(super) is_alone: bool,
-    /// The clusters out of which the member was forced while it was at its recorded address.
+    /// The clusters that this member has left through `--force-new-cluster`, while it was at the
+    /// address that they recorded for it.
     pub(super) discarded: Vec<ClusterId>,
-    /// The addresses of the members that it left out when it was last forced or restored.
+    /// The addresses of the members that this member left out when it was last forced or restored.
     pub(super) left_out: Vec<String>,
 }
 
@@ -36,7 +37,7 @@ pub(super) struct Note {
     /// Set while the store is a *copy*: it may have been rolled back, so its node does not run.
     /// Holds the incarnation of the empty store with which the member would join again.
     pub(super) rejoins_as: Option<Incarnation>,
-    /// Whether the start has ended, and the node runs.
+    /// Whether the member has finished starting, and its node runs.
     pub(super) is_running: bool,
     /// Whether the member has yet to act on `--force-new-cluster`, or to reject it.
     pub(super) is_forcing: bool,
@@ -53,7 +54,7 @@ layout! {
 pub(super) struct Report {
     /// The address that was dialled or, for the local member, the advertised one.
     pub(super) address: String,
-    /// The key that the sender has proven, if any.
+    /// The public key with which the sender has signed its response, if any.
     pub(super) key: Option<PublicKey>,
     /// Whether the sender has shown that it knows the secret in the local log. Any signed response
     /// passes if that log has no secret yet.
@@ -66,12 +67,12 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Decodes the response from `address`, which has proven `key`. Without a key, the note
-    /// counts as empty.
+    /// Decodes the response from `address`, which was signed with `key`. The note in an unsigned
+    /// response is ignored.
     ///
     /// # Errors
-    /// Fails if the note has the format of another release. An empty note would hide that its
-    /// sender runs, or has discarded a cluster.
+    /// Fails if the note has the format of another release. Treating such a note as empty would
+    /// hide that its sender runs, or has discarded a cluster.
     pub(super) fn new(
         address: String,
         key: Option<PublicKey>,
@@ -148,22 +149,24 @@ impl Report {
         self.note.rejoins_as.is_some()
     }
 
-    /// Returns whether some member has the address of `other`. One that has never started does not
-    /// count, because a mistyped `member add` must not affect whatever runs at that address. Nor
-    /// does the sender, which has evidently left that address.
+    /// Returns whether the sender's configuration has a member at the address of `other`. A member
+    /// that has never started does not count, because a mistyped `member add` must not affect
+    /// whatever runs at that address. Nor does the sender itself, which has evidently left that
+    /// address.
     pub(super) fn lists_address_of(&self, other: &Self) -> bool {
         let member = self.record_at(&other.address).and_then(MemberRecord::member);
         member.is_some_and(|member| member != self.note.sender)
     }
 
-    /// Returns whether `other` has proven that it is a member: it has responded at that member's
-    /// address, with that member's key. A member keeps its key in all its stores.
+    /// Returns whether `other` has proven that it is a member of the sender's cluster: it has
+    /// responded at a member's address, with that member's key. A member keeps its key when its
+    /// store is replaced.
     pub(super) fn has_member(&self, other: &Self) -> bool {
         self.record_at(&other.address).is_some_and(|record| other.is_holder_of(record))
     }
 
-    /// Returns whether the sender has the id and the key in `record`. Until a key is recorded, the
-    /// cluster's secret and the incarnation take its place.
+    /// Returns whether the sender has the id and the key in `record`. If `record` has no key yet,
+    /// the sender must instead know the cluster's secret and have the recorded incarnation.
     pub(super) fn is_holder_of(&self, record: &MemberRecord) -> bool {
         record.id == self.id()
             && match record.key {
@@ -175,7 +178,8 @@ impl Report {
             }
     }
 
-    /// Returns the sender with the store on which its node runs, or would run next.
+    /// Returns the sender's id, with the incarnation of the store on which its node runs or would
+    /// run next.
     pub(super) fn next_member(&self) -> Member {
         let Note { sender, rejoins_as, .. } = self.note;
         Member { incarnation: rejoins_as.unwrap_or(sender.incarnation), ..sender }
@@ -186,9 +190,9 @@ impl Report {
         record.member() == Some(self.next_member())
     }
 
-    /// Returns whether the sender has seen `other` in a later state than a log that ends at
-    /// `last_entry`: with more entries, with a higher boot number, with a later store, or in a
-    /// later cluster.
+    /// Returns whether the sender has seen the member `other` in a later state than it has now,
+    /// given that its log ends at `last_entry`. A later state has more entries, a higher boot
+    /// number, a later store or a later cluster.
     pub(super) fn has_seen_later(&self, other: &Self, last_entry: (Term, LogIndex)) -> bool {
         let Note { sender, boot, .. } = other.note;
         let mut marks = self.high_water_marks.iter().filter(|(member, _)| *member == sender);
@@ -223,7 +227,8 @@ impl<'a> Cluster<'a> {
     }
 
     /// Returns whether a majority of the voters respond and can vote. A voter that was rolled back
-    /// cannot, but does not know that if its log lacks the members that could prove it.
+    /// cannot vote. It may not know that itself, because its log may lack the members that could
+    /// prove the rollback.
     pub(super) fn has_quorum(&self) -> bool {
         self.has_majority(|voter| {
             !voter.is_copy() && !self.newest.has_seen_later(voter, voter.last_entry)
@@ -240,7 +245,8 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// Returns the report whose log has the highest term and index. All members break a tie alike.
+/// Returns the report whose log has the highest term and index. All members break a tie in the same
+/// way.
 pub(super) fn newest_of<'a>(reports: impl IntoIterator<Item = &'a Report>) -> Option<&'a Report> {
     reports.into_iter().max_by_key(|report| (report.last_entry, report.is_leader, report.id()))
 }

@@ -32,8 +32,8 @@ impl SetAside {
         (!paths.is_empty()).then(|| Self { bytes, command: format!("rm -r {}", words.join(" ")) })
     }
 
-    /// Adds the size and the command to the `error` with which a member exits, if the disk of its
-    /// `data_dir` has less free space than the data that was set aside takes.
+    /// If the disk of `data_dir` has less free space than the data that was set aside takes,
+    /// extends `error` with the size of that data and the command that removes it.
     pub(crate) fn explain(error: Error, data_dir: &Path) -> Error {
         let Ok(disk) = rustix::fs::statvfs(data_dir) else { return error };
         match Self::measure(&data_dir.join("member")) {

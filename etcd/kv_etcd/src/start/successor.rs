@@ -28,7 +28,7 @@ const MIN_TERM_JUMP: u64 = 1000;
 pub(super) const MAX_TERM: u64 = 1 << 31;
 
 impl Start<'_> {
-    /// Forms a successor in which the member of `report` is the only one.
+    /// Forms a successor cluster whose only member is the sender of `report`.
     pub(super) fn force(&mut self, report: &Report) -> Result<()> {
         let invited = MemberRecord::invited(report.id(), MemberRole::Voter, report.address.clone());
         let record = MemberRecord {
@@ -39,7 +39,8 @@ impl Start<'_> {
             ..invited
         };
         let mut history = History { is_alone: false, ..report.note.history.clone() };
-        // A clone at another address leaves the real cluster alone.
+        // Only a member at its recorded address discards the old cluster. A clone at another
+        // address must not make the real members yield.
         if report.record_at(&report.address).is_some_and(|record| record.id == report.id()) {
             history.discarded.extend(report.cluster());
             let others = report.member_addresses().filter(|address| *address != report.address);
@@ -73,7 +74,8 @@ impl Start<'_> {
         records: Vec<MemberRecord>,
         history: &History,
     ) -> Result<Revision> {
-        // This closes the store, which has only the end of its log in memory.
+        // Close the store and read the log from disk, because the store has only the end of its log
+        // in memory.
         let voted_term =
             self.store.take().map(|store| store.recovered.hard_state.term).unwrap_or_default();
         let log = self.directory.read_whole_log()?;
@@ -83,7 +85,8 @@ impl Start<'_> {
         let configuration = Configuration::new(cluster, old.configuration.cluster_version, records);
         let mut configuration =
             configuration.context("the members have reported an invalid configuration")?;
-        // By the secret, a backup recognises the members that have joined since it was made.
+        // Keep the cluster's secret: a node that is restored from a backup uses it to recognise the
+        // members that have joined since.
         configuration.secret = old.configuration.secret.or(Some(ClusterSecret(rand::random())));
         let member = configuration.member(report.id()).expect("the local member is a voter");
         let (term, revision) = skip_ahead(old.term.max(voted_term), state.revision());
@@ -98,8 +101,8 @@ impl Start<'_> {
 /// local ones.
 ///
 /// Clients must not see a revision again with other data, and Patroni rejects a cluster whose term
-/// has fallen. Both numbers follow the clock. The term rises by one per second, which no cluster's
-/// elections keep up with.
+/// has fallen. Both numbers are therefore derived from the wall clock. The derived term rises by
+/// one per second, which is faster than any cluster holds elections.
 pub(super) fn skip_ahead(term: Term, revision: Revision) -> (Term, Revision) {
     let now = revision_at(SystemTime::now());
     (Term(term.0.saturating_add(MIN_TERM_JUMP)).max(term_at(now)), revision.max(now))

@@ -1,8 +1,8 @@
 //! Asks other members about their logs, through their peer ports.
 //!
-//! The rules depend only on responses from addresses that this member has dialled, with the peers'
-//! TLS. Each response is signed with its sender's key. An incoming survey or hello can only suggest
-//! a further address to ask.
+//! The start rules depend only on responses from addresses that this member has dialled itself,
+//! using the TLS settings for peers. Each response is signed with its sender's key. An incoming
+//! survey or hello can only suggest a further address to ask.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::mpsc;
@@ -29,12 +29,12 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 /// The most addresses that are asked at a time, each on a thread of its own.
 const MAX_ADDRESSES: usize = 4 * MAX_MEMBERS;
 
-/// The result of asking each of some members once.
+/// The result of asking several members once each.
 #[derive(Default)]
 pub(super) struct Survey {
     /// The responses of other processes.
     pub(super) reports: Vec<Report>,
-    /// Each address that gave no such response, with the reason.
+    /// Each address that gave no report from another process, with the reason.
     pub(super) failures: Vec<(String, Error)>,
 }
 
@@ -48,15 +48,16 @@ impl Survey {
         self.reports.iter().filter(|report| report.configuration.is_some())
     }
 
-    /// Selects the reports that claim to be from the cluster of `member`, without any proof. If
-    /// there are none, `member` counts as the newest.
+    /// Returns the reports that claim, without any proof, to be from the cluster of `member`. If
+    /// there are none, `member` serves as the cluster's newest report.
     pub(super) fn cluster_of<'a>(&'a self, member: &'a Report) -> Cluster<'a> {
         let reports = self.reports.iter().filter(|other| other.cluster() == member.cluster());
         Cluster { newest: newest_of(reports.clone()).unwrap_or(member), reports: reports.collect() }
     }
 
-    /// Returns the addresses that have responded to `local`, each with the current time. A rejection
-    /// counts if its sender is loading, or if `local` has a plan, which it must prevent.
+    /// Returns the addresses that have responded to `local`, each with the current time. A rejected
+    /// survey counts as a response if the other member is loading. If `local` plans a new cluster,
+    /// every failure that may hide a running member counts too, because it must prevent that plan.
     pub(super) fn heard_by(&self, local: &Local) -> BTreeMap<String, Instant> {
         let counts = if local.plan.is_some() { is_inconclusive } else { is_loading };
         let rejecting = self.failures.iter().filter(|(_, why)| counts(why)).map(|(at, _)| at);
@@ -65,7 +66,8 @@ impl Survey {
     }
 }
 
-/// Sends the surveys of the local member, and sets its responses to those of others.
+/// Sends the local member's surveys, and sets the response that it gives to the surveys of other
+/// members.
 pub(super) struct Surveyor {
     pub(super) node: NodeHandle,
     /// The random number that identifies this process.
@@ -82,7 +84,8 @@ impl Surveyor {
         Self { node, process, private_key, tls: config.peer_tls.clone() }
     }
 
-    /// Sets the response to surveys. A running node does that itself.
+    /// Sets the response that this member gives to surveys. A running node keeps its response up to
+    /// date itself.
     pub(super) fn prepare(&self, local: &Local) {
         // The others must not count on a log that the node cannot use.
         let response = (local.defect.is_none() && local.yielded_to.is_none())
@@ -90,7 +93,9 @@ impl Surveyor {
         self.node.set_survey_response(response.unwrap_or_default(), NodeKey::new(self.private_key));
     }
 
-    /// Counts recent callers as heard from, but only at first, because they may be unreachable.
+    /// Adds the addresses of members that have recently dialled this one to `local.earlier`. Does
+    /// so only early in a start, because those addresses may be unreachable and would otherwise
+    /// delay the start forever.
     pub(super) fn add_callers(&self, local: &mut Local) {
         if local.waited < 2 * TIMEOUT {
             let callers = self.node.take_callers().into_iter();
@@ -98,15 +103,16 @@ impl Surveyor {
         }
     }
 
-    /// Asks all addresses that concern `local` except the linked ones, and then the members that
-    /// the responses list. Each of the two rounds ends after `timeout`, or once every attempt has
-    /// ended.
+    /// Surveys in two rounds. The first asks the addresses that `local` knows, except those to
+    /// which it has links. The second asks the further members that the responses list. Each round
+    /// ends after `timeout`, or once every attempt has ended.
     pub(super) fn survey(&self, local: &Local, timeout: Duration) -> Survey {
         let Local { report, peers, linked, yielded_to, earlier, .. } = local;
         let mut addresses = BTreeSet::from_iter(report.member_addresses().map(str::to_owned));
         addresses.extend(report.note.history.left_out.iter().chain(yielded_to).cloned());
-        // The log of a larger cluster lists every address that matters, unless it is old. That may
-        // be why a running member has no links to a majority.
+        // With several voters, the log lists every address that matters. Ask further addresses only
+        // if the log may be outdated, for example because the running member has no links to a
+        // majority.
         if report.voters().len() <= 1
             || report.note.is_running && !local.is_linked_to_majority()
             || report.is_copy()
@@ -172,8 +178,8 @@ impl Surveyor {
     }
 }
 
-/// Sends the survey `request` to `address`, and verifies the response. `secret` is that of the local
-/// log, if it has one.
+/// Sends the survey `request` to `address`, and verifies the response. `secret` is the cluster's
+/// secret from the local log, if the log has one.
 fn ask(
     address: &str,
     request: &SurveyRequest,

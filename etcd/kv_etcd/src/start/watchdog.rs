@@ -1,4 +1,4 @@
-//! Keeps applying the rules for starting while the node runs.
+//! Keeps applying the start rules while the node runs.
 //!
 //! A start can only consider the members that run at that moment. The others may boot at any later
 //! time.
@@ -24,8 +24,8 @@ use crate::metrics::{HAS_CONFLICT, SET_ASIDE};
 /// The pause between two surveys.
 const PERIOD: Duration = Duration::from_millis(500);
 
-/// The error of a member that must go through its start again, which is possible only before its
-/// node runs.
+/// The error by which the watchdog asks for a restart, because the member can rejoin its cluster
+/// only before its node runs.
 #[derive(Debug, thiserror::Error)]
 #[error("this member must restart to rejoin its cluster")]
 pub(crate) struct Restart;
@@ -73,10 +73,11 @@ impl Watchdog {
         }
     }
 
-    /// Updates the metric of the data that was set aside, and warns of it if the disk is as full as
-    /// the alert `KvstoreDiskNearlyFull` requires.
+    /// Updates the metric for the size of the data that was set aside. Also warns of that data if
+    /// the disk is full enough to fire the alert `KvstoreDiskNearlyFull`.
     fn report_set_aside(&self) {
-        // The live data may have been moved to a name that looks set aside.
+        // If the node has lost its directory, its current data may have been moved to a name that
+        // looks set aside. Do not advise removing that.
         let is_lost = self.surveyor.node.has_lost_directory();
         let data = SetAside::measure(&self.directory.path).filter(|_| !is_lost);
         let node = &self.surveyor.node;
@@ -96,8 +97,8 @@ impl Watchdog {
     }
 
     fn decide(&mut self) -> Decision {
-        // Such a node serves nothing, cannot record a marker, and may have the only copy of the
-        // data.
+        // A node that has lost its data directory must keep running: it serves nothing, cannot
+        // write a marker file, and may have the only copy of the data.
         if self.surveyor.node.has_lost_directory() {
             return Decision::Run;
         }
@@ -115,7 +116,7 @@ impl Watchdog {
         // From now on, the log lists the other members.
         self.local.peers.clear();
         if report.voters().len() > 1 && mem::take(&mut report.note.history.is_alone) {
-            // After a failure, the first survey after the next start tries again.
+            // If this write fails, the first survey after the next start tries again.
             self.directory.record(Marker::History, &report.note.history);
             self.surveyor.prepare(&self.local);
         }
@@ -124,13 +125,15 @@ impl Watchdog {
         if survey.reports.is_empty() {
             return Decision::Run;
         }
-        // A survey can take seconds, in which the local cluster may have elected a leader. If it
-        // has changed its members, reports from before and after would look like a contradiction.
+        // A survey can take seconds, during which the local cluster may have elected a leader. If
+        // the configuration has changed meanwhile, skip this round, because reports from before and
+        // after would seem to contradict each other.
         let before = self.observe();
         if before.configuration != self.local.report.configuration {
             return Decision::Run;
         }
-        // A member that has restarted since its report would look as if it had been rolled back.
+        // Use the high-water marks from before the survey. With newer ones, a member that has
+        // restarted since its report would look as if it had been rolled back.
         self.local.report.high_water_marks = before.high_water_marks;
         let decision = rules::decide(&self.local, &survey);
         if matches!(decision, Decision::Alert(_)) {
@@ -139,7 +142,8 @@ impl Watchdog {
         decision
     }
 
-    /// Takes the local report and the links from the node, and returns the previous report.
+    /// Refreshes the local report and the list of linked members from the node, and returns the
+    /// previous report.
     fn observe(&mut self) -> Report {
         let Local { report, linked, .. } = &mut self.local;
         let response;

@@ -50,7 +50,7 @@ impl BackupFile {
         if !is_etcd_snapshot(&magic) {
             return Self::read_node_snapshot(input);
         }
-        // etcd's format cannot be read from front to back.
+        // etcd's format needs random access, so standard input is copied to a file first.
         let file =
             if path == Path::new(STDIN_PATH) { temporary_copy(input)? } else { File::open(path)? };
         let snapshot = EtcdSnapshot::read(file)?;

@@ -63,7 +63,8 @@ impl Connections {
         match register(self.next_id()) {
             Ok(stream) => {
                 let id = self.insert(stream, ConnectionKind::Unknown);
-                // The same timer later closes the client if it is idle.
+                // Set a timer for the handshake. The same timer later closes the connection if the
+                // client is idle.
                 if !matches!(adopted, Adopted::Pipe) {
                     self.set_timer(id, self.now + HANDSHAKE_TIMEOUT);
                 }
@@ -81,7 +82,8 @@ impl Connections {
         self.get(id).is_some_and(|connection| connection.adopted.is_some())
     }
 
-    /// Returns whom the listener of an accepted connection serves.
+    /// Returns the role of the listener that accepted a connection: whether it serves peers,
+    /// clients or both.
     pub(crate) fn role(&self, id: ConnectionId) -> ListenerRole {
         if self.is_adopted(id) { ListenerRole::Clients } else { self.port_role }
     }
@@ -280,7 +282,8 @@ impl Connections {
         self.set_timer(id, self.now + DRAIN_TIMEOUT);
         self.flush(id);
         self.enlist(id);
-        // A client listener must not be a way to evict the handshakes of other nodes.
+        // An adopted connection does not count as unidentified while it closes. Otherwise clients
+        // could use their listener to evict the handshakes of other nodes.
         if self.is_adopted(id) {
             self.limits.forget(id);
         } else {
@@ -315,8 +318,8 @@ impl Connections {
         }
     }
 
-    /// Counts and logs that the limit with this name has been reached. There are too few names to
-    /// suppress other warnings.
+    /// Counts and logs that the limit with this name has been reached. There are few such names, so
+    /// these warnings cannot crowd others out of the rate-limited log.
     pub(crate) fn on_limit_reached(&mut self, name: &str) {
         *self.reached_limits.entry(name.to_owned()).or_default() += 1;
         self.warn(format!("reached the limit {name}; see docs/reference/limits.md"));

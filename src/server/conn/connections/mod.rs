@@ -77,7 +77,7 @@ impl ConnectionTimer {
 /// * A connection with new output is in a `dirty` list until the next flush.
 pub(crate) struct Connections {
     driver: Box<dyn SocketDriver>,
-    /// Whom the main listeners of `driver` serve.
+    /// Whether the main listeners of `driver` serve peers, clients or both.
     pub(crate) port_role: ListenerRole,
     /// The current time, as last passed in by the caller.
     now: Instant,

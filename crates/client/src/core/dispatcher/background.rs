@@ -8,19 +8,20 @@ use kvstore_protocol::client::{RequestBody, ResponseBody};
 use super::call::{Call, CallId, Pending};
 use super::{DEFAULT_TIMEOUT, Dispatcher, LEADER_HEDGE_DELAY};
 
-/// The timeout of each refresh and probe, and the shortest of a renewal. Another one follows if it
-/// fails.
+/// The timeout of each member refresh and leader probe, and the minimum timeout of a lease renewal.
+/// A call that fails is followed by another.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The schedule for asking a node for the current members.
 ///
-/// A server hello lists them too, but a connection can last for months. If all members are replaced
-/// in that time, a client that relied on the hello would have no address left when the connection
-/// ends.
+/// A server hello also lists the members, but a connection can last for months. If all members are
+/// replaced in that time, a client that relied on the hello would have no address left when the
+/// connection ends.
 #[derive(Debug)]
 pub(super) struct MemberRefresh {
     interval: Duration,
-    /// When the latest refresh began, or else the first server hello arrived.
+    /// When the latest refresh began. Before the first refresh, when the first server hello
+    /// arrived.
     last: Option<Instant>,
     is_running: bool,
 }
@@ -47,9 +48,9 @@ impl Dispatcher {
         self.member_refresh.interval = interval;
     }
 
-    /// Returns whether the dispatcher must be driven even while no caller is waiting for a result.
-    /// A node does not wait long for the client hello, so a dial that outlasts its call must still
-    /// be completed. A watch must notice that its node has failed.
+    /// Returns whether the dispatcher must be polled even while no caller is waiting for a result.
+    /// For example, a dial that outlasts its call must still be completed, because a node does not
+    /// wait long for the client hello. Likewise, a watch must notice that its node has failed.
     #[must_use]
     pub fn has_background_work(&self) -> bool {
         self.known.is_dialling()
@@ -84,7 +85,7 @@ impl Dispatcher {
         self.leases.remove(lease);
     }
 
-    /// Starts the renewals and the refresh that are due.
+    /// Starts the lease renewals and the refresh of the member list that are due.
     pub(super) fn begin_background_calls(&mut self, now: Instant) {
         while let Some((call, body, ttl)) = self.leases.next_call(now, || self.calls.take_id()) {
             // Slow disks can delay every renewal. One that takes half of the TTL still leaves time
@@ -102,9 +103,9 @@ impl Dispatcher {
         }
     }
 
-    /// Starts a leader probe if `pending` is due one and none is running. The probe has no payload,
-    /// so it is hedged without waiting for a large transfer, and a redirect to a new leader wakes
-    /// every call.
+    /// Starts a leader probe, which is a `Members` request, if `pending` is due for one and none is
+    /// running. The probe has no payload, so it is hedged without waiting for a large request to be
+    /// sent. If the probe is redirected to a new leader, every call wakes.
     pub(super) fn probe_for_leader(&mut self, pending: &mut Pending, now: Instant) {
         if !pending.attempts.is_within_hedge_delay() {
             pending.probe_at = Instant::MAX;
@@ -116,8 +117,8 @@ impl Dispatcher {
         }
     }
 
-    /// Records the end of the refresh that `began` at this time, with the response if there was
-    /// one.
+    /// Records the end of a refresh of the member list. `began` is when it started, and `response`
+    /// is `None` if it failed.
     pub(super) fn on_member_refresh(&mut self, began: Instant, response: Option<ResponseBody>) {
         self.member_refresh.is_running = false;
         if let Some(ResponseBody::Status(status)) = response {

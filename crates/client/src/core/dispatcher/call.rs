@@ -46,8 +46,8 @@ impl Call {
         matches!(self, Call::Other(RequestBody::Export(ExportStep::Begin | ExportStep::BeginLocal)))
     }
 
-    /// Returns the node that has the download which this call continues. No other node can serve
-    /// the call.
+    /// Returns the node that holds the export which this call continues, or `None` for other calls.
+    /// No other node can serve the call.
     fn only_node(&self) -> Option<NodeId> {
         if let Call::Other(RequestBody::Export(step)) = self { step.node() } else { None }
     }
@@ -86,9 +86,9 @@ pub(super) struct Pending {
     pub(super) route: Route,
     /// The size of the request's keys and values, in bytes.
     pub(super) payload_bytes: u64,
-    /// The party for which every attempt is sent.
+    /// The user or proxied caller on whose behalf every attempt is sent.
     pub(super) requester: Requester,
-    /// The address of the proxy's caller, if the proxy has named one.
+    /// If this client is a proxy, the address of the caller that it makes the call for, if known.
     pub(super) caller_address: Option<[u8; 16]>,
     /// The size above which the result of a read is replaced with an error, in bytes.
     pub(super) max_result_bytes: Option<u32>,
@@ -110,13 +110,13 @@ pub(super) struct Pending {
     /// Whether a follower has confirmed that the leader, which this call reported as unresponsive,
     /// is alive.
     pub(super) has_living_leader: bool,
-    /// When the call next needs a leader probe, because a large transfer keeps it from being
-    /// hedged.
+    /// When the call next checks the leader with a small request (a probe), because sending its
+    /// large payload keeps it from being hedged.
     pub(super) probe_at: Instant,
     /// When the call tries the nodes again, or `None` if it is not pausing before a retry.
     pub(super) pause_until: Option<Instant>,
-    /// A rejection whose meaning depends on the attempts that are still in flight. The call waits
-    /// for them, and sends no more.
+    /// A rejection that is a definite error only if the attempts still in flight fail too. The call
+    /// waits for their responses, and sends no more attempts.
     pub(super) undecided: Option<RequestError>,
     /// The latest error that led to a retry. It is reported if the deadline passes.
     pub(super) rejection: Option<Error>,
@@ -187,7 +187,8 @@ impl Pending {
         self.attempts.in_flight.iter().filter(|attempt| node.link.id() == Some(attempt.link))
     }
 
-    /// Returns whether the node has an attempt of the call, and has responded to a later request.
+    /// Returns whether the node is holding an attempt of the call: it has responded to a later
+    /// request, but not to the attempt.
     fn is_held_by(&self, node: &KnownNode) -> bool {
         self.attempts_at(node).any(|attempt| attempt.request < node.last_response.0)
     }
@@ -209,7 +210,8 @@ impl Pending {
     /// Records that the connection to `node` broke with an attempt of this call on it.
     pub(super) fn on_disconnected(&mut self, node: &KnownNode) {
         self.fan_out = true;
-        // Even a healthy node may close a connection that it considered idle.
+        // Allow one more try on this node, because even a healthy node may close a connection that
+        // it considered idle.
         self.round.allow_extra_try(node);
     }
 
@@ -229,7 +231,8 @@ impl Pending {
         self.asked.has_effect() && self.attempts.perhaps_applied()
     }
 
-    /// Returns what `rejection` means, given the call's other attempts.
+    /// Decides whether to retry or fail the call after `rejection`, given the call's other
+    /// attempts.
     pub(super) fn judge(&self, rejection: &RequestError) -> RetryDecision {
         meaning_of(rejection, self.named_by, self.is_in_doubt(), self.identity.as_ref())
     }
@@ -261,7 +264,8 @@ impl Pending {
     pub(super) fn blocking_error(&self, known: &KnownNodes) -> Option<Error> {
         match &self.rejection {
             _ if self.undecided.is_some() => None,
-            // Followers redirect the hedged attempts of a call that only waits for a slow commit.
+            // The leader holds the call, so only its commit is slow. `NoLeader` merely comes from
+            // followers that redirected the hedged attempts.
             Some(Error::NoLeader) if known.leaders().any(|leader| self.is_held_by(leader)) => None,
             Some(Error::NoLeader) => Some(known.unreachable_leader().unwrap_or(Error::NoLeader)),
             Some(rejection) => Some(rejection.clone()),
@@ -274,8 +278,8 @@ impl Pending {
         Error::Unknown { identity: self.identity.clone(), reason }
     }
 
-    /// Returns the call's effective deadline. It is earlier for a snapshot or backup that no node
-    /// is working on.
+    /// Returns the call's effective deadline. For a snapshot or backup that no node is working on,
+    /// that can be earlier than `deadline`.
     pub(super) fn ends_at(&mut self, now: Instant) -> Instant {
         let takes_long = matches!(&self.asked, Call::Other(request) if request.has(Flag::Slow));
         // A node rejects a request quickly, so an attempt that has been in flight for `GIVE_UP` is
@@ -316,8 +320,9 @@ impl Pending {
             (_, Call::Other(RequestBody::Snapshot | RequestBody::Export(_))) => {
                 self.deadline.since(self.began)
             }
-            // A login may wait behind many others. That must not make a proxy doubt the leader,
-            // which its probes watch.
+            // Do not hedge a login that a proxy makes for a caller. It may wait behind many other
+            // logins, so a delay does not mean that the leader has failed. The proxy checks the
+            // leader with separate probes.
             (_, Call::Other(RequestBody::LogIn { caller, .. })) if *caller != Caller::NONE => {
                 self.deadline.since(self.began)
             }

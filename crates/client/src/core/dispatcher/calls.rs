@@ -42,7 +42,7 @@ impl Calls {
         self.calls.get(&id).map(|(_, pending)| &**pending)
     }
 
-    /// Returns a call for a change that does not affect when it is due.
+    /// Returns a call for modification. The change must not affect when the call is due.
     pub(super) fn get_mut(&mut self, id: CallId) -> Option<&mut Pending> {
         self.calls.get_mut(&id).map(|(_, pending)| &mut **pending)
     }
@@ -96,8 +96,7 @@ impl Calls {
         }
     }
 
-    /// Makes the calls due that wait for a dial to end or a connection to close, and returns their
-    /// ids.
+    /// Wakes the calls that wait for a dial to end or a connection to close, and returns their ids.
     pub(super) fn wake_link_waiters(&mut self) -> BTreeSet<CallId> {
         let woken = std::mem::take(&mut self.link_waiters);
         for id in &woken {

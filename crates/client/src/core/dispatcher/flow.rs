@@ -35,11 +35,12 @@ impl Dispatcher {
             .find_map(|(&link, queue)| Some(Action::Send { link, request: queue.pop(now)? }))
     }
 
-    /// Returns the action that asks for a receipt, if attempts wait behind a full window and the
-    /// connection's oldest call has taken longer than the window should.
+    /// Returns the action that asks a node for a receipt: a status request whose response proves
+    /// that the earlier requests have arrived. It is sent if attempts are queued behind a full send
+    /// window, and the connection's oldest call began at least `QUEUE_DELAY` ago.
     ///
-    /// Only the node that takes the writes is asked. The others hold hedged attempts, of which more
-    /// would only waste bandwidth.
+    /// Only the node that takes the writes is asked. Other nodes get only hedged attempts, and
+    /// sending those faster would waste bandwidth.
     pub(super) fn ask_for_receipt(&mut self, now: Instant) -> Option<Action> {
         let takes_writes = |link| {
             self.known.relies_on_relay
@@ -57,8 +58,8 @@ impl Dispatcher {
         Some(Action::Send { link, request: self.queue(link).ask_for_receipt(now, request) })
     }
 
-    /// Discards the call's attempts that are still waiting, so that they do not make its outcome
-    /// unknown.
+    /// Discards the call's attempts that are still in a send queue, so that they do not make its
+    /// outcome unknown.
     pub(super) fn withdraw_waiting(&mut self, pending: &mut Pending) {
         for attempt in pending.attempts.in_flight.clone() {
             if self.withdraw(attempt.link, attempt.request) {
@@ -70,8 +71,8 @@ impl Dispatcher {
     }
 
     /// Stops waiting for the call's attempts, and discards those that have not been sent. If the
-    /// call `is_abandoned`, the others keep their timeouts. Otherwise calls with short deadlines
-    /// would never notice that a node is unresponsive.
+    /// call `is_abandoned`, the attempts already sent keep their timeouts. Without those timeouts,
+    /// calls with short deadlines would never notice that a node is unresponsive.
     pub(super) fn stop_awaiting(&mut self, pending: &Pending, is_abandoned: bool) {
         for attempt in &pending.attempts.in_flight {
             self.known.on_not_awaited(attempt.link);
@@ -81,7 +82,7 @@ impl Dispatcher {
         }
     }
 
-    /// Discards an attempt if it is still waiting, and returns whether it was.
+    /// Discards an attempt if it is still in the send queue, and returns whether it was.
     fn withdraw(&mut self, link: LinkId, request: u64) -> bool {
         let was_waiting = self.queue(link).withdraw(request);
         if was_waiting

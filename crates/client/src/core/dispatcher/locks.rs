@@ -41,8 +41,8 @@ impl LockRequest {
             .then(Put::new(&self.key, value).with_lease(self.lease))
     }
 
-    /// Returns the contender that `reply` to [`txn`](Self::txn) has created. `renewal` is the id
-    /// that [`Dispatcher::keep_lease`] returned for the lease, whose TTL is `ttl`.
+    /// Creates the contender from `reply`, the result of running [`txn`](Self::txn). `renewal` is
+    /// the id that [`Dispatcher::keep_lease`] returned for the lease, and `ttl` is the lease's TTL.
     ///
     /// # Errors
     /// [`Rejection::Invalid`] if the lease was already in the queue.
@@ -88,13 +88,13 @@ impl LockRequest {
     }
 }
 
-/// How far a [`Contender`] has come. It only moves down this list.
+/// The state of a [`Contender`]. It changes only from an earlier variant to a later one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// An older key may still be in the queue.
     Queued,
-    /// No older key is left, but less than half of the lease's TTL is certain, as happens after an
-    /// outage.
+    /// No older key is left, but the lease is guaranteed for less than half of its TTL, as happens
+    /// after an outage. The contender gets the lock after the next renewal.
     AwaitingRenewal,
     /// The contender holds the lock until its lease's deadline.
     Holding,
@@ -103,14 +103,14 @@ pub enum Standing {
     Lost(Error),
 }
 
-/// A key in the queue for a lock.
+/// A client in the queue for a lock, which is represented there by one key.
 ///
-/// It watches that key, and the newest older one, so that a release wakes only one waiter. When
-/// that predecessor is deleted, or a watch has fallen behind the history and may have missed a
-/// delete, it reads its position again.
+/// A contender watches its key and the newest older key (its predecessor), so that a release wakes
+/// only one waiter. It reads its position in the queue again when the predecessor is deleted, or
+/// when a watch has fallen behind the history and may have missed a delete.
 ///
-/// Call [`advance`](Self::advance) after any news about one of its [`ids`](Self::ids), and at the
-/// lease's deadline.
+/// Call [`advance`](Self::advance) whenever a call, lease or watch in [`ids`](Self::ids) has a
+/// result or changes its state, and at the lease's deadline.
 ///
 /// Invariant: unless the contender is lost, its key is watched or a read is in progress.
 #[derive(Debug)]
@@ -121,7 +121,7 @@ pub struct Contender {
     token: Revision,
     renewal: CallId,
     ttl: Duration,
-    /// The id of every read of the position.
+    /// The call id under which the contender reads its position in the queue.
     read: CallId,
     is_reading: bool,
     key_watch: WatchId,
@@ -166,8 +166,8 @@ impl Contender {
         [self.read, self.renewal, self.key_watch.into(), self.predecessor_watch.into()]
     }
 
-    /// Updates the standing, given the result of the read if it has finished. Returns whether the
-    /// dispatcher may have new actions.
+    /// Updates the standing. `read` is the result of the call that `read_id` names, if that call
+    /// has finished. Returns whether the dispatcher may have new actions.
     pub fn advance(
         &mut self,
         dispatcher: &mut Dispatcher,
@@ -230,9 +230,9 @@ impl Contender {
         Ok(has_acted)
     }
 
-    /// Starts reading the contender's position. Having no predecessor is not enough to hold the
-    /// lock: the contender's lease may have expired while it waited, and a later contender would
-    /// then have none either.
+    /// Starts reading the contender's position in the queue. The read also checks that the
+    /// contender's key still exists. Its lease may have expired while it waited, and then a later
+    /// contender would also find no predecessor and take the lock.
     fn read_position(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
         let max = Revision(self.token.0.saturating_sub(1));
         let older = RevisionBounds { max, ..RevisionBounds::default() };
@@ -241,8 +241,8 @@ impl Contender {
         self.is_reading = true;
     }
 
-    /// Handles the position at `revision`, from a transaction whose first result is the
-    /// predecessor.
+    /// Updates the standing and the watches from a transaction that read the queue at `revision`.
+    /// The transaction's first result is the contender's predecessor.
     fn on_position(
         &mut self,
         dispatcher: &mut Dispatcher,

@@ -1,7 +1,7 @@
 //! Logs the client in when a node asks for a user, and again whenever its token has ended.
 //!
-//! The calls that were rejected wait for that one login, and are then retried. A write keeps its
-//! id, so it is still applied at most once.
+//! All calls that were rejected for lack of a user wait for a single login, and are then retried. A
+//! write keeps its id, so it is still applied at most once.
 
 use std::collections::BTreeSet;
 
@@ -18,13 +18,13 @@ use super::calls::Wake;
 use super::{DEFAULT_TIMEOUT, Dispatcher};
 use crate::core::error::Error;
 
-/// After each wrong password in a row, the next login starts this much later. Lease renewals would
-/// otherwise repeat it many times per second.
+/// Each consecutive failed login delays the next login by this much more. With a wrong password,
+/// lease renewals would otherwise cause many logins per second.
 const FAILURE_PAUSE: Duration = Duration::from_millis(500);
-/// The number of failures from which the pause no longer grows.
+/// The number of failed logins after which the pause between logins no longer grows.
 const MAX_FAILURES: u32 = 20;
-/// The shortest timeout of a login. It needs bcrypt and a write, so the timeout of a read may never
-/// be enough for it.
+/// The minimum timeout of a login. A login needs a bcrypt check and a write, so the short timeout
+/// of the read that triggered it might never be enough.
 const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The client's credentials, and the state of its login.
@@ -32,9 +32,9 @@ const MIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// Invariant: `waiting` is empty unless a login is `running`.
 #[derive(Debug, Default)]
 pub(super) struct Login {
-    /// The user's name and password, and the source of its tokens.
+    /// The user's name and password, and the random generator for its login tokens.
     user: Option<(String, Secret, StdRng)>,
-    /// The name in the client's certificate, which counts if there is no password.
+    /// The name in the client's certificate, which identifies the user if there is no password.
     certified: Option<String>,
     proof: Option<Proof>,
     /// The id of the first request that was sent with `proof`.
@@ -66,8 +66,8 @@ impl Login {
 }
 
 impl Dispatcher {
-    /// Makes the dispatcher log in as this user once the cluster asks for one. `seed` must be
-    /// random and secret, because the tokens follow from it.
+    /// Makes the dispatcher log in as this user once the cluster asks for a user. `seed` must be
+    /// random and secret, because the login tokens are derived from it.
     pub fn set_user(&mut self, name: String, password: Secret, seed: [u8; 32]) {
         self.login.user = Some((name, password, StdRng::from_seed(seed)));
     }
@@ -90,7 +90,8 @@ impl Dispatcher {
     ) -> bool {
         let login = &mut self.login;
         if request < login.since {
-            // The attempt lacked what the client has by now.
+            // The attempt was sent before the client had its current credentials, so simply retry
+            // it.
             pending.pause_until = Some(now);
         } else if self.known.is_proxy || pending.requester != Requester::default() {
             // A caller must never get the permissions of its proxy.
@@ -125,8 +126,8 @@ impl Dispatcher {
         true
     }
 
-    /// Retries the calls that have waited for the login, or fails them if a new login would fail
-    /// too.
+    /// Retries the calls that have waited for the login. If the login failed with an `error` that
+    /// another login would also get, fails those calls instead.
     pub(super) fn on_login_finished(&mut self, error: Option<Error>) {
         let (_, token) = self.login.running.take().expect("a login was running");
         if error.is_none() {

@@ -11,8 +11,8 @@
 //! Any number of calls may be in progress, and they may take effect in any order. They share the
 //! connections and one view of the cluster, but each has its own attempts, timers and outcome.
 //! Writes take their sequence numbers from as many ephemeral sessions as they need. A response or a
-//! timer visits only its own call, and a dial or a lost connection only the calls that depend on
-//! it. Only a new leader visits all calls.
+//! timer wakes only the call that it belongs to. A dial or a lost connection wakes only the calls
+//! that depend on it. Only a new leader wakes all calls.
 //!
 //! # Routing and retries
 //!
@@ -48,25 +48,25 @@
 //! size, retries do less harm than a client that sleeps past the end of an election. Each node is
 //! tried once per round, or twice if its connection broke, so a redirect loop costs only one round.
 //!
-//! Thousands of watches that all retried so often would keep a core busy during an outage. So while
-//! more than [`PROBING_CALLS`] calls are pausing, their pauses grow with their number, and together
-//! they retry about as often as twice that many calls would. The first success cuts every pause
-//! back to its usual length.
+//! During an outage, thousands of watches that each retried every few milliseconds would keep a
+//! core busy. So while more than [`PROBING_CALLS`] calls are pausing, their pauses grow with their
+//! number. The total rate of retries then stays at about twice that of `PROBING_CALLS` calls with
+//! usual pauses. The first success cuts every pause back to its usual length.
 //!
 //! # Slow connections
 //!
 //! Only about 100 ms' worth of requests, and at most 4 MiB per size class, is written to a
 //! connection ahead of the node's responses. Further attempts wait in the dispatcher, where small
 //! ones overtake large ones, and are discarded if their call ends. The hedge delay and [`GIVE_UP`]
-//! are extended by the time that the connection needs for the bytes ahead. A request of more than
-//! 32 KiB never fans out: it goes to one more node each time that an attempt is overdue. If
-//! commits are slow, status requests find out how much the leader has received, so that the disks
-//! do not limit the writes in flight.
+//! are extended by the time that the connection needs to deliver the earlier requests. A request of
+//! more than 32 KiB never fans out: it goes to one more node each time that an attempt is overdue.
+//! If commits are slow, the dispatcher sends status requests to find out how much the leader has
+//! received, so that slow disks do not limit the number of writes in flight.
 //!
-//! A frozen node looks like a slow connection, so the hedge delay grows by at most half of the
-//! call's remaining time (or [`GIVE_UP`], if that is longer), and not at all for a small read.
-//! While a write waits out that extension, a request without payload is hedged in its place, and
-//! finds a new leader for it.
+//! A frozen node looks like a slow connection, so the extension of the hedge delay is limited: to
+//! half of the call's remaining time, or [`GIVE_UP`] if that is longer. A small read gets no
+//! extension. While a write waits out its extension, the dispatcher hedges a request without
+//! payload instead, which discovers a new leader if there is one.
 //!
 //! # Endpoints of different clusters
 //!
@@ -87,8 +87,8 @@
 //! - Another cluster responds at all of the caller's endpoints, or at the addresses of a majority
 //!   of the members.
 //!
-//! Anything less counts as an outage, because a stray node may be using the address of a member
-//! that is down. A [proxy](Dispatcher::become_proxy) applies its own rule instead.
+//! Anything less counts as an outage, because an unrelated node may be using the address of a
+//! member that is down. A [proxy](Dispatcher::become_proxy) applies its own rule instead.
 //!
 //! # Results
 //!
@@ -153,8 +153,8 @@ pub const READ_HEDGE_DELAY: Duration = Duration::from_millis(250);
 /// only once the new leader is elected.
 pub const TRANSFER_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// How long to wait for the first chunk of an export before also trying other nodes. It is long
-/// because each node that is asked reads all pairs, and keeps an export that is not used for 30
-/// seconds.
+/// because hedging is expensive: each node that is asked reads all pairs, and keeps the unused
+/// export for 30 seconds.
 pub const EXPORT_HEDGE_DELAY: Duration = Duration::from_secs(10);
 /// How long a request waits for the check that endpoints missing from the member list are not in a
 /// different cluster. The wait is also limited to a quarter of the request's timeout.
@@ -165,7 +165,8 @@ pub const PAUSE_MIN: Duration = Duration::from_millis(2);
 /// The maximum pause after every node has been tried without success, before the nodes are tried
 /// again.
 pub const PAUSE_MAX: Duration = Duration::from_millis(20);
-/// Each time this many more calls are pausing, a new pause may be up to [`PAUSE_MAX`] longer.
+/// For every this many calls that are already pausing, a new pause may be up to [`PAUSE_MAX`]
+/// longer.
 pub const PROBING_CALLS: usize = 64;
 /// The initial delay before a dispatcher opens a spare (not yet needed) connection to one more
 /// node. Jitter makes the delay up to twice as long. If the leader dies, that node can then be used
@@ -174,8 +175,8 @@ pub const SPARE_PAUSE_MIN: Duration = Duration::from_millis(500);
 /// The maximum delay between two dials that open a connection in advance of a failover. The delay
 /// doubles after each dial, because a node may be down permanently.
 pub const SPARE_PAUSE_MAX: Duration = Duration::from_secs(64);
-/// The time limit of a call whose caller has chosen none. A cluster serves with syncs of up to 5
-/// seconds, and a write can wait for three of them.
+/// The time limit of a call whose caller has chosen none. A cluster keeps working with disk syncs
+/// that take up to 5 seconds, and one write may have to wait for three syncs.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A snapshot or backup request fails before its deadline if no node has been working on it for
 /// this long.
@@ -249,41 +250,43 @@ struct InFlight {
 /// - Every call finishes by its deadline.
 /// - All attempts of a write have the same id, unless none can have been applied.
 /// - Every attempt that a call awaits is in `in_flight`, and its connection is open.
-/// - `queues` has an entry for exactly the open connections. An attempt that waits in one is
-///   awaited by its call.
+/// - `queues` has an entry for exactly the open connections. Every attempt in a queue belongs to a
+///   call that still awaits it.
 /// - Once a server hello has named a cluster, only connections to nodes of that cluster are kept.
 #[derive(Debug)]
 pub struct Dispatcher {
     known: KnownNodes,
     ephemeral: EphemeralSessions,
     calls: Calls,
-    /// The calls that are pausing, each with the time at which its pause ends if another call
-    /// succeeds.
+    /// The calls that are pausing before a retry. Each has the time at which its pause would end
+    /// without the extension for many pausing calls, which is dropped once any call succeeds.
     pausing: BTreeMap<CallId, Instant>,
-    /// The open watches, from which the consumer takes their changes.
+    /// The open watches, from which the dispatcher's owner takes the changes.
     pub watches: Watches,
     /// The leases that the dispatcher renews.
     pub leases: Leases,
     login: Login,
     member_refresh: MemberRefresh,
-    /// The call that looks for a new leader while other calls wait for a large transfer.
+    /// The call that looks for a new leader while other calls cannot be hedged, because large
+    /// requests are still being sent.
     leader_probe: Option<CallId>,
     /// The attempts without a response, by connection and request id.
     in_flight: BTreeMap<(LinkId, u64), InFlight>,
     queues: LiteMap<LinkId, SendQueue>,
-    /// Whether attempts are written immediately, without an estimate of the bandwidth. Set it only
-    /// while the connection stays within this process, and limit the bytes of the calls instead.
+    /// Whether attempts are written immediately, instead of being queued to fit the estimated
+    /// bandwidth. Set it only while the connection stays within this process. The owner must then
+    /// limit the bytes of its calls itself.
     pub skips_windows: bool,
     /// Whether the caller may retry a write with an unknown outcome, so that the cluster must keep
     /// its result.
     keeps_unknown_writes: bool,
     /// The first request on each connection, if the owner is a gateway.
     gateway_hello: Option<GatewayMessage>,
-    /// The connection of a node that has asked the gateway for its report of the load.
+    /// The connection of a node that has asked this gateway for a load report.
     report_request: Option<LinkId>,
-    /// The results that the driver has not pulled yet.
+    /// The results that `pull` has not returned yet.
     finished: VecDeque<Action>,
-    /// The dials, sends and closes that the driver has not pulled yet.
+    /// The dials, sends and closes that `pull` has not returned yet.
     link_actions: VecDeque<Action>,
     cluster_clock: ClusterClock,
     /// The highest revision that any node has reported.
@@ -292,7 +295,7 @@ pub struct Dispatcher {
     local_after: Option<LogIndex>,
     /// When to connect to one more node in advance of a failover.
     next_spare_at: Instant,
-    /// The minimum delay between that connection and the next.
+    /// The minimum delay between the spare connection at `next_spare_at` and the one after it.
     spare_pause: Duration,
     /// The leader's recent write latency: an exponential moving average that gives the newest
     /// sample a weight of 1/4.
@@ -365,7 +368,8 @@ impl Dispatcher {
         id
     }
 
-    /// Sends every attempt of a call that has just begun on behalf of `caller`.
+    /// Makes every attempt of `call` act on behalf of the user `caller`. The call must have just
+    /// begun.
     ///
     /// The nodes check that user's roles for every retry. They accept the name in a caller's
     /// certificate only from a client whose own certificate is for the user `root`.
@@ -379,7 +383,8 @@ impl Dispatcher {
         }
     }
 
-    /// Names the `address` of the proxy's caller in the requests of `call`, for `kv_client top`.
+    /// Adds the `address` of the proxy's caller to the requests of `call`, so that `kv_client top`
+    /// can show it.
     pub fn set_caller_address(&mut self, call: CallId, address: [u8; 16]) {
         if let Some(pending) = self.calls.get_mut(call) {
             assert!(pending.attempts.sent == 0, "an attempt was sent without its caller");
@@ -387,9 +392,9 @@ impl Dispatcher {
         }
     }
 
-    /// Makes a read of keys or leases that has just begun fail with
-    /// [`ResultTooLarge`](crate::StoreError::ResultTooLarge) if its result exceeds `max_bytes`. Any
-    /// other call is not affected.
+    /// Makes `call` fail with [`ResultTooLarge`](crate::StoreError::ResultTooLarge) if its result
+    /// exceeds `max_bytes`. The call must have just begun. Only reads of keys or leases are
+    /// affected.
     pub fn limit_result(&mut self, call: CallId, max_bytes: u32) {
         if let Some(pending) = self.calls.get_mut(call) {
             pending.max_result_bytes = Some(max_bytes);
@@ -429,8 +434,9 @@ impl Dispatcher {
     }
 
     /// Lets the cluster discard the results of writes that fail with [`Error::Unknown`]. Call this
-    /// if such writes are never retried under their ids. By default, each one leaves its session
-    /// behind for ten minutes to keep the result, and later writes open a new one.
+    /// if such writes are never retried under their ids. By default, the session of such a write
+    /// stays in the cluster for ten minutes to keep the result, and later writes open a new
+    /// session.
     pub fn discard_unknown_writes(&mut self) {
         self.keeps_unknown_writes = false;
     }
@@ -501,8 +507,9 @@ impl Dispatcher {
     /// Reports that a dial failed or a connection was lost.
     pub fn on_lost(&mut self, now: Instant, link: LinkId, why: impl Into<LastError>) {
         let Some(index) = self.known.by_link(link) else {
-            // Over a long round trip, only an overdue dial lasts until the cause is known.
-            // The later dial would time out and hide that cause, so it fails with it.
+            // The link may be an overdue dial that was kept open beside a later one. Over a long
+            // round trip, only the overdue dial lasts long enough to learn why it fails. The later
+            // dial would just time out, so fail it now with the same cause.
             if let Some(index) = self.known.forget_overdue(link) {
                 match self.known.nodes[index].link.id() {
                     Some(later) => self.give_up(now, later, why),
@@ -540,9 +547,9 @@ impl Dispatcher {
     /// Sends no more attempts on an established connection, and closes it once no call awaits a
     /// response there.
     ///
-    /// The node cannot be used in the meantime. So this does nothing while the connection has a
-    /// backlog or a slow call, such as a snapshot, and the caller must repeat it until the
-    /// connection is closed.
+    /// The node cannot be used until the connection is closed. So this does nothing while the
+    /// connection has a backlog or a slow call, such as a snapshot, and the caller must repeat it
+    /// until the connection is closed.
     pub(crate) fn replace_connection(&mut self, link: LinkId, why: &'static str) {
         let Some((index, queue)) = self.known.by_link(link).zip(self.queues.get(&link)) else {
             return;
@@ -581,9 +588,10 @@ impl Dispatcher {
         });
     }
 
-    /// Reports that part of a message arrived on `link`, that output was written after the
-    /// connection had been full, or that its dial has completed a step. This postpones the
-    /// connection's timeout. `arriving` is the request id in that message, or else `None`.
+    /// Reports progress on `link`, which postpones the connection's timeout. Progress means that
+    /// part of a message arrived, that output was written after the connection had been full, or
+    /// that its dial completed a step. `arriving` is the request id in the partial message, if
+    /// there is one.
     pub fn on_progress(&mut self, now: Instant, link: LinkId, arriving: Option<u64>) {
         self.known.on_overdue_progress(link, now);
         if let Some(index) = self.known.by_link(link) {
@@ -604,7 +612,8 @@ impl Dispatcher {
         };
         self.known.on_response(index, response.id, now);
         self.queue(link).on_response(now, sent.call, response.id);
-        // These count even if no call awaits them, as for a recheck.
+        // These responses show whether the node can serve reads. Record that even if no call awaits
+        // them, as with the check that `recheck_preferred` sends.
         match response.body {
             ResponseBody::History(..) => self.known.on_serves_reads(index),
             ResponseBody::Error(RequestError::NoLeader) => self.known.on_no_leader(index, now),
@@ -646,7 +655,8 @@ impl Dispatcher {
                     self.give_up(now, link, why);
                 }
             }
-            // This sets no timer, because a client without calls has no need for the leader.
+            // Check the leader only when a call is due. There is no timer for it, because a client
+            // without calls has no need for the leader.
             if self.calls.next_due() <= now {
                 self.check_leader(now);
             }
@@ -656,8 +666,8 @@ impl Dispatcher {
             if let Some(action) = action {
                 return action;
             }
-            // Waiting attempts come after the calls that are due, so that those of calls that are
-            // ending now are not sent.
+            // Advance the calls that are due before sending queued attempts, so that the attempts
+            // of a call that ends now are never sent.
             if let Some(pending) = self.calls.take_due(now) {
                 self.advance(pending, now);
             } else if let Some(send) = self.next_queued(now).or_else(|| self.ask_for_receipt(now)) {

@@ -15,13 +15,13 @@ use super::{Absence, DEFAULT_TIMEOUT, Dispatcher, LinkId};
 impl Dispatcher {
     /// Changes four rules of a dispatcher that has not connected yet:
     ///
-    /// - It never fails with [`ClusterReplaced`](crate::Error::ClusterReplaced). Its owner judges
-    ///   the [`absences`](Self::absences) instead.
+    /// - It never fails with [`ClusterReplaced`](crate::Error::ClusterReplaced). Instead, its owner
+    ///   decides from the [`absences`](Self::absences) whether the cluster has been replaced.
     /// - While it has calls, it dials a member that is down about every 6 seconds, without backing
     ///   off.
     /// - It does not use nodes without data, even for a status.
-    /// - Once no endpoint is a member, the members serve the requests that otherwise go only to the
-    ///   endpoints.
+    /// - Some requests normally go only to the caller's endpoints. Once none of those endpoints is
+    ///   a member, such requests go to the members instead.
     ///
     /// If `cluster` is given, with the address of one of its nodes, the dispatcher uses only that
     /// cluster.
@@ -44,9 +44,9 @@ impl Dispatcher {
     /// [`rely_on_relay`](Self::rely_on_relay). The owner must close the connection if that node
     /// stops.
     ///
-    /// Watches then keep their connection while the node sends nothing, and calls wait for
-    /// [`DEFAULT_TIMEOUT`] before they close it. Creating thousands of watches again on the same
-    /// node would delay every other request.
+    /// Watches then keep their connection even while the node sends nothing, and calls close it
+    /// only after [`DEFAULT_TIMEOUT`] without progress. After a reconnect, creating thousands of
+    /// watches again on the same node would delay every other request.
     pub fn use_local_node(&mut self) {
         self.rely_on_relay();
         self.watches.is_node_local = true;
@@ -62,21 +62,22 @@ impl Dispatcher {
         }
     }
 
-    /// Makes all further stale reads and new watches reflect the log up to `index`, or a higher one
-    /// that was given earlier. A node that has applied it serves both without asking the leader.
+    /// Makes all further stale reads and new watches reflect the log at least up to `index`. The
+    /// required index never decreases. A node that has applied the log that far serves these
+    /// requests without asking the leader.
     pub fn read_locally_after(&mut self, index: LogIndex) {
         self.local_after = self.local_after.max(Some(index));
     }
 
-    /// Makes a dispatcher that has not connected yet tell each node that its owner is a gateway,
-    /// which counts the load of its callers itself. If it `sends_reports`, the nodes ask it for
-    /// them while `kv_client top` runs.
+    /// Makes the dispatcher tell each node that its owner is a gateway, which counts the load of
+    /// its callers itself. Call this before the dispatcher connects. If `sends_reports` is true,
+    /// the nodes ask the gateway for load reports while `kv_client top` runs.
     pub fn declare_gateway(&mut self, sends_reports: bool) {
         self.gateway_hello = Some(GatewayMessage::Hello { sends_reports });
     }
 
-    /// Takes the connection of the first node that has asked for a report since the last call, if
-    /// it is still open.
+    /// Takes the connection of the first node that has asked for a load report since the last call.
+    /// Returns `None` if no node has asked, or the connection has closed.
     pub fn take_report_request(&mut self) -> Option<LinkId> {
         self.report_request.take().filter(|link| self.known.by_link(*link).is_some())
     }
@@ -92,8 +93,8 @@ impl Dispatcher {
         self.known.learn(members);
     }
 
-    /// Returns the addresses at which a dial has shown, at `since` or later, that no node of the
-    /// cluster runs there.
+    /// Returns the addresses at which no node of the cluster runs, as shown by a dial that failed
+    /// at `since` or later.
     #[must_use]
     pub fn absences(&self, since: Instant) -> BTreeMap<&str, Absence> {
         let nodes = self.known.nodes.iter().filter(|node| node.has_failed_dial_since(since));

@@ -72,8 +72,8 @@ impl Dispatcher {
         }
         let to_leader = pending.route == Route::Leader;
         let within_hedge_delay = pending.attempts.is_within_hedge_delay();
-        // Every follower would relay its attempt, so a detour uses one at a time unless it is
-        // overdue.
+        // While requests are relayed to the leader through followers, every follower would relay
+        // its copy. So use one follower at a time, unless its attempt is overdue.
         let fan_out = if to_leader && self.known.is_relaying(now) {
             pending.fan_out && !within_hedge_delay
         } else {
@@ -101,8 +101,8 @@ impl Dispatcher {
         }
     }
 
-    /// Acts on the call's undecided rejection, once no attempt is in flight. Returns the call's
-    /// next step, or `None` if the call may be sent.
+    /// Decides about a rejection that was put off in `Pending::undecided`, once the call has no
+    /// attempt in flight. Returns the call's next step, or `None` if the call may be sent.
     fn decide_rejection(&mut self, pending: &mut Pending) -> Option<Step> {
         let rejection = pending.undecided.as_ref()?;
         if !pending.attempts.in_flight.is_empty() {
@@ -127,8 +127,8 @@ impl Dispatcher {
         if self.known.nodes.iter().any(|node| pending.may_try(node) && node.has_recent_dial(now)) {
             return self.wait(pending, now);
         }
-        // A refresh gets a single round, so that idle clients do not flood a cluster that has no
-        // leader.
+        // A refresh of the member list tries each node only once, so that idle clients do not flood
+        // a cluster that has no leader.
         if matches!(pending.asked, Call::MemberRefresh) {
             return match pending.attempts.in_flight[..] {
                 [] => Step::Fail(pending.error_at_deadline(&self.known)),
@@ -164,15 +164,16 @@ impl Dispatcher {
             .then_some(Step::Wait(Wake { at: until.min(pending.deadline), on_link_change: true }))
     }
 
-    /// Checks whether a node that reads would prefer to node `used` can serve them again, if a
-    /// check is due. No call waits for the result.
+    /// Checks whether a node that reads have been avoiding, and would prefer to node `used`, can
+    /// serve them again. Does nothing unless a check is due. No call waits for the result.
     fn recheck_preferred(&mut self, used: usize, now: Instant) {
         let Some(index) = self.known.take_recheck(used, now) else { return };
         // This is the cheapest linearizable read that every certificate permits.
         self.check_node(index, RequestBody::History, now);
     }
 
-    /// Tries to reach the leader directly, if a detour is in progress and a try is due.
+    /// Tries to reach the leader directly, if requests are being relayed to it through a follower
+    /// and a try is due.
     pub(super) fn check_leader(&mut self, now: Instant) {
         for index in self.known.take_leader_checks(now) {
             self.check_node(index, RequestBody::Status, now);
@@ -248,7 +249,7 @@ impl Dispatcher {
     }
 
     /// Records the next attempt of a call as in flight. Sends it to node `index` over `link`, or
-    /// queues it behind that connection's window.
+    /// queues it if that connection's send window is full.
     fn send_attempt(&mut self, pending: &mut Pending, index: usize, link: LinkId, now: Instant) {
         let id = self.take_request_id();
         let body = self.next_body(pending, now);
@@ -317,8 +318,9 @@ impl Dispatcher {
             return None;
         }
         let mut leader = self.known.leader_as_unresponsive(now)?;
-        // While a large write is in flight, a cut link looks like a slow one for seconds. A renewal
-        // cannot wait that long, and is cheap to relay.
+        // While a large write is in flight, a broken connection looks like a slow one for seconds.
+        // A lease renewal cannot wait that long, so ask the follower to relay overdue requests
+        // without side effects, which is cheap.
         leader.relay |= is_overdue && pending.has_living_leader && !pending.asked.has_effect();
         Some(leader)
     }
@@ -372,7 +374,8 @@ impl Dispatcher {
             let is_behind = request < attempt.request || delivery.is_some();
             let delivery = delivery.unwrap_or_default();
             let plain_until = attempt.sent_at.max(call_progress_at) + attempt.hedge_delay;
-            // The estimate may be far too high, so leave the call enough time to use another node.
+            // The estimated delivery time may be far too high, so limit it to leave the call enough
+            // time to use another node.
             let busy_until = plain_until
                 + delivery.min(GIVE_UP.max(pending.deadline.since(attempt.sent_at) / 2));
             if !attempt.overdue && is_behind {
@@ -413,8 +416,9 @@ impl Dispatcher {
     /// Asks node `index` for its status if its overdue `attempt` is halfway to timing out.
     /// `delivery` is the time that the node may still need to receive the attempt.
     ///
-    /// A commit can take many seconds on slow disks, and so can a read on a node that lags. A retry
-    /// there would only wait for a later index. A response to the check keeps the connection open.
+    /// A commit can take many seconds on slow disks, and so can a read on a node that lags.
+    /// Reconnecting and retrying would not help, because the retry would wait for an even later log
+    /// index. A response to the status request keeps the connection open.
     fn check_liveness(
         &mut self,
         attempt: &mut Attempt,

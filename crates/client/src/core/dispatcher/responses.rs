@@ -57,7 +57,9 @@ impl Dispatcher {
                 {
                     self.usual = (self.usual * 3 + now.since(attempt.sent_at)) / 4;
                 }
-                // A status request or stale read succeeds even during an outage.
+                // Requests that go only to the caller's endpoints, such as a status request or
+                // stale read, succeed even during an outage. So they do not show that the cluster
+                // works.
                 if pending.route != Route::Given {
                     self.shorten_pauses();
                     if !matches!(pending.asked, Call::MemberRefresh) && relayed_to.is_none() {
@@ -153,14 +155,14 @@ impl Dispatcher {
             RetryDecision::RetryNow if is_lost && self.known.nodes.len() == 1 => {
                 self.known.drain(index, "the node knows no leader");
             }
-            // The leader's address reached this follower instead. Reconnect, so that the host name
-            // is resolved again.
+            // The leader's address led to this follower instead of the leader. Reconnect, so that
+            // the host name is resolved again.
             RetryDecision::RetryNow if is_redirect && node.hides.is_some() => {
                 self.known.drain(index, WRONG_NODE);
             }
             RetryDecision::RetryNow if node.given => self.try_again_for_leader(pending, index),
             RetryDecision::RetryNow => {}
-            // Each node has its own slots for exports.
+            // Each node limits its exports separately, so try another node without a pause.
             RetryDecision::RetryLater if pending.asked.begins_export() && has_untried_node => {}
             RetryDecision::RetryLater => {
                 if let Some(watch) = self.watch_of(pending.id) {
@@ -169,8 +171,9 @@ impl Dispatcher {
                 self.pause(pending, now, BUSY_FACTOR);
             }
             RetryDecision::Renew => self.renew(pending),
-            // Only a write waits. The caller of a membership change reads the members and tries
-            // again, which a deposed leader that still holds an attempt must not delay.
+            // Only a write waits for its other attempts. A membership change fails immediately, so
+            // that its caller can read the members and try again. A deposed leader that still holds
+            // an attempt must not delay that.
             RetryDecision::Fail(Error::Unknown { .. })
                 if matches!(pending.asked, Call::Write(_))
                     && !pending.attempts.in_flight.is_empty() =>

@@ -35,8 +35,8 @@ impl Dispatcher {
         self.watches.close(watch);
     }
 
-    /// Moves watches away from silent nodes, queues their requests, and starts the calls that are
-    /// due.
+    /// Moves watches away from unresponsive nodes, queues the watches' requests, and starts their
+    /// calls that are due.
     pub(super) fn advance_watches(&mut self, now: Instant) {
         while let Some(link) = self.watches.take_silent_link(now) {
             self.known.on_unresponsive(link, now);

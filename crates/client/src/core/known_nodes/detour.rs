@@ -1,14 +1,16 @@
-//! Decides when a client sends its requests for the leader by way of a follower.
+//! Decides when a client asks a follower to relay its requests to the leader. This is called a
+//! *detour*.
 //!
-//! An unresponsive leader may be dead, busy, or cut off from this client alone. Only the last case
-//! is helped by relaying: an election ends the first, and more attempts make the second worse. Two
-//! facts single it out:
+//! An unresponsive leader may be dead, busy, or cut off from this client alone. Relaying helps only
+//! in the last case: an election replaces a dead leader, and more attempts would slow a busy one
+//! further. The client concludes that it is cut off if both of these hold:
 //!
-//! 1. A follower has held a request that reported the leader, and has then redirected the client to
-//!    the same leader. So the leader is alive.
+//! 1. A follower has held a request that reported the leader as unresponsive, and has then
+//!    redirected the client to the same leader. So the leader is alive.
 //! 2. The client has no connection to the leader, or the leader has not responded to a status
-//!    request within [`LEADER_HEDGE_DELAY`]. A busy leader responds to that without waiting for a
-//!    disk or another node, unless its log is full. It then rejects relayed writes.
+//!    request within [`LEADER_HEDGE_DELAY`]. Even a busy leader responds to a status request
+//!    without waiting for a disk or another node. The exception is a leader whose log is full, and
+//!    that leader rejects relayed writes.
 //!
 //! Any response or server hello from the leader ends the detour, and so does a new leader.
 
@@ -45,8 +47,9 @@ impl KnownNodes {
         }) && !self.leaders().any(is_rejected)
     }
 
-    /// Returns an open connection on which a request reaches the leader, and the report that it
-    /// must carry.
+    /// Returns an open connection on which a request reaches the leader. If the connection leads to
+    /// a follower, also returns the `UnresponsiveLeader` option that makes the follower relay the
+    /// request.
     pub(in crate::core) fn path_to_leader(&self) -> Option<(LinkId, Option<UnresponsiveLeader>)> {
         let (Some(id), Some(_)) = (self.leader, self.detour) else {
             return Some((self.leader_link()?, None));
@@ -57,8 +60,8 @@ impl KnownNodes {
         Some((link, Some(UnresponsiveLeader { id, term: self.leader_term, relay: true })))
     }
 
-    /// Returns the indexes of the leader's addresses if it is time to try them again, and schedules
-    /// the next try.
+    /// Returns the indexes of the leader's addresses if it is time to try reaching the leader
+    /// directly again, and schedules the next try. Otherwise returns an empty list.
     pub(in crate::core) fn take_leader_checks(&mut self, now: Instant) -> Vec<usize> {
         let Some(detour) = self.detour.as_mut().filter(|detour| detour.check_at <= now) else {
             return Vec::new();

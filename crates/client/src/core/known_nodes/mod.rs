@@ -40,7 +40,7 @@ pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
 /// How long a dial, or a connection to a nearby node with an overdue response, may go without any
 /// progress before the dispatcher dials again.
 pub const GIVE_UP: Duration = Duration::from_secs(1);
-/// The longest round trip that the timeout of a connection allows for.
+/// The longest round-trip time that is taken into account when computing a connection's timeout.
 const MAX_ROUND_TRIP: Duration = Duration::from_secs(2);
 
 /// The error text for when the leader's advertised address connects to a node with a different id.
@@ -70,10 +70,11 @@ pub(super) enum LinkState {
 /// Why an open connection takes no more attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Closing {
-    /// Writing to it failed. The driver reports its loss next.
+    /// Writing to the connection failed. The dispatcher's owner reports the loss of the connection
+    /// next.
     Broken,
-    /// It is closed, for this reason, once no call awaits a response on it. Closing it earlier
-    /// would make the outcomes of those calls unknown.
+    /// The connection will be closed once no call awaits a response on it, and the text gives the
+    /// reason. Closing it earlier would make the outcomes of those calls unknown.
     Draining(&'static str),
 }
 
@@ -86,12 +87,13 @@ pub(super) struct KnownNode {
     /// Whether the address is one of the caller's endpoints. Other addresses are added and removed
     /// as the members change.
     pub(super) given: bool,
-    /// Whether the node serves in place of a proxy's endpoints, none of which is a member.
+    /// Whether the node serves the requests that normally go only to the caller's endpoints. This
+    /// is set in a proxy once none of its endpoints is a member.
     replaces_endpoints: bool,
     pub(super) id: Option<NodeId>,
     pub(super) link: LinkState,
-    /// A dial that has timed out, but stays open beside the later ones because it may only be slow.
-    /// The first of them to succeed becomes `link`, so this is `None` while the node is connected.
+    /// A dial that has timed out, but stays open beside later dials because it may only be slow.
+    /// The first dial to succeed becomes `link`, so this is `None` while the node is connected.
     overdue_dial: Option<OverdueDial>,
     /// An upper limit of the connection's round trip: the shortest time that its dial or any
     /// response has taken.
@@ -103,8 +105,9 @@ pub(super) struct KnownNode {
     /// if the caller gave the address but the cluster's member list does not contain it.
     needs_check: bool,
     demoted_until: Instant,
-    /// Whether the node has known no leader or has let a request become overdue, and has not shown
-    /// since that it serves linearizable reads. A server hello or a status does not show that.
+    /// Whether reads should avoid the node, because it knew no leader or let a request become
+    /// overdue. It is cleared when the node shows that it serves linearizable reads, which a server
+    /// hello or a status does not show.
     holds_reads: bool,
     /// When to check whether an avoided node can serve reads again.
     recheck_at: Instant,
@@ -120,7 +123,8 @@ pub(super) struct KnownNode {
     /// When a response or part of a message last arrived from the node, blocked output was last
     /// written, or a dial last completed a step.
     pub(super) progress_at: Instant,
-    /// When the node may next be asked for a sign of life because a response is overdue.
+    /// The earliest time at which an overdue response may cause another status request, which
+    /// checks that the node is alive.
     next_check: Instant,
     /// When bytes of a request or of its response last moved. The frames of a watch do not count,
     /// because a node sends them even if no request reaches it.
@@ -130,8 +134,8 @@ pub(super) struct KnownNode {
     pub(super) last_error: Option<LastError>,
     /// The leader that this node reported most recently.
     follows: Option<NodeId>,
-    /// The leader that this node redirected the client to, if the address given for that leader is
-    /// this node's address. A stale DNS name can cause that.
+    /// The id of the leader, if this node redirected the client to that leader but gave its own
+    /// address for it. A stale DNS name can cause that.
     pub(super) hides: Option<NodeId>,
 }
 
@@ -185,8 +189,8 @@ impl KnownNodes {
 
     /// Returns the sort key that decides which node is tried first; lower is better. Prefers nodes
     /// that have not failed recently. For a leader-only request, it then prefers the leader. Next
-    /// come the nodes that are not avoided and, for a leader-only request, those that are
-    /// connected. During a detour, the leader comes last.
+    /// come the nodes that `is_avoided` does not exclude and, for a leader-only request, those that
+    /// are connected. While followers relay requests to the leader, the leader itself comes last.
     pub(super) fn rank(&self, index: usize, route: Route, now: Instant) -> impl Ord {
         let node = &self.nodes[index];
         let to_leader = route == Route::Leader;
@@ -318,7 +322,8 @@ impl KnownNodes {
         node.named_cluster = hello.cluster.is_some();
         node.follows = hello.leader;
         if hello.leader.is_some() {
-            // The dial may have been the first half of a recheck.
+            // The node may have been dialled to check whether it serves reads again. Let that check
+            // follow immediately.
             node.recheck_at = Instant::ZERO;
         }
         node.hides.take_if(|hidden| *hidden == hello.node);
@@ -342,10 +347,10 @@ impl KnownNodes {
         }
     }
 
-    /// Returns whether `hello` names a different leader although the first node that responded
-    /// leads a single-node cluster. That first node must then be running from an outdated data
-    /// directory. A hello with an earlier term proves nothing, because a removed node may still
-    /// name its last leader.
+    /// Returns whether the first node that responded leads a single-node cluster, but `hello` names
+    /// a different leader. That first node must then be running from an outdated data directory. A
+    /// hello with an earlier term proves nothing, because a removed node may still name its last
+    /// leader.
     fn follows_rival(&self, hello: &ServerHello) -> bool {
         let leaders = self.lone_leader.zip(hello.leader);
         leaders.is_some_and(|((lone, term), leader)| leader != lone && hello.term >= term)
@@ -488,8 +493,8 @@ impl KnownNodes {
         self.leaders().find(|node| node.is_up())?.link.id()
     }
 
-    /// Returns whether to ask node `index` for a sign of life, and if so, allows no other check
-    /// before `next`.
+    /// Returns whether it is time to check with a status request that node `index` is alive. If so,
+    /// allows no other check before `next`.
     pub(super) fn take_check(&mut self, index: usize, now: Instant, next: Instant) -> bool {
         let is_due = self.nodes[index].next_check <= now;
         if is_due {
@@ -545,7 +550,7 @@ impl KnownNodes {
         node.follows = leader.as_ref().map(|leader| leader.id);
         node.hides = None;
         let Some(leader) = leader.filter(|leader| Some(leader.id) != node.id) else { return false };
-        // A stale DNS name can make the leader's address lead to this node.
+        // The redirect gives this node's address for the leader, which a stale DNS name can cause.
         if node.address == leader.address {
             node.hides = Some(leader.id);
         }
@@ -619,9 +624,10 @@ impl KnownNodes {
     /// Records that `leader` served a request that only a leader can serve. Returns whether that is
     /// new information.
     ///
-    /// The node may have been deposed since, so the response does not give its term. But each term
-    /// has at most one leader. So if the known term is still `term_before`, as it was when the
-    /// request was sent, a different leader must have a later term.
+    /// The node may have been deposed since, so the response does not give the term in which it
+    /// led. But each term has at most one leader. `term_before` is the term of the known leader
+    /// when the request was sent. If that is still the known term, a different leader must have a
+    /// later one.
     pub(super) fn on_led(&mut self, leader: NodeId, term_before: Term) -> bool {
         if self.leader == Some(leader) || self.leader_term != term_before {
             return false;
@@ -724,8 +730,9 @@ impl KnownNode {
         self.round_trip = self.round_trip.min(took);
     }
 
-    /// Returns how long the connection may make no progress while a response is overdue. A check
-    /// for a sign of life is sent after half of [`GIVE_UP`], and needs a round trip.
+    /// Returns how long the connection may make no progress while a response is overdue. This
+    /// leaves time for the status request that checks whether the node is alive, which is sent
+    /// after half of [`GIVE_UP`] and needs a round trip.
     pub(super) fn stall_timeout(&self) -> Duration {
         GIVE_UP.max(GIVE_UP / 2 + self.round_trip * 2)
     }

@@ -1,4 +1,5 @@
-//! Keeps a dial that has timed out open beside the later ones, because it may only be slow.
+//! Keeps a dial that has timed out open beside later dials to the same node, because it may only be
+//! slow. This is called an *overdue dial*.
 //!
 //! After a partition, only a new dial succeeds promptly. But over a long round trip, or with a slow
 //! name server, every new dial would time out too. A node therefore has up to two dials, and the
@@ -8,8 +9,8 @@ use kvstore_core::time::{Duration, Instant};
 
 use super::{KnownNode, KnownNodes, LinkId, LinkState};
 
-/// How long an overdue dial may go without progress. A lookup takes 5 s for each name server that
-/// is down.
+/// How long an overdue dial may go without progress. It is long because a DNS lookup takes 5 s for
+/// each name server that is down.
 const TIMEOUT: Duration = Duration::from_secs(12);
 
 /// A dial that counts as failed, but is still open.
@@ -21,8 +22,9 @@ pub(super) struct OverdueDial {
 }
 
 impl KnownNodes {
-    /// Keeps `link` as an overdue dial if it is a dial, and its node has no overdue one yet.
-    /// Returns whether it does. The caller must report the failure of the dial next.
+    /// Keeps `link` open as an overdue dial, if it is still being dialled and its node has no
+    /// overdue dial yet. Returns whether the link is kept. The caller must report the failure of
+    /// the dial next.
     pub(in crate::core) fn keep_overdue(&mut self, link: LinkId) -> bool {
         let Some(index) = self.by_link(link) else { return false };
         let node = &mut self.nodes[index];
@@ -55,7 +57,8 @@ impl KnownNodes {
         }
     }
 
-    /// Forgets `link` if it is an overdue dial, and returns the index of its node.
+    /// Forgets `link` and returns the index of its node, if the link is an overdue dial. Otherwise
+    /// returns `None`.
     pub(in crate::core) fn forget_overdue(&mut self, link: LinkId) -> Option<usize> {
         let index = self.nodes.iter().position(|node| node.is_overdue(link))?;
         self.nodes[index].overdue_dial = None;

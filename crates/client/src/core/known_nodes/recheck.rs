@@ -2,10 +2,10 @@
 //! it can.
 //!
 //! A node that is cut off from its peers still responds, but only after holding each request for
-//! 150 ms. Demoting it would not help, because its rejection ends the demotion. And if a demotion
-//! simply ran out, one read would wait for a frozen node every few seconds. A node that lags, or
-//! whose messages do not reach the leader, holds reads without rejecting them, and responds
-//! normally to everything else.
+//! 150 ms. A node that lags, or whose messages do not reach the leader, holds reads without
+//! rejecting them, and responds normally to everything else. Demoting such nodes (trying them last
+//! for a while) is not enough, because any response ends a demotion. A demotion also expires, so
+//! one read would wait for a frozen node every few seconds.
 
 use kvstore_core::time::Instant;
 
@@ -23,8 +23,8 @@ impl KnownNodes {
         self.nodes[index].holds_reads = false;
     }
 
-    /// Returns an avoided node that reads would prefer to node `used`, if its check is due.
-    /// Schedules its next one.
+    /// Returns the index of a node that reads avoid but would otherwise prefer to node `used`, if
+    /// it is time to check that node again. Schedules the next check.
     pub(in crate::core) fn take_recheck(&mut self, used: usize, now: Instant) -> Option<usize> {
         let is_due = |node: &KnownNode| node.is_avoided(Route::Any) && node.recheck_at <= now;
         let index = self.nodes[..used].iter().position(is_due)?;

@@ -8,14 +8,15 @@ use super::{KnownNode, KnownNodes};
 use crate::core::error::Error;
 
 /// How long another cluster must hold the addresses of the dispatcher's cluster before the
-/// dispatcher fails with [`Error::ClusterReplaced`]. It lets the dispatcher outlast a restart of
-/// its cluster next to a stray node.
+/// dispatcher fails with [`Error::ClusterReplaced`]. The delay lets the dispatcher survive a
+/// restart of its cluster while an unrelated node runs at one of its addresses.
 pub const REPLACEMENT_DELAY: Duration = Duration::from_secs(5);
 
 impl KnownNodes {
-    /// Fails the client with [`Error::ClusterReplaced`] if its cluster has been displaced for
-    /// [`REPLACEMENT_DELAY`], and a dial to every known address has failed after that. Time alone
-    /// proves nothing, because an idle client may not have dialled the other members.
+    /// Fails the client with [`Error::ClusterReplaced`] if another cluster has held its cluster's
+    /// addresses for [`REPLACEMENT_DELAY`], and a dial to every known address has failed after
+    /// that. Time alone proves nothing, because an idle client may not have dialled the other
+    /// members.
     pub(super) fn check_for_replacement(&mut self, now: Instant) {
         if self.is_proxy {
             return;

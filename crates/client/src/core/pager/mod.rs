@@ -19,15 +19,17 @@ use super::dispatcher::{CallResult, Completion};
 use super::{Error, Rejection, Reply};
 use crate::core::Result;
 
-/// How often a read starts again because the revision of its first response is no longer available.
+/// How many times a read may start again because the revision of its first response is no longer
+/// available.
 const MAX_RESTARTS: u32 = 3;
 
 /// Reads a result of any size, with as many requests as that takes. It does no I/O: send its
 /// [`request`](Self::request) and pass the result to [`on_result`](Self::on_result), until that
 /// returns the whole response.
 ///
-/// The response is what a node would send if responses and its work had no limit. For a range with
-/// a limit, the pager holds at most twice that many pairs and one page.
+/// The assembled response is what a node would send if it limited neither the size of a response
+/// nor the work per request. For a range with a limit, the pager holds at most twice that many
+/// pairs, plus one page.
 #[derive(Debug)]
 pub struct Pager {
     state: State,
@@ -42,9 +44,11 @@ pub struct Pager {
 enum State {
     /// A range. It has a pager once a node has responded with less than its whole result.
     Range { range: Range, pager: Option<Box<RangePager>> },
-    /// A read-only transaction. It has a pager once a node has responded with an outline.
+    /// A read-only transaction. It has a pager once a node has responded with an `Outline`, which
+    /// describes results that are too large for one response.
     Read { txn: Txn, pager: Option<Box<TxnPager>> },
-    /// A transaction that has been applied, with the flag of its [`ResponseBody::Written`].
+    /// A transaction that has been applied, with the `cached` flag of its
+    /// [`ResponseBody::Written`].
     Written { pager: Box<TxnPager>, cached: bool },
     /// A lease, with the keys that have been listed and their size in bytes.
     Lease { id: LeaseId, keys_from: Option<Bytes>, keys: Vec<Bytes>, bytes: usize },
@@ -72,11 +76,12 @@ impl Pager {
         Self::new(State::Lease { id, keys_from: keys.then(Bytes::new), keys: Vec::new(), bytes: 0 })
     }
 
-    /// Takes the `response` to a write of `operation`. Returns the whole response, or a pager that
-    /// reads it if the outcome is an [`Outcome::Outline`].
+    /// Handles the `response` to a write of `operation`. If the outcome is an [`Outcome::Outline`],
+    /// whose results must still be fetched, returns a pager that reads them. Otherwise returns the
+    /// whole response.
     ///
     /// # Errors
-    /// [`Error::Unknown`] if the outline does not match the operation.
+    /// [`Error::Unknown`] if the `Outline` does not match the operation.
     pub fn after_write(
         operation: &Operation,
         response: Completion,
@@ -151,9 +156,9 @@ impl Pager {
     /// that needs another request. The pager must not be used after a response or an error.
     ///
     /// # Errors
-    /// After a write, only [`Error::ResultsLost`]. Otherwise the error of the request, unless other
-    /// requests can avoid it, or [`Rejection::Busy`] if the history dropped the revision of four
-    /// attempts in a row.
+    /// After a write, the only error is [`Error::ResultsLost`]. A read returns the error of its
+    /// request, unless the pager can continue with different requests. It returns
+    /// [`Rejection::Busy`] if four attempts in a row failed because their revision was compacted.
     pub fn on_result(&mut self, result: CallResult) -> Result<Option<Completion>> {
         if let Ok(reply) = &result {
             self.first.get_or_insert(reply.header());
@@ -163,8 +168,9 @@ impl Pager {
             Err(Error::Store(StoreError::FutureRevision { .. })) if self.is_committed => {
                 Err(Error::NoLeader)
             }
-            // The caller may not have named that revision. A future one comes from a lagging node,
-            // in a stale read.
+            // The first page's revision is unavailable, so start again: the caller may not have
+            // asked for that revision. `FutureRevision` occurs if a stale read reaches a lagging
+            // node.
             Err(Error::Store(StoreError::Compacted { .. } | StoreError::FutureRevision { .. }))
                 if self.first.is_some() && !self.is_committed =>
             {

@@ -22,13 +22,14 @@ pub(super) struct Part {
 
 /// A range that is being read.
 ///
-/// A node continues only from a key, and examines a limited number of keys per request. So if a
-/// range in another order exceeds a page, or a node finds sorting or filtering it too expensive,
-/// the pager reads the pairs in key order and does that work itself.
+/// A node can resume a range only from a key, and examines a limited number of keys per request. So
+/// the pager reads the pairs in key order, and sorts or filters them itself, in two cases: a range
+/// that is not sorted by key exceeds one page, or a node finds sorting or filtering it too
+/// expensive.
 ///
 /// Invariants:
 /// - `parts` are disjoint, and in the order in which they are read.
-/// - Between pages, `pairs` has at most twice as many elements as a limit allows.
+/// - If the range has a limit, `pairs` has at most twice that many elements between pages.
 #[derive(Debug)]
 pub(crate) struct RangePager {
     /// The range that the caller asked for. `parts` replace its keys and revision.
@@ -37,7 +38,8 @@ pub(crate) struct RangePager {
     parts: VecDeque<Part>,
     /// Whether `count` includes the first of `parts`.
     is_counted: bool,
-    /// Whether a page has been read, so that a node may have held its revision.
+    /// Whether a page has been read. Later pages are requested with `ResultPage`, because a node
+    /// may be retaining the first page's revision for them.
     has_begun: bool,
     sorts_locally: bool,
     filters_locally: bool,
@@ -111,7 +113,8 @@ impl RangePager {
         if self.sorts_locally || self.filters_locally {
             page.limit = 0;
         } else if page.limit != 0 {
-            // After the limit, one more pair shows whether the result is truncated.
+            // Once the limit is reached, ask for one more pair, which shows whether the result is
+            // truncated.
             page.limit = page.limit.saturating_sub(self.matched).max(1);
         }
         page
@@ -179,7 +182,8 @@ impl RangePager {
         if is_plain || error != Error::Store(StoreError::TooExpensive) {
             return Err(error);
         }
-        // For a page in key order without filters, a node examines no other keys.
+        // Sort and filter locally. An unfiltered page in key order is cheap, because a node
+        // examines only the keys that it returns.
         self.sorts_locally = self.range.sort != SortTarget::Key;
         self.filters_locally = true;
         Ok(())
@@ -190,8 +194,8 @@ impl RangePager {
         self.is_done() || !self.sorts_locally && !self.pairs.is_empty()
     }
 
-    /// Takes the pairs that have been read since the last call. It requires
-    /// [`has_output`](Self::has_output).
+    /// Takes the pairs that have been read since the last call. Call it only if
+    /// [`has_output`](Self::has_output) is true.
     pub(crate) fn take(&mut self) -> RangeResult {
         self.bytes = 0;
         let more = !self.is_done() || self.matched > self.limit();
@@ -209,8 +213,8 @@ impl RangePager {
         }
         self.matched += 1;
         if self.sorts_locally || self.filters_locally {
-            // A pair is a slice of its page, and would keep the discarded pairs around it in
-            // memory.
+            // Copy the pair, because it is a slice of its page's buffer, and would keep the
+            // discarded pairs around it in memory.
             pair.key = Bytes::copy_from_slice(&pair.key);
             pair.value = Bytes::copy_from_slice(&pair.value);
         }

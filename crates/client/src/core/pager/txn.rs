@@ -1,9 +1,10 @@
-//! Reads the pairs that the outline of a transaction's result omits.
+//! Reads the results of a transaction that are too large for one response. The node then returns
+//! only an *outline*: the results without their key-value pairs.
 //!
 //! A transaction changes each key at most once. So an operation sees a key as it is after the
 //! transaction if an earlier operation wrote it, and otherwise as it was before. The previous pairs
 //! of a put or a delete are what a range in its place would see. Every result can therefore be read
-//! from those two revisions.
+//! from the revisions before and after the transaction.
 
 use std::collections::VecDeque;
 
@@ -52,7 +53,7 @@ pub(super) struct TxnPager {
     outline: TxnResult,
     before: Revision,
     after: Revision,
-    /// The operations after the current one, without nested transactions themselves.
+    /// The operations after the current one. A nested transaction is replaced by its operations.
     later: VecDeque<Access>,
     /// The writes up to and including the current operation, sorted by their start. They are
     /// disjoint, because deletes that touch are merged.
@@ -64,10 +65,11 @@ pub(super) struct TxnPager {
 }
 
 impl TxnPager {
-    /// Starts to complete `outline`, which a node returned for `txn` with `revision`.
+    /// Creates a pager that reads the pairs missing from `outline`, the result that a node returned
+    /// for `txn` at `revision`.
     ///
     /// # Errors
-    /// Fails if the outline does not have the shape of the transaction.
+    /// Fails if `outline` does not match the operations of `txn`.
     pub(super) fn new(txn: &Txn, outline: TxnResult, revision: Revision) -> Result<Self> {
         let mut later = VecDeque::new();
         list_accesses(txn, &outline, &mut later).ok_or_else(Error::unexpected_result)?;
@@ -104,7 +106,7 @@ impl TxnPager {
     /// Handles the result of [`next_page`](Self::next_page).
     ///
     /// # Errors
-    /// As for a [`RangePager`].
+    /// Fails in the same cases as a [`RangePager`].
     pub(super) fn on_result(&mut self, result: CallResult) -> Result<()> {
         self.current.as_mut().expect("the results are incomplete").on_result(result)?;
         self.advance();
@@ -139,8 +141,8 @@ impl TxnPager {
         }
     }
 
-    /// Adds a write to `written`. With merged deletes, the work of [`parts`](Self::parts) is in
-    /// proportion to its result.
+    /// Adds a write to `written`, and merges deletes that touch. Merging keeps the work of
+    /// [`parts`](Self::parts) proportional to the number of parts that it returns.
     fn record(&mut self, written: Written) {
         let at = self.written.partition_point(|other| other.keys.start < written.keys.start);
         self.written.insert(at, written);
@@ -156,8 +158,9 @@ impl TxnPager {
         }
     }
 
-    /// Splits the keys of a range at the writes so far, and leaves out what they deleted. The
-    /// writes do not affect a range that names its revision.
+    /// Splits a range into parts that can each be read at one revision. Keys that earlier
+    /// operations put are read after the transaction, keys that they deleted are left out, and all
+    /// others are read before it. A range that names its revision is not split.
     fn parts(&self, Range { keys, revision, .. }: &Range) -> Vec<Part> {
         if *revision != Revision(0) {
             return vec![Part { keys: keys.clone(), revision: *revision }];

@@ -10,7 +10,7 @@ use kvstore_protocol::client::{Event, KeyRange, RequestBody};
 /// this by one revision, because it always finishes a revision that it has begun.
 pub(super) const WINDOW_BYTES: u32 = 1 << 20;
 /// The most bytes of events that a watch buffers. Only a single revision of this size, or a node
-/// that ignores its credit, can reach it.
+/// that ignores the watch's flow control, can reach it.
 const MAX_BUFFERED_BYTES: u64 = 1 << 30;
 
 /// Where a watch starts, and what its events contain.
@@ -54,7 +54,8 @@ pub(super) struct Cursor {
     complete: Option<Revision>,
     buffer: VecDeque<Changes>,
     pub(super) buffered_bytes: u64,
-    /// The credit that the node will have left once everything in flight has arrived.
+    /// The credit (bytes of events that the node may still send) that will be left once everything
+    /// in flight has arrived.
     credit: i64,
 }
 
@@ -135,19 +136,20 @@ impl Cursor {
         self.peek()?;
         let changes = self.buffer.pop_front()?;
         self.buffered_bytes -= bytes_of(&changes);
-        // Each of thousands of watches could otherwise keep the capacity of its longest backlog.
+        // Shrink the buffer, or each of thousands of watches could keep the capacity of its longest
+        // backlog.
         if self.buffer.is_empty() {
             self.buffer.shrink_to(16);
         }
         Some(changes)
     }
 
-    /// Returns the credit to grant for the events that the consumer has taken, once that is half a
-    /// window.
+    /// Returns how many more bytes the node may send because the consumer has taken events. Returns
+    /// `None` until that is at least half of `WINDOW_BYTES`.
     pub(super) fn grant(&mut self) -> Option<u32> {
         let missing = i64::from(self.free_bytes()).saturating_sub(self.credit);
-        // A node that has overdrawn its credit must not get the difference back while the buffer is
-        // full.
+        // Grant nothing while the buffer is full, even if the node has overdrawn its credit and
+        // `missing` is therefore large.
         if self.free_bytes() == 0 || missing < i64::from(WINDOW_BYTES / 2) {
             return None;
         }
@@ -174,9 +176,9 @@ pub(super) enum EventsError {
     TooLarge(String),
 }
 
-/// Moves the keys and values of `events` into one allocation of their size. As slices of the
-/// connection's read buffers, unread events would also keep their unused space and the frames of
-/// other requests.
+/// Copies the keys and values of `events` into one allocation of exactly their size. Otherwise they
+/// are slices of the connection's read buffers, and unread events would keep those whole buffers in
+/// memory.
 fn pack(events: &mut [Event]) {
     let pairs = events
         .iter_mut()

@@ -35,9 +35,10 @@ use super::known_nodes::LinkId;
 /// How long a connection with streams may be silent before its node counts as frozen or
 /// unreachable. A healthy node sends a progress notice every 100 ms.
 const SILENCE_LIMIT: Duration = Duration::from_millis(300);
-/// The most calls in progress for watches that have no deadline. A node stops reading from a
-/// connection at 1,024 unanswered requests, so more would only block other calls. They would also
-/// time out and be repeated, so that resuming many watches would take more than linear time.
+/// The maximum number of concurrent calls that create streams for watches without a deadline. A
+/// node stops reading from a connection at 1,024 unanswered requests, so more would only block
+/// other calls. They would also time out and be repeated, so that resuming many watches would take
+/// more than linear time.
 const MAX_CALLS: usize = 512;
 /// The minimum time between two calls of one watch, so that nodes that end every stream cause no
 /// busy loop.
@@ -54,8 +55,8 @@ pub(super) struct StreamId {
     pub(super) request: u64,
 }
 
-/// Invariant: a watch with an `error` has no `stream`. If it has neither, a call to create a stream
-/// is due or in progress.
+/// The state of one watch. Invariant: a watch with an `error` has no `stream`. If it has neither, a
+/// call to create a stream is due or in progress.
 #[derive(Debug)]
 struct Watch {
     cursor: Cursor,
@@ -74,7 +75,7 @@ struct Watch {
     is_reopened: bool,
     /// How many progress notices the stream's connection had received when the stream was created.
     notices_before: u64,
-    /// The earliest time for the next call.
+    /// The earliest time for the watch's next call to create a stream.
     next_call: Instant,
     /// Whether the caller has asked for progress and no node has responded yet.
     awaits_progress: bool,
@@ -86,9 +87,9 @@ struct LinkStreams {
     by_request: BTreeMap<u64, WatchId>,
     heard_at: Instant,
     notices: Notices,
-    /// The watches that hold part of a revision, with the bytes that they buffer. A notice visits
-    /// only these, since it may complete that revision. The other watches look up the notices when
-    /// they need their position.
+    /// The watches that have received only part of a revision, with the bytes that they buffer. A
+    /// progress notice updates only these, since it may complete that revision. The other watches
+    /// look up the notices when they need their position.
     partial: BTreeMap<WatchId, u64>,
 }
 
@@ -114,11 +115,13 @@ pub struct Watches {
     outbox: VecDeque<(WatchId, LinkId, RequestBody)>,
     /// The watches that have something new for their consumer.
     updated: BTreeSet<WatchId>,
-    /// Whether the only node is in this process. A stream then outlasts [`SILENCE_LIMIT`].
+    /// Whether the only node is in this process. A stream is then kept even if nothing arrives for
+    /// [`SILENCE_LIMIT`].
     pub(super) is_node_local: bool,
 }
 
-/// The consumer's side. The methods that take a [`WatchId`] panic if that watch has been cancelled.
+/// The methods for the consumer of the changes. Those that take a [`WatchId`] panic if that watch
+/// has been cancelled.
 impl Watches {
     pub(super) fn open(
         &mut self,
@@ -147,13 +150,15 @@ impl Watches {
         }
     }
 
-    /// Requests every stream of a watch that has just been opened on behalf of `caller`.
+    /// Makes the watch request all of its streams on behalf of `caller`. Call this right after
+    /// opening the watch.
     pub fn set_caller(&mut self, id: WatchId, caller: Requester) {
         self.get_mut(id).caller = caller;
     }
 
-    /// Declares that a watch that has just been opened continues a cancelled one. If a node has too
-    /// many watches, it then keeps trying, as after a failover, and does not fail.
+    /// Declares that a watch that has just been opened continues a cancelled one. If a node rejects
+    /// it for having too many watches, the watch then keeps trying, as after a failover, instead of
+    /// failing.
     pub fn mark_reopened(&mut self, id: WatchId) {
         self.get_mut(id).is_reopened = true;
     }
@@ -172,9 +177,9 @@ impl Watches {
     /// call [`pull`](super::dispatcher::Dispatcher::pull) afterwards if
     /// [`has_requests`](Self::has_requests) is true.
     ///
-    /// A watch whose changes are not taken buffers about 1 MiB, plus at most one revision. It
-    /// delays no events, but other watches may report progress 500 ms late, or later if there are
-    /// tens of thousands.
+    /// A watch whose changes are not taken buffers about 1 MiB, plus at most one revision. It does
+    /// not delay the events of other watches. But they may report progress 500 ms late, or later if
+    /// there are tens of thousands of watches.
     ///
     /// # Errors
     /// Returns the error that ended the watch, once all earlier revisions have been taken.
@@ -191,8 +196,8 @@ impl Watches {
         Ok(changes)
     }
 
-    /// Asks the watch's node up to which revision it has sent all events. The watch is reported as
-    /// updated when the response arrives.
+    /// Asks the watch's node up to which revision it has sent all events. `next_updated` returns
+    /// the watch when the response arrives.
     pub fn request_progress(&mut self, id: WatchId) {
         let watch = self.get_mut(id);
         watch.awaits_progress = true;
@@ -202,7 +207,7 @@ impl Watches {
     }
 
     /// Returns the position and state of a watch. The position of an idle watch rises about every
-    /// 100 ms, without the watch being reported as updated.
+    /// 100 ms, without `next_updated` returning the watch.
     #[must_use]
     pub fn status(&self, id: WatchId) -> WatchStatus {
         let watch = &self.all[&id];
@@ -268,7 +273,7 @@ pub struct WatchStatus {
     pub error: Option<Error>,
 }
 
-/// The dispatcher's side.
+/// The methods for the dispatcher.
 impl Watches {
     /// Returns a watch that needs a new stream, with the request and its deadline, if it has one.
     pub(super) fn next_call(
@@ -290,7 +295,8 @@ impl Watches {
         Some((id, request, watch.create_by))
     }
 
-    /// Returns when the next call may start, unless one ends earlier.
+    /// Returns when the next call to create a stream may start. The end of another such call can
+    /// make that time earlier.
     fn next_call_at(&self) -> Instant {
         match self.due.first() {
             _ if !self.urgent.is_empty() => Instant::ZERO,
@@ -300,7 +306,8 @@ impl Watches {
     }
 
     /// Records that a node has rejected an attempt of the watch's call as busy. The call continues,
-    /// but no longer delays other watches, whose callers may still have a share of that node.
+    /// but no longer counts against `MAX_CALLS`. It must not delay other watches, because the node
+    /// may still have capacity for their callers.
     pub(super) fn on_busy(&mut self, id: WatchId) {
         self.calling.remove(&id);
     }
@@ -340,7 +347,8 @@ impl Watches {
         silences.fold(self.next_call_at(), Instant::min)
     }
 
-    /// Returns when the watches leave a connection on which nothing more arrives.
+    /// Returns when the watches will move to another node if nothing more arrives on the connection
+    /// of `streams`.
     fn leaves_at(&self, streams: &LinkStreams) -> Instant {
         if self.is_node_local { Instant::MAX } else { streams.heard_at + SILENCE_LIMIT }
     }
@@ -459,7 +467,8 @@ impl Watches {
         }
     }
 
-    /// Returns the highest progress notice that applies to the watch's current stream.
+    /// Returns the highest revision among the progress notices that apply to the watch's current
+    /// stream.
     fn noticed(&self, id: WatchId) -> Option<Revision> {
         self.links.get(&self.link_of(id)?)?.notices.highest_after(self.all[&id].notices_before)
     }

@@ -1,21 +1,23 @@
-//! The progress notices of one connection, stored so that a notice does not have to visit its
-//! watches.
+//! The progress notices of one connection. They are stored once, so that a notice does not have to
+//! update every watch on the connection.
 
 use kvstore_core::types::Revision;
 
 /// The most notices that are kept. Ignoring one is safe, because it only delays progress.
 const MAX_KEPT: usize = 64;
 
-/// A notice applies to the streams that were created before it, and may be lower than an earlier
-/// one. So a stream remembers [`count`](Self::count) at its creation, and looks up the highest
-/// notice since then.
+/// The progress notices of one connection. A notice applies to the streams that were created before
+/// it, and its revision may be lower than that of an earlier notice. So a stream remembers
+/// [`count`](Self::count) at its creation, and looks up the highest revision among the notices
+/// since then.
 ///
 /// Invariant: in `kept`, the numbers ascend and the revisions descend.
 #[derive(Debug, Default)]
 pub(super) struct Notices {
     /// How many notices have arrived.
     pub(super) count: u64,
-    /// The number and the revision of each notice that is higher than all later ones.
+    /// The number and the revision of each notice whose revision is higher than those of all later
+    /// notices.
     kept: Vec<(u64, Revision)>,
 }
 

@@ -7,7 +7,7 @@
 //!
 //! Each call is counted by the process that its caller is connected to: a node or a gateway. Only
 //! that process knows the caller's address, and sees the call once, however it is relayed, retried,
-//! paged or batched afterwards. Neither process counts unless it has been asked within
+//! paged or batched afterwards. A process counts only if it has been asked for a report within
 //! [`SAMPLING_TIMEOUT`]. A node keeps the latest reports, and `kv_client` adds up those of all
 //! members.
 //!
@@ -23,11 +23,12 @@ pub use tally::{Census, Labels, MAX_ROWS, Name, Tally};
 
 pub use super::prefix::prefix_of;
 
-/// A node or gateway stops counting once it has not been asked for this long.
+/// A node or gateway stops counting its load once it has not been asked for a report for this long.
 pub const SAMPLING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest time between two reports of a node or gateway, however often it is asked.
 pub const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// The largest encoding of a [`LoadReport`], in bytes. One with full tables is smaller.
+/// The limit on the encoded size of a [`LoadReport`], in bytes. Even a report with full tables is
+/// smaller.
 pub const MAX_REPORT_BYTES: usize = 160 << 10;
 
 /// The work that some callers have caused.
@@ -76,7 +77,8 @@ impl Load {
     }
 }
 
-/// The table that a [`Row`] belongs to. Each of the first three divides up the whole load.
+/// The table that a [`Row`] belongs to. `User`, `Address` and `Prefix` each divide up the whole
+/// load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Dimension {
     /// A row's name is that of a user, or is empty for the callers without one.
@@ -118,7 +120,7 @@ pub struct StoredReport {
     /// The address of the gateway that has sent the report, or `None` if the report is from the
     /// member itself. Any client can claim to be a gateway, so only this field is verified.
     pub sender: Option<[u8; 16]>,
-    /// The report. The node does not decode that of a gateway.
+    /// The encoded report. A node stores a gateway's report without decoding it.
     pub encoded: Bytes,
 }
 
@@ -130,7 +132,7 @@ pub struct LoadReports {
     /// Whether some of the requested reports are missing, because the node has dropped them or was
     /// not counting.
     pub has_gap: bool,
-    /// The requested reports. Those of one source are in order.
+    /// The requested reports. The reports of any one node or gateway are in order.
     pub reports: Vec<StoredReport>,
 }
 

@@ -55,16 +55,17 @@ pub struct Labels<'a> {
 /// The heaviest names of one dimension, found with the Space-Saving algorithm (Metwally, Agrawal
 /// and El Abbadi, "Efficient Computation of Frequent and Top-k Elements in Data Streams", 2005).
 ///
-/// A new name replaces the lightest row and inherits its weight, so that a series of newcomers
-/// cannot displace a name that keeps growing. It does not inherit the load, which moves to `other`.
-/// A row therefore never blames a name for the calls of another.
+/// When the table is full, a new name replaces the lightest row and inherits its weight, so that a
+/// series of new names cannot displace a name that keeps growing. The weight only decides which row
+/// is replaced next. The replaced row's `Load` moves to `other`, so a row never blames a name for
+/// the calls of another.
 ///
 /// Invariants: the three vectors have the same length, at most [`MAX_ROWS`]. The loads of the rows
 /// and `other` add up to all that was added.
 #[derive(Debug, Default)]
 struct Table {
-    /// The hash of each row's name. The hashes and the weights are apart from the rows, so that a
-    /// search reads few cache lines.
+    /// The hash of each row's name. The hashes and the weights are stored apart from the rows, so
+    /// that a search reads few cache lines.
     hashes: Vec<u32>,
     weights: Vec<u64>,
     rows: Vec<(Name, Load)>,
@@ -157,8 +158,8 @@ impl Tally {
         }
     }
 
-    /// Returns the rows of all tables, and empties them. Earlier load therefore never hides a
-    /// caller that has just become heavy.
+    /// Returns the rows of all tables, and empties them. Because each report starts from empty
+    /// tables, earlier load never hides a caller that has just become heavy.
     pub fn take_rows(&mut self) -> Vec<Row> {
         let mut rows = Vec::new();
         self.users.drain(Dimension::User, &mut rows);
@@ -169,11 +170,11 @@ impl Tally {
     }
 }
 
-/// Counts the open watches again and again, in steps that are short enough for an event loop. `Id`
-/// orders the watches.
+/// Counts the open watches repeatedly, in steps that are short enough for an event loop. `Id` is
+/// the type of the ids by which the watches are ordered.
 ///
-/// Visiting the watches finds those that were opened before the counting began, and makes opening
-/// or closing one cost nothing.
+/// The count visits every watch instead of tracking opens and closes. That finds the watches that
+/// were opened before the counting began, and makes opening or closing one cost nothing.
 #[derive(Debug)]
 pub struct Census<Id> {
     tally: Tally,
@@ -190,8 +191,9 @@ impl<Id> Default for Census<Id> {
 }
 
 impl<Id: Copy> Census<Id> {
-    /// Visits the next watches. `watches_after` lists those after an id, or all for `None`, in
-    /// order. `count` adds the load that it is given for one of them to the tally.
+    /// Visits up to `WATCHES_PER_STEP` more watches. `watches_after` must list, in order, the
+    /// watches after the given id, or all of them for `None`. `count` is called for each watch, and
+    /// must add the given load to the tally under that watch's labels.
     pub fn step<T, I: Iterator<Item = (Id, T)>>(
         &mut self,
         watches_after: impl FnOnce(Option<Id>) -> I,

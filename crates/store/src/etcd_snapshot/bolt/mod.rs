@@ -12,9 +12,9 @@
 //! bucket:          root page u64 | sequence u64 | a leaf page, if the root page is 0
 //! ```
 //!
-//! Numbers are little-endian. Pages 0 and 1 are meta pages, of which the valid one with the higher
-//! transaction counts. A leaf or branch has all its elements first, and then their keys and values
-//! in the same order. The entries of the root bucket are the other buckets.
+//! Numbers are little-endian. Pages 0 and 1 are meta pages; a reader uses the valid one with the
+//! higher transaction number. A leaf or branch has all its elements first, and then their keys and
+//! values in the same order. The entries of the root bucket are the other buckets.
 
 mod reader;
 mod writer;

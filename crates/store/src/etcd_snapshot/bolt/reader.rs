@@ -18,7 +18,7 @@ use crate::etcd_snapshot::EtcdSnapshotError as Error;
 /// The base-2 logarithms of the supported page sizes. bbolt uses the page size of the machine that
 /// created the file.
 const PAGE_SIZE_BITS: std::ops::RangeInclusive<u32> = 9..=24;
-/// The maximum size of a page with the further pages that it occupies, in bytes. It must fit in
+/// The maximum size in bytes of a page together with its overflow pages, which must all fit in
 /// memory. bbolt splits a large leaf once it has five entries, so this allows values of 64 MiB.
 const MAX_NODE_BYTES: u64 = 256 << 20;
 
@@ -185,8 +185,8 @@ impl<R: Read + Seek> BoltReader<R> {
         }
     }
 
-    /// Reads page `id` with the further pages that it occupies. The reference to it is at the
-    /// offset `referrer`.
+    /// Reads page `id` together with its overflow pages. `referrer` is the file offset of the
+    /// reference to this page, for error messages.
     fn read_page(&mut self, id: u64, referrer: u64) -> Result<Page, Error> {
         let Meta { page_bytes, page_count, .. } = self.meta;
         if id >= page_count {

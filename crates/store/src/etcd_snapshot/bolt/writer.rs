@@ -1,7 +1,7 @@
 //! Writes a bbolt database from front to back, without holding its content.
 //!
-//! The meta pages come first, and name the last page. So the writer reads every entry twice: once
-//! to lay out the pages, and once to encode them.
+//! The meta pages come first in the file, but contain the page count and the id of the last page.
+//! So the writer reads every entry twice: once to lay out the pages, and once to encode them.
 
 use std::ops::Range;
 
@@ -47,7 +47,7 @@ impl Bucket {
     }
 }
 
-/// A page, with the further pages that it occupies.
+/// A page, together with its overflow pages.
 struct Page {
     id: u64,
     content: Content,
@@ -56,9 +56,10 @@ struct Page {
 enum Content {
     Meta,
     FreeList,
-    /// These entries of the bucket at this position.
+    /// A leaf page. The fields are a position in `BoltWriter::buckets`, and the range of that
+    /// bucket's entries that the page holds.
     Leaf(usize, Range<usize>),
-    /// The parent of the pages at these positions.
+    /// A branch page, whose children are at these positions in `BoltWriter::pages`.
     Branch(Range<usize>),
 }
 
@@ -130,8 +131,8 @@ impl BoltWriter {
         let max_children = (PAGE_BYTES - PAGE_HEADER_BYTES) / (ELEMENT_BYTES + longest_key);
         let mut level = first_leaf..self.pages.len();
         while level.len() > 1 {
-            // Divide the children evenly, because bbolt panics when it deletes below a branch with
-            // only one.
+            // Divide the children evenly among the branches, because bbolt panics when it deletes a
+            // key below a branch that has only one child.
             let branches = level.len().div_ceil(max_children);
             let boundary = |branch: usize| level.start + level.len() * branch / branches;
             for branch in 0..branches {
@@ -141,7 +142,8 @@ impl BoltWriter {
         }
     }
 
-    /// Returns the value that refers to the bucket that was added last.
+    /// Returns the value that the root bucket stores for the bucket that was added last: its root
+    /// page and a sequence number of 0.
     fn last_bucket(&self) -> Vec<u8> {
         let root = self.pages.last().expect("a bucket has a page").id;
         [root, 0].map(u64::to_le_bytes).concat()

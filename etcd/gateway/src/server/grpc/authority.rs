@@ -170,7 +170,7 @@ impl AuthorityFilter {
             let (mask, is_literal, adds_entry) = match first {
                 0x80.. => (0x7f, false, false),
                 0x40.. => (0x3f, true, true),
-                // A new capacity of the table.
+                // A dynamic table size update, which is copied unchanged.
                 0x20.. => {
                     write_integer(0x20, 0x1f, read_integer(&mut fields, 0x1f)?, &mut kept);
                     continue;
@@ -198,8 +198,9 @@ impl AuthorityFilter {
         Some(kept)
     }
 
-    /// Returns the index that `h2` has for one of the caller's, and whether the entry is an
-    /// authority. Returns `None` if no table can be that long.
+    /// Converts an index into the caller's HPACK table to the index of the same entry in the table
+    /// of `h2`. Also returns whether the entry is an authority. Returns `None` if the index is too
+    /// high for any table.
     fn translate(&self, index: u32) -> Option<(u32, bool)> {
         let Some(distance) = index.checked_sub(NEWEST_INDEX) else {
             return Some((index, index == AUTHORITY_INDEX));
@@ -277,7 +278,7 @@ fn read_integer(bytes: &mut &[u8], mask: u8) -> Option<u32> {
 fn write_integer(tag: u8, mask: u8, value: u32, output: &mut Vec<u8>) {
     output.push(tag | value.min(mask.into()) as u8);
     if let Some(rest) = value.checked_sub(mask.into()) {
-        // Protobuf has the same variable-length encoding.
+        // The rest of an HPACK integer has the same variable-length encoding as a protobuf integer.
         prost::encoding::encode_varint(rest.into(), output);
     }
 }

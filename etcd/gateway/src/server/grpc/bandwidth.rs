@@ -10,9 +10,9 @@ use kvstore_core::time::{Duration, Instant};
 
 /// The whole PING frame. grpc-go recognises the acknowledgement by this fixed payload.
 pub(super) const BANDWIDTH_PING: &[u8] = &[0, 0, 8, 6, 0, 0, 0, 0, 0, 2, 4, 16, 16, 9, 14, 7, 7];
-/// The output since the last acknowledgement at which a ping stops waiting, in bytes. It is well
-/// below the two thirds of a 64 KiB window at which grpc-go enlarges its windows, so the delay
-/// neither causes nor prevents that.
+/// A delayed ping is released once this many bytes have been sent since the last acknowledgement.
+/// grpc-go enlarges its windows at two thirds of a 64 KiB window. This value is well below that, so
+/// the delay neither causes nor prevents an enlargement.
 const BULK_BYTES: usize = 16 << 10;
 /// The longest time that a ping waits.
 const MAX_DELAY: Duration = Duration::from_millis(100);
@@ -20,16 +20,16 @@ const MAX_DELAY: Duration = Duration::from_millis(100);
 /// The bandwidth ping of one connection that `h2` has not been given yet.
 #[derive(Default)]
 pub(super) struct DelayedPing {
-    /// The time at which the ping has waited long enough, or `None` if none waits.
+    /// The time at which the held ping must be released, or `None` if no ping is held.
     held_until: Option<Instant>,
-    /// Whether that time has passed.
+    /// Whether `held_until` has passed.
     is_overdue: bool,
     /// The bytes of output since the last ping was released.
     sent_bytes: usize,
 }
 
 impl DelayedPing {
-    /// Returns whether `frame` is a bandwidth ping that now waits here. At most one does.
+    /// Holds back `frame` if it is a bandwidth ping and no other is held. Returns whether it did.
     pub(super) fn hold(&mut self, now: Instant, frame: &[u8]) -> bool {
         let is_held = self.held_until.is_none() && frame == BANDWIDTH_PING;
         if is_held {

@@ -42,8 +42,9 @@ pub(super) struct Call {
     /// While the gateway waits for the rest of a request, the time of its last progress and the
     /// size of `inbox` at that time.
     pub(super) arriving: Option<(Instant, usize)>,
-    /// Whether the call's large request has had its turn to arrive. It stays set if a request that
-    /// stalls loses its `upload_bytes`, so that the request can still be completed.
+    /// Whether the call's large request has been given its share of the connection's upload limit.
+    /// It stays set if a request that stalls loses its `upload_bytes`, so that the request can
+    /// still be completed.
     pub(super) may_upload: bool,
     /// The call's share of the connection's upload limit, in bytes.
     pub(super) upload_bytes: usize,
@@ -68,7 +69,7 @@ impl Call {
     }
 
     /// Moves the data that has arrived to the inbox. Returns `false` if the stream has been reset.
-    /// The call is woken when either happens again.
+    /// The call is woken when more data or a reset arrives.
     pub(super) fn poll(&mut self) -> bool {
         let context = &mut Context::from_waker(&self.waker);
         if self.reply.is_reset(context) {
@@ -85,7 +86,8 @@ impl Call {
         true
     }
 
-    /// Returns whether the call is in JSON, and has no slot yet. It is then woken once it has one.
+    /// Returns whether the call is in JSON and still waits for a slot, one of the limited places
+    /// for concurrent JSON calls. If so, it is woken once it has one.
     pub(super) fn waits_for_slot(&mut self, shared: &Shared, connection: u64) -> bool {
         let take = || shared.take_json_slot(self.method, connection, &self.waker);
         self.splitter.is_some() && self.state.slot.get_or_insert_with(take).is_waiting()
@@ -165,7 +167,7 @@ impl Call {
         is_complete.then(|| json::only_request(&mut self.inbox, self.method)).transpose()
     }
 
-    /// Returns the error for a request direction that has ended in the middle of a request.
+    /// Returns the error for a caller that has stopped sending in the middle of a request.
     pub(super) fn truncated(&self) -> Status {
         if self.splitter.is_some() { json::truncated() } else { wire::truncated() }
     }

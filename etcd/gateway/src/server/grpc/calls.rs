@@ -36,8 +36,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The streams of a connection, by their number.
 ///
 /// Invariants: `request_bytes` and `upload_bytes` are sums over `open`. `uploads` and `stalled`
-/// hold only open calls. A call that could make progress is in one of those two, in `ready` or in
-/// the signal's woken list, so no step looks at all calls. A stream with unsent bytes is in `open`
+/// hold only open calls. A call that could make progress is in `uploads`, `stalled`, `ready` or
+/// `signal.woken()`, so no step needs to look at all calls. A stream with unsent bytes is in `open`
 /// or in `ended`, unless it has been reset.
 pub(super) struct Calls {
     shared: Rc<Shared>,
@@ -56,16 +56,17 @@ pub(super) struct Calls {
     ready: VecDeque<u64>,
     /// The calls that the gateway has reset, and that the service still regards as open.
     cancelled: Vec<u64>,
-    /// The unary calls whose large request may not arrive yet.
+    /// The unary calls that wait for their turn to upload a large request.
     uploads: BTreeSet<u64>,
-    /// The calls that wait for the congestion to end.
+    /// The calls that wait until the connection has fewer unsent responses (see `is_congested`).
     stalled: Queue<u64>,
     request_bytes: usize,
     upload_bytes: usize,
-    /// The unsent bytes that wait for the windows of their own streams, as far as that is known.
+    /// An estimate of the unsent bytes that wait for the flow-control windows of their own streams,
+    /// and not for the connection.
     unread_bytes: usize,
-    /// The time since which the socket or the connection's window has limited the output, or `None`
-    /// if the connection could take more.
+    /// The time since which the socket or the connection's flow-control window has limited the
+    /// output, or `None` if the connection could take more.
     pub(super) blocked_since: Option<Instant>,
     /// A time at or before which to look for calls that make no progress.
     pub(super) deadline: Instant,
@@ -113,7 +114,8 @@ impl Calls {
     pub(super) fn check_limit(&self, method: Method) -> Result<(), Status> {
         let budget = self.shared.budget_bytes();
         let max = limits::max_streams(budget);
-        // Calls that stay open must leave space for those that read, write and unlock.
+        // Streaming calls and calls that wait for a lock may use only half of the limit. They stay
+        // open for long, and must leave space for calls that read, write and unlock.
         let max = if method.is_streaming() || method.is_waiter() { max / 2 } else { max };
         if self.open.len() + self.ended.len() < max {
             return Ok(());
@@ -138,7 +140,7 @@ impl Calls {
         self.pages.push_back((page, reply));
     }
 
-    /// Keeps a stream whose response is complete until that has been sent.
+    /// Keeps a stream whose response is complete until `h2` has sent that response.
     pub(super) fn retire(&mut self, reply: Reply) {
         if reply.signal.unsent() == 0 {
             self.unsent_trailers += 1;
@@ -238,8 +240,8 @@ impl Calls {
         self.signal.unsent().saturating_sub(self.unread_bytes) >= CONNECTION_UNSENT_BYTES
     }
 
-    /// Records what `h2` has sent. Unless the connection `is_blocked`, each stream has sent all
-    /// that its own window allows.
+    /// Records what `h2` has sent. `is_blocked` says whether the socket or the connection's window
+    /// has limited the output. If not, each stream has sent all that its own window allows.
     pub(super) fn on_output(&mut self, now: Instant, is_blocked: bool) {
         self.record_progress(now);
         let unsent = self.signal.unsent();
@@ -284,8 +286,9 @@ impl Calls {
     fn advance_unary(&mut self, now: Instant, number: u64) -> Result<Option<Input>, Status> {
         if let Some(request) = self.take_request(number)? {
             self.uploads.remove(&number);
-            // The request keeps its share until the nodes have responded. A waiter does not, or it
-            // could keep out the request that it waits for.
+            // The request keeps its share of the upload limit until the nodes have responded. A
+            // call that waits for a lock gives its share up, or it could keep out the very request
+            // that would release the lock.
             let call = self.call(number);
             let share = call.upload_bytes.min(call.request_bytes());
             let share = if call.method.is_waiter() { 0 } else { share };
@@ -359,7 +362,8 @@ impl Calls {
             return Err(routes::incomplete());
         }
         call.open_window();
-        // A caller that has frozen in the middle of a large request must not keep out the others.
+        // Release the upload share of a caller that has stopped in the middle of a large request,
+        // so that it does not block other large requests.
         if now >= since + READING_TIME {
             self.set_upload_bytes(number, 0);
         }
@@ -374,7 +378,8 @@ impl Calls {
         if !call.reply.signal.has_capacity() {
             return false;
         }
-        // A large range on the same connection must not cost the caller its leases.
+        // Keep-alives ignore congestion, so that a large range on the same connection cannot make
+        // the caller's leases expire.
         if !is_congested || call.method == Method::LeaseKeepAlive {
             return true;
         }
@@ -406,7 +411,7 @@ impl Calls {
         self.open.get(&number).map(Box::as_ref)
     }
 
-    /// Like [`get`](Self::get), for changing the call.
+    /// Returns a mutable reference to the call that [`get`](Self::get) finds.
     pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut Call> {
         self.open.get_mut(&number).map(Box::as_mut)
     }
@@ -434,8 +439,8 @@ impl Calls {
     }
 
     /// Ends a call without sending the rest of its responses. Trailers would wait behind those, so
-    /// the stream is reset instead. After this reason, etcd's Go client resumes a watch, and does
-    /// not assume that a write has failed.
+    /// the stream is reset instead. The reason is `INTERNAL_ERROR`, after which etcd's Go client
+    /// resumes a watch, and does not assume that a write has failed.
     fn reset(&mut self, number: u64) {
         if let Some(mut call) = self.remove(number, Some(Code::RESOURCE_EXHAUSTED)) {
             self.cancelled.extend(call.head.is_none().then_some(number));
@@ -452,7 +457,8 @@ impl Calls {
         reply.signal.unsent() > 0 && reply.progress_at + time <= self.blocked_since.unwrap_or(now)
     }
 
-    /// See [`Protocol::end_calls`](crate::server::protocol::Protocol::end_calls).
+    /// Resets calls of the kind `victims` until `bytes` are freed, and returns their number. See
+    /// [`Protocol::end_calls`](crate::server::protocol::Protocol::end_calls).
     pub(super) fn end_calls(&mut self, now: Instant, bytes: usize, victims: Victims) -> usize {
         self.record_progress(now);
         let open =
@@ -487,8 +493,8 @@ impl Calls {
         count
     }
 
-    /// Schedules the calls whose requests have stalled. Ends those that do not read a large
-    /// response, and returns whether there were any.
+    /// Schedules the calls whose requests have stalled. Resets the calls whose callers have stopped
+    /// reading a large response, and returns whether it reset any.
     pub(super) fn on_deadline(&mut self, now: Instant) -> bool {
         if now < self.deadline {
             return false;
@@ -542,8 +548,8 @@ impl Calls {
     }
 }
 
-/// Returns the time at which a request that makes no further progress loses its share of the upload
-/// limit, or else fails.
+/// Returns the next timeout for an incomplete request that makes no further progress. If it has a
+/// share of the upload limit, it loses that share then. Otherwise it fails then.
 fn request_deadline(call: &Call) -> Instant {
     let time = if call.upload_bytes > 0 { READING_TIME } else { STALL_TIMEOUT };
     call.arriving.map_or(Instant::MAX, |(since, _)| since + time)

@@ -38,8 +38,9 @@ use crate::call::Payload;
 
 /// The bytes that a caller may send on one stream before the gateway asks for more.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-/// The same for a connection. It is the largest that HTTP/2 allows, because the streams that wait
-/// could use up a smaller one, and block the streams that they wait for.
+/// The bytes that a caller may send on the whole connection before the gateway asks for more. It is
+/// the largest window that HTTP/2 allows. Streams that wait could use up a smaller one, and so
+/// block the streams that they wait for.
 const CONNECTION_WINDOW_BYTES: u32 = u32::MAX >> 1;
 /// The bytes of responses that HTTP/2 allows on a connection before the caller asks for more.
 const INITIAL_WINDOW_BYTES: usize = 65_535;
@@ -61,8 +62,9 @@ pub(super) struct GrpcProtocol {
     /// `None` after an error, when all further input is discarded.
     filter: Option<AuthorityFilter>,
     ping: DelayedPing,
-    /// The total bytes of responses that the caller has allowed on the connection. `h2` does not
-    /// report whether a stream waits for this window or for its own.
+    /// The total bytes of responses that the caller's flow-control window for the connection has
+    /// allowed so far. It is tracked here because `h2` does not report whether a stream waits for
+    /// this window or for its own.
     allowed_bytes: usize,
     calls: Calls,
     state: State,
@@ -75,7 +77,8 @@ impl GrpcProtocol {
     pub(super) fn new(shared: Rc<Shared>, source: CallSource) -> Self {
         let buffers = Rc::default();
         let mut builder = Builder::new();
-        // A client makes its calls wait at this limit, so memory is protected by errors instead.
+        // Set no limit on streams by default. At that limit, a client would silently make its calls
+        // wait, so the gateway protects its memory by failing excess calls instead.
         if let Some(max) = shared.max_streams {
             builder.max_concurrent_streams(max);
         }
@@ -86,8 +89,9 @@ impl GrpcProtocol {
             .max_header_list_size(MAX_HEAD_BYTES as u32)
             .initial_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            // The default of 20 closes the connection of a client that cancels many calls at once.
-            // All calls are accepted after each read, which limits their number.
+            // Lift the limit on streams that are reset before they are accepted. The default of 20
+            // closes the connection of a client that cancels many calls at once. Their number stays
+            // limited, because all calls are accepted after each read.
             .max_pending_accept_reset_streams(usize::MAX)
             .handshake(Pipe(Rc::clone(&buffers)));
         Self {
@@ -159,11 +163,12 @@ impl GrpcProtocol {
         self.on_rejected(routes::grpc_method(request.uri.path()).ok(), error);
     }
 
-    /// Accepts a JSON call or a request for a page. Its authority needs no check, because browsers
-    /// use HTTP/2 only with TLS, and then verify the name themselves.
+    /// Accepts a JSON call or a request for a page. The host name in `:authority` needs no check,
+    /// because browsers use HTTP/2 only with TLS, and then verify the name themselves.
     fn accept_plain(&mut self, request: &Parts, body: RecvStream, mut reply: Reply) {
         let head = wire::plain_head(request);
-        // The node serves the live view on a connection of its own. A browser repeats the request.
+        // The node serves the live view only over HTTP/1.1, on a connection that is passed to it.
+        // After this reset, a browser repeats the request over HTTP/1.1.
         if self.shared.is_for_view(&head) {
             reply.reset(Reason::HTTP_1_1_REQUIRED);
             return self.calls.retire(reply);

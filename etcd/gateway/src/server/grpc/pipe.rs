@@ -16,8 +16,8 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::server::limits::{CALL_UNSENT_BYTES, PROGRESS_BYTES};
 use crate::server::pieces::Pieces;
 
-/// The output at which writes block, in bytes. `h2` then stops reading frames that need a reply,
-/// such as pings.
+/// The size of the output buffer at which writes by `h2` block, in bytes. `h2` then stops reading
+/// frames that need a reply, such as pings.
 const OUTPUT_BYTES: usize = 64 << 10;
 /// The approximate memory that `h2` uses to queue one frame, in bytes.
 const FRAME_OVERHEAD_BYTES: usize = 256;
@@ -146,7 +146,7 @@ impl CallSignal {
         self.unsent.load(Relaxed)
     }
 
-    /// Returns whether one of those responses is large.
+    /// Returns whether `h2` holds a large response of this call.
     pub(super) fn has_large(&self) -> bool {
         self.large.load(Relaxed) > 0
     }
@@ -197,7 +197,7 @@ impl Outgoing {
 /// A response that counts as unsent until `h2` drops it. `h2` itself queues any amount of data.
 pub(super) struct CountedBuffer {
     bytes: Outgoing,
-    /// The bytes that the response counts as.
+    /// The bytes that the response adds to the unsent bytes of its call and its connection.
     cost: usize,
     call: Arc<CallSignal>,
 }

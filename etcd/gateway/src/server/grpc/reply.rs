@@ -18,7 +18,8 @@ use crate::api::Status;
 /// [`is_reset`](Self::is_reset) reports.
 pub(super) struct Reply {
     pub(super) signal: Arc<CallSignal>,
-    /// The last time at which the stream had nothing to send, or its caller read.
+    /// The last time at which the stream had nothing to send, or its caller read some of the
+    /// response.
     pub(super) progress_at: Instant,
     /// Whether the request was `HEAD`, so that [`respond`](Self::respond) sends no body.
     pub(super) omits_body: bool,

@@ -32,8 +32,9 @@ pub(super) fn observe(poll: impl FnOnce()) -> Option<String> {
 struct Recorder;
 
 impl Subscriber for Recorder {
-    /// Selects the debug events that are only a message. The events for each frame have other
-    /// fields. `tracing` caches the result, so they cost nothing.
+    /// Selects the debug events whose only field is a message. That excludes the frequent events
+    /// for each frame, which have other fields. `tracing` caches the result, so the excluded events
+    /// cost nothing.
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         metadata.is_event()
             && *metadata.level() == Level::DEBUG
@@ -53,7 +54,7 @@ impl Subscriber for Recorder {
         });
     }
 
-    // No span is enabled.
+    // `enabled` selects no span, so the methods for spans do nothing.
     fn new_span(&self, _: &Attributes<'_>) -> Id {
         Id::from_u64(1)
     }

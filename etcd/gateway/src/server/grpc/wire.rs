@@ -37,7 +37,7 @@ const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 /// The deepest nesting of transactions that is scanned. `prost` rejects deeper ones as well.
 const MAX_TXN_DEPTH: usize = 50;
-/// The number of the last field of `WatchResponse`.
+/// The protobuf field number of `WatchResponse::events`, which is its last field.
 const EVENTS: u32 = 11;
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -208,7 +208,8 @@ pub(super) fn message_length(
         return Ok(None);
     };
     let length = u32::from_be_bytes(*length);
-    // A caller without credentials must not be able to fill the memory budget.
+    // These methods get a small limit, because a caller without credentials must not be able to
+    // fill the memory budget.
     let limit = if method.is_streaming() || method.is_auth() || method.is_probe() {
         MAX_STREAM_MESSAGE_BYTES
     } else {

@@ -24,15 +24,15 @@ use super::routes;
 use crate::api::{Code, Method, Status};
 use crate::call::{CallHead, Encoding, Input, Payload, STALL_TIMEOUT};
 
-/// The headers that can carry a token. The first of them in a request counts.
+/// The headers that can carry a token. If a request has several, the first one counts.
 const TOKEN_HEADERS: [&str; 2] = ["authorization", "grpc-metadata-token"];
 
 /// What a request asks for.
 pub(super) enum Target {
     Call(Method),
     Page(Page),
-    /// Nothing that exists or is allowed. The reply follows the body, so that the connection stays
-    /// usable.
+    /// The request names something that does not exist or is not allowed. This error response is
+    /// sent after the request's body has been read, so that the connection stays usable.
     Rejected(HttpResponse),
 }
 
@@ -48,9 +48,9 @@ struct Exchange {
     content: BytesMut,
     splitter: Splitter,
     responder: Responder,
-    /// The response to a unary call, until the call is finished.
+    /// The response to a unary call, which is kept here until the call is finished.
     reply: Option<HttpResponse>,
-    /// The same for a large range.
+    /// Replaces `reply` for a large response, which is encoded in pieces as it is sent.
     pieces: Option<Box<Pieces>>,
 }
 
@@ -59,7 +59,8 @@ pub(super) struct JsonProtocol {
     shared: Rc<Shared>,
     source: CallSource,
     input: BytesMut,
-    /// The output up to the end of a large revision, which precedes `output`.
+    /// A watch's events for one large revision, together with all earlier output. These are sent
+    /// before `output`.
     revision: Option<Box<Pieces>>,
     output: Vec<u8>,
     /// The rest of the last response, which follows `output`. No exchange begins until it has been
@@ -147,8 +148,8 @@ impl JsonProtocol {
         Ok(call)
     }
 
-    /// Returns whether the node can serve a request for the live view now. It checks the `Origin`
-    /// and the login itself.
+    /// Returns whether `head` requests the live view, and the connection can be passed to the node
+    /// now. The node checks the `Origin` and the login itself.
     fn may_pass_to_node(&self, head: &Head) -> bool {
         let Some(node) = &self.shared.node_connections else { return false };
         self.shared.is_for_view(head)
@@ -167,7 +168,8 @@ impl JsonProtocol {
         if exchange.state.slot.is_none()
             && let Target::Call(method) = exchange.target
         {
-            // Each turn of the connection advances its only call, which therefore needs no waker.
+            // The call needs no waker: it is the connection's only call, so every turn of the
+            // connection advances it.
             let slot = self.shared.take_json_slot(method, self.source.connection, Waker::noop());
             exchange.state.slot = Some(slot);
             self.deadline = Instant::MAX;
@@ -307,7 +309,8 @@ impl Exchange {
         method: Method,
         input: &mut BytesMut,
     ) -> Result<Option<Input>, Status> {
-        // The body is read only when no complete request is left, which limits the content.
+        // Read more of the body only when no complete request is left, which limits the size of
+        // `content`.
         let mut request = self.splitter.next_request(&mut self.content, method)?;
         if request.is_none() {
             self.read_body(input)?;
@@ -370,8 +373,8 @@ pub(super) fn call_head(method: Method, head: &Head, source: &CallSource) -> Cal
     }
 }
 
-/// Returns the largest body of a unary call, in bytes. A caller without credentials must not be
-/// able to fill the memory budget.
+/// Returns the largest body of a unary call, in bytes. The Auth service has a small limit, because
+/// a caller without credentials must not be able to fill the memory budget.
 pub(super) fn max_body_bytes(method: Method, limit: RequestLimit) -> usize {
     if method.is_auth() { MAX_HEAD_BYTES } else { limit.json_bytes() }
 }
@@ -514,7 +517,7 @@ impl Protocol for JsonProtocol {
     }
 
     fn deadline(&self) -> Instant {
-        // While the output is full, no request is read, and so none can fail.
+        // While the output is full, no request is read, so no request can time out.
         if self.is_closed || !self.is_below_unsent_limit() { Instant::MAX } else { self.deadline }
     }
 

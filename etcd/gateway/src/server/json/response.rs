@@ -20,8 +20,8 @@ pub(in crate::server) fn body_only() -> Responder {
     Responder { is_streaming: true, ..Responder::LAST }
 }
 
-/// Returns whether `error` is the last message of a stream, rather than a [`failure`]. etcd reports
-/// a malformed first request of a stream in the form of a unary error.
+/// Returns whether `error` must be sent as the last message of a stream, rather than as a
+/// [`failure`]. etcd reports a malformed first request of a stream in the form of a unary error.
 pub(in crate::server) fn ends_as_stream(method: Method, has_begun: bool, error: &Status) -> bool {
     method.is_streaming() && (has_begun || error.code != Code::INVALID_ARGUMENT)
 }
@@ -37,13 +37,15 @@ pub(in crate::server) fn stream(responder: &mut Responder, payload: Payload, out
     payload.for_each(|response| chunk(*responder, to_json(&Message { result: &response }), out));
 }
 
-/// Like [`stream`], but leaves the events to be encoded by `pieces`.
+/// Writes a watch's `responses` like [`stream`], but adds them to `pieces`, which encodes the
+/// events later as they are sent.
 pub(in crate::server) fn stream_revision(
     responder: &mut Responder,
     responses: Vec<SharedResponse>,
     pieces: &mut Pieces,
 ) {
-    // The events are the last field, and an empty one marks their place.
+    // The events are the last field. Encode the message with one empty event, and cut it off there
+    // to get the text that precedes the events.
     const END: &[u8] = b"]}}\n";
     for SharedResponse { head, events } in responses {
         let marked = WatchResponse { events: vec![Event::default()], ..head };

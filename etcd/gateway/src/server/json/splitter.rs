@@ -38,7 +38,8 @@ impl Splitter {
             }
         }
         let is_complete = self.scan(content);
-        // The body of any other call has been checked as a whole.
+        // Only a stream's messages need a size check here. The body of a unary call has been
+        // checked as a whole.
         if method.is_streaming() && self.scanned > MAX_STREAM_MESSAGE_BYTES {
             return Err(routes::too_large(self.scanned as u64, MAX_STREAM_MESSAGE_BYTES));
         }
@@ -100,7 +101,7 @@ pub(crate) fn only_request(content: &mut BytesMut, method: Method) -> Result<Req
 
 /// Decodes one JSON object.
 fn decode(method: Method, object: &[u8]) -> Result<Request, Status> {
-    // The error can quote a string from the request, which may be megabytes long.
+    // Shorten the error, because it can quote a string from the request that is megabytes long.
     method.decode_json(object).map_err(|error| {
         Status::new(Code::INVALID_ARGUMENT, routes::shorten(&error.to_string()).to_owned())
     })

@@ -113,8 +113,8 @@ pub(crate) struct Change {
     effect: Effect,
     /// The proposal that is next or in flight, or `None` if a read is.
     proposal: Option<RequestBody>,
-    /// Whether to pause before the next request. The leader sends no notification when it
-    /// has taken a step.
+    /// Whether to pause before the next request. A change that waits for the leader must poll,
+    /// because the leader sends no notification of its progress.
     pub(crate) is_waiting: bool,
     /// When the first read finished.
     began_at: Option<Instant>,
@@ -212,7 +212,8 @@ impl Change {
                     return Err(status);
                 }
             }
-            // The local node may be the one that is leaving. The call's deadline limits the
+            // A proposal may have been committed, so keep trying after an error. The local node may
+            // fail because it is the one that is being removed. The call's deadline limits the
             // retries.
             Err(_) if self.effect != Effect::None => {}
             Err(error) => return Err(convert::status(&error)),
@@ -237,8 +238,8 @@ impl Change {
             (Action::Add { .. }, Some(_)) => Step::Finish,
             (&Action::Add { ref urls, is_learner: read_only }, None) => {
                 let address = urls.address_for(id, roster, local)?;
-                // A member with TLS could not join, and one without would be listed as if it had
-                // TLS.
+                // Reject an https:// URL in a cluster without peer TLS. A new node that uses TLS
+                // could not join, and one that does not would be listed as if it did.
                 if !local.has_peer_tls
                     && urls.urls.iter().any(|url| url.parse().is_ok_and(|url: Url| url.is_https()))
                 {
@@ -262,8 +263,8 @@ impl Change {
                 Step::Propose(MemberChange::Describe { id, address, metadata })
             }
             (Action::Publish, Some(record)) => {
-                // The flags still have the first peer URLs after a `MemberUpdate`, so the stored
-                // ones take precedence.
+                // After a `MemberUpdate`, the node's command line still has the original peer URLs,
+                // so the stored ones take precedence.
                 let Attributes { peer_urls, .. } =
                     Attributes::stored_in(record).unwrap_or_else(|| local.attributes.clone());
                 match (Attributes { peer_urls, ..local.attributes.clone() }).to_metadata() {
@@ -289,14 +290,16 @@ impl Change {
             // The leader could not complete the removal, and has cancelled it.
             Err(Status::UNHEALTHY)
         } else if roster.configuration.records().iter().any(is_leaving) {
-            // This removal could unblock another one, whose caller has given up. The leader soon
-            // completes or cancels the other removal.
+            // Wait until the leader has completed or cancelled the other pending removal, which
+            // happens soon. Proposing now could unblock that removal although its caller has given
+            // up.
             Ok(Step::Wait)
         } else if let Some(at) = self.rejected_at
             && !has_majority_without(self.id, roster)
         {
-            // A new leader at first counts a frozen voter as responsive, so a retry needs proof
-            // that the voter is back.
+            // The leader has rejected this removal because of an unresponsive voter. Retry only
+            // once enough voters are in sync, because a new leader at first counts a frozen voter
+            // as responsive.
             if now.since(at) < CATCH_UP_TIMEOUT { Ok(Step::Wait) } else { Err(Status::UNHEALTHY) }
         } else {
             Ok(Step::Propose(MemberChange::Remove { ids: vec![self.id], force: true }))
@@ -353,7 +356,8 @@ impl Change {
                 let member = Some(Member { id, peer_urls, is_learner, ..Member::default() });
                 return MemberAddResponse { header, member, members }.into();
             }
-            // A member that has removed itself cannot read the configuration again.
+            // Remove the member from the list here. A node that has removed its own member cannot
+            // read the configuration again, so the list may be out of date.
             Action::Remove => members.retain(|member| member.id != id),
             Action::Promote | Action::Update(_) | Action::Publish => {}
         }

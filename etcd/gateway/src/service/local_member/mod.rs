@@ -56,15 +56,16 @@ impl Attributes {
 /// What the command line says about the member whose node runs in this process.
 #[derive(Clone, Debug)]
 pub struct LocalMember {
-    /// The attributes to publish. The peer URLs count only until the cluster has stored some.
+    /// The name and URLs to store in the cluster's configuration. The peer URLs are used only until
+    /// the cluster has stored some.
     pub attributes: Attributes,
-    /// The members of `--initial-cluster`, which are listed like this until they have published
-    /// their attributes.
+    /// The names and URLs from `--initial-cluster`. The member list shows these for a member until
+    /// it has stored its own.
     pub initial: Vec<Attributes>,
     /// Whether the members connect to each other with TLS. Either all of them do, or none.
     pub has_peer_tls: bool,
     /// How long the cluster should keep its history in milliseconds, or `u64::MAX` for no limit.
-    /// The member that starts last decides.
+    /// Each node stores its value when it starts, so the last one to start decides.
     pub history_age_ms: u64,
     /// How many earlier revisions the history keeps at each periodic compaction while this member
     /// leads, or `None` for no such compactions.
@@ -85,8 +86,8 @@ impl LocalMember {
         })
     }
 
-    /// Translates the members. A joining member is not a learner, because it gets its vote without
-    /// a further call.
+    /// Translates the members in `roster` to etcd's form. A joining member is not listed as a
+    /// learner, because it gets its vote without a call of `MemberPromote`.
     pub(super) fn list(&self, roster: &Roster) -> Vec<Member> {
         let member = |record: &MemberRecord| {
             let Attributes { name, peer_urls, client_urls } = self.attributes_of(record);

@@ -5,8 +5,9 @@
 //! permissions, takes its turn at the nodes, counts towards the caller's shares, and survives a
 //! failover. [`Intercept`] passes its output to the recipe.
 //!
-//! The client library's recipe does not fit here. It renews the lease itself, rejects a lease that
-//! is already in the queue, and sends its requests past those limits.
+//! The lock implementation of `kvstore_client` does not fit here. It renews the lease itself,
+//! rejects a lease that is already in the lock's queue, and its requests would bypass the gateway's
+//! limits.
 
 mod recipe;
 
@@ -29,25 +30,27 @@ use crate::shares::{Limit, Limits, Permit, Quota};
 /// The pause before a step that has failed is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// For each key, the last call in any loop that ended while its write to join was in flight. Other
-/// calls with that key wait for it to leave. If they joined meanwhile and were cancelled too, none
-/// of them could tell that the lock was never granted.
+/// For each key in a lock's queue, the last call in any loop that ended while its write of that key
+/// was in flight. Other calls with the same key wait until that call has left the queue. If they
+/// joined meanwhile and were cancelled too, none of them could tell that the lock was never
+/// granted.
 pub(super) type Leaving = Arc<Mutex<BTreeMap<Bytes, CallKey>>>;
 
-/// A call whose request has arrived. It outlasts its caller until it has left the queue.
+/// A call whose request has arrived. If its caller goes away, it continues until it has removed its
+/// key from the lock's queue.
 struct Call {
     head: CallHead,
     recipe: Recipe,
-    /// When the recipe's step starts, or `None` if it is running. Output is ignored until then,
-    /// because it belongs to the step before.
+    /// When the recipe's next step starts, or `None` if that step is running. Responses are ignored
+    /// until it starts, because they belong to the previous step.
     starts_at: Option<Instant>,
     has_ended: bool,
     /// The call's share of [`Limit::Waiters`], if it can wait indefinitely.
     permit: Option<Permit>,
 }
 
-/// All calls of the two services. Call [`advance`](Self::advance) after any other method, and after
-/// any output.
+/// All calls of the Lock and Election services. Call [`advance`](Self::advance) after any other
+/// method, and after any step has produced output.
 ///
 /// Invariant: every call in `changed` is in `calls`. Every call in `leaving` is in the `calls` of
 /// some loop.
@@ -72,7 +75,8 @@ impl Locks {
         }
     }
 
-    /// Returns the number of calls that are open or still leaving their queue.
+    /// Returns the number of calls that are open, or have ended but are still removing their key
+    /// from a lock's queue.
     pub(super) fn len(&self) -> usize {
         self.opened.len() + self.calls.len()
     }
@@ -147,7 +151,8 @@ impl Locks {
                 self.calls.remove(&key);
                 continue;
             };
-            // `expire` schedules a blocked call again.
+            // A call must not join the queue while an ended call with the same key is still leaving
+            // it. `expire` schedules the blocked call again.
             let is_blocked =
                 call.recipe.is_joining() && lock(&self.leaving).contains_key(&call.recipe.key);
             if is_blocked || call.starts_at.take_if(|start| *start <= turn.now).is_none() {
@@ -159,8 +164,9 @@ impl Locks {
                 head.common_name = Some(ROOT.into());
             }
             if call.permit.is_some() {
-                // `expire` checks the deadline and the leader for the whole call. If a step did so
-                // too, it could end a write whose outcome the recipe must know to leave the queue.
+                // Give the step no deadline and no need for a leader, because `expire` checks both
+                // for the whole call. If a step did so too, it could abandon a write whose outcome
+                // the recipe must know to leave the queue.
                 head.deadline = Some(Instant::MAX);
                 head.requires_leader = false;
             }
@@ -266,8 +272,8 @@ impl Locks {
         self.abandon(now, key, is_sent);
     }
 
-    /// Makes a call that has ended leave its queue. `is_sent` says whether its last step may have
-    /// reached a node.
+    /// Makes a call that has ended remove its key from the lock's queue. `is_sent` says whether its
+    /// last step may have reached a node.
     fn abandon(&mut self, now: Instant, key: CallKey, is_sent: bool) {
         self.opened.remove(&key);
         let Some(call) = self.calls.get_mut(&key) else { return };
@@ -299,8 +305,8 @@ impl Intercept<'_> {
     /// responds to the caller.
     fn deliver(&mut self, key: CallKey, handle: impl FnOnce(&mut Recipe, Responder) -> Next) {
         let Self { locks, now, out } = self;
-        // `expire` runs only periodically, and a caller that has given up must not be granted the
-        // lock.
+        // Check the deadline here too. `expire` runs only periodically, and a caller that has given
+        // up must not be granted the lock.
         let call = &locks.calls[&key];
         if call.permit.is_some()
             && !call.has_ended
@@ -321,7 +327,8 @@ impl Intercept<'_> {
         locks.changed.insert(key);
     }
 
-    /// Returns whether the call's steps send nothing large to its caller, which may have gone.
+    /// Returns whether the call is a `Lock` or a `Campaign`. Their steps send nothing large to the
+    /// caller, and must go on after it has disconnected, so they never wait for capacity.
     fn is_contender(&self, key: CallKey) -> bool {
         let method = self.locks.calls.get(&key).map(|call| call.head.method);
         matches!(method, Some(Method::Lock | Method::Campaign))

@@ -8,16 +8,18 @@
 //!
 //! # Calls with the same lease
 //!
-//! They share a key, so a call that is cancelled must not simply delete it: the caller may have
-//! retried through another gateway, and been granted the lock there. Every call therefore writes
-//! the key when it joins, even if that exists, and a cancelled call deletes it only if
+//! Calls with the same lease share a key, so a call that is cancelled must not simply delete it:
+//! the caller may have retried through another gateway, and been granted the lock there. Every call
+//! therefore writes the key when it joins, even if the key exists, and a cancelled call deletes it
+//! only if
 //!
 //! - its write is still the last one, so that no later call has joined, and
 //! - it created the key, or an older key still exists, so that no earlier call can have been
 //!   granted the lock.
 //!
-//! An earlier call may still be waiting then. It sees that the deleted key was last written by
-//! another call, and joins again if an older key existed. Otherwise that call was granted the lock,
+//! An earlier call with the same lease may still be waiting when the key is deleted. It sees that
+//! another call wrote the key last. If an older key existed at the deletion, that other call was
+//! only cancelled, so the earlier call joins again. Otherwise the other call was granted the lock,
 //! and the caller has released it.
 
 use bytes::Bytes;
@@ -43,20 +45,21 @@ pub(super) type Responder<'a> = &'a mut dyn FnMut(Response);
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
     GrantLease,
-    /// Writes the caller's key, and finds its predecessor if the key is new.
+    /// Writes the caller's key. If the key is new, also finds its predecessor: the newest older key
+    /// in the queue.
     Join,
     /// Reads whether the caller's key exists, and its predecessor.
     ReadPosition,
-    /// Waits for the deletion of the caller's key or its predecessor, after the revision at which
-    /// both existed.
+    /// Waits for the deletion of the caller's key or its predecessor. `after` is a revision at
+    /// which both existed.
     Wait {
         predecessor: Bytes,
         after: i64,
     },
     /// Reads from the history how the caller's key was deleted, after a read has found it missing.
     FindDeletion,
-    /// Reads whether the caller's key had a predecessor when it was deleted, after another call had
-    /// written it.
+    /// Reads whether the caller's key had a predecessor at the revision that `deleted` it. This
+    /// step runs only if another call wrote that key last.
     ReadPastPosition {
         deleted: i64,
     },
@@ -65,7 +68,7 @@ enum Step {
     Proclaim,
     Resign,
     ReadLeader,
-    /// Waits for the first candidate, after the revision at which there was none.
+    /// Waits for an election's first candidate. `after` is a revision at which there was none.
     AwaitLeader {
         after: i64,
     },
@@ -84,7 +87,7 @@ pub(super) enum Next {
     Step,
     /// A new step starts after a pause.
     Retry,
-    /// The call ends. Call [`Recipe::abandon`].
+    /// The call ends with this result. The owner must then call [`Recipe::abandon`].
     End(Result<(), Status>),
 }
 
@@ -102,10 +105,11 @@ pub(super) struct Recipe {
     token: i64,
     /// The `mod_revision` of `key` when this call wrote or reported it.
     written: i64,
-    /// Whether the call ended while it was joining, so that it must leave once it has joined.
+    /// Whether the call has ended. If its write to join the queue is still in flight, it must leave
+    /// the queue once that write completes.
     is_abandoned: bool,
-    /// Whether the gateway deletes the waiter's key itself, because the caller has lost its token
-    /// or its permission.
+    /// Whether the gateway deletes the waiter's key as the user `root`, because the caller has lost
+    /// its token or its permission.
     pub(super) leaves_as_root: bool,
 }
 
@@ -186,7 +190,8 @@ impl Recipe {
                 let create = vec![range_op(self.newest(0)), put_op(put)];
                 txn(created_at(&key, 0), create, vec![range_op(get), put_op(touch)])
             }
-            // The first revision has no keys, so the bound is never 0, which would mean none.
+            // No key is created at revision 1, so `token - 1` is never 0, which would mean "no
+            // bound".
             Step::ReadPosition => txn(exists(), vec![range_op(self.newest(token - 1))], vec![]),
             Step::Wait { predecessor, after } => {
                 vec![deletion(&key, *after), deletion(predecessor, *after)]
@@ -268,8 +273,8 @@ impl Recipe {
             (Step::FindDeletion, Response::Watch(watch)) if watch.canceled => {
                 return self.expired();
             }
-            // The history was compacted, or the caller has no share of the watches left. Reading
-            // works in any case.
+            // The watch was cancelled because the history was compacted, or the caller has used up
+            // its share of watches. Retry with a read, which works in both cases.
             (_, Response::Watch(watch)) if watch.canceled => return self.retry(),
             (_, Response::Watch(watch)) => {
                 let mut events = watch.events.into_iter();
@@ -377,7 +382,8 @@ impl Recipe {
         }
     }
 
-    /// Sends `leader` to an observer, unless that was the last response.
+    /// Sends `leader` to an observer, unless the previous response already reported the same key
+    /// and value.
     fn report(&mut self, header: Option<ResponseHeader>, leader: KeyValue, send: Responder) {
         if (&leader.key, leader.mod_revision) != (&self.key, self.written) {
             self.key = detached(&leader.key);
@@ -394,19 +400,20 @@ impl Recipe {
         );
         let is_too_expensive = status == convert::status(&Error::Store(StoreError::TooExpensive));
         match status.code {
-            // A waiter has been admitted, so it keeps its place if the caller's other calls use up
-            // a share.
+            // Retry, so that a call that is already in the lock's queue keeps its place even if the
+            // caller's other calls use up a share.
             Code::UNAVAILABLE | Code::RESOURCE_EXHAUSTED if is_queued && !is_too_expensive => {
                 return self.retry();
             }
-            // The write may have been applied, and only its result tells which key to wait for or
-            // delete.
+            // Retry the write that joins the queue. It may have been applied, and only its result
+            // tells which key to wait for or delete.
             Code::UNAVAILABLE if self.step == Step::Join && !self.is_abandoned => {
                 return self.retry();
             }
             _ if matches!(self.step, Step::ReadPastPosition { .. }) => return self.expired(),
             Code::UNAVAILABLE if self.method == Method::Observe => return self.retry(),
-            // The key would otherwise acquire the lock for a caller that knows nothing of it.
+            // The caller may no longer delete its key, so delete it as root. The key would
+            // otherwise acquire the lock for a caller that knows nothing of it.
             _ if self.step == Step::Leave && status.is_denial() && !self.leaves_as_root => {
                 self.leaves_as_root = true;
                 return self.retry();
@@ -414,14 +421,15 @@ impl Recipe {
             _ if matches!(self.step, Step::Join | Step::Leave) => self.step = Step::Done,
             _ => {}
         }
-        // etcd's services lose the codes of the errors that they pass on. The others keep theirs
-        // here, because callers need them to decide on a retry.
+        // etcd's Lock and Election services report the errors that they pass on with the code
+        // `Unknown`. Do so only for these two. All other errors keep their codes, because callers
+        // need them to decide on a retry.
         let loses_code = status == Status::LEASE_NOT_FOUND || status == Status::EMPTY_KEY;
         fail(if loses_code { Status { code: Code::UNKNOWN, ..status } } else { status })
     }
 
-    /// Repeats the current step. A watch may have missed an event, so it is replaced by the read
-    /// before it.
+    /// Repeats the current step after a pause. A step that watches may have missed an event, so the
+    /// recipe goes back to the read that preceded it.
     fn retry(&mut self) -> Next {
         match self.step {
             Step::Wait { .. } => self.step = Step::ReadPosition,
@@ -438,8 +446,8 @@ impl Recipe {
         self.is_abandoned = true;
         self.value = Bytes::new();
         self.step = match self.step {
-            // Only its result tells what to delete, and a delete that was sent now could overtake
-            // it.
+            // Wait for the write that joins the queue. Only its result tells what to delete, and a
+            // delete that was sent now could overtake it.
             Step::Join if is_sent => return true,
             Step::ReadPosition | Step::Wait { .. } | Step::Leave => Step::Leave,
             _ => Step::Done,
@@ -462,7 +470,8 @@ impl Recipe {
         Next::Step
     }
 
-    /// Fails a waiter whose key has been deleted. It has no queue left to leave.
+    /// Fails a waiting call whose key has been deleted. It is no longer in the queue, so no further
+    /// step is needed.
     fn expired(&mut self) -> Next {
         self.step = Step::Done;
         fail(error(if self.method == Method::Lock {

@@ -27,7 +27,8 @@ pub(super) struct Selection {
 }
 
 impl Command {
-    /// Returns `None` for a request of an unknown kind, which etcd also ignores.
+    /// Validates a request. Returns `None` for a request of an unknown kind, which etcd also
+    /// ignores.
     pub(super) fn new(request: WatchRequest) -> Option<Self> {
         if let Some(create) = request.create_request {
             let id = Some(create.watch_id).filter(|id| *id != 0);

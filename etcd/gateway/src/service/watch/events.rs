@@ -59,8 +59,8 @@ impl Batch {
     }
 }
 
-/// Like [`Batch::send`], for the events of a large revision. Returns nothing if there are
-/// none.
+/// Returns the responses for the `events` of a large revision, split into fragments as in
+/// [`Batch::send`]. Returns an empty list if there are no events.
 pub(super) fn shared_responses(
     head: WatchResponse,
     mut events: SharedEvents,
@@ -69,7 +69,8 @@ pub(super) fn shared_responses(
     let mut responses = Vec::new();
     let mut rest = events.clone();
     while may_fragment && overflow_at(rest.by_ref().map(|it| it.bytes.len())).is_some() {
-        // That event begins the next fragment, so it is counted again.
+        // Step back by one. The event that did not fit has been consumed, but must begin the next
+        // fragment.
         rest.indexes.start -= 1;
         let mut fragment = std::mem::replace(&mut events, rest.clone());
         fragment.indexes.end = events.indexes.start;

@@ -1,13 +1,14 @@
-//! Lets identical watches share one watch of the driver, so that a node sends each event once, and
-//! the gateway encodes it once.
+//! Lets identical watches of callers share one watch on a node, so that the node sends each event
+//! once, and the gateway encodes it once.
 //!
-//! A *feed* is a watch of the driver, and its *readers* are the watches of streams that it serves.
-//! Every reader starts with a feed of its own, because a node must check its permission and report
-//! the current revision. It [joins](Feeds::share) another feed of its topic once both are at the
-//! same position. In a store that is being written, that may have to wait for its first event.
+//! A *feed* is one watch that the gateway holds on a node, and its *readers* are the callers'
+//! watches that it serves. Every reader starts with a feed of its own, because a node must check
+//! its permission and report the current revision. It [joins](Feeds::share) another feed with the
+//! same `Topic` once both are at the same revision. In a store that is being written, that may not
+//! happen until the reader's first event.
 //!
-//! The fastest reader takes changes from the driver. They stay in the feed until the slowest reader
-//! has taken them too, or has been suspended.
+//! The fastest reader takes changes from the client's `Dispatcher`, which has received them. They
+//! stay in the feed until the slowest reader has taken them too, or has been suspended.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
@@ -20,18 +21,21 @@ use rustc_hash::FxHashMap;
 use super::events::{bytes_of, encode};
 use crate::call::{CallHead, CallKey, EncodedEvent};
 
-/// Identifies a reader. An id is never reused.
+/// Identifies a reader: a caller's watch that takes its changes from a `Feed`. An id is never
+/// reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct ReaderId(u64);
 
-/// The stream of a reader, and the id of its watch on that stream. A probe has no id.
+/// The stream that a reader belongs to, and the id of its watch on that stream. The id is `None`
+/// for the watch with which a progress request reads the current revision.
 pub(super) type Owner = (CallKey, Option<i64>);
 
 /// The events of one revision.
 pub(super) type Changes = (Revision, Rc<[EncodedEvent]>);
 
-/// What the readers of a feed must have in common. It includes the user's proof, so that a revoked
-/// token or permission ends exactly the watches that have relied on it.
+/// What watches must have in common to share a `Feed`. It includes the caller's token or
+/// certificate name, so that a revoked token or permission ends exactly the watches that have
+/// relied on it.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Topic {
     keys: KeyRange,
@@ -42,12 +46,13 @@ struct Topic {
 struct Reader {
     owner: Owner,
     feed: WatchId,
-    /// The reader needs no revision of its feed up to this one.
+    /// The last revision that the reader has taken from its `Feed`, or does not need.
     taken: Revision,
 }
 
-/// Invariants: `kept` is ordered by revision, and its first entry is the next one of some reader.
-/// Each reader is counted once: in its next entry, or else in `caught_up`.
+/// One watch on a node, and the changes that not all of its readers have taken yet. Invariants:
+/// `kept` is ordered by revision, and some reader takes its first entry next. Each reader is
+/// counted once: in the entry that it takes next, or else in `caught_up`.
 struct Feed {
     topic: Rc<Topic>,
     reader_count: usize,
@@ -56,17 +61,17 @@ struct Feed {
     /// The readers that are not in [`Feeds::updated`].
     idle: BTreeSet<ReaderId>,
     kept: VecDeque<Kept>,
-    /// The total bytes of the changes that have been taken from the driver.
+    /// The total bytes of the changes that have been taken from the `Dispatcher`.
     taken_bytes: u64,
-    /// Whether changes have been taken since the driver last reported an update.
+    /// Whether changes have been taken since the `Dispatcher` last reported an update.
     has_taken: bool,
-    /// The driver has returned no change after this revision.
+    /// The `Dispatcher` has returned no change after this revision.
     quiet_since: Revision,
     /// The feed's share of [`Feeds::unread_bytes`].
     unread_bytes: u64,
 }
 
-/// A revision that has been taken from the driver.
+/// A revision that has been taken from the `Dispatcher`, and that some reader still needs.
 struct Kept {
     changes: Changes,
     /// The feed's `taken_bytes` before this revision.
@@ -87,25 +92,26 @@ impl Feed {
     }
 }
 
-/// All feeds of one loop. The methods that take a [`ReaderId`] panic if that reader is closed.
+/// All of one loop's watches on nodes (`Feed`s), and the callers' watches that read from them. The
+/// methods that take a [`ReaderId`] panic if that reader is closed.
 ///
 /// Invariants: every feed has a reader, and `newest` names only open feeds.
 #[derive(Default)]
 pub(super) struct Feeds {
     feeds: FxHashMap<WatchId, Box<Feed>>,
     readers: FxHashMap<ReaderId, Box<Reader>>,
-    /// The feed that the readers of each topic join.
+    /// For each `Topic`, the `Feed` that further readers join.
     newest: BTreeMap<Rc<Topic>, WatchId>,
     /// The readers whose feeds have something new, oldest first. It may name closed ones.
     pub(super) updated: VecDeque<ReaderId>,
-    /// The bytes of the changes that wait for a reader, here or in the driver.
+    /// The bytes of the changes that wait for a reader, here or in the `Dispatcher`.
     pub(super) unread_bytes: u64,
     last_id: u64,
 }
 
 impl Feeds {
-    /// Opens a reader with a feed of its own, which waits through any outage of the cluster. `head`
-    /// identifies the caller and the user that the feed watches for.
+    /// Opens a reader with a `Feed` of its own: a new watch on a node, which waits through any
+    /// outage of the cluster. `head` identifies the caller, whose permissions apply to that watch.
     pub(super) fn open(
         &mut self,
         (owner, head): (Owner, &CallHead),
@@ -143,7 +149,7 @@ impl Feeds {
         Some(self.readers.get(&id)?.owner)
     }
 
-    /// Returns the driver's watch that serves a reader.
+    /// Returns the id of the watch on a node that serves a reader.
     pub(super) fn source(&self, id: ReaderId) -> WatchId {
         self.readers[&id].feed
     }
@@ -153,12 +159,13 @@ impl Feeds {
         self.feeds[&self.source(id)].reader_count
     }
 
-    /// Returns up to `max` readers of the driver's watch `source` that are not in `updated`.
+    /// Returns up to `max` readers of `source`, a watch on a node, that are not in `updated`.
     pub(super) fn idle_readers(&self, source: WatchId, max: usize) -> Vec<ReaderId> {
         self.feeds.get(&source).iter().flat_map(|feed| &feed.idle).copied().take(max).collect()
     }
 
-    /// Returns the state that a reader would have as a watch of the driver.
+    /// Returns the status of the reader's watch on a node, adjusted for the changes that this
+    /// reader has not taken yet.
     pub(super) fn status(&self, id: ReaderId, dispatcher: &Dispatcher) -> WatchStatus {
         let reader = &self.readers[&id];
         let feed = &self.feeds[&reader.feed];
@@ -170,9 +177,10 @@ impl Feeds {
         status
     }
 
-    /// Handles the driver's report that its watch `source` has something new. Returns `false`
-    /// without queueing the readers if there are several, and no changes have arrived or been taken
-    /// since the last report. Every progress request would otherwise take as long as an event.
+    /// Handles the report that `source`, a watch on a node, has something new, by queueing its
+    /// readers in `updated`. If it has several readers and has only made progress without changes,
+    /// returns `false` and queues none. Otherwise every progress request would cost as much as an
+    /// event.
     pub(super) fn on_updated(&mut self, source: WatchId, dispatcher: &Dispatcher) -> bool {
         self.recount(source, dispatcher);
         let status = dispatcher.watches.status(source);
@@ -231,9 +239,9 @@ impl Feeds {
         Ok(Some(changes))
     }
 
-    /// Moves a reader that has taken all its changes to the newest feed of its topic, if that feed
-    /// has reached the reader's position and has had no change after it. If the reader is further
-    /// on, its own feed becomes the newest.
+    /// Lets a reader that has taken all its changes share the `Feed` in `newest` for its `Topic`.
+    /// The reader moves there if that feed has reached the reader's revision and has had no change
+    /// after it. If the reader is ahead of that feed, its own feed becomes the newest.
     pub(super) fn share(&mut self, id: ReaderId, dispatcher: &mut Dispatcher) {
         let source = self.source(id);
         let newest = self.newest.get(&self.feeds[&source].topic).copied();
@@ -260,7 +268,8 @@ impl Feeds {
                 }
             }
             _ => {
-                // The feed may have started at this position, and then knows no earlier change.
+                // This feed may have started at `position` and so know nothing of earlier changes.
+                // No reader that is further behind may join it.
                 let feed = self.feed_mut(source);
                 feed.quiet_since = position;
                 let topic = Rc::clone(&feed.topic);

@@ -1,8 +1,8 @@
 //! Holds one copy of each large revision for all watches that need it.
 //!
 //! A revision is one response, whose length precedes it, so it must arrive whole before any of it
-//! is sent. A watch that finds itself in a large revision is therefore suspended. One separate
-//! watch of the driver *fetches* that revision, and each suspended watch is sent its part of the
+//! is sent. A watch that starts to receive a large revision is therefore suspended. One separate
+//! watch on a node *fetches* that revision. Each suspended watch is then sent its part of the
 //! result, which the transport encodes as the caller reads.
 //!
 //! A watch takes from a copy only the keys in its own range, which a node has allowed it to watch.
@@ -41,7 +41,7 @@ pub(super) struct LargeRevisions {
     /// The limit for all loops.
     max_bytes: usize,
     copies: Arc<Mutex<Copies>>,
-    /// The loops that have a fetch or need one.
+    /// The queue in which the loops take turns to fetch.
     line: Line,
     /// The bytes of the incomplete revisions in all loops.
     partial_pool: Pool,
@@ -52,7 +52,7 @@ pub(super) struct LargeRevisions {
     fetching: Queue<CallKey>,
     /// The streams that need a fetch, but whose callers have no share of the memory left.
     blocked: Queue<CallKey>,
-    /// The changes of the copies when the streams in `blocked` last had a turn.
+    /// The value of `Copies::changes` when the streams in `blocked` last had a turn.
     seen_changes: u64,
     /// The fewest bytes of incomplete revisions that all watches have held since the last search
     /// for duplicates.
@@ -75,11 +75,13 @@ impl LargeRevisions {
         }
     }
 
-    /// Returns the driver's watches that are receiving a large revision, other than the fetch, with
-    /// that revision.
+    /// Returns the gateway's watches on nodes that should stop receiving a large revision and use a
+    /// shared copy instead, each with that revision. The watch that fetches a copy is never
+    /// included.
     ///
-    /// A fetch that only one watch needs saves no work. So a watch without a duplicate keeps up to
-    /// [`LARGE_BYTES`], unless the incomplete revisions of all watches exceed half of `max_bytes`.
+    /// A copy that only one watch needs saves no work. So a watch whose events no other watch is
+    /// receiving may keep up to [`LARGE_BYTES`], unless the incomplete revisions of all watches
+    /// exceed half of `max_bytes`.
     pub(super) fn find_receivers(
         &mut self,
         driver: &Driver,
@@ -151,7 +153,8 @@ impl LargeRevisions {
         (call, head): (CallKey, &CallHead),
         driver: &mut Driver,
     ) -> bool {
-        // A loop that leaves the line has counted its copy by then.
+        // Join the line before checking the allowance. Another loop counts its copy before it
+        // leaves the line, so the allowance then includes that copy.
         let may_fetch = self.fetch.is_none() && self.line.join();
         if lock(&self.copies).allowance(head.caller, self.max_bytes) == 0 {
             self.remove(call);
@@ -168,23 +171,26 @@ impl LargeRevisions {
         let source = driver.watch(filter.keys.clone(), options, None);
         let source = source.expect("`Selection` limits the keys");
         driver.dispatcher.watches.set_caller(source, head.requester());
-        // The history may have dropped the revision, which the nodes then retain only for resumed
-        // watches.
+        // Mark the watch as resumed. The history may have dropped the revision, and the nodes then
+        // retain it only for resumed watches.
         driver.dispatcher.watches.mark_reopened(source);
         let scope = Scope::new(revision, filter);
         self.fetch = Some((source, Fetch { scope, caller: head.caller, proof: head.proof() }));
         true
     }
 
-    /// Handles the driver's report that its watch `source`, which is the fetch, has something new.
+    /// Handles the report that `source`, the watch that fetches a large revision, has something
+    /// new.
     pub(super) fn on_updated(&mut self, source: WatchId, driver: &mut Driver) {
-        // A watch has seen events of the revision in this range, so they are the first changes.
+        // A watch has already seen events of this revision in this range, so the first changes that
+        // arrive are those of the wanted revision.
         let Some(changes) = driver.dispatcher.watches.take_changes(source).transpose() else {
             return;
         };
         let mut events =
             changes.map(|changes| Vec::from_iter(changes.events.into_iter().map(encode)));
-        // The list would keep the larger allocation of the driver's events.
+        // Shrink the list, which would otherwise keep the larger allocation of the events that it
+        // was converted from.
         events.iter_mut().for_each(Vec::shrink_to_fit);
         let event_bytes = |event: &EncodedEvent| event.bytes.len() + EVENT_OVERHEAD_BYTES;
         let bytes: usize = events.iter().flatten().map(event_bytes).sum();
@@ -202,8 +208,9 @@ impl LargeRevisions {
         }
     }
 
-    /// Keeps this loop in the line exactly while it has a fetch or needs one. Call it in every
-    /// turn. Returns whether a stream may be waiting for another loop's fetch.
+    /// Keeps this loop in the queue of fetching loops (`line`) exactly while it has a fetch or
+    /// needs one. Call it in every turn. Returns whether a stream may be waiting for another loop's
+    /// fetch.
     pub(super) fn update_line(&mut self) -> bool {
         if self.fetch.is_none() && self.fetching.is_empty() {
             self.line.leave();
@@ -219,13 +226,14 @@ impl LargeRevisions {
         }
     }
 
-    /// Drops the copies that have been unused for a while, unless a stream is about to look for one
-    /// and none needs their memory. Then gives the blocked streams another turn, if that may help
-    /// them.
+    /// Drops the copies that have been unused for a while. Keeps them if a stream is about to look
+    /// for one and no stream waits for their memory. If any copy has been added or dropped since
+    /// the last call, gives the blocked streams another turn.
     pub(super) fn drop_unused(&mut self, now: Instant) {
         let is_searching = !self.ready.is_empty() || !self.fetching.is_empty();
         let keeps_all = self.blocked.is_empty() && (is_searching || self.line.is_behind());
-        // Freeing a large revision takes long, so it follows the release of the lock.
+        // Freeing a large revision takes long, so `_unused` is dropped only after the lock has been
+        // released.
         let mut copies = lock(&self.copies);
         let _unused = copies.take_unused(now, keeps_all);
         let changes = copies.changes();

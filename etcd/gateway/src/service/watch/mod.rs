@@ -1,8 +1,8 @@
 //! The Watch service.
 //!
-//! A *stream* is one call, and carries any number of watches. Each of them reads from a watch of
-//! the driver, which identical ones [share](feeds). The driver resumes its watches on another node
-//! after a failure, so a failover is invisible here.
+//! A *stream* is one call, and carries any number of watches. Each of them reads from a *feed*: a
+//! watch that the gateway holds on a node, and that identical watches [share](feeds). The gateway's
+//! client resumes its watches on another node after a failure, so a failover is invisible here.
 //!
 //! # Revisions in headers
 //!
@@ -17,15 +17,16 @@
 //! # Slow readers
 //!
 //! A watch takes changes only while the transport has capacity. Those of a slow caller stay in the
-//! driver, which then grants no further credit. The node stops sending, and the store's history
-//! holds the rest. If a faster watch shares the feed, the changes wait there instead.
+//! gateway's client, which then grants the node no further *credit* (permission to send more
+//! bytes). The node stops sending, and the store's history holds the rest. If a faster watch shares
+//! the feed, the changes wait in the feed instead.
 //!
 //! Credit belongs to one watch and cannot be taken back. So in three cases a watch is also
-//! *suspended*: it leaves the driver's watch, and opens a new one from the same position once the
-//! caller has read everything.
+//! *suspended*: it leaves its feed, and opens a new one from the same revision once the caller has
+//! read everything.
 //!
 //! - The unread changes of its stream or of all streams exceed their limit. Each of thousands of
-//!   watches could otherwise use its 1 MiB.
+//!   watches could otherwise use its full credit of 1 MiB.
 //! - It has no credit, and another stream waits for progress. A node reports the progress of a
 //!   connection's slowest watch, and that of each other watch only twice per second.
 //! - It is receiving a large revision, which credit does not interrupt. [`large`] holds that once
@@ -82,9 +83,9 @@ struct Shared {
     watches: Quota,
     key_bytes: Quota,
     large: LargeRevisions,
-    /// The unread bytes of the feeds in all loops.
+    /// The bytes of changes that wait for slow watches, in all loops together.
     unread_pool: Pool,
-    /// The readers whose unread changes have used up their feed's credit.
+    /// The watches that have left so many changes unread that their node has stopped sending.
     without_credit: BTreeSet<ReaderId>,
     /// The last stream in this turn whose progress request had to wait for the nodes.
     asking_nodes: Option<CallKey>,
@@ -115,7 +116,7 @@ impl Context<'_> {
         self.shared.feeds.status(reader, &self.cluster.driver.dispatcher)
     }
 
-    /// Returns the feeds, and the dispatcher that has their watches.
+    /// Returns the loop's `Feeds`, and the `Dispatcher` that holds their watches on the nodes.
     fn feeds(&mut self) -> (&mut Feeds, &mut Dispatcher) {
         (&mut self.shared.feeds, &mut self.cluster.driver.dispatcher)
     }
@@ -163,15 +164,16 @@ impl Watches {
             Input::Request(_) => {
                 unreachable!("the transport decodes a request by the method of its call")
             }
-            // The watches continue. A JSON caller always ends its requests before it reads.
+            // The watches continue after the caller has stopped sending, because a JSON caller
+            // always ends its requests before it reads.
             Input::RequestsEnded => {}
             Input::Writable => self.serve(call, turn, |_, _| {}),
             Input::Cancelled => self.remove(call, turn),
         }
     }
 
-    /// Sends what the driver's last turn has received, and does the periodic work. Returns when the
-    /// next turn is due.
+    /// Sends the changes that have arrived from the nodes since the last turn, and does the
+    /// periodic work. Returns when the next turn is due.
     pub(super) fn turn(&mut self, turn: &mut Turn) -> Instant {
         let now = turn.now;
         let mut checks_progress = self.next_check <= now;
@@ -238,8 +240,8 @@ impl Watches {
         }
     }
 
-    /// Suspends the watches without credit if they would delay the progress request of another
-    /// stream.
+    /// Suspends the watches whose node has stopped sending because their changes are unread, if
+    /// they would delay the progress request of another stream.
     fn unblock_progress(&mut self, turn: &mut Turn) {
         let Some(asking) = self.shared.asking_nodes.take() else { return };
         let mut has_suspended = false;
@@ -251,7 +253,8 @@ impl Watches {
                 has_suspended = true;
             }
         }
-        // A node may already have responded with the low revision of such a watch.
+        // Ask for progress again, because a node may already have responded with the low revision
+        // of a watch that is now suspended.
         if has_suspended {
             for call in self.shared.awaiting_progress.clone() {
                 self.serve(call, turn, Stream::ask_again);
@@ -278,8 +281,8 @@ impl Watches {
         self.streams.get(&call)?.first_keys(id..=id).next().map(|(_, key)| key)
     }
 
-    /// Returns the call, the id and the start of the keys of each watch after `last` in order, or
-    /// of all watches if it is `None`.
+    /// Returns the call, the id and the first watched key of each watch that comes after `last`, in
+    /// order. If `last` is `None`, returns all watches.
     pub(super) fn after(
         &self,
         last: Option<(CallKey, i64)>,

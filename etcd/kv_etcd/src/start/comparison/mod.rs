@@ -1,9 +1,9 @@
 //! Decides whose copy of etcd's data a new cluster imports. Every member reaches the same verdict
 //! from the same [`Summary`] of each member, without any I/O.
 //!
-//! The copy must be *confirmed*, because etcd's database has no checksums. It must also be
-//! *complete*: etcd acknowledges a write once that is in its log, but stores it in its database up
-//! to 100 ms later.
+//! The copy must be *confirmed* by a majority of the members, because etcd's database has no
+//! checksums. It must also be *complete*, with every acknowledged write: etcd acknowledges a write
+//! once that is in its log, but stores it in its database up to 100 ms later.
 
 #[cfg(test)]
 mod tests;
@@ -26,8 +26,8 @@ pub(super) struct Summary {
     pub(super) has_corrupt_alarm: bool,
     pub(super) log: LogPositions,
     pub(super) revision: Revision,
-    /// The digest of the pairs at the revision of each member, or `None` if the local history lacks
-    /// that revision.
+    /// The digest of this copy's key-value pairs at each revision that any member has reached, or
+    /// `None` if this copy's history lacks that revision.
     pub(super) key_digests: BTreeMap<Revision, Option<u64>>,
     /// The digest of the leases and of the users' permissions.
     pub(super) table_digest: u64,
@@ -55,8 +55,8 @@ pub(super) struct Verdict {
     pub(super) unconfirmed: Vec<String>,
 }
 
-/// Compares the summaries of `all` members. Returns `None` while one of them has yet to report a
-/// digest.
+/// Compares the summaries of `all` members. Returns `None` while one of them has yet to report its
+/// digest for another member's revision.
 ///
 /// # Errors
 /// Fails if no copy is both confirmed and complete, or if the chosen one does not fit some member.
@@ -65,8 +65,8 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
     {
         return Ok(None);
     }
-    // A member that a majority has overruled cannot dispute the later writes that only some members
-    // have.
+    // Leave out the members whose data a majority contradicts. They must not dispute the later
+    // writes that only some members have.
     let plausible = Vec::from_iter(all.iter().filter(|one| !one.is_overruled(all)));
     let (confirmed, unconfirmed): (Vec<&Summary>, _) = all.iter().partition(|one| {
         one.matches_majority(all)
@@ -80,7 +80,8 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
          cleanly. {RERUN_ETCD}"
     );
     let usable = confirmed.iter().filter(|one| one.is_complete(all));
-    // The hashes of passwords were not compared, so prefer a copy that other members have in full.
+    // The hashes of passwords were not compared, so prefer the copy that is identical, including
+    // those hashes, on the most members.
     let copies = |one: &Summary| all.iter().filter(|other| other.digest == one.digest).count();
     let chosen = usable
         .max_by_key(|one| (copies(one), one.log.applied, Reverse(one.id)))
@@ -96,8 +97,8 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
         check_quota(chosen.needed_bytes, one.quota_bytes)
             .with_context(|| format!("on the member at {}", one.address))?;
     }
-    // A learner that alone has the data imports it. Otherwise it waits, because only a voter could
-    // pass the data on.
+    // The voters that have the chosen data import it, and learners wait to receive it from the
+    // leader. A learner imports it only if no voter has it.
     let voters = all.iter().filter(|one| one.is_voter && one.digest == chosen.digest);
     let mut importers = Vec::from_iter(voters.map(|one| one.id));
     if importers.is_empty() {
@@ -107,9 +108,9 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
 }
 
 impl Summary {
-    /// Returns whether a majority has the same pairs as this copy at some revision. If etcd has
-    /// reported corruption that no overruled member explains, it may be in the last writes, so only
-    /// the latest revision counts.
+    /// Returns whether a majority has the same key-value pairs as this copy at some revision. If
+    /// etcd has a `CORRUPT` alarm and no member is contradicted by a majority, the corruption may
+    /// be in the last writes. Only this copy's latest revision counts then.
     fn matches_majority(&self, all: &[&Self]) -> bool {
         let has_alarm = all.iter().any(|one| one.has_corrupt_alarm)
             && !all.iter().any(|one| one.is_overruled(all));
@@ -128,8 +129,9 @@ impl Summary {
 
     /// Returns whether the two copies are equal, as far as they can be compared.
     ///
-    /// Members stop at different entries, so the pairs are compared at the lower revision. Leases
-    /// and users have no history, and can be compared only if none has changed in between.
+    /// Members stop at different entries, so the key-value pairs are compared at the lower
+    /// revision. Leases and users have no history, so they can be compared only if none has changed
+    /// between the two members' applied indexes.
     fn agrees_with(&self, other: &Self) -> bool {
         let ours = self.log;
         let theirs = other.log;
@@ -146,9 +148,9 @@ impl Summary {
     /// Returns whether the logs of `all` members prove that this copy has every acknowledged write.
     ///
     /// A write is acknowledged only after a leader has committed it, and a leader that stops
-    /// cleanly records that. A commit can thus be unrecorded only if the entry is in the log of a
-    /// killed member, and in those of a majority. Exactly half of the voters count too, because
-    /// they may have been a majority before the last change of members.
+    /// cleanly records its commit index. A commit can thus be unrecorded only if the entry is in
+    /// the log of a killed member, and in the logs of a majority. Exactly half of the voters count
+    /// as a majority here, because they may have been one before the last change of members.
     fn is_complete(&self, all: &[&Self]) -> bool {
         let voters = all.iter().filter(|one| one.is_voter);
         let ahead =

@@ -69,7 +69,8 @@ pub(super) fn read(path: &Path) -> Result<(Vec<MemberRecord>, bool)> {
 
 impl MemberChange {
     /// Applies this change to `members`, unless etcd has rejected it. Whether etcd accepts a new
-    /// member depends on its version and flags, so `accepted` has the ids in its database.
+    /// member depends on its version and flags, so `accepted` lists the member ids in etcd's
+    /// database, and only those are added.
     pub(super) fn apply(&self, members: &mut Vec<MemberRecord>, accepted: &[NodeId]) -> Result<()> {
         let id = NodeId(self.id);
         match (self.kind, members.iter().position(|record| record.id == id)) {

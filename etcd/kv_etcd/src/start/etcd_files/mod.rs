@@ -71,8 +71,8 @@ pub(super) fn fingerprint(directory: &Path) -> Result<Option<String>> {
     );
     let mut meta_pages = Vec::new();
     (&file).take(META_BYTES).read_to_end(&mut meta_pages).with_context(|| cannot_read(&path))?;
-    // Two restores of one snapshot can have the same bytes. Archives preserve the time only in
-    // whole seconds.
+    // Include the modification time, because two restores of one snapshot can have the same bytes.
+    // Use whole seconds, because archives preserve no more.
     Ok(Some(format!(
         "{} {}\n",
         file.metadata()?.mtime(),
@@ -102,8 +102,8 @@ pub(super) fn read(settings: &Settings) -> Result<Option<EtcdFiles>> {
     if settings.force_new_cluster {
         adopt_whole_log(&mut log, &mut database)?;
     }
-    // A restore needs no free quota, because the snapshot of a full cluster could otherwise never
-    // be restored.
+    // A restored snapshot needs no spare quota, because the snapshot of a full cluster could
+    // otherwise never be restored.
     let live_bytes = database.state.live_bytes();
     let needed_bytes = if log.is_restored() { live_bytes } else { with_headroom(live_bytes) };
     for (_, result) in check_data(settings, &database, needed_bytes) {
@@ -116,8 +116,8 @@ pub(super) fn read(settings: &Settings) -> Result<Option<EtcdFiles>> {
     Ok(Some(EtcdFiles { log, database, needed_bytes }))
 }
 
-/// Brings `database` up to the end of `log`. A member that is forced cannot ask the others which
-/// entries they have committed, so it has to keep all of them.
+/// Brings `database` up to the end of `log`. With `--force-new-cluster`, this node cannot ask the
+/// other members which entries they have committed, so it has to keep all of them.
 fn adopt_whole_log(log: &mut EtcdLog, database: &mut EtcdSnapshot) -> Result<()> {
     database.state = log.replayed.take().context(
         "etcd's log has writes that its database lacks, and only etcd can tell their effects. \
@@ -125,7 +125,8 @@ fn adopt_whole_log(log: &mut EtcdLog, database: &mut EtcdSnapshot) -> Result<()>
          key, stop etcd with SIGTERM, and convert again. Without a quorum, etcd needs \
          --force-new-cluster, with which it can drop the last acknowledged writes",
     )?;
-    // No other member compares this digest.
+    // Any digest will do for the new revision, because a forced cluster has no other member to
+    // compare it with.
     database.key_digests.insert(database.state.revision(), 0);
     log.positions.applied = log.positions.applied.max(log.positions.last_change);
     Ok(())

@@ -22,8 +22,8 @@ use super::wal::{Ending, Entry, Wal};
 use super::{cannot_read, numbered_files};
 use crate::start::successor::MAX_TERM;
 
-/// The numbers of the fields of `InternalRaftRequest` that change the users, the roles or the
-/// switch.
+/// The numbers of the fields of `InternalRaftRequest` that change the users or the roles, or turn
+/// authentication on or off.
 const USER_CHANGES: [u32; 11] =
     [ENABLE_AUTHENTICATION, 1011, 1100, 1101, 1103, 1104, 1105, 1200, 1201, 1203, 1204];
 const ENABLE_AUTHENTICATION: u32 = 1000;
@@ -53,7 +53,7 @@ pub(in crate::start) struct LogPositions {
     pub(crate) last_change: u64,
     /// The last change that this member knows to be committed.
     pub(crate) last_committed_change: u64,
-    /// The last committed change of the leases or the users.
+    /// The index of the last committed entry that changes the leases or the users.
     pub(crate) last_table_change: u64,
     /// Whether etcd may have committed entries without recording that.
     pub(crate) was_killed: bool,
@@ -65,8 +65,8 @@ layout! {
     }
 }
 
-/// What an entry may change. The operation is missing if it is not needed, or has no equivalent in
-/// kvstore.
+/// What an entry may change. The operation is `None` if it need not be replayed, or has no
+/// equivalent in kvstore.
 enum Change {
     /// The keys.
     Data(Option<(Header, Operation)>),
@@ -131,13 +131,14 @@ impl EtcdLog {
             None => Default::default(),
         };
         let mut applied = database.applied_index;
-        // Without an exact index, the database of a clean stop may include later entries that
-        // change no key.
+        // If the database's applied index is not exact, then after a clean stop the database may
+        // also include later entries that change no key.
         let may_be_ahead = ending == Ending::Stopped && !database.is_index_exact;
         let can_replay = ending != Ending::Running && (applied >= base || may_be_ahead);
         let mut changes = Vec::new();
         let mut last_entry = (0, base);
-        // etcd logs a write before it checks the alarms.
+        // etcd logs a write before it checks the alarms, so the log may contain writes that an
+        // alarm made it reject.
         let mut may_have_rejected = database.has_alarm;
         let Wal { ids, raft, .. } = Wal::read(wal_dir, base, ending, |entry| {
             let index = entry.index;
@@ -160,8 +161,8 @@ impl EtcdLog {
         // The log of a killed member may lack the latest commit index, which etcd does not sync.
         let commit = raft.commit.max(applied);
         if may_be_ahead {
-            // This etcd stores its index whenever a key changes, so a later change of a key is
-            // really missing.
+            // This version of etcd stores its applied index whenever a key changes, so the database
+            // really lacks any change of a key after that index.
             let missing = changes
                 .iter()
                 .find(|(index, change)| *index > applied && matches!(change, Change::Data(_)));
@@ -202,19 +203,19 @@ impl EtcdLog {
         })
     }
 
-    /// Returns whether the files are from a restore. That writes term 1, and etcd's first election
-    /// raises it.
+    /// Returns whether the files come from a restored snapshot. A restore writes term 1, and etcd's
+    /// first election raises the term.
     pub(crate) fn is_restored(&self) -> bool {
         self.term == Term(1)
     }
 }
 
-/// Applies the `changes` that `database` lacks to a clone of its state. Returns that clone, unless
-/// etcd might have reached another result.
+/// Applies the `changes` that `database` lacks to a clone of its state, and returns the clone.
+/// Returns `None` if etcd might have reached a different result.
 ///
-/// Also removes the deletes and transactions that leave the database's keys as they are. etcd does
-/// not write its database after those, so that of a killed member can be complete although they
-/// follow its index.
+/// Also removes from `changes` the deletes and transactions that change no key. etcd does not write
+/// its database after those, so a killed member's database can be complete even though they come
+/// after its applied index.
 fn replay(changes: &mut Vec<(u64, Change)>, database: &EtcdSnapshot) -> Option<StateMachine> {
     let mut state = database.state.clone();
     let mut is_certain = true;
@@ -262,17 +263,19 @@ fn changes_alarm(entry: &Entry) -> bool {
     request.alarm.is_some_and(|alarm| alarm.action != AlarmAction::Get as i32)
 }
 
-/// Returns what `entry` may change, with its operation if that `is_needed`.
+/// Returns what `entry` may change. The result includes the operation to replay only if `is_needed`
+/// is set.
 fn change_of(entry: Entry, database: &EtcdSnapshot, is_needed: bool) -> Result<Option<Change>> {
     if entry.changes_members {
         return Ok(Some(Change::Members(MemberChange::decode(entry.data)?)));
     }
-    // As in etcd, an entry that is no such request belongs to the v2 API.
+    // As in etcd, an entry that does not decode as an `InternalRaftRequest` belongs to the v2 API.
     let Ok(request) = Request::decode(entry.data.clone()) else { return Ok(None) };
     let operation = if is_needed { request.to_operation() } else { None };
     let operation = operation.map(|operation| (request.header, operation));
-    // The database of an old etcd is assumed to include the last changes of the tables. That must
-    // never open a store.
+    // The database of an old etcd is assumed to include the last changes of leases and users. If
+    // that were wrong for this entry, the import would leave authentication off, so it counts as a
+    // change of the keys.
     if has_field(entry.data.clone(), &[ENABLE_AUTHENTICATION])?
         && !database.state.users().is_enabled()
     {

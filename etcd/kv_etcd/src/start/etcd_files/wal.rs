@@ -18,11 +18,11 @@ const IDS_RECORD: i64 = 1;
 const ENTRY_RECORD: i64 = 2;
 const STATE_RECORD: i64 = 3;
 const CHECKSUM_RECORD: i64 = 4;
-/// A crash ends a write at a multiple of this many bytes.
+/// A write that a crash interrupts ends at a multiple of this many bytes.
 const SECTOR_BYTES: usize = 512;
 /// A longer record counts as damaged. etcd's requests have at most 1.5 MiB by default.
 const MAX_RECORD_BYTES: usize = 64 << 20;
-/// A block of the unused part of a file.
+/// A block of zeros, for comparison with the unused part of a file.
 const ZEROS: &[u8] = &[0; 4096];
 
 /// How etcd has left its log, which determines what may follow the last valid record.
@@ -80,7 +80,7 @@ pub(super) struct Entry {
     pub(super) data: Bytes,
 }
 
-/// The latest values in the records that have been read.
+/// The latest ids, Raft state and checksum in the records that have been read so far.
 #[derive(Default)]
 pub(super) struct Wal {
     pub(super) ids: Ids,
@@ -141,8 +141,8 @@ impl Wal {
             }
             offset = end;
         };
-        // Data after the end means that a part of the file was lost. Every file begins with a few
-        // records.
+        // Nonzero bytes after the last valid record mean that a part of the file was lost. So does
+        // a file without records, because etcd begins every file with a few.
         let is_whole = offset > 0 && is_valid_end && is_zeroed(file)?;
         ensure!(is_whole || ending == Ending::Running, "it is damaged at offset {offset}");
         Ok(())

@@ -1,4 +1,5 @@
-//! The last part of rule 2: a new cluster forms only once all of its members propose the same one.
+//! The last part of start rule 2: a new cluster forms only once all of its members propose the same
+//! one.
 
 use anyhow::{Result, ensure};
 use kvstore_core::wire::entry::MemberRecord;
@@ -12,8 +13,8 @@ use crate::start::report::Report;
 use crate::start::successor::{MAX_TERM, term_at};
 use crate::start::survey::Survey;
 
-/// Returns the decision to import, if that gives this member the log with which the faster
-/// member `other` has begun.
+/// Returns the decision to import etcd's data, if this member would write the same first log as
+/// `other`, which has already imported. Otherwise returns `None`.
 pub(super) fn import_like(
     plan: &Plan,
     other: &Report,
@@ -24,8 +25,8 @@ pub(super) fn import_like(
     (plan.first_log(&proposals)?.0.cluster == other.cluster()?).then_some(Decision::Form(proposals))
 }
 
-/// Decides whether all members agree with the `plan` of the member `local`, and whether that
-/// member acts on it.
+/// Decides whether the member `local` forms the cluster in `plan`, waits for the other members, or
+/// fails because one of them disagrees.
 pub(super) fn compare(plan: &Plan, local: &Local, survey: &Survey) -> Decision {
     try_compare(plan, local, survey)
         .unwrap_or_else(|conflict| Decision::Fail(format!("{conflict:#}")))
@@ -36,7 +37,7 @@ fn check_left_out(plan: &Plan, local: &Local, survey: &Survey) -> Result<()> {
     for other in survey.reports.iter().filter(|other| plan.left_out.contains(&other.address)) {
         let is_forming = other.configuration.is_none() && other.note.proposal.is_some();
         let cluster = survey.cluster_of(other);
-        // A cluster that has added this member counts even while it has no quorum.
+        // A cluster that has added this member is a conflict even while it has no quorum.
         let is_added = other.record_at(&local.report.address).is_some_and(MemberRecord::is_awaited);
         ensure!(
             !is_forming && !is_added && !cluster.may_serve(),
@@ -69,7 +70,8 @@ fn try_compare(plan: &Plan, local: &Local, survey: &Survey) -> Result<Decision> 
             missing.push(format!("{address} ({cause})"));
             continue;
         };
-        // This member has the cluster's current data, which a restore would discard.
+        // This member has etcd's current data, but the other proposes different data, such as a
+        // snapshot. Wait for it, because a restore would discard the current data.
         if ours.converts(&address) && ours.source != theirs.source {
             missing.push(format!("{address} (it has {})", theirs.source));
             continue;

@@ -1,8 +1,9 @@
-//! Decides what a member does when it finds another cluster at an address that concerns it.
+//! Decides what a member does when it finds a different cluster at the address of one of its peers,
+//! or one that lists its own address.
 //!
 //! Addresses are reused, and a staging cluster can have the ids, the names and the keys of the real
-//! one. A member therefore stops for another cluster in only two cases, and leaves every other
-//! conflict to the operator.
+//! one, so the other cluster may be unrelated. A member therefore stops for it only under start
+//! rules 3 and 4, and leaves every other conflict to the operator.
 
 use crate::start::report::{Cluster, Report};
 use crate::start::survey::Survey;
@@ -12,8 +13,8 @@ pub(super) fn must_yield(ours: &Report, other: &Report, survey: &Survey) -> bool
     is_discarded_by(ours, other) || is_wiped_member_of(ours, other, survey)
 }
 
-/// Rule 3: returns whether `other` proves that it is a member that was forced out of the cluster of
-/// `ours`.
+/// Rule 3: returns whether `other` is a proven member of the cluster of `ours`, and has left that
+/// cluster through `--force-new-cluster`.
 fn is_discarded_by(ours: &Report, other: &Report) -> bool {
     let is_member = ours
         .record_at(&other.address)
@@ -21,15 +22,18 @@ fn is_discarded_by(ours: &Report, other: &Report) -> bool {
     is_member && claims_to_discard(other, ours)
 }
 
-/// Returns whether `other` reports that it was forced out of the cluster of `ours`.
+/// Returns whether `other` reports that it has left the cluster of `ours` through
+/// `--force-new-cluster`.
 fn claims_to_discard(other: &Report, ours: &Report) -> bool {
-    // Under the same full id, `other` has joined this cluster again, and so discards no member.
+    // If the full cluster ids are equal, `other` has since joined this cluster again, so its claim
+    // no longer counts.
     other.cluster() != ours.cluster()
         && ours.cluster().is_some_and(|id| other.note.history.discarded.contains(&id))
 }
 
-/// Rule 4: returns whether `ours` has started empty and alone in the place of a member of the
-/// cluster of `other`. A wiped disk has no key with which to verify that.
+/// Rule 4: returns whether `ours` has started as an empty cluster of one, in the place of a member
+/// of the cluster of `other`. The report of `other` cannot be verified, because a wiped disk has
+/// lost the members' keys.
 fn is_wiped_member_of(ours: &Report, other: &Report, survey: &Survey) -> bool {
     if !ours.note.history.is_alone || !ours.is_only_voter() || ours.is_copy() {
         return false;
@@ -39,8 +43,9 @@ fn is_wiped_member_of(ours: &Report, other: &Report, survey: &Survey) -> bool {
             proposal.converts(&ours.address) && Some(proposal.cluster) == ours.visible_id()
         });
     }
-    // Under the same full id, the store is a backup from before the cluster grew. But a learner may
-    // also have a promotion that this member lost in a crash, so its configuration is not enough.
+    // If the full cluster ids are equal, the local store may be a backup from before the cluster
+    // grew. But `other` may also be a learner whose promotion this member lost in a crash, so the
+    // configuration of `other` alone is not enough evidence.
     let is_other_history = other.cluster() != ours.cluster()
         || survey.cluster_of(other).has_quorum()
         || other.has_seen_later(ours, ours.last_entry) && !ours.has_member(other);
@@ -60,12 +65,14 @@ pub(super) fn find_rival<'a>(ours: &Report, survey: &'a Survey) -> Option<Cluste
             || other.lists_address_of(ours)
             || is_left_out
             || claims_to_discard(other, ours);
-        // Members can serve backups from before their cluster grew, under the same full id.
+        // Clusters with the same full id can differ too, because a member can serve a backup from
+        // before its cluster grew.
         let differs = other.cluster() != ours.cluster()
             || other.is_leader && other.record(ours.id()).is_none()
             || other.is_only_voter() && other.is_leader && other.voters() != ours.voters()
             || ours.is_only_voter() && survey.cluster_of(other).has_quorum();
-        // A member that is about to stop or to join again is no choice for the operator.
+        // Do not report a conflict with a member that is about to stop or to join again, because
+        // the operator has nothing to decide.
         let gives_way = other.is_copy() || other.key.is_some() && must_yield(other, ours, survey);
         overlaps && differs && !gives_way
     };

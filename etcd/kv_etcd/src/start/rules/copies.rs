@@ -1,7 +1,8 @@
 //! Decides how a member whose store is known to be outdated takes part again.
 //!
-//! A store is a *copy* once a member proves that it was rolled back, or after it was set aside.
-//! That its files were copied is no evidence, because most such files have lost nothing.
+//! A store counts as a *copy* once a member proves that it was rolled back, or after it was set
+//! aside. Merely copying its files does not make it one, because most copied stores have lost
+//! nothing.
 //!
 //! A copy may have forgotten entries and votes, so the member never votes with that store. There
 //! are two ways out. Either a leader gives the member an empty store, which Raft treats like any
@@ -18,8 +19,9 @@ use crate::start::local::Local;
 use crate::start::report::{Cluster, Report, newest_of};
 use crate::start::survey::Survey;
 
-/// Returns the members that have proven that they belong with `ours`, and `ours` itself. Their full
-/// ids may differ, because a backup can be from before its cluster was resumed.
+/// Returns `ours` and the reports of the members that have proven that they belong to the same
+/// cluster. Their full cluster ids may differ, because a backup can be from before its cluster was
+/// resumed under a new id.
 pub(super) fn proven_cluster<'a>(ours: &'a Report, survey: &'a Survey) -> Cluster<'a> {
     let others = survey.reports.iter().filter(|other| other.id() != ours.id());
     // A copy's log may list none of the current members, so a copy also trusts a process that knows
@@ -39,8 +41,8 @@ pub(super) fn proven_cluster<'a>(ours: &'a Report, survey: &'a Survey) -> Cluste
     Cluster { newest, reports: members.chain([ours]).collect() }
 }
 
-/// Rule 5: returns a leader that serves without entries that the local member has, because the
-/// store of one of its voters was rolled back unnoticed. That leader may have acknowledged writes
+/// Rule 5: returns a leader that lacks entries which the local member has, because the store of one
+/// of the leader's voters was rolled back unnoticed. That leader may have acknowledged writes
 /// since, so the local member must neither depose it nor follow it.
 pub(super) fn find_diverged_leader<'a>(local: &Local, cluster: &Cluster<'a>) -> Option<&'a Report> {
     let ours = &local.report;
@@ -54,7 +56,8 @@ pub(super) fn find_diverged_leader<'a>(local: &Local, cluster: &Cluster<'a>) -> 
             && ours.has_seen_later(voter, leader.last_entry)
             && !leader.has_seen_later(voter, voter.last_entry)
     };
-    // A leader with other voters may be only a backup from before the cluster grew.
+    // Ignore a leader whose voters differ from ours, because it may only be running on a backup
+    // from before the cluster grew.
     (leader.voters() == ours.voters() && cluster.reports.iter().any(is_rolled_back))
         .then_some(leader)
 }
@@ -85,7 +88,8 @@ fn is_outdated(ours: &Report, cluster: &Cluster) -> bool {
 /// Decides whether a store that is not known to be a copy must be treated as one.
 fn decide_for_intact_store(local: &Local, cluster: &Cluster, survey: &Survey) -> Decision {
     let ours = &local.report;
-    // The newest leader may be a clone that has resumed elsewhere, so any leader counts.
+    // Check every leader, because the one with the newest log may be a clone that has resumed the
+    // cluster elsewhere.
     let is_accepted = cluster.reports.iter().any(|other| {
         other.is_leader && follows(local, other) && !other.has_seen_later(ours, ours.last_entry)
     });
@@ -113,15 +117,17 @@ fn decide_for_copy(local: &Local, cluster: &Cluster, survey: &Survey) -> Decisio
              member here, stop it there first"
         ));
     }
-    // A backup can bring back a copy whose empty store has been used since.
+    // Restoring a backup can bring back a copy that has since joined again, so the incarnation in
+    // its `rejoins_as` is already used.
     let mut marks = cluster.reports.iter().flat_map(|other| &other.high_water_marks);
     if marks.any(|(member, mark)| *member == ours.next_member() && mark.index > LogIndex::ZERO) {
         return Decision::Suspend("another member has seen this one after it had joined again");
     }
     let record = cluster.newest.record(ours.id()).filter(|record| ours.is_holder_of(record));
     if let Some(record) = record.filter(|record| ours.is_usable_as(record)) {
-        // A successor lists its voters from its first entry. A leader's change can still be lost
-        // until a majority has it, and the data must not be set aside before then.
+        // Join only once the record of the new empty store cannot be lost, because joining sets the
+        // data aside. A successor cluster lists its voters from its first entry, but a leader's
+        // change can be lost until a majority has it.
         let has_change = |voter: &Report| {
             voter.record(ours.id()).is_some_and(|record| ours.is_usable_as(record))
         };
@@ -169,10 +175,12 @@ fn stranded_voters<'a>(cluster: &Cluster<'a>) -> Vec<&'a Report> {
     };
     let can_vote =
         |voter: &Report| newest.record(voter.id()).is_some_and(|record| voter.is_usable_as(record));
-    // A member that is catching up has only the beginning of the log, whose voters are outdated.
+    // A member that is catching up has only the beginning of the log, so its list of voters is
+    // outdated.
     let is_complete =
         newest.record(newest.id()).and_then(MemberRecord::member) == Some(newest.note.sender);
-    // A candidate counts the votes by its own log, which may lack a change that only a copy has.
+    // A candidate counts votes by the configuration in its own log. That log may lack a change of
+    // members that only a copy has.
     let candidate = newest_of(cluster.reports.iter().copied().filter(|report| !report.is_copy()));
     let has_votes =
         |newest| Cluster { newest, reports: cluster.reports.clone() }.has_majority(can_vote);
@@ -183,8 +191,8 @@ fn stranded_voters<'a>(cluster: &Cluster<'a>) -> Vec<&'a Report> {
     newest.voters().into_iter().map(report_of).collect::<Option<_>>().unwrap_or_default()
 }
 
-/// Returns the decision of a leader to give an empty store to a member that runs on a copy, if
-/// there is one.
+/// If `ours` is the leader and another member has a copy, returns the decision to give that member
+/// an empty store.
 fn find_renewal(ours: &Report, survey: &Survey) -> Option<Decision> {
     let members = survey.reports.iter().filter(|other| ours.is_leader && ours.has_member(other));
     members.filter(|other| other.id() != ours.id()).find_map(|other| {
@@ -193,8 +201,9 @@ fn find_renewal(ours: &Report, survey: &Survey) -> Option<Decision> {
     })
 }
 
-/// Returns the members of the successor that `voters` form. A learner that has a log later notices
-/// the new full id, and asks the leader for an empty store.
+/// Returns the members of the successor cluster that `voters` form. Learners keep their records:
+/// one that has a log later notices the new full cluster id, and asks the leader for an empty
+/// store.
 fn successor_of(cluster: &Cluster, voters: &[&Report]) -> Vec<MemberRecord> {
     let renew = |record: &MemberRecord| match voters.iter().find(|voter| voter.id() == record.id) {
         Some(voter) => MemberRecord {

@@ -32,7 +32,8 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
         return match plan {
             // A follower may not have received the `MemberAdd` yet.
             None if cluster.leader().is_none() => Decision::Wait(advice.not_added(&cluster)),
-            // Without that cluster, the next start would succeed.
+            // Store the failure, because the next start would form a second cluster if the existing
+            // one happened to be down.
             Some(_) if !local.peers.contains(&address) => {
                 let message = advice.yielded(local.is_empty(), &address, Some(cluster));
                 Decision::Yield { address, message }
@@ -50,7 +51,8 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
              of that member"
         ));
     }
-    // The flags may be those of a cluster that has grown since.
+    // Form a cluster only if no other member may be running, because the flags may be the initial
+    // ones of a cluster that has grown since.
     match agreement::compare(plan, local, survey) {
         form @ Decision::Form(_) => if_conclusive(local, survey, form, |reason| {
             Decision::Fail(format!(
@@ -80,8 +82,8 @@ pub(super) fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a 
             other.lists_address_of(report) || other.note.history.left_out.contains(&report.address);
         let is_related = match plan {
             None => knows_us || other.visible_id() == report.visible_id(),
-            // A member that has been added must not serve an empty store because its flags were not
-            // changed.
+            // A member that was added to a cluster must join it, even if its flags still describe a
+            // new empty cluster.
             Some(plan) => {
                 knows_us && other.visible_id() == Some(plan.cluster)
                     || plan.is_empty() && has_place(other)
@@ -104,12 +106,13 @@ pub(super) fn find_cluster<'a>(local: &Local, survey: &'a Survey) -> Option<&'a 
     })
 }
 
-/// Returns the record in `cluster` that lists the local store, unless that was rolled back, or that
-/// awaits a member at one of the local addresses.
+/// Returns the record in `cluster` under which this node may join. That record either lists the
+/// local store, which must not have been rolled back, or awaits a member at one of the local
+/// addresses.
 fn find_place<'a>(local: &Local, cluster: &'a Report) -> Option<&'a MemberRecord> {
     let ours = &local.report;
-    // The store may be a backup from before its member received the log. A running member may have
-    // received that since its report.
+    // The store may be a backup from before its member received the log. This check skips a running
+    // member, which may have received the log since it made its report.
     let is_rolled_back = !ours.note.is_running && cluster.has_seen_later(ours, ours.last_entry);
     cluster.records().iter().find(|record| {
         record.member() == Some(ours.note.sender) && !is_rolled_back

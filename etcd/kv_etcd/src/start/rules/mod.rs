@@ -39,11 +39,11 @@
 //! 5. **A node yields if it arrives after an unnoticed rollback.** For example, m2 is rolled back
 //!    while m3 is down, and elects m1. When m3 returns, it remembers m2 with entries that m1 lacks.
 //!    m1 may have acknowledged new writes by then, so m3 yields instead of deposing it.
-//! 6. **`--force-new-cluster` acts once or never.** The node forms a successor alone, unless
-//!    another member has a quorum, has a newer log, has the flag too, or may be running but cannot
-//!    be asked. Either outcome writes the file `forced`, which disables the flag until a start
-//!    without it. A node at an unrecorded address may be a clone, so it exits if the flag does not
-//!    act.
+//! 6. **`--force-new-cluster` acts once or never.** The node forms a successor alone. It rejects
+//!    the flag instead if another member has a quorum, has a newer log, has the flag too, or may be
+//!    running but cannot be asked. Either outcome writes the file `forced`, which disables the flag
+//!    until a start without it. A node at an unrecorded address may be a clone, so it exits if the
+//!    flag does not act.
 //! 7. **A copy never votes.** If its cluster has a leader, the node sets its data aside and
 //!    receives the leader's. If too many voters are copies to elect a leader, they wait until *all*
 //!    voters respond. The voter with the newest log then forms a successor with the same members.
@@ -70,9 +70,9 @@ use super::report::{Cluster, Report};
 use super::survey::Survey;
 use crate::peer_port::{is_inconclusive, is_loading};
 
-/// The time in which a cluster dials a missing member at least three times.
+/// How long it takes a running cluster to dial a missing member at least three times.
 const DIAL_WAIT: Duration = Duration::from_millis(240);
-/// The time in which a cluster surveys a member that it has left out at least once.
+/// How long it takes a running cluster to survey, at least once, a member that it has left out.
 const SURVEY_WAIT: Duration = Duration::from_millis(750);
 
 /// What a member does next.
@@ -81,20 +81,21 @@ pub(super) enum Decision {
     Run,
     /// Like `Run`, but report this conflict, which only the operator can settle.
     Alert(String),
-    /// Like `Run`, but as the leader, give this member an empty store with this incarnation.
+    /// Like `Run`, but the local leader also gives the `Member` an empty store that has the
+    /// `Incarnation`.
     Renew(Member, Incarnation),
     /// Log this reason, and survey again.
     Wait(String),
     /// Exit with this message.
     Fail(String),
-    /// Exit with `message`, because the member at `address` has the data that counts. This is
-    /// stored, because a supervisor would otherwise repeat the start until that member happens to
-    /// be down.
+    /// Exit with `message`, because the member at `address` has the cluster's valid data. The
+    /// decision is stored, because a supervisor would otherwise restart the node until that member
+    /// happens to be down.
     Yield { address: String, message: String },
     /// Treat the store as a copy for this reason, and stop the node if it runs.
     Suspend(&'static str),
-    /// Start with an empty store as this member of the cluster in the report. An earlier store is
-    /// set aside.
+    /// Join the cluster that the `Report` describes, with an empty store, as the member in the
+    /// `MemberRecord`. An earlier store is set aside.
     Join(MemberRecord, Box<Report>),
     /// Form the planned cluster. Holds the proposals of all members, sorted by id.
     Form(Vec<Proposal>),
@@ -113,7 +114,8 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     // Rule 1
     if let Some(address) = &local.yielded_to {
         let other = survey.with_logs().find(|other| other.address == *address);
-        // That member may have been lost since, while its cluster lives on.
+        // The member to which this node yielded may have been lost since, so also look for other
+        // members of its cluster.
         let found = other.into_iter().chain(find_cluster(local, survey));
         let cluster = found.map(|other| survey.cluster_of(other)).max_by_key(Cluster::may_serve);
         return if cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT {
@@ -137,8 +139,8 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     if let Some(other) = winner.or_else(|| copies::find_diverged_leader(local, &cluster)) {
         let cluster = other.configuration.is_some().then(|| survey.cluster_of(other));
         let message = advice.yielded(local.is_empty(), &other.address, cluster);
-        // A copy cannot start without the others, and the operator may be about to restore them
-        // too.
+        // Exit without writing `yielded`: a copy cannot start without the other members anyway, and
+        // the operator may be about to restore them too.
         return if report.is_copy() && !report.is_only_voter() {
             Decision::Fail(message)
         } else {
@@ -149,7 +151,8 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     if report.note.is_forcing {
         return decide_force(local, survey);
     }
-    // The operator wanted a separate cluster, so a clone must not pass for a member that has moved.
+    // With `--force-new-cluster`, the operator wanted a separate cluster, so a clone must not be
+    // taken for a member that has moved.
     let has_moved = |record: &MemberRecord| record.addresses().all(|at| at != report.address);
     if local.has_flag
         && !report.is_only_voter()
@@ -167,8 +170,8 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     }
 }
 
-/// Decides the one outcome of `--force-new-cluster`. A rejection loses nothing, so it needs no
-/// proof.
+/// Decides whether `--force-new-cluster` acts or is rejected. A rejection loses no data, so an
+/// unproven report is enough to cause one.
 fn decide_force(local: &Local, survey: &Survey) -> Decision {
     let ours = &local.report;
     for other in survey.with_logs().filter(|other| other.visible_id() == ours.visible_id()) {
@@ -187,9 +190,10 @@ fn decide_force(local: &Local, survey: &Survey) -> Decision {
     if_conclusive(local, survey, Decision::Force, Decision::RejectForce)
 }
 
-/// Returns the `decision` to form a cluster, unless a member that gave no report may be running.
-/// The new cluster would serve beside that member's cluster, or even replace it. If waiting cannot
-/// settle that, the result is `reject` with the reason.
+/// Returns `decision`, which forms a cluster, once no member that gave no report may be running.
+/// The new cluster would otherwise serve beside that member's cluster, or even replace it. Until
+/// then, returns `Decision::Wait`, or calls `reject` with the reason if waiting cannot settle the
+/// question.
 fn if_conclusive(
     local: &Local,
     survey: &Survey,
@@ -206,8 +210,9 @@ fn if_conclusive(
     wait_for_loading(local, survey).unwrap_or_else(|| after_dials(local, decision))
 }
 
-/// Returns the decision to wait, if a member cannot report yet because it is loading its data.
-/// So may one that was just heard from but gave no report, because members restart themselves.
+/// Returns the decision to wait, if a member cannot report yet because it is loading its data. A
+/// member that was just heard from but gave no report counts as loading too, because members
+/// restart themselves.
 fn wait_for_loading(local: &Local, survey: &Survey) -> Option<Decision> {
     let loading = survey.find_failure(is_loading).map(|(address, _)| address);
     let is_missing = |at: &&String| survey.reports.iter().all(|other| other.address != **at);

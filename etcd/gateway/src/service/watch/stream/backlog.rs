@@ -1,4 +1,4 @@
-//! Sends the changes of a stream's watches, or leaves them in their feeds while the transport has
+//! Sends the changes of a stream's watches, or leaves them in their `Feed`s while the transport has
 //! no capacity.
 
 use kvstore_client::{Error, StoreError};
@@ -9,22 +9,24 @@ use crate::call::Payload;
 use crate::queue::Queue;
 use crate::service::watch::events::Batch;
 
-/// The most bytes of changes that one stream or one watch leaves unread, counted like credit.
+/// The maximum bytes of changes that one stream or one watch may leave unread before a watch is
+/// suspended.
 const MAX_UNREAD_BYTES: u64 = 4 << 20;
-/// The same limit for all streams together.
+/// The limit on the bytes of unread changes for all streams together.
 const MAX_TOTAL_UNREAD_BYTES: usize = 32 << 20;
-/// The minimum by which new changes raise the unread bytes of a watch. Watches that share a feed
-/// split the size of a change, but each still costs time. Without a minimum, thousands of watches
-/// that never read would keep the loop busy long before they reached their limit.
+/// The minimum by which new changes raise the unread bytes of a watch. Watches that share a `Feed`
+/// each count only a fraction of a change's size, but each still costs time. Without a minimum,
+/// thousands of watches that never read would keep the loop busy long before they reached their
+/// limit.
 const VISIT_BYTES: u64 = 16;
 /// Changes of up to this many bytes do not wait for the memory that other callers hold.
 const SMALL_BYTES: u64 = 16 << 10;
 
-/// The changes that a stream has left in its feeds.
+/// The changes that a stream has not sent yet, and has left in the `Feed`s of its watches.
 ///
 /// Invariants:
-/// - `waiting` lists the watches with unread changes that no barrier has deferred, and some that
-///   are suspended since.
+/// - `waiting` lists the watches with unread changes, except those that `Progress::Barrier` has
+///   deferred. It may also list watches that have been suspended since.
 /// - If `waiting` is not empty, the transport has reported that it has no capacity, so
 ///   `Input::Writable` will follow.
 /// - `bytes` is the sum of the watches' `unread_bytes`.
@@ -36,8 +38,8 @@ pub(super) struct Backlog {
 }
 
 impl Stream {
-    /// Sends the new changes or the error of a watch, or leaves the changes in its feed until it
-    /// is their turn.
+    /// Sends the new changes or the error of a watch. If other watches are waiting or the transport
+    /// has no capacity, leaves the changes in the watch's `Feed` until it is their turn.
     pub(super) fn on_changes(&mut self, id: i64, context: &mut Context) {
         let Some(&Watch { source: Source::Open(source), unread_bytes, .. }) = self.watches.get(&id)
         else {
@@ -66,8 +68,8 @@ impl Stream {
         if let Source::Open(source) = source {
             let is_behind = context.shared.without_credit.contains(&source);
             self.forward_changes(id, source, context);
-            // Suspended watches wait until the stream is drained, which a watch with a backlog
-            // would prevent.
+            // Suspend this watch too. The suspended watches reopen only once the stream has sent
+            // everything, and a watch that is far behind would keep it from getting there.
             if is_behind && !self.suspended.is_empty() {
                 self.suspend(id, context);
             }
@@ -75,8 +77,8 @@ impl Stream {
         true
     }
 
-    /// Takes all changes of a watch up to the barrier, and sends them. The driver then renews the
-    /// watch's credit.
+    /// Takes all changes of a watch and sends them, after which its node may send more. While a
+    /// progress request is pending, stops at the revision of `Progress::Barrier`.
     fn forward_changes(&mut self, id: i64, source: ReaderId, context: &mut Context) {
         self.set_unread(id, 0);
         context.shared.without_credit.remove(&source);
@@ -110,7 +112,8 @@ impl Stream {
             Err(Error::Store(StoreError::Compacted { oldest }))
                 if self.skip_compacted(id, oldest, context) => {}
             Err(error) => self.fail(id, &error, context),
-            // A watch that leaves its feed would miss the report that it is waiting for.
+            // Do not move the watch to a shared `Feed` while it waits for a report of progress or
+            // of its reopening. It would miss that report if it left its own feed.
             Ok(_) if self.progress != Progress::Idle || self.suspended.reopening.contains(&id) => {}
             Ok(_) => context.shared.feeds.share(source, &mut context.cluster.driver.dispatcher),
         }
@@ -138,8 +141,8 @@ impl Stream {
         self.backlog.waiting.is_empty() && context.out.has_own_capacity(self.call)
     }
 
-    /// Counts the changes that a watch leaves in its feed, and suspends the watch if they exceed
-    /// a limit.
+    /// Counts the changes that a watch leaves unread in its `Feed`, and suspends the watch if they
+    /// exceed a limit.
     fn leave_unread(&mut self, id: i64, source: ReaderId, context: &mut Context) {
         let status = context.status(source);
         let sharers = context.shared.feeds.sharers(source) as u64;

@@ -59,11 +59,12 @@ struct Watch {
     selection: Selection,
     _permits: Permits,
     source: Source,
-    /// This watch's share of the bytes that it has not read. All readers of a feed share one copy
-    /// of a change, so the size is divided by their number at the time of the latest change.
+    /// This watch's share of the bytes that it has not read. All watches on one `Feed` share one
+    /// copy of a change, so the size is divided by their number at the time of the latest change.
     unread_bytes: u64,
-    /// The compacted revision when the watch was created. etcd no longer has the pairs that this
-    /// revision replaced, and Kubernetes' tests rely on their absence.
+    /// The compacted revision when the watch was created. Events at this revision are sent without
+    /// their previous pairs, because etcd no longer has those, and Kubernetes' tests rely on their
+    /// absence.
     compacted: Revision,
     /// Whether nothing has been sent since the last round of progress notifications.
     is_idle: bool,
@@ -72,7 +73,7 @@ struct Watch {
 #[derive(Clone, Copy)]
 enum Source {
     Open(ReaderId),
-    /// The events from this revision on have not been sent.
+    /// The watch is suspended. The events from this revision on have not been sent.
     Suspended(Revision),
 }
 
@@ -105,7 +106,8 @@ impl Stream {
         }
     }
 
-    /// Handles the report that the feed of the watch with this id, or of a probe, has something new.
+    /// Handles the report that the watch `id` has new changes, progress or an error. `id` is `None`
+    /// for the watch with which a progress request reads the current revision.
     pub(super) fn on_updated(&mut self, id: Option<i64>, context: &mut Context) {
         if let Some(id) = id {
             self.suspended.reopening.remove(&id);
@@ -144,15 +146,15 @@ impl Stream {
         self.ending.take()
     }
 
-    /// Sends their progress to the watches that asked for it and have had no response since the
-    /// last call.
+    /// Sends a progress notification to each watch that asked for them and has had no response
+    /// since this method was last called.
     pub(super) fn notify_idle_watches(&mut self, context: &mut Context) {
         let may_notify = self.may_notify(context);
         let subscribed = self.watches.iter_mut().filter(|(_, watch)| watch.selection.with_progress);
         for (&id, watch) in subscribed {
             let position = watch.position(context);
-            // A client would resume from a revision below the start, and get events that it did not
-            // ask for.
+            // Send nothing below the watch's start revision. A client would resume from that
+            // revision, and get events that it did not ask for.
             if may_notify && watch.is_idle && position >= watch.selection.start {
                 let notification = WatchResponse { watch_id: id, ..WatchResponse::default() };
                 context.send(self.call, position, notification);
@@ -162,10 +164,10 @@ impl Stream {
         }
     }
 
-    /// Returns whether a round of progress notifications may be sent. One busy watch can keep the
-    /// transport full, so it is enough that the caller has read since the last round. Large ranges
-    /// can keep the connection full, so it is also enough that the caller reads those, as long as
-    /// this stream's unsent responses are within their limit.
+    /// Returns whether a round of progress notifications may be sent. That needs no capacity if the
+    /// caller has read events since the last round, because one busy watch can keep the transport
+    /// full. Nor does it if the caller is reading other calls' responses and this stream's unsent
+    /// ones are within their limit, because large ranges can keep the connection full.
     fn may_notify(&self, context: &mut Context) -> bool {
         let reads_other_calls =
             context.out.is_reading(self.call) && !context.out.is_full(self.call);
@@ -173,7 +175,8 @@ impl Stream {
             && (self.is_reading || reads_other_calls || context.out.has_own_capacity(self.call))
     }
 
-    /// Releases all that the stream holds in the driver and in the totals.
+    /// Closes the stream's watches on the nodes, and removes the stream from the indexes and totals
+    /// in `Shared`.
     pub(super) fn close(self, context: &mut Context) {
         for create in &self.requests.creating {
             close_source(create.source, context);
@@ -188,8 +191,8 @@ impl Stream {
         context.shared.large.remove(self.call);
     }
 
-    /// Opens a reader for the watch `id`, or for a probe. It starts at `from`, or after the current
-    /// revision if that is 0.
+    /// Opens a watch on a node for the caller's watch `id`, or for a progress request if `id` is
+    /// `None`. It starts at `from`, or after the current revision if that is 0.
     fn open_source(
         &self,
         id: Option<i64>,

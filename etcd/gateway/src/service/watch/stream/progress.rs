@@ -4,7 +4,7 @@
 //! revision, and precede all later ones.
 //!
 //! 1. A *probe*, which is a watch on no keys, reads the store's revision. That read is
-//!    linearizable, unless the node is a local member.
+//!    linearizable, unless the node runs in this process.
 //! 2. That revision becomes a *barrier*: later changes are deferred in their feeds. Without the
 //!    barrier, a busy watch could stay ahead of an idle one indefinitely.
 //! 3. Once every watch has reached the barrier, the response is sent, followed by the deferred
@@ -24,18 +24,20 @@ use crate::call::EventFilter;
 pub(super) enum Progress {
     /// There is no request, or it cannot start yet.
     Idle,
-    /// A node has yet to create this probe.
+    /// The request waits for a node to create this watch on no keys, which reports the current
+    /// revision.
     Probing(ReaderId),
-    /// Not all watches have reached `revision`. Those with an id below `lagging` have, and the node
-    /// of `lagging` has been asked for its progress. The next changes of the watches in `deferred`
-    /// are above `revision`.
+    /// The response waits until all watches have reached `revision`. Those with an id below
+    /// `lagging` have, and the node of the watch `lagging` has been asked for its progress. The
+    /// watches in `deferred` have changes above `revision`, which are held back until the response
+    /// is sent.
     Barrier { revision: Revision, lagging: Option<i64>, deferred: Vec<i64> },
 }
 
 impl Stream {
     pub(super) fn start_probe(&mut self, context: &mut Context) {
-        // Even an empty range must be within the caller's permissions, as the start of any of its
-        // watches is.
+        // Watch an empty range at the first key of an existing watch. Even an empty range must be
+        // within the caller's permissions, and that key is known to be.
         let first = self.watches.values().next();
         let key = first.map(|watch| watch.selection.filter.keys.start.clone()).unwrap_or_default();
         let keys = KeyRange::between(key.clone(), key);
@@ -44,7 +46,8 @@ impl Stream {
         self.progress = Progress::Probing(self.open_source(None, &filter, Revision(0), context));
     }
 
-    /// Sets the barrier once a node has created the probe.
+    /// Moves from `Progress::Probing` to `Progress::Barrier` once a node has reported the current
+    /// revision.
     pub(super) fn continue_probe(&mut self, context: &mut Context) {
         let Progress::Probing(probe) = self.progress else { return };
         let status = context.status(probe);
@@ -56,8 +59,8 @@ impl Stream {
         // A watch may have been sent later events since the node read its revision.
         let positions = self.watches.values().map(|watch| watch.position(context));
         let revision = status.revision.map(|current| positions.fold(current, Revision::max));
-        // A client would resume a watch that starts in the future from this lower revision. etcd
-        // also does not respond then.
+        // Do not respond if a watch starts after this revision, because a client would resume that
+        // watch from the lower revision. etcd does not respond then either.
         let latest_start = self.watches.values().map(|watch| watch.selection.start).max();
         match revision.filter(|revision| latest_start <= Some(*revision)) {
             None => self.requests.wants_progress = false,
@@ -83,8 +86,9 @@ impl Stream {
             self.requests.wants_progress = false;
             return self.remove_barrier(context);
         };
-        // The node's response advances all watches on its connection. If it is too low, the
-        // periodic notices follow.
+        // Ask the node of the first lagging watch for its progress. Its response advances all
+        // watches on that connection. If the revision in it is still too low, the node's periodic
+        // progress reports advance them later.
         if let Source::Open(source) = watch.source
             && *lagging != Some(id)
         {
@@ -102,7 +106,8 @@ impl Stream {
         }
     }
 
-    /// Removes the barrier, if there is one. If its request is still unanswered, that starts again.
+    /// Leaves `Progress::Barrier`, if the stream is in that state, and queues the changes that it
+    /// held back. If the progress request is still unanswered, it starts again.
     pub(super) fn remove_barrier(&mut self, context: &mut Context) {
         if let Progress::Barrier { deferred, .. } = &self.progress {
             context.shared.awaiting_progress.remove(&self.call);

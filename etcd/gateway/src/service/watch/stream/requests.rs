@@ -2,9 +2,9 @@
 //!
 //! # Creating a watch
 //!
-//! The driver's watch first starts at the current revision, because the `created` response must
-//! report that revision. If the caller asked for an earlier start, the driver's watch is then
-//! replaced. If it asked for a later one, the events before it are skipped.
+//! The gateway's watch on a node first starts at the current revision, because the `created`
+//! response must report that revision. If the caller asked for an earlier start, that watch is then
+//! replaced with one from there. If it asked for a later start, the events before it are skipped.
 //!
 //! Consecutive create requests go to the nodes together, and are completed in order. Any other
 //! request waits for them.
@@ -21,8 +21,8 @@ use crate::api::{Code, Status, WatchResponse};
 use crate::call::Encoding;
 use crate::service::convert;
 
-/// How many watches of a stream are created at a time. Each can buffer 1 MiB in the driver until
-/// its turn comes.
+/// How many watches of a stream are created at a time. Each can buffer 1 MiB of events in the
+/// gateway until its turn comes.
 const MAX_CREATING: usize = 16;
 
 /// The requests that have no response yet.
@@ -45,7 +45,8 @@ pub(super) struct Create {
     selection: Selection,
     permits: Permits,
     pub(super) source: ReaderId,
-    /// The store's revision, if `source` is already the replacement that starts in the past.
+    /// The store's current revision. It is set once `source` has been replaced with a watch that
+    /// starts in the past.
     current: Option<Revision>,
 }
 
@@ -73,8 +74,9 @@ impl Stream {
         true
     }
 
-    /// Returns whether the next request may start before the earlier creates are complete. It must
-    /// not be one that is responded to immediately.
+    /// Returns whether the next request may start before the earlier creates are complete. Only a
+    /// create that will not be rejected may, because any other request gets an immediate response,
+    /// which would overtake theirs.
     fn may_create_ahead(&self, context: &Context) -> bool {
         self.requests.creating.len() < MAX_CREATING
             && matches!(self.requests.queued.front(), Some(Command::Create(id, selection))
@@ -178,7 +180,7 @@ impl Stream {
 
     /// Rejects a create request because of its user. A gRPC stream stays open: Go's client logs in
     /// again only after a response with exactly this text, and deadlocks if the stream ends with
-    /// it. Patroni ignores that response.
+    /// it. A JSON stream ends, because Patroni ignores that response.
     fn deny(&mut self, status: Status, context: &mut Context) {
         let code = match status.code {
             Code::UNAUTHENTICATED => "Unauthenticated",
@@ -201,7 +203,7 @@ impl Stream {
         self.end_if_json();
     }
 
-    /// Ends a watch that the driver cannot continue.
+    /// Ends a watch because the gateway's watch on a node has failed with `error`.
     pub(super) fn fail(&mut self, id: i64, error: &Error, context: &mut Context) {
         self.remove_barrier(context);
         let response = match (error, convert::status(error)) {

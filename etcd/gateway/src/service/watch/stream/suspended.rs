@@ -17,8 +17,8 @@ use crate::shares::Limit;
 /// would send far more than the stream's backlog may hold.
 const MAX_REOPENING: usize = 16;
 
-/// The watches that no node serves because of a suspension. They move from `awaiting_large` through
-/// `ready` to `reopening`.
+/// The watches of a stream that are suspended, so that no node sends their events. They move from
+/// `awaiting_large` through `ready` to `reopening`.
 ///
 /// Invariant: `awaiting_large` and `ready` together list exactly the watches whose source is
 /// [`Source::Suspended`].
@@ -26,7 +26,7 @@ const MAX_REOPENING: usize = 16;
 pub(super) struct Suspended {
     /// The watches whose next revision is large, longest suspended first.
     pub(super) awaiting_large: Queue<i64>,
-    /// Whether the stream is in a queue of the large revisions.
+    /// Whether the stream is in one of the queues of `LargeRevisions`.
     pub(super) is_queued: bool,
     /// The watches that wait only for the caller to read, longest suspended first.
     pub(super) ready: Queue<i64>,
@@ -35,14 +35,15 @@ pub(super) struct Suspended {
 }
 
 impl Suspended {
-    /// Returns whether every watch is open in the driver, as those in `reopening` are.
+    /// Returns whether no watch is suspended. Those in `reopening` count as open.
     pub(super) fn is_empty(&self) -> bool {
         self.ready.is_empty() && self.awaiting_large.is_empty()
     }
 }
 
 impl Stream {
-    /// Closes the watch's reader, if it has one, until the caller has read everything else.
+    /// Suspends a watch, if it is open: it stops receiving events until the caller has read
+    /// everything else on the stream.
     pub(in crate::service::watch) fn suspend(&mut self, id: i64, context: &mut Context) {
         if let Some(watch @ Watch { source: Source::Open(_), .. }) = self.watches.get(&id) {
             self.stop_before(id, watch.position(context).next(), context);
@@ -51,8 +52,9 @@ impl Stream {
     }
 
     /// Reopens a watch at `oldest` if only revisions before its start have been compacted, and
-    /// returns whether it did. The driver follows the store from the watch's creation on, and a
-    /// node that lagged then may catch up through a snapshot.
+    /// returns whether it did. A watch with a future start can meet such a compaction: the gateway
+    /// follows the store from the watch's creation on, and a node that lagged then may catch up
+    /// through a snapshot.
     pub(super) fn skip_compacted(
         &mut self,
         id: i64,
@@ -96,8 +98,8 @@ impl Stream {
         }
     }
 
-    /// Takes the stream's turn among the large revisions: sends its revision to the watch that has
-    /// waited longest, or requests it. That watch is reopened once the caller has read the
+    /// Sends the large revision to the watch that has waited longest for one, or requests a copy of
+    /// that revision if there is none. That watch is reopened once the caller has read the
     /// revision.
     pub(in crate::service::watch) fn take_large_revision(&mut self, context: &mut Context) {
         let next = self.suspended.awaiting_large.front().filter(|_| self.is_drained(context));
@@ -131,7 +133,7 @@ impl Stream {
         self.suspended.ready.push_back(id);
     }
 
-    /// Takes the stream out of the queues of the large revisions.
+    /// Takes the stream out of the queues of `LargeRevisions`.
     fn end_turn(&mut self, context: &mut Context) {
         self.suspended.is_queued = false;
         context.shared.large.remove(self.call);
