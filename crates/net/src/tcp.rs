@@ -245,8 +245,9 @@ impl TcpSocket {
     }
 
     /// Makes writes block while the kernel holds 128 KiB that it has not transmitted, instead of
-    /// several MiB. The writer then sees the progress of a slow connection, and closing it discards
-    /// the rest.
+    /// several MiB. Writes then succeed in small steps as a slow peer reads, which shows that it
+    /// makes progress. Most unsent output also stays in this process, which can discard it when it
+    /// closes the connection.
     ///
     /// # Errors
     /// Fails if the operating system rejects the option.

@@ -111,7 +111,7 @@ pub enum Input {
     Cancelled,
 }
 
-/// One or more responses of a call, in the form in which the service has them.
+/// One or more responses of a call that a transport has not yet encoded as gRPC or JSON.
 pub enum Payload {
     /// One response. The last response of a unary call may come with the `Permit` that counted its
     /// bytes while it was assembled. A very large response keeps the permit until it has been sent,

@@ -71,7 +71,7 @@ pub(super) struct Upgrade {
 }
 
 impl ClusterFacts {
-    /// Returns how a message refers to the member `id`.
+    /// Returns the name that logs and errors use for the member `id`.
     pub(super) fn label(&self, id: NodeId) -> String {
         self.names.label(id)
     }

@@ -334,6 +334,6 @@ fn clients(out: &mut Exposition, node: &NodeRef<'_>) {
     }
     let watches = node.replica.reports().watch_counters();
     out.counter("watch_events_total", "Events sent to watches.", watches.events);
-    let help = "Watches ended because they fell behind the history or this node was cut off.";
+    let help = "Watches ended by a compaction, a lost permission or a cut-off node.";
     out.counter("watches_ended_total", help, watches.ended);
 }

@@ -81,12 +81,12 @@ impl ClusterView {
         self.identity.node
     }
 
-    /// Returns how a message refers to the node `id`.
+    /// Returns the name that logs and errors use for the node `id`.
     pub(super) fn label(&self, id: NodeId) -> String {
         self.membership.names.label(id)
     }
 
-    /// Returns how a message refers to this node.
+    /// Returns the name that logs and errors use for this node.
     pub(super) fn local_label(&self) -> String {
         self.label(self.identity.node)
     }

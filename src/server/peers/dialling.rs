@@ -315,9 +315,8 @@ impl Peers {
         if let Some(invited) = &mut dial_back_queue.invited
             && self.view.membership.record(invited.id).and_then(MemberRecord::invited_at).is_some()
         {
-            // If the invitation has an address, the data directory that responds there is the one
-            // that joins. Otherwise forged hellos with other incarnations could keep the invited
-            // node out.
+            // If the invitation has an address, only the node that responds there may join. Without
+            // this rule, forged hellos with other incarnations could keep the invited node out.
             invited.incarnation = member.incarnation;
         }
         self.on_seen(now, entry, ProbeResult::Node(member));

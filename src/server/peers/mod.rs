@@ -276,8 +276,8 @@ impl Peers {
         self.book[entry].address()
     }
 
-    /// Returns how a message refers to an address book entry: by its address, and by the member
-    /// that the log records there, if there is exactly one.
+    /// Returns the name that logs and errors use for an address book entry: its address, and the
+    /// member that the log records there, if there is exactly one.
     pub fn describe(&self, entry: usize) -> String {
         match self.book[entry].noted() {
             [id] => format!("node {} at {}", self.view.label(*id), self.address(entry)),

@@ -62,7 +62,7 @@ impl Server {
         };
         let mut node =
             create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
-        // This gives the logger the members' names before the first turn.
+        // This schedules a save of the journal, which has just recorded the start.
         housekeeping.journal.step(clock.now(), &mut node.replica);
         let reactor = Reactor {
             poll,

@@ -72,8 +72,8 @@ impl MemberNames {
         self.names.iter().filter(move |(_, other)| *other == name).map(|(id, _)| *id)
     }
 
-    /// Returns how a message refers to the member `id`: by its name, by its id if it has no name,
-    /// and by both if another member has the same name.
+    /// Returns the name that logs and errors use for the member `id`: its name, its id if it has no
+    /// name, and by both if another member has the same name.
     #[must_use]
     pub fn label(&self, id: NodeId) -> String {
         match self.get(id) {

@@ -115,8 +115,9 @@ impl Pieces {
     }
 
     /// Appends `events`, as the protobuf field `field` or as JSON objects with commas between them.
-    /// The service already limits their memory, so they count as only `CALL_UNSENT_BYTES`, which is
-    /// just enough to stop their call from sending more.
+    /// The service already limits the memory of events, so `held_bytes` does not get their real
+    /// size. It is raised to `CALL_UNSENT_BYTES`, at which the call pauses until its output is
+    /// sent.
     pub(super) fn add_events(&mut self, events: SharedEvents, field: Option<u32>) {
         self.held_bytes = self.held_bytes.max(CALL_UNSENT_BYTES);
         self.add_list(List::Events(events), field);

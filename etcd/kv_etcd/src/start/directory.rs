@@ -379,8 +379,8 @@ impl Directory {
         })
     }
 
-    /// Deletes a partial store, and makes a complete one current. A crash in between only repeats
-    /// the remaining steps.
+    /// Deletes `kvstore.part`, and replaces the current store with `kvstore.new` if that exists. A
+    /// crash in between only repeats the remaining steps.
     fn install_next(&self) -> io::Result<()> {
         if self.path.join(PARTIAL).try_exists()? {
             fs::remove_dir_all(self.path.join(PARTIAL))?;

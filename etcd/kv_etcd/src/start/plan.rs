@@ -3,8 +3,9 @@
 //! A cluster forms only once **all** of its members have reported the same [`Plan`], and none has a
 //! log. Without data, their nodes then bootstrap as usual. With etcd's data, the members
 //! [compare](super::comparison) their copies and choose one. Each member that has the chosen copy
-//! writes the same first log, which starts with this data and lists all members. The others start
-//! empty and receive that log. Because it lists all members, even the first write needs a majority.
+//! writes the same initial snapshot, which starts with this data and lists all members. The others
+//! start empty and receive that log. Because it lists all members, even the first write needs a
+//! majority.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -143,8 +144,8 @@ impl Start<'_> {
         Plan { cluster, local, is_forced, left_out, members, source, term, min_revision, data }
     }
 
-    /// Prepares the node to bootstrap with the others or, if `plan` has data, writes the first log
-    /// of the cluster.
+    /// Prepares the node to bootstrap with the others or, if `plan` has data, writes the initial
+    /// snapshot of the cluster.
     pub(super) fn form(&mut self, plan: Plan, proposals: &[Proposal]) -> Result<()> {
         self.set_peers(plan.peers());
         let first_log = plan.first_log(proposals);
@@ -223,7 +224,7 @@ impl Plan {
 
     /// Stores `min_revision` in the data directory, or replaces it by the value that an earlier
     /// start has stored. Another member may already be importing with the earlier value, and both
-    /// members must write the same first log.
+    /// members must write the same initial snapshot.
     pub(super) fn pin_min_revision(&mut self, directory: &Directory) -> Result<()> {
         match directory.read(Marker::MinRevision)? {
             Some(proposed) => self.min_revision = proposed,
@@ -283,9 +284,9 @@ impl Plan {
         let min_revision = proposals.iter().map(|proposal| proposal.min_revision).max()?;
         let term = term.max(term_at(min_revision));
         let revision = data.revision.max(min_revision);
-        // The id is a hash of the first log, so importers get the same id exactly if they write the
-        // same log. It is unique, because `members` has the random incarnations of the stores, each
-        // of which imports only once.
+        // The id is a hash of the initial snapshot, so importers get the same id exactly if they
+        // write the same snapshot. It is unique, because `members` has the random incarnations of
+        // the stores, each of which imports only once.
         let first_log = to_bytes(&((data.summary.digest, revision), (term, members.clone())));
         let cluster = cluster_id(self.cluster, etcd_hash(&first_log));
         Some((Configuration::new(cluster, version, members)?, term, revision))

@@ -13,8 +13,8 @@ use crate::start::report::Report;
 use crate::start::successor::{MAX_TERM, term_at};
 use crate::start::survey::Survey;
 
-/// Returns the decision to import etcd's data, if this member would write the same first log as
-/// `other`, which has already imported. Otherwise returns `None`.
+/// Returns the decision to import etcd's data, if this member would write the same initial snapshot
+/// as `other`, which has already imported. Otherwise returns `None`.
 pub(super) fn import_like(
     plan: &Plan,
     other: &Report,
