@@ -23,9 +23,6 @@ use super::{Start, new_cluster_id};
 const REVISIONS_PER_SECOND: u64 = 100_000;
 /// The least number of terms that a successor skips.
 const MIN_TERM_JUMP: u64 = 1000;
-/// The highest term that can be imported. A member that starts empty rejects terms above 2^32 as
-/// implausible.
-pub(super) const MAX_TERM: u64 = 1 << 31;
 
 impl Start<'_> {
     /// Forms a successor cluster whose only member is the sender of `report`.

@@ -26,6 +26,10 @@ pub(super) use self::wal::Ending;
 use super::progress::with_progress;
 use crate::settings::Settings;
 
+/// The highest term that can be imported. A member that starts empty rejects terms above 2^32 as
+/// implausible.
+pub(super) const MAX_TERM: u64 = 1 << 31;
+
 const DATABASE: &str = "snap/db";
 /// The number of bytes at the start of a database that hold its two meta pages, at the largest page
 /// size.

@@ -17,10 +17,10 @@ use kvstore_store::{EtcdSnapshot, StateMachine};
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 
+use super::MAX_TERM;
 use super::members::{self, MemberChange};
 use super::wal::{Ending, Entry, Wal};
 use super::{cannot_read, numbered_files};
-use crate::start::successor::MAX_TERM;
 
 /// The numbers of the fields of `InternalRaftRequest` that change the users or the roles, or turn
 /// authentication on or off.

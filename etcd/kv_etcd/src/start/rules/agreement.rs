@@ -6,11 +6,12 @@ use kvstore_core::wire::entry::MemberRecord;
 
 use super::Decision;
 use crate::start::comparison::Summary;
+use crate::start::etcd_files::MAX_TERM;
 use crate::start::local::Local;
 use crate::start::plan::Plan;
 use crate::start::proposal::{Proposal, compare_data};
 use crate::start::report::Report;
-use crate::start::successor::{MAX_TERM, term_at};
+use crate::start::successor::term_at;
 use crate::start::survey::Survey;
 
 /// Returns the decision to import etcd's data, if this member would write the same initial snapshot
