@@ -108,8 +108,11 @@ fn each_election_appears_once_with_its_cause_and_survives_a_restart_of_all_membe
     start_all(&mut members)?;
     winner(&members, 0, &format!("node {target} lost its quorum"))?;
     assert_eq!(events(&members[0])?[..before.len()], before);
-    assert_eq!(run_json(&members[0], &["events", "--since=2999-01-01"])?["events"], json!([]));
-    Ok(())
+    // A warning is shown for any later time too, until the members have recorded its end.
+    eventually("the end of all warnings", || {
+        let report = run_json(&members[0], &["events", "--since=2999-01-01"]).ok()?;
+        (report["events"] == json!([])).then_some(())
+    })
 }
 
 #[test]
