@@ -92,7 +92,7 @@ impl StateBuilder {
     }
 
     /// Returns the finished state. Its limit on leases is at least twice the number of added
-    /// leases, so that clients can still be granted more.
+    /// leases, so that clients can still create new leases.
     #[must_use]
     pub fn finish(mut self) -> StateMachine {
         self.0.leases.limit = DEFAULT_MAX_LEASES.max(2 * self.0.leases.len() as u64);

@@ -412,8 +412,8 @@ fn is_healthy(now: Instant, raft: &Raft, membership: &Membership, voter: Member)
         && reached.count() >= voters.majority()
 }
 
-/// Returns whether `voter`, if it led, could find its links so much worse than this node's that it
-/// would transfer leadership back. To leave a margin for errors, this uses half of
+/// Returns whether `voter`, if it led, might transfer leadership back because its links are worse
+/// than this node's. To leave a margin for errors, this uses half of
 /// [`SLOWER_FACTOR`], and half of the delay at which a leader transfers.
 fn has_slower_links(probes: &LinkProbes, raft: &Raft, voter: Member) -> bool {
     let local = probes.least_delay(raft, raft.member());

@@ -165,7 +165,7 @@ impl Class {
             Self::ReadWithScans => lane(MAX_STARTED_SCANS, reads),
             Self::WriteWithScans => lane(MAX_STARTED_SCANS, writes_with_pairs),
             // The leader decides whose password it checks next. To do that fairly, it must see most
-            // of the waiting logins, so many may be in flight.
+            // of the waiting logins, which is why this lane has high limits.
             Self::Login => lane(MAX_STARTED_LOGINS, MAX_STARTED_LOGINS / 8),
         }
     }

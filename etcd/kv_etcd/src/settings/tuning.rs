@@ -96,8 +96,8 @@ pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
 /// core except the node's. The standard library counts a container's CPU limit too.
 pub(super) fn gateway_loops(values: &mut Values) -> Result<usize> {
     let cores = available_parallelism().map_or(1, usize::from);
-    // Reject a negative value. `limit` would ignore it, as etcd does for its own limits, but for
-    // this flag it can only be a mistake.
+    // Reject a negative value. `limit` would ignore it, as etcd does for its own limits. For
+    // this flag, it can only be a mistake.
     values.number::<u64>("gateway-loops")?;
     let given = values.limit("gateway-loops", MAX_LOOPS as u64, "which is kvstore's limit")?;
     Ok(given.map_or(Ok((cores - 1).clamp(1, MAX_DEFAULT_LOOPS)), usize::try_from)?)

@@ -85,7 +85,7 @@ struct Shared {
     large: LargeRevisions,
     /// The bytes of changes that wait for slow watches, in all loops together.
     unread_pool: Pool,
-    /// The watches that have left so many changes unread that their node has stopped sending.
+    /// The watches to which the node has stopped sending, because their credit is used up.
     without_credit: BTreeSet<ReaderId>,
     /// The last stream in this turn whose progress request had to wait for the nodes.
     asking_nodes: Option<CallKey>,
