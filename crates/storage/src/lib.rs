@@ -156,7 +156,7 @@ pub struct Recovered {
     pub snapshot: Option<RecoveredSnapshot>,
     /// The log entries after the snapshot, or from index 1 if there is none.
     ///
-    /// The log may not fit in memory, so [`Storage::open`] omits the commands of the entries before
+    /// The log may not fit in memory, so [`Storage::open`] omits the command entries that precede
     /// the last 4 MiB, and [`Storage::read_entries`] reads them later. It never omits the first
     /// entry of a term, a command that this program cannot decode, or one that turns authentication
     /// on. `inspect` omits nothing.

@@ -96,9 +96,9 @@ impl Replica {
         }
     }
 
-    /// Notifies Raft that data from the member `from` has arrived but has not been read yet. `None`
-    /// stands for an unidentified peer, which may be the leader. This delays an election, because
-    /// the data may contain a heartbeat or a response to one.
+    /// Notifies Raft that data from the member `from` has arrived but has not been read yet. This
+    /// delays an election, because the data may contain a heartbeat or a response to one. Pass
+    /// `None` to delay the election of a node that knows no leader.
     pub fn on_unread(&mut self, now: Instant, from: Option<Member>) {
         self.raft.on_unread(now, from);
     }

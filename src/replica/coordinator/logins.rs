@@ -46,9 +46,9 @@ impl Replica {
                 self.reject(waiter, error);
             }
         }
-        // Search the unapplied entries for one that turns authentication on or off, but only if
-        // this node may be missing commits. A node that follows a leader applies such an entry
-        // within a round trip, so it need not decode each entry twice.
+        // Search the unapplied entries for one that turns authentication on, but only if this node
+        // may be missing commits. A node that follows a leader applies such an entry within a round
+        // trip, so it need not decode each entry twice.
         if self.authorizer().may_miss_commits() {
             self.authentication.switch_search.advance(self.raft.log());
         }

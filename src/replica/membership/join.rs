@@ -191,9 +191,9 @@ impl JoinState {
             if log.configured_at() < *index {
                 all.push(received.clone());
             } else if !all.contains(received) {
-                // The log has a configuration at or after `index`, but not the received one, so a
-                // deposed leader appended it. The log's last configuration stays last in the list
-                // until the current leader overwrites it.
+                // The log lacks the received configuration, so its own configurations from `index`
+                // on come from a deposed leader. The log's last configuration stays last in the
+                // list until the current leader overwrites it.
                 all.insert(all.len().saturating_sub(1), received.clone());
             }
         }

@@ -164,7 +164,7 @@ fn lock_rows(lock: &HeldLock) -> Vec<Vec<String>> {
     std::iter::once(row(state, &lock.holder, value)).chain(waiters).collect()
 }
 
-/// Describes the address of the client that created the lock key `key`, and the gateway or member
+/// Describes the address of the client that holds the lease of `key`, and the gateway or member
 /// that it came through.
 fn describe_address(key: &LeasedKey) -> String {
     let caller = key.caller_address.map(|address| address.to_string());

@@ -73,7 +73,7 @@ impl MemberNames {
     }
 
     /// Returns the name that logs and errors use for the member `id`: its name, its id if it has no
-    /// name, and by both if another member has the same name.
+    /// name, and both if another member has the same name.
     #[must_use]
     pub fn label(&self, id: NodeId) -> String {
         match self.get(id) {

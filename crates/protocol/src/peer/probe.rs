@@ -15,7 +15,7 @@ pub struct LinkProbe {
     /// Filler bytes that make the probe large. A probe without padding measures the round trip.
     pub padding: Bytes,
     /// In an echo, the sender's own measurements: for its link to each member, how many
-    /// milliseconds longer a padded probe has taken than an empty one.
+    /// milliseconds longer a padded probe has taken than the distance explains.
     pub delays: Vec<(Member, u64)>,
 }
 

@@ -126,8 +126,8 @@ impl<'a> Pair<'a> {
         self.key.len() + self.value.len()
     }
 
-    /// Returns the bytes that the pair counts towards the quota. That is close to the memory that
-    /// the pair uses.
+    /// Returns the bytes that the pair counts towards the quota, without its attachment to a lease.
+    /// That is close to the memory that the pair uses.
     pub(crate) fn stored_bytes(&self) -> u64 {
         quota::stored_bytes(self.key, self.value)
     }
