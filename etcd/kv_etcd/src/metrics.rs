@@ -11,8 +11,8 @@ use kvstore_process::Exposition;
 use kvstore_protocol::client::RoleName;
 use kvstore_store::OperationCounts;
 
-/// Whether the watchdog's latest check of the other members has found that another cluster claims
-/// one of this cluster's addresses. Only the operator can settle that.
+/// Whether the watchdog's latest check of the other members has found a conflict that only the
+/// operator can settle, such as another cluster that claims one of this cluster's addresses.
 pub(super) static HAS_CONFLICT: AtomicBool = AtomicBool::new(false);
 /// The size in bytes of the data that was set aside, and the command that removes it.
 pub(super) static SET_ASIDE: Mutex<Option<(u64, String)>> = Mutex::new(None);

@@ -14,8 +14,8 @@ use crate::api::FixedLimit;
 use crate::pool::lock;
 use crate::shares::{Limit, Limits};
 
-/// The maximum size of a native client's first frame, its hello, in bytes. In the current protocol,
-/// a hello has no payload.
+/// The maximum size of a native client's first frame, its hello, in bytes. So far, a hello has only
+/// the protocol version.
 const MAX_HELLO_BYTES: u32 = 1 << 10;
 
 /// The connections that the node has taken over.

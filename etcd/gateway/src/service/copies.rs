@@ -1,5 +1,5 @@
 //! The gateway's copies of the events of large revisions, which are fetched once and shared by all
-//! watches that need them. `watch::large` fetches them.
+//! watches that need them. They belong to one cluster, and `watch::large` fetches them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

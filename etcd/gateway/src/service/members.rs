@@ -95,7 +95,7 @@ pub(super) fn status_response(
     known: &Knowledge,
 ) -> Option<StatusResponse> {
     let (leader, raft_index, is_learner) = match body {
-        // With a local node, report the last index of its log, not the commit index. Operators
+        // With a local node, report the last index of its log, not the applied index. Operators
         // compare this index to find the most complete node, which may have restarted without a
         // leader.
         ResponseBody::Roster(roster) => {

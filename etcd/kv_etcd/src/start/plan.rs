@@ -3,8 +3,8 @@
 //! A cluster forms only once **all** of its members have reported the same [`Plan`], and none has a
 //! log. Without data, their nodes then bootstrap as usual. With etcd's data, the members
 //! [compare](super::comparison) their copies and choose one. Each member that has the chosen copy
-//! writes the same initial snapshot, which starts with this data and lists all members. The others
-//! start empty and receive that log. Because it lists all members, even the first write needs a
+//! writes the same initial snapshot, which has this data and lists all members. The others start
+//! empty and receive that snapshot. Because it lists all members, even the first write needs a
 //! majority.
 
 use std::collections::BTreeMap;

@@ -383,7 +383,7 @@ impl Recipe {
     }
 
     /// Sends `leader` to an observer, unless the previous response already reported the same key
-    /// and value.
+    /// with the same `mod_revision`.
     fn report(&mut self, header: Option<ResponseHeader>, leader: KeyValue, send: Responder) {
         if (&leader.key, leader.mod_revision) != (&self.key, self.written) {
             self.key = detached(&leader.key);

@@ -98,7 +98,8 @@ pub(super) fn compare(all: &[&Summary]) -> Result<Option<Verdict>> {
             .with_context(|| format!("on the member at {}", one.address))?;
     }
     // The voters that have the chosen data import it, and learners wait to receive it from the
-    // leader. A learner imports it only if no voter has it.
+    // leader. A learner imports it only if no voter has it, because only a voter can pass the data
+    // on.
     let voters = all.iter().filter(|one| one.is_voter && one.digest == chosen.digest);
     let mut importers = Vec::from_iter(voters.map(|one| one.id));
     if importers.is_empty() {

@@ -213,9 +213,10 @@ impl EtcdLog {
 /// Applies the `changes` that `database` lacks to a clone of its state, and returns the clone.
 /// Returns `None` if etcd might have reached a different result.
 ///
-/// Also removes from `changes` the deletes and transactions that change no key. etcd does not write
-/// its database after those, so a killed member's database can be complete even though they come
-/// after its applied index.
+/// Also removes from `changes` the deletes and transactions that change no key, up to the first
+/// entry that does change one. etcd does not write its database after a request without effect, so
+/// a killed member's database can be complete even though such requests come after its applied
+/// index.
 fn replay(changes: &mut Vec<(u64, Change)>, database: &EtcdSnapshot) -> Option<StateMachine> {
     let mut state = database.state.clone();
     let mut is_certain = true;

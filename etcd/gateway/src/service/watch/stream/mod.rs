@@ -175,7 +175,7 @@ impl Stream {
             && (self.is_reading || reads_other_calls || context.out.has_own_capacity(self.call))
     }
 
-    /// Closes the stream's watches on the nodes, and removes the stream from the indexes and totals
+    /// Closes the stream's readers of `Feed`s, and removes the stream from the indexes and totals
     /// in `Shared`.
     pub(super) fn close(self, context: &mut Context) {
         for create in &self.requests.creating {

@@ -75,8 +75,8 @@ impl Stream {
     }
 
     /// Returns whether the next request may start before the earlier creates are complete. Only a
-    /// create that will not be rejected may, because any other request gets an immediate response,
-    /// which would overtake theirs.
+    /// create that will not be rejected may, because the response to any other request could
+    /// overtake theirs.
     fn may_create_ahead(&self, context: &Context) -> bool {
         self.requests.creating.len() < MAX_CREATING
             && matches!(self.requests.queued.front(), Some(Command::Create(id, selection))
