@@ -208,7 +208,7 @@ impl NodeHandle {
 
     pub(super) fn on_caller(&self, address: String) {
         let callers = &mut self.lock().callers;
-        if callers.len() < MAX_MEMBERS {
+        if !address.is_empty() && callers.len() < MAX_MEMBERS {
             callers.insert(address);
         }
     }

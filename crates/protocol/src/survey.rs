@@ -24,7 +24,8 @@ pub const MAX_NOTE_BYTES: usize = 64 << 10;
 /// Asks a node for a [`SurveyResponse`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SurveyRequest {
-    /// The `HOST:PORT` at which the receiver can survey the sender in turn.
+    /// The `HOST:PORT` at which the receiver can survey the sender in turn, or an empty string if
+    /// the sender does not want that.
     pub sender: String,
     /// A random number, which the signature of the response covers.
     pub nonce: u128,

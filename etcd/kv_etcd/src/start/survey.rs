@@ -108,8 +108,9 @@ impl Surveyor {
     /// ends after `timeout`, or once every attempt has ended.
     pub(super) fn survey(&self, local: &Local, timeout: Duration) -> Survey {
         let Local { report, peers, linked, yielded_to, earlier, .. } = local;
-        let mut addresses = BTreeSet::from_iter(report.member_addresses().map(str::to_owned));
-        addresses.extend(report.note.history.left_out.iter().chain(yielded_to).cloned());
+        let mut known = BTreeSet::from_iter(report.member_addresses().map(str::to_owned));
+        known.extend(report.note.history.left_out.iter().chain(yielded_to).cloned());
+        let mut addresses = BTreeSet::new();
         // With several voters, the log lists every address that matters. Ask further addresses only
         // if the log may be outdated, for example because the running member has no links to a
         // majority.
@@ -119,12 +120,13 @@ impl Surveyor {
             || report.note.is_forcing
             || yielded_to.is_some()
         {
-            addresses.extend(self.node.take_callers());
-            addresses.extend(peers.iter().chain(earlier.keys()).cloned());
+            addresses = self.node.take_callers();
+            known.extend(peers.iter().chain(earlier.keys()).cloned());
         }
+        addresses.extend(known.iter().cloned());
         addresses.retain(|address| !linked.contains(address));
         let mut survey = Survey::default();
-        self.ask_all(report, &addresses, timeout, &mut survey);
+        self.ask_all(report, &addresses, &known, timeout, &mut survey);
         if survey.reports.is_empty() {
             return survey;
         }
@@ -136,16 +138,21 @@ impl Surveyor {
             .flat_map(Report::member_addresses)
             .map(str::to_owned);
         let further = listed.filter(|address| !addresses.contains(address)).collect();
-        self.ask_all(report, &further, timeout, &mut survey);
+        self.ask_all(report, &further, &known, timeout, &mut survey);
         survey
     }
 
-    /// Asks `addresses` in parallel, in the name of the member `local`, and adds the results to
-    /// `survey`.
+    /// Asks `addresses` in parallel for the member `local`, and adds the results to `survey`.
+    ///
+    /// A running member names its own address only to the addresses in `known`. If it also did so
+    /// when it returns a call, two unrelated members would return each other's calls forever. A
+    /// clone that was forced elsewhere would then keep appearing in the original's surveys, as a
+    /// cluster to join and as a reason to reject `--force-new-cluster`.
     fn ask_all(
         &self,
         local: &Report,
         addresses: &BTreeSet<String>,
+        known: &BTreeSet<String>,
         timeout: Duration,
         survey: &mut Survey,
     ) {
@@ -155,7 +162,9 @@ impl Surveyor {
         for address in others.take(MAX_ADDRESSES) {
             let sender = sender.clone();
             let tls = self.tls.clone();
-            let request = SurveyRequest::new(local.address.clone(), rand::random());
+            let invites_call = known.contains(address) || !local.note.is_running;
+            let reply_to = if invites_call { local.address.clone() } else { String::new() };
+            let request = SurveyRequest::new(reply_to, rand::random());
             let secret = local.configuration.as_ref().and_then(|ours| ours.secret);
             let target = address.clone();
             // Sending fails if the survey has timed out.

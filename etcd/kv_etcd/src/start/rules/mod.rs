@@ -117,7 +117,9 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
         // The member to which this node yielded may have been lost since, so also look for other
         // members of its cluster.
         let found = other.into_iter().chain(find_cluster(local, survey));
-        let cluster = found.map(|other| survey.cluster_of(other)).max_by_key(Cluster::may_serve);
+        let found = found.max_by_key(|other| survey.cluster_of(other).may_serve());
+        let address = found.map_or(address, |other| &other.address);
+        let cluster = found.map(|other| survey.cluster_of(other));
         return if cluster.as_ref().is_some_and(Cluster::may_serve) || local.waited >= SURVEY_WAIT {
             Decision::Fail(advice.yielded(local.is_empty(), address, cluster))
         } else {

@@ -1,7 +1,9 @@
 //! Tests of `--force-new-cluster`.
 
+use kvstore_protocol::survey::SurveyRequest;
+
 use super::*;
-use crate::peer_port::signed_survey;
+use crate::peer_port::{ask, signed_survey};
 
 /// Promise: A cluster is forced only once.
 #[test]
@@ -118,6 +120,20 @@ fn forced_clone_at_the_address_of_a_dead_member_only_raises_an_alert() -> Result
     clone.put("key", "staging")?;
     members[1].put("key", "served")?;
     all_have(&members[..2], "key", "served")
+}
+
+#[test]
+fn running_member_returns_a_survey_without_inviting_another() -> Result<()> {
+    let members = running(1)?;
+    let port = Member::new("clone")?.peer_port.clone();
+    let listener = TcpListener::bind(("127.0.0.1", port.number()))?;
+    listener.set_nonblocking(true)?;
+    let request = SurveyRequest::new(listener.local_addr()?.to_string(), 0);
+    ask(&members[0], FrameKind::Survey, |out| request.encode(out))?;
+    let (mut stream, _) = eventually("the member's survey", || listener.accept().ok())?;
+    stream.set_nonblocking(false)?;
+    assert_eq!(SurveyRequest::decode(receive(&mut stream)?.payload)?.sender, "");
+    Ok(())
 }
 
 /// Promise: A node stops only on proof.
