@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use kv_gateway::url::Url;
 use kvstore::server::revision_at;
 use kvstore_core::types::{NodeId, Revision, Term, mebibytes};
@@ -23,7 +23,7 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::comparison::{Summary, Verdict};
 use super::directory::{Directory, Marker};
-use super::etcd_files::{self, EtcdFiles, EtcdLog};
+use super::etcd_files::{self, EtcdFiles, EtcdLog, MAX_TERM};
 use super::progress::with_progress;
 use super::proposal::{Proposal, compare_data};
 use super::report::{History, Report};
@@ -224,12 +224,20 @@ impl Plan {
 
     /// Stores `min_revision` in the data directory, or replaces it by the value that an earlier
     /// start has stored. Another member may already be importing with the earlier value, and both
-    /// members must write the same initial snapshot.
+    /// members must write the same initial snapshot. Fails if the clock is so far ahead that the
+    /// cluster's term would exceed [`MAX_TERM`].
     pub(super) fn pin_min_revision(&mut self, directory: &Directory) -> Result<()> {
         match directory.read(Marker::MinRevision)? {
             Some(proposed) => self.min_revision = proposed,
             None if self.min_revision == Revision(0) => {}
-            None => directory.write(Marker::MinRevision, &self.min_revision)?,
+            None => {
+                ensure!(
+                    term_at(self.min_revision).0 <= MAX_TERM,
+                    "this machine's clock is decades ahead, and a restored cluster takes its \
+                     revision from the clock. Correct the clock, and start this member again"
+                );
+                directory.write(Marker::MinRevision, &self.min_revision)?;
+            }
         }
         Ok(())
     }
@@ -319,7 +327,21 @@ fn doubt_about_clocks(saved: Revision, start: Revision, now: SystemTime) -> Opti
 
 #[cfg(test)]
 mod tests {
+    use kvstore_storage::StorageOptions;
+
     use super::*;
+
+    #[test]
+    fn revision_from_a_clock_that_is_decades_ahead_is_not_stored() -> Result<()> {
+        let root = tempfile::tempdir()?;
+        let directory = Directory::lock(root.path(), StorageOptions::default())?;
+        let in_2100 = SystemTime::UNIX_EPOCH + Duration::from_secs(4_102_444_800);
+        let mut plan = Plan { min_revision: revision_at(in_2100), ..Plan::default() };
+        let error = plan.pin_min_revision(&directory).unwrap_err();
+        assert!(error.to_string().contains("decades ahead"), "{error}");
+        assert!(!directory.has(Marker::MinRevision));
+        Ok(())
+    }
 
     #[test]
     fn restore_warns_if_the_clocks_are_behind_the_snapshot_or_far_apart() {

@@ -6,12 +6,10 @@ use kvstore_core::wire::entry::MemberRecord;
 
 use super::Decision;
 use crate::start::comparison::Summary;
-use crate::start::etcd_files::MAX_TERM;
 use crate::start::local::Local;
 use crate::start::plan::Plan;
 use crate::start::proposal::{Proposal, compare_data};
 use crate::start::report::Report;
-use crate::start::successor::term_at;
 use crate::start::survey::Survey;
 
 /// Returns the decision to import etcd's data, if this member would write the same initial snapshot
@@ -90,11 +88,6 @@ fn try_compare(plan: &Plan, local: &Local, survey: &Survey) -> Result<Decision> 
             "the member at {address} has another cluster token or member list. Use the same \
              --initial-cluster-token and --initial-cluster on all members, also for a restore. \
              Before a conversion, let all of etcd's members catch up"
-        );
-        ensure!(
-            term_at(theirs.min_revision).0 <= MAX_TERM,
-            "the clock of the member at {address} is decades ahead. Correct it, and restore that \
-             member again"
         );
         proposals.push(theirs);
     }
