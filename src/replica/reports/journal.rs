@@ -34,6 +34,14 @@ struct Leadership {
     term: Term,
 }
 
+/// A warning that has begun, and has not ended.
+struct OpenWarning {
+    warning: Warning,
+    began_unix_ms: u64,
+    /// Whether only an earlier process has recorded the beginning.
+    is_inherited: bool,
+}
+
 /// Turns this node's observations into records.
 ///
 /// Invariant: the journal has at most [`Topic::CAPACITY`] records of each topic.
@@ -57,7 +65,7 @@ pub(crate) struct Recorder {
     stall: Option<(Instant, Duration)>,
     is_stopping: bool,
     /// The warnings whose beginning is recorded, and whose end is not.
-    warnings: BTreeMap<(WarningKind, NodeId), Warning>,
+    warnings: BTreeMap<(WarningKind, NodeId), OpenWarning>,
     /// The kinds and members of the warnings at the previous check.
     last_checked: BTreeSet<(WarningKind, NodeId)>,
     /// The number of reads of the journal in this turn.
@@ -91,40 +99,59 @@ impl Recorder {
     /// Adds a record about `term`. If the journal already has the maximum number of records of that
     /// topic, drops the oldest of them.
     pub(crate) fn add(&mut self, now: Instant, term: Term, fact: Fact) {
+        self.push(Record { unix_ms: self.unix_ms(now), term, fact });
+    }
+
+    fn unix_ms(&self, now: Instant) -> u64 {
+        (self.unix_origin + now.since(Instant::ZERO)).as_millis() as u64
+    }
+
+    fn push(&mut self, new: Record) {
         let records = &mut self.journal.records;
-        let is_same_topic = |record: &Record| record.fact.topic() == fact.topic();
+        let is_same_topic = |record: &Record| record.fact.topic() == new.fact.topic();
         if records.iter().filter(|record| is_same_topic(record)).count() >= Topic::CAPACITY
             && let Some(oldest) = records.iter().position(is_same_topic)
         {
             records.remove(oldest);
         }
-        let unix_ms = (self.unix_origin + now.since(Instant::ZERO)).as_millis() as u64;
-        records.push(Record { unix_ms, term, fact });
+        records.push(new);
         self.version += 1;
     }
 
     /// Records the warnings that have begun or ended, by comparing `current` with those of earlier
-    /// calls. No warning ends unless `may_end` is set. Pass `false` until the node has caught up
-    /// after its start, because it may not see a problem yet.
-    fn on_warnings(&mut self, now: Instant, term: Term, current: Vec<Warning>, may_end: bool) {
+    /// calls.
+    ///
+    /// Until the node has caught up after its start, its data is outdated. It therefore records
+    /// neither that the store is full, nor that any warning has ended.
+    fn on_warnings(&mut self, now: Instant, term: Term, current: Vec<Warning>, is_caught_up: bool) {
         let mut found: BTreeMap<_, Warning> = BTreeMap::new();
-        for warning in current {
+        for warning in current.into_iter().filter(|it| is_caught_up || it.kind != WarningKind::Full)
+        {
             found
                 .entry((warning.kind, warning.member))
                 .and_modify(|first| first.message += &format!("; {}", warning.message))
                 .or_insert(warning);
         }
-        let has_ended = |key: &_, _: &mut _| may_end && !found.contains_key(key);
-        for (_, warning) in Vec::from_iter(self.warnings.extract_if(.., has_ended)) {
-            self.add(now, term, Fact::Warned { warning, has_ended: true });
+        let has_ended = |key: &_, _: &mut _| is_caught_up && !found.contains_key(key);
+        for (_, open) in Vec::from_iter(self.warnings.extract_if(.., has_ended)) {
+            // Readers sort the records by time, and the clock may have been set back.
+            let unix_ms = self.unix_ms(now).max(open.began_unix_ms);
+            let fact = Fact::Warned { warning: open.warning, has_ended: true };
+            self.push(Record { unix_ms, term, fact });
         }
         let previous = std::mem::replace(&mut self.last_checked, found.keys().copied().collect());
         for (key, warning) in found {
             // Every election and every start has a moment without a leader or a connection. Record
             // these warnings only if two checks in a row find them.
             let may_be_brief = matches!(key.0, WarningKind::NoLeader | WarningKind::Unreachable);
-            if !self.warnings.contains_key(&key) && (!may_be_brief || previous.contains(&key)) {
-                self.warnings.insert(key, warning.clone());
+            // Record an inherited warning again, because a reader may have concluded from the other
+            // journals that it ended while this node was down.
+            let is_new = self.warnings.get(&key).is_none_or(|open| open.is_inherited);
+            if is_new && (!may_be_brief || previous.contains(&key)) {
+                let began_unix_ms = self.unix_ms(now);
+                let open =
+                    OpenWarning { warning: warning.clone(), began_unix_ms, is_inherited: false };
+                self.warnings.insert(key, open);
                 self.add(now, term, Fact::Warned { warning, has_ended: false });
             }
         }
@@ -138,7 +165,9 @@ impl Recorder {
                 if *has_ended {
                     self.warnings.remove(&key);
                 } else {
-                    self.warnings.insert(key, warning.clone());
+                    let (warning, began_unix_ms) = (warning.clone(), record.unix_ms);
+                    let open = OpenWarning { warning, began_unix_ms, is_inherited: true };
+                    self.warnings.insert(key, open);
                 }
             }
         }
@@ -417,11 +446,12 @@ mod tests {
     fn check(
         recorder: &mut Recorder,
         kinds: &[WarningKind],
-        may_end: bool,
+        is_caught_up: bool,
     ) -> Vec<(WarningKind, bool)> {
         let warning = |&kind| Warning { kind, member: NodeId(1), message: String::new() };
         let version = recorder.version;
-        recorder.on_warnings(Instant::ZERO, Term(1), kinds.iter().map(warning).collect(), may_end);
+        let current = kinds.iter().map(warning).collect();
+        recorder.on_warnings(Instant::ZERO, Term(1), current, is_caught_up);
         let added =
             recorder.journal.records.iter().rev().take((recorder.version - version) as usize);
         let change = |record: &Record| match &record.fact {
@@ -432,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn warning_begins_and_ends_once_even_across_a_restart() {
+    fn warning_begins_once_in_each_process_and_ends_once() {
         use WarningKind::{Full, NoLeader};
         let mut recorder = Recorder::default();
         assert_eq!(check(&mut recorder, &[Full, NoLeader], true), [(Full, true)]);
@@ -441,26 +471,42 @@ mod tests {
         let mut restarted = Recorder::default();
         restarted.resume(recorder.journal);
         assert_eq!(check(&mut restarted, &[], false), []);
+        assert_eq!(check(&mut restarted, &[Full], true), [(Full, true)]);
         assert_eq!(check(&mut restarted, &[Full], true), []);
         assert_eq!(check(&mut restarted, &[], true), [(Full, false)]);
     }
 
     #[test]
-    fn flapping_warning_displaces_neither_an_election_nor_a_full_store() {
-        let mut recorder = Recorder::default();
-        recorder.add(
-            Instant::ZERO,
-            Term(1),
-            Fact::Elected { leader: NodeId(1), previous: Term(0) },
-        );
-        check(&mut recorder, &[WarningKind::Full], true);
+    fn store_that_was_full_at_its_last_snapshot_is_not_recorded_as_full() {
+        assert_eq!(check(&mut Recorder::default(), &[WarningKind::Full], false), []);
+    }
+
+    #[test]
+    fn warning_does_not_end_before_it_began_if_the_clock_is_set_back() {
+        let mut recorder = Recorder { unix_origin: Duration::from_secs(9), ..Recorder::default() };
+        check(&mut recorder, &[WarningKind::Slow], true);
+        recorder.unix_origin = Duration::ZERO;
         check(&mut recorder, &[], true);
-        let before = recorder.journal.records.clone();
-        for _ in 0..Topic::CAPACITY {
-            check(&mut recorder, &[WarningKind::Slow], true);
+        let times = recorder.journal.records.iter().map(|record| record.unix_ms);
+        assert_eq!(Vec::from_iter(times), [9_000, 9_000]);
+    }
+
+    #[test]
+    fn flapping_warning_displaces_neither_an_election_nor_a_rarer_warning() {
+        use WarningKind::{Corrupt, Full, Slow};
+        for (rare, flapping) in [(Full, Slow), (Corrupt, Full)] {
+            let mut recorder = Recorder::default();
+            let election = Fact::Elected { leader: NodeId(1), previous: Term(0) };
+            recorder.add(Instant::ZERO, Term(1), election);
+            check(&mut recorder, &[rare], true);
             check(&mut recorder, &[], true);
+            let before = recorder.journal.records.clone();
+            for _ in 0..Topic::CAPACITY {
+                check(&mut recorder, &[flapping], true);
+                check(&mut recorder, &[], true);
+            }
+            assert!(recorder.journal.records.starts_with(&before));
+            assert_eq!(recorder.journal.records.len(), before.len() + Topic::CAPACITY);
         }
-        assert!(recorder.journal.records.starts_with(&before));
-        assert_eq!(recorder.journal.records.len(), before.len() + Topic::CAPACITY);
     }
 }

@@ -18,13 +18,14 @@ use timeline::Event;
 use crate::Failure;
 
 /// The topics whose older records can have been dropped, with their words in the text and in JSON.
-const TOPICS: [(Topic, &str, &str); 7] = [
+const TOPICS: [(Topic, &str, &str); 8] = [
     (Topic::Elections, "elections", "elections"),
     (Topic::Processes, "starts and shutdowns", "processes"),
     (Topic::Members, "changes of members", "members"),
     (Topic::Users, "changes of users", "users"),
     (Topic::Downloads, "downloads", "downloads"),
     (Topic::Outages, "warnings about outages and slowness", "outages"),
+    (Topic::Space, "warnings about a full store", "space"),
     (Topic::Warnings, "other warnings", "warnings"),
 ];
 

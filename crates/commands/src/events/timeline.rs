@@ -254,7 +254,7 @@ impl Records<'_> {
             } else if let Some((began_ms, first, observers)) = open.get_mut(&subject)
                 && observers.remove(&node)
             {
-                observers.retain(|other| !self.restarts_before_end(at, *other, warning));
+                observers.retain(|other| !self.is_down(at, *other));
                 if observers.is_empty() {
                     let seconds = (record.unix_ms - *began_ms).div_ceil(1000);
                     // Keep only the part of the message before the colon, because the advice after
@@ -269,19 +269,12 @@ impl Records<'_> {
         events
     }
 
-    /// Returns whether `node` restarts before it records the end of `warning`, looking at the
-    /// records from index `from` on. Such a node may have been down for a long time, so its record
-    /// does not show when the warning ended.
-    fn restarts_before_end(&self, from: usize, node: NodeId, warning: &Warning) -> bool {
-        let mut later = self.records[from..].iter().filter(|(other, _)| *other == node);
-        let next = later.find_map(|(_, record)| match &record.fact {
-            Fact::Started { .. } => Some(true),
-            Fact::Warned { warning: it, .. } if subject_of(it) == subject_of(warning) => {
-                Some(false)
-            }
-            _ => None,
-        });
-        next.unwrap_or(false)
+    /// Returns whether `node` may have been down at the time of the record at index `at`, because
+    /// its next record is a start. If that node still sees a warning after the start, it records
+    /// the beginning again.
+    fn is_down(&self, at: usize, node: NodeId) -> bool {
+        let next = self.records[at..].iter().find(|(other, _)| *other == node);
+        next.is_some_and(|(_, record)| matches!(record.fact, Fact::Started { .. }))
     }
 
     /// Returns the client that requested `action`, whose success is in the record `done`.
@@ -430,13 +423,37 @@ mod tests {
         assert_eq!(Vec::from_iter(since(events, 5).iter().map(|event| event.unix_ms)), [1, 6]);
     }
 
+    fn full(member: u64, has_ended: bool) -> Fact {
+        let message = "the store is full: delete keys".to_owned();
+        let warning = Warning { kind: WarningKind::Full, member: NodeId(member), message };
+        Fact::Warned { warning, has_ended }
+    }
+
+    #[test]
+    fn warning_lasts_while_a_member_that_restarts_later_still_sees_it() {
+        let started = Fact::Started { version: "1".to_owned() };
+        assert_eq!(
+            lines(vec![
+                vec![(1_000, 1, full(1, false)), (2_000, 1, full(1, true))],
+                vec![
+                    (1_500, 1, full(2, false)),
+                    (5_000, 1, Fact::Stopping),
+                    (6_000, 1, started),
+                    (7_000, 1, full(2, false)),
+                    (9_000, 1, full(2, true)),
+                ],
+            ]),
+            [
+                "1000 [] warning: the store is full: delete keys",
+                "5000 [] node 2 began to shut down",
+                "6000 [] node 2 started with release 1",
+                "9000 [] ended after 8 s: the store is full",
+            ]
+        );
+    }
+
     #[test]
     fn warning_of_several_members_appears_once_and_is_not_prolonged_by_one_that_was_down() {
-        let full = |member, has_ended| {
-            let message = "the store is full: delete keys".to_owned();
-            let warning = Warning { kind: WarningKind::Full, member: NodeId(member), message };
-            Fact::Warned { warning, has_ended }
-        };
         let started = Fact::Started { version: "1".to_owned() };
         assert_eq!(
             lines(vec![

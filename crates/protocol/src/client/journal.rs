@@ -181,6 +181,8 @@ pub enum Topic {
     /// The warnings about slow or unreachable members and about the lack of a leader. A bad network
     /// or a busy machine can cause many of them.
     Outages,
+    /// The warnings about a full store. A client that retries a large write can cause many of them.
+    Space,
     /// All other warnings.
     Warnings,
 }
@@ -201,6 +203,7 @@ impl Fact {
                 WarningKind::Slow | WarningKind::Unreachable | WarningKind::NoLeader => {
                     Topic::Outages
                 }
+                WarningKind::Full => Topic::Space,
                 _ => Topic::Warnings,
             },
             Self::Done { action, .. } | Self::Requested { action, .. } => match action {
