@@ -16,7 +16,9 @@ mod values;
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
 use kvstore_core::wire::entry::{Configuration, ENTRY_HEADER_BYTES, Entry, HardState};
+use kvstore_core::wire::layout::{take_displayed, to_bytes};
 use kvstore_core::wire::{DecodeError, Reader, Writer};
+use kvstore_protocol::client::load::LoadReport;
 use kvstore_protocol::client::{
     Command, Operation, Outcome, Request, RequestBody, Response, ResponseBody, Write,
 };
@@ -198,6 +200,20 @@ impl Format for PeerMessage {
     }
 }
 
+impl Format for LoadReport {
+    fn write(&self, out: &mut Writer) {
+        out.put(&to_bytes(self));
+    }
+
+    fn read(bytes: Bytes) -> Result<Self, DecodeError> {
+        take_displayed(bytes)
+    }
+
+    fn has_longer_encodings(&self) -> bool {
+        true
+    }
+}
+
 impl Format for Entry {
     fn write(&self, out: &mut Writer) {
         out.put(self.encoded());
@@ -327,6 +343,7 @@ promises! {
     survey_request: SurveyRequest = values::survey_request();
     survey_response: SignedSurveyResponse = values::survey_response();
     rejection: Reject = values::rejection();
+    load_report: LoadReport = values::load_report();
     entry: Entry = (any::<u64>(), any::<u64>(), any::<u64>(), values::payload())
         .prop_map(|(index, term, timestamp, payload)| {
             Entry::new(LogIndex(index), Term(term), ClusterTime(timestamp), payload)

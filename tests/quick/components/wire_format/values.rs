@@ -639,6 +639,25 @@ fn load_reports() -> impl Strategy<Value = load::LoadReports> {
         .prop_map(|((last, has_gap), reports)| load::LoadReports { last, has_gap, reports })
 }
 
+pub(super) fn load_report() -> impl Strategy<Value = load::LoadReport> {
+    use load::Dimension::{Address, Gateway, Prefix, User};
+    let rows = || {
+        let dimension = proptest::sample::select(&[User, Address, Prefix, Gateway]);
+        let row = (dimension, option::of(bytes(0..20)), any::<[u64; 5]>()).prop_map(
+            |(dimension, name, [calls, bytes_in, bytes_out, watches, store_work])| {
+                let load = load::Load { calls, bytes_in, bytes_out, watches, store_work };
+                load::Row { dimension, name, load }
+            },
+        );
+        vec(row, 0..3)
+    };
+    (any::<u64>(), rows(), rows()).prop_map(|(gateway, traffic, watches)| load::LoadReport {
+        gateway,
+        traffic,
+        watches,
+    })
+}
+
 fn seen_members() -> impl Strategy<Value = SeenMembers> {
     any::<(u64, u64)>()
         .prop_map(|(term, index)| SeenMembers { term: Term(term), index: LogIndex(index) })
