@@ -115,11 +115,8 @@ pub struct Flags {
     pub max_watches: Option<u32>,
     /// The memory that this node may use. Set it if other programs share the memory [default: the
     /// cgroup's limit, or the machine's memory].
-    #[arg(
-        long,
-        value_name = "BYTES",
-        default_value_t = memory_limit_bytes(),
-        hide_default_value = true, help_heading = "Limits")]
+    #[arg(long, value_name = "BYTES", help_heading = "Limits")]
+    #[arg(default_value_t = memory_limit_bytes(), hide_default_value = true)]
     pub max_memory_bytes: u64,
     /// The most keys, values and leases that this node can store. The cluster's quota is the most
     /// that a majority of the voters can store [default: 30% of the memory beyond 64 MiB].
