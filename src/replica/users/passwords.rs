@@ -211,6 +211,14 @@ impl Passwords {
             self.ready.push_back(host);
         } else {
             if check.salt.is_none() {
+                // The time that bcrypt takes limits the rate of these lines. An unknown name is
+                // left out, because it may be a password that was typed in the wrong place.
+                match check.hash {
+                    Some(_) => log::info!("wrong password user={:?}", check.name),
+                    None => {
+                        log::info!("login failed for a user that is unknown or has no password")
+                    }
+                }
                 remember(&mut self.wrong, &check);
             }
             self.paused.push_back((now + FAILURE_PAUSE, host));
