@@ -165,8 +165,9 @@ impl Replica {
 
     /// Returns the journal of this node's events, which the server loads from disk and saves.
     pub(crate) fn journal(&mut self) -> JournalFile<'_> {
-        let Self { observations, storage, membership, raft, .. } = self;
-        JournalFile { recorder: &mut observations.event_log.recorder, storage, membership, raft }
+        let Self { observations, storage, membership, slowness, raft, .. } = self;
+        let recorder = &mut observations.event_log.recorder;
+        JournalFile { recorder, storage, membership, slowness, raft }
     }
 
     /// Drops a closed connection's reads, watches and requests that were waiting for a leader. Its

@@ -1,5 +1,7 @@
 //! Detects slow members, and reports them as warnings and in the log.
 
+use std::collections::BTreeSet;
+
 use kvstore_core::raft::{Cause, MemberProgress, Raft, RaftEvent, Stall, StepDown};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::NodeId;
@@ -18,6 +20,8 @@ pub(crate) const SLOW_SYNC: Duration = Duration::from_millis(50);
 const LONG_WAIT: Duration = Duration::from_millis(250);
 /// How long a warning is shown after its cause has ended, and how often a lasting one is logged.
 const WARNING_TTL: Duration = Duration::from_secs(30);
+/// The length of an observation that measures no delay, such as the loss of a quorum.
+const INCIDENT: Duration = Duration::ZERO;
 
 /// A kind of write whose duration is checked.
 struct Work {
@@ -48,12 +52,16 @@ struct Observation {
     message: String,
     seen_at: Instant,
     next_line_at: Instant,
+    /// The length of the delay when it was last reported as new or worse.
+    reported: Duration,
 }
 
 /// What this node has recently observed about slow members.
 #[derive(Default)]
 pub(crate) struct Slowness {
     observations: LiteMap<(NodeId, Topic), Observation>,
+    /// The members with a new or worse observation since the last call of `take_worsened`.
+    worsened: BTreeSet<NodeId>,
     /// When this leader last found that a follower had sent nothing for an election timeout.
     unresponsive_at: LiteMap<NodeId, Instant>,
     checked_at: Instant,
@@ -73,11 +81,20 @@ impl Slowness {
         })
     }
 
+    /// Returns the members with a new or worse observation since the last call. The journal records
+    /// their warnings again, so that a long outage is not hidden by a short one before it.
+    pub(crate) fn take_worsened(&mut self) -> BTreeSet<NodeId> {
+        std::mem::take(&mut self.worsened)
+    }
+
+    /// Records a delay of `length`. It counts as worse if that is at least twice the length that
+    /// was last reported. Pass [`INCIDENT`] for a topic whose every occurrence counts.
     fn observe(
         &mut self,
         now: Instant,
         member: Member,
         topic: Topic,
+        length: Duration,
         reason: String,
         names: &MemberNames,
     ) {
@@ -90,9 +107,12 @@ impl Slowness {
         };
         observation.message = format!("node {} {verdict}: {reason}", names.label(member.id));
         observation.seen_at = now;
-        if now >= observation.next_line_at
-            || matches!(topic, Topic::Leadership | Topic::Quorum | Topic::Unresponsive)
-        {
+        let is_worse = length / 2 >= observation.reported;
+        if is_worse {
+            observation.reported = length;
+            self.worsened.insert(member.id);
+        }
+        if is_worse || now >= observation.next_line_at {
             observation.next_line_at = now + WARNING_TTL;
             log::warn!("{}", observation.message);
         }
@@ -108,7 +128,7 @@ impl Slowness {
     ) {
         if length >= LONG_WAIT {
             let reason = format!("its process stalled for {} ms", length.as_millis());
-            self.observe(now, local, Topic::Pause, reason, names);
+            self.observe(now, local, Topic::Pause, length, reason, names);
         }
     }
 
@@ -154,13 +174,8 @@ impl Slowness {
                 let is_connected =
                     |voter: &Member| *voter == local || raft.status().is_linked(*voter);
                 if voters.iter().filter(is_connected).count() >= voters.majority() {
-                    self.observe(
-                        now,
-                        local,
-                        Topic::Quorum,
-                        describe_contact(responding, others),
-                        names,
-                    );
+                    let reason = describe_contact(responding, others);
+                    self.observe(now, local, Topic::Quorum, INCIDENT, reason, names);
                 }
                 return;
             }
@@ -171,10 +186,10 @@ impl Slowness {
             _ => return,
         };
         if member == local {
-            self.observe(now, member, Topic::Leadership, reason, names);
+            self.observe(now, member, Topic::Leadership, INCIDENT, reason, names);
         } else if raft.status().is_linked(member) {
             // A member without a connection needs no warning, because it is already shown as down.
-            self.observe(now, member, Topic::Unresponsive, reason, names);
+            self.observe(now, member, Topic::Unresponsive, INCIDENT, reason, names);
         }
     }
 
@@ -191,7 +206,7 @@ impl Slowness {
             raft.status().write_latency().current(now).as_millis(),
             names.label(to.id)
         );
-        self.observe(now, raft.member(), Topic::Leadership, reason, names);
+        self.observe(now, raft.member(), Topic::Leadership, INCIDENT, reason, names);
     }
 
     /// Records that `member` should not lead, because a large message needs `delay` to reach a
@@ -209,7 +224,7 @@ impl Slowness {
             let ms = delay.as_millis();
             format!("its links delay large messages by {ms} ms, so it should not lead")
         };
-        self.observe(now, member, Topic::Links, reason, names);
+        self.observe(now, member, Topic::Links, delay, reason, names);
     }
 
     /// Updates the warnings. Call this in every turn.
@@ -241,7 +256,7 @@ impl Slowness {
                  to {timeout_ms} ms",
                 names.label(local.id)
             );
-            self.observe(now, member, Topic::Timeouts, reason, names);
+            self.observe(now, member, Topic::Timeouts, length, reason, names);
         }
     }
 
@@ -282,16 +297,11 @@ impl Slowness {
     ) {
         if pending >= LONG_WAIT.max(typical * 2) {
             let reason = format!("{description} took more than {} ms", pending.as_millis());
-            self.observe(now, member, Topic::OneWrite, reason, names);
+            self.observe(now, member, Topic::OneWrite, pending, reason, names);
         } else if typical >= limit && pending >= limit / 2 {
             self.observations.remove(&(member.id, Topic::OneWrite));
-            self.observe(
-                now,
-                member,
-                Topic::Writes,
-                format!("{description} takes {} ms", typical.as_millis()),
-                names,
-            );
+            let reason = format!("{description} takes {} ms", typical.as_millis());
+            self.observe(now, member, Topic::Writes, typical, reason, names);
         }
     }
 }

@@ -16,7 +16,7 @@ use kvstore_protocol::client::journal::{
 use kvstore_protocol::client::{MemberNames, RequestResult, Warning, WarningKind};
 use kvstore_storage::Storage;
 
-use crate::replica::leadership::describe_contact;
+use crate::replica::leadership::{Slowness, describe_contact};
 use crate::replica::membership::Membership;
 use crate::replica::transport::{ClientConnection, Transport, busy};
 
@@ -38,8 +38,9 @@ struct Leadership {
 struct OpenWarning {
     warning: Warning,
     began_unix_ms: u64,
-    /// Whether only an earlier process has recorded the beginning.
-    is_inherited: bool,
+    /// Whether to record the beginning again if the warning lasts. Either it has become worse, or
+    /// this node has restarted, and a reader may have concluded that it ended in the meantime.
+    needs_repeat: bool,
 }
 
 /// Turns this node's observations into records.
@@ -144,13 +145,11 @@ impl Recorder {
             // Every election and every start has a moment without a leader or a connection. Record
             // these warnings only if two checks in a row find them.
             let may_be_brief = matches!(key.0, WarningKind::NoLeader | WarningKind::Unreachable);
-            // Record an inherited warning again, because a reader may have concluded from the other
-            // journals that it ended while this node was down.
-            let is_new = self.warnings.get(&key).is_none_or(|open| open.is_inherited);
+            let is_new = self.warnings.get(&key).is_none_or(|open| open.needs_repeat);
             if is_new && (!may_be_brief || previous.contains(&key)) {
                 let began_unix_ms = self.unix_ms(now);
                 let open =
-                    OpenWarning { warning: warning.clone(), began_unix_ms, is_inherited: false };
+                    OpenWarning { warning: warning.clone(), began_unix_ms, needs_repeat: false };
                 self.warnings.insert(key, open);
                 self.add(now, term, Fact::Warned { warning, has_ended: false });
             }
@@ -166,7 +165,7 @@ impl Recorder {
                     self.warnings.remove(&key);
                 } else {
                     let (warning, began_unix_ms) = (warning.clone(), record.unix_ms);
-                    let open = OpenWarning { warning, began_unix_ms, is_inherited: true };
+                    let open = OpenWarning { warning, began_unix_ms, needs_repeat: true };
                     self.warnings.insert(key, open);
                 }
             }
@@ -363,6 +362,7 @@ pub(crate) struct JournalFile<'a> {
     pub(crate) recorder: &'a mut Recorder,
     pub(crate) storage: &'a mut Storage,
     pub(in crate::replica) membership: &'a mut Membership,
+    pub(in crate::replica) slowness: &'a mut Slowness,
     pub(crate) raft: &'a Raft,
 }
 
@@ -370,7 +370,7 @@ impl JournalFile<'_> {
     /// Loads the journal of earlier processes, and records that this one has started. Call it
     /// before the first turn, after [`set_wall_clock`](Self::set_wall_clock).
     pub(crate) fn open(self, now: Instant) {
-        let Self { recorder, storage, membership, raft } = self;
+        let Self { recorder, storage, membership, raft, .. } = self;
         recorder.resume(storage.read_journal(raft.member().incarnation).unwrap_or_default());
         recorder.set_names(membership.names(raft));
         membership.members.set_names(recorder.names());
@@ -387,7 +387,12 @@ impl JournalFile<'_> {
         mut status: Vec<Warning>,
         has_caught_up: bool,
     ) {
-        let Self { recorder, membership, raft, .. } = self;
+        let Self { recorder, membership, slowness, raft, .. } = self;
+        for member in slowness.take_worsened() {
+            if let Some(open) = recorder.warnings.get_mut(&(WarningKind::Slow, member)) {
+                open.needs_repeat = true;
+            }
+        }
         let (local, names) = (raft.member(), recorder.names());
         let members = raft.log().members();
         if raft.leader().is_none() && !members.is_empty() {

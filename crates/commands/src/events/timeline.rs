@@ -234,8 +234,8 @@ impl Records<'_> {
         self.records.iter().filter_map(event).collect()
     }
 
-    /// Returns up to two events per warning: one when the first member raised it, and one when the
-    /// last member cleared it.
+    /// Returns an event when the first member raised a warning, and one when the last member
+    /// cleared it. Each record of slowness gets an event, because each has another measurement.
     fn warnings(&self) -> Vec<Event> {
         let mut open: BTreeMap<_, (u64, &Warning, BTreeSet<NodeId>)> = BTreeMap::new();
         let mut events = Vec::new();
@@ -245,11 +245,12 @@ impl Records<'_> {
             let cause = Some(warning_kind(warning.kind));
             let event = Event { node: subject.1, cause, ..event_at(record) };
             if !has_ended {
-                let (_, _, observers) = open.entry(subject).or_insert_with(|| {
-                    let message = format!("warning: {}", warning.message);
+                let (_, _, observers) =
+                    open.entry(subject).or_insert((record.unix_ms, warning, BTreeSet::new()));
+                if observers.is_empty() || warning.kind == WarningKind::Slow {
+                    let message = format!("warning: {}", self.text_of(warning));
                     events.push(Event { kind: "warning", message, ..event });
-                    (record.unix_ms, warning, BTreeSet::new())
-                });
+                }
                 observers.insert(node);
             } else if let Some((began_ms, first, observers)) = open.get_mut(&subject)
                 && observers.remove(&node)
@@ -259,7 +260,8 @@ impl Records<'_> {
                     let seconds = (record.unix_ms - *began_ms).div_ceil(1000);
                     // Keep only the part of the message before the colon, because the advice after
                     // it no longer applies.
-                    let problem = first.message.split(": ").next().unwrap_or_default();
+                    let text = self.text_of(first);
+                    let problem = text.split(": ").next().unwrap_or_default();
                     let message = format!("ended after {seconds} s: {problem}");
                     events.push(Event { kind: "warning_ended", message, ..event });
                     open.remove(&subject);
@@ -267,6 +269,12 @@ impl Records<'_> {
             }
         }
         events
+    }
+
+    /// Returns the message of `warning` with its member's name. The message has the id instead if
+    /// it was recorded before the member had published that name.
+    fn text_of(&self, Warning { member, message, .. }: &Warning) -> String {
+        message.replace(&format!("node {member} "), &format!("node {} ", self.names.label(*member)))
     }
 
     /// Returns whether `node` may have been down at the time of the record at index `at`, because

@@ -1,5 +1,8 @@
 //! Tests `kv_client events`, and the members' names in messages.
 
+use std::thread;
+use std::time::Duration;
+
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -151,6 +154,8 @@ fn changes_by_etcdctl_have_their_user_and_address_and_are_not_repeated_by_a_rest
     let as_app = ["--user", &format!("app:{PASSWORD}"), "events"];
     let error = kv_client(follower.client_port.number(), &as_app).unwrap_err().to_string();
     assert!(error.contains("permission denied"), "{error}");
+    kv_client(follower.client_port.number(), &["--user", "app:guess", "events"]).unwrap_err();
+    follower.wait_for_log("wrong password user=\\\"app\\\"")?;
     let error = run(follower, &["transfer", "m7"]).unwrap_err().to_string();
     assert!(error.contains("neither a node id nor the name of a member"), "{error}");
 
@@ -170,6 +175,36 @@ fn changes_by_etcdctl_have_their_user_and_address_and_are_not_repeated_by_a_rest
     let other = members.iter().find(|member| member.name != name).context("no follower")?;
     run(other, &["member", "remove", name, "--force"])?;
     wait_for(other, &format!("node {name} transferred leadership because it was being"), |_| true)?;
+    Ok(())
+}
+
+#[test]
+fn long_stall_is_recorded_while_the_warning_about_a_short_one_lasts() -> Result<()> {
+    let mut member = Member::new("m1")?;
+    member.add_options(&["--unsafe-no-fsync"]).start()?;
+    let messages = || {
+        let events = run_json(&member, &["events"]).ok()?["events"].take();
+        let messages = events.as_array()?.iter().filter_map(|it| it["message"].as_str());
+        Some(Vec::from_iter(messages.map(str::to_owned)))
+    };
+    let stall_ms = |message: &String| {
+        message.split_once("stalled for ")?.1.split_once(' ')?.0.parse::<u64>().ok()
+    };
+    // A stall is measured from the moment at which the idle node should have woken.
+    let idle_ms = 1_000;
+    let mut longest_ms = 0;
+    for _ in 0..2 {
+        let wanted_ms = 2 * longest_ms;
+        member.signal(Signal::STOP)?;
+        thread::sleep(Duration::from_millis(wanted_ms + idle_ms + 300));
+        member.signal(Signal::CONT)?;
+        longest_ms = eventually("the stall", || {
+            messages()?.iter().filter_map(stall_ms).max().filter(|ms| *ms >= wanted_ms)
+        })?;
+    }
+    // The node raised this warning before it had published its name.
+    let text = "warning: node m1 runs with --unsafe-no-fsync";
+    eventually("the member's name", || messages()?.into_iter().find(|it| it.starts_with(text)))?;
     Ok(())
 }
 
