@@ -93,11 +93,10 @@ impl Surveyor {
         self.node.set_survey_response(response.unwrap_or_default(), NodeKey::new(self.private_key));
     }
 
-    /// Adds the addresses of members that have recently dialled this one to `local.earlier`. Does
-    /// so only early in a start, because those addresses may be unreachable and would otherwise
-    /// delay the start forever.
+    /// Adds the addresses of members that have recently dialled this one to `local.earlier`, if
+    /// `local` [remembers its callers](remembers_callers).
     pub(super) fn add_callers(&self, local: &mut Local) {
-        if local.waited < 2 * TIMEOUT {
+        if remembers_callers(local) {
             let callers = self.node.take_callers().into_iter();
             local.earlier.extend(callers.map(|at| (at, Instant::now())));
         }
@@ -120,7 +119,11 @@ impl Surveyor {
             || report.note.is_forcing
             || yielded_to.is_some()
         {
-            addresses = self.node.take_callers();
+            // Leave a caller that must be remembered to `add_callers`. If it were taken here and
+            // failed to respond once, the start would continue as if it had never called.
+            if !remembers_callers(local) {
+                addresses = self.node.take_callers();
+            }
             known.extend(peers.iter().chain(earlier.keys()).cloned());
         }
         addresses.extend(known.iter().cloned());
@@ -185,6 +188,12 @@ impl Surveyor {
             }
         }
     }
+}
+
+/// Returns whether `local` keeps asking a caller that fails to respond. It does so only early in a
+/// start, because callers may be unreachable and would otherwise delay the start forever.
+fn remembers_callers(local: &Local) -> bool {
+    !local.report.note.is_running && local.waited < 2 * TIMEOUT
 }
 
 /// Sends the survey `request` to `address`, and verifies the response. `secret` is the cluster's
