@@ -37,10 +37,11 @@ def wait_for_calls(terminal, sample, between=""):
         parts = re.split(r"(0x[0-9a-f]+|(?<![\w-])[1-9]\d*| +)", line)
         parts[::2] = map(re.escape, parts[::2])
         parts[1::2] = [" +" if part.isspace() else r"(?:0x[0-9a-f]+|[1-9]\d*)" for part in parts[1::2]]
-        return "".join(parts) + "\n"
+        return f"({''.join(parts)}\n)"
 
     def threads(trace):
         return len(set(re.findall(r"^\[pid +(\d+)", trace, re.M)))
 
-    trace = terminal.wait_for("(?m)^" + between.join(map(pattern, sample.splitlines())))[0]
+    # The calls in between do not count, because a node also saves its journal on a thread of its own.
+    trace = "".join(terminal.wait_for("(?m)^" + between.join(map(pattern, sample.splitlines()))).groups())
     assert threads(trace) == threads(sample), f"strace printed\n{trace}but the page shows other threads:\n{sample}"
