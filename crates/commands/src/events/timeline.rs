@@ -271,8 +271,8 @@ impl Records<'_> {
         events
     }
 
-    /// Returns the message of `warning` with its member's name. The message has the id instead if
-    /// it was recorded before the member had published that name.
+    /// Returns a warning's message, with its member's id replaced by that member's name. A message
+    /// contains the id if it was recorded before the member had published its name.
     fn text_of(&self, Warning { member, message, .. }: &Warning) -> String {
         message.replace(&format!("node {member} "), &format!("node {} ", self.names.label(*member)))
     }

@@ -196,6 +196,7 @@ fn long_stall_is_recorded_while_the_warning_about_a_short_one_lasts() -> Result<
     for _ in 0..2 {
         let wanted_ms = 2 * longest_ms;
         member.signal(Signal::STOP)?;
+        // This sleep is the stall itself, so there is no event to wait for.
         thread::sleep(Duration::from_millis(wanted_ms + idle_ms + 300));
         member.signal(Signal::CONT)?;
         longest_ms = eventually("the stall", || {

@@ -74,9 +74,9 @@ impl Stream {
         true
     }
 
-    /// Returns whether the next request may start before the earlier creates are complete. Only a
-    /// create that will not be rejected may, because the response to any other request could
-    /// overtake theirs.
+    /// Returns whether the next request may start while earlier watches are still being created.
+    /// That request must itself create a watch, and must be valid. The response to any other
+    /// request could overtake the responses to the earlier ones.
     fn may_create_ahead(&self, context: &Context) -> bool {
         self.requests.creating.len() < MAX_CREATING
             && matches!(self.requests.queued.front(), Some(Command::Create(id, selection))
