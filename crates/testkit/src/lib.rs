@@ -70,9 +70,20 @@ pub fn require_program(name: &str) {
 /// Returns the path of `program` as the imaginary next release has it, which is "kvstore" or
 /// "kv_etcd". Skips the calling test if that has not been built.
 pub fn next_release(program: &str) -> PathBuf {
-    find_program(&format!("{program}-next")).unwrap_or_else(|| {
+    other_release(program, "next")
+}
+
+/// Returns the path of `program` as the previous release has it, which is any of the four programs.
+/// Skips the calling test if that has not been built.
+pub fn previous_release(program: &str) -> PathBuf {
+    other_release(program, "previous")
+}
+
+fn other_release(program: &str, release: &str) -> PathBuf {
+    find_program(&format!("{program}-{release}")).unwrap_or_else(|| {
         skip(&format!(
-            "{program}-next is not in PATH (run `PATH=$(.ci/fetch next-release)/bin:$PATH`)"
+            "{program}-{release} is not in PATH (run \
+             `PATH=$(.ci/fetch {release}-release)/bin:$PATH`)"
         ))
     })
 }

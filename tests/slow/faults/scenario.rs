@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use std::{env, fs, thread};
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
-use kvstore_local_cluster::{Cluster, TIMEOUT, place_of};
+use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others, place_of};
 use kvstore_protocol::client::{KeyRange, Range, RoleName};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 use testkit::mesh::{LinkConditions, Mesh};
-use testkit::setup::{client_of, eventually, prepared_with, program, with_options};
+use testkit::setup::{client_of, eventually, program, with_options};
 use testkit::skip;
 use testkit::slow_disks::SlowDisks;
 use testkit::stalls::StallWatch;
@@ -39,6 +39,8 @@ pub(crate) struct ScenarioConfig {
     pub(crate) slow_disks: bool,
     /// Whether every call must succeed, except those of clients with a short timeout.
     pub(crate) all_respond: bool,
+    /// Returns the program with which the nodes start, unless the script chooses another.
+    pub(crate) program: fn() -> PathBuf,
     /// Extra command-line options for all nodes.
     pub(crate) options: &'static [&'static str],
 }
@@ -53,6 +55,7 @@ impl ScenarioConfig {
             links: false,
             slow_disks: false,
             all_respond: false,
+            program,
             options: &[],
         }
     }
@@ -310,13 +313,18 @@ fn on_disk(disks: Option<&SlowDisks>, node: usize, command: Command) -> Command 
 }
 
 fn cluster_of(config: ScenarioConfig) -> Result<(Cluster, Option<Mesh>)> {
-    if !config.links {
-        return Ok((prepared_with(config.nodes, config.options)?, None));
-    }
-    let mesh = Mesh::new(config.nodes)?;
-    let cluster = Cluster::new(program(), config.nodes, |node, _| {
-        with_options(mesh.options(node), config.options)
+    // Parallel tests can exceed the 256 open files that macOS allows by default.
+    kvstore_net::raise_descriptor_limit();
+    let mesh = config.links.then(|| Mesh::new(config.nodes)).transpose()?;
+    let cluster = Cluster::new((config.program)(), config.nodes, |node, ports| {
+        let peers = match &mesh {
+            Some(mesh) => mesh.options(node),
+            None => list_of_others(node, ports),
+        };
+        with_options(peers, config.options)
     })?;
-    mesh.connect(|node| cluster.endpoint(node))?;
-    Ok((cluster, Some(mesh)))
+    if let Some(mesh) = &mesh {
+        mesh.connect(|node| cluster.endpoint(node))?;
+    }
+    Ok((cluster, mesh))
 }

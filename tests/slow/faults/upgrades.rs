@@ -1,6 +1,8 @@
-//! Tests rolling upgrades from this build to an imaginary next release, and back.
+//! Tests rolling upgrades from the previous release to this build, from this build to an imaginary
+//! next release, and back.
 //!
-//! `.ci/fetch next-release` builds that release from `tests/tools/next-release/next.patch`, which
+//! `.ci/fetch previous-release` builds the previous release from its commit.
+//! `.ci/fetch next-release` builds the next one from `tests/tools/next-release/next.patch`, which
 //! adds one field of each kind and a cluster version. These tests are compiled without the patch, so
 //! they append the new fields to requests by hand.
 
@@ -38,6 +40,11 @@ const SHORT_LOG: [&str; 2] = ["--snapshot-log-kib", "64"];
 /// Returns the node of the next release. Skips the test if it has not been built.
 fn next_release() -> PathBuf {
     testkit::next_release("kvstore")
+}
+
+/// Returns the node of the previous release. Skips the test if it has not been built.
+fn previous_release() -> PathBuf {
+    testkit::previous_release("kvstore")
 }
 
 /// Returns the command that starts `node` with the binary `program`.
@@ -85,6 +92,46 @@ fn without_failures(name: &'static str) -> ScenarioConfig {
     ScenarioConfig { all_respond: true, ..ScenarioConfig::new(name) }
 }
 
+/// Switches `node` to `program`, and makes it the leader, so that each release leads the other one.
+fn switch_and_lead(scenario: &mut Scenario, node: usize, program: &Path) -> Result<()> {
+    // The other release then has to read both a snapshot and a log.
+    ensure!(kv(&scenario.cluster, node, "snapshot")?.status == 0);
+    scenario.load.wait_for(20)?;
+    change_program(scenario, node, program)?;
+    transfer_to(&scenario.cluster, node)?;
+    scenario.load.wait_for(50)
+}
+
+/// Checks that the `kv_client` of the previous release can use every node.
+fn check_previous_client(cluster: &Cluster) -> Result<()> {
+    for node in 0..3 {
+        for words in ["put previous client", "get previous", "status"] {
+            let mut command = Command::new(testkit::previous_release("kv_client"));
+            command.arg("--endpoints").arg(cluster.endpoint(node).to_string());
+            command.args(words.split(' '));
+            let output = run(command, b"")?;
+            ensure!(output.status == 0, "{words} at node {}: {output:?}", node + 1);
+        }
+    }
+    Ok(())
+}
+
+/// Promise: Rolling upgrades.
+#[test]
+fn previous_release_upgrades_and_goes_back_under_load_and_fails_no_request() -> Result<()> {
+    let since = Instant::now();
+    let config = ScenarioConfig { program: previous_release, ..without_failures("from-previous") };
+    config.play(|scenario| {
+        for program in [program(), previous_release()] {
+            for node in 0..3 {
+                switch_and_lead(scenario, node, &program)?;
+                check_previous_client(&scenario.cluster)?;
+            }
+        }
+        check_no_quarantine(&mut scenario.cluster, since)
+    })
+}
+
 /// Promise: Rolling upgrades.
 #[test]
 fn cluster_upgrades_to_the_next_release_and_goes_back_under_load_and_fails_no_request() -> Result<()>
@@ -93,18 +140,12 @@ fn cluster_upgrades_to_the_next_release_and_goes_back_under_load_and_fails_no_re
     without_failures("upgrade-and-back").play(|scenario| {
         for program in [next_release(), program()] {
             for node in 0..3 {
-                // The other release then has to read both a snapshot and a log.
-                ensure!(kv(&scenario.cluster, node, "snapshot")?.status == 0);
-                scenario.load.wait_for(20)?;
                 let version = scenario.cluster.status(node)?.version;
-                change_program(scenario, node, &program)?;
+                switch_and_lead(scenario, node, &program)?;
                 ensure!(
                     scenario.cluster.status(node)?.version != version,
                     "the release is still {version}"
                 );
-                // Each release leads the other one at some point.
-                transfer_to(&scenario.cluster, node)?;
-                scenario.load.wait_for(50)?;
             }
         }
         check_no_quarantine(&mut scenario.cluster, since)
@@ -282,12 +323,17 @@ fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<
 
 #[test]
 fn each_release_catches_up_from_a_snapshot_of_the_other_under_load() -> Result<()> {
+    [previous_release(), next_release()].into_iter().try_for_each(check_snapshots_both_ways)
+}
+
+/// Checks that this build sends a snapshot to the `other` release, and installs one from it.
+fn check_snapshots_both_ways(other: PathBuf) -> Result<()> {
     // The chosen leader must send the snapshot, so a stall must not cause an election.
     const OPTIONS: [&str; 6] = [SHORT_LOG[0], SHORT_LOG[1], CALM[0], CALM[1], CALM[2], CALM[3]];
     let since = Instant::now();
     let config = ScenarioConfig { options: &OPTIONS, ..without_failures("upgrade-snapshots") };
     config.play(|scenario| {
-        for (leader, node, program) in [(0, 1, next_release()), (1, 2, program())] {
+        for (leader, node, program) in [(0, 1, other), (1, 2, program())] {
             transfer_to(&scenario.cluster, leader)?;
             leave(scenario, node)?;
             outrun_stopped_members(&scenario.cluster, leader, &scenario.cluster.client()?)?;
@@ -349,8 +395,9 @@ fn add_state(client: &Client, name: &'static str) -> Result<()> {
 /// Promise: Rolling upgrades.
 #[test]
 fn both_releases_reach_the_same_state_with_users_and_leases() -> Result<()> {
-    let (old, new) = (program(), next_release());
-    for programs in [[&old, &old, &new], [&new, &new, &old]] {
+    let (previous, this, next) = (&previous_release(), &program(), &next_release());
+    for (majority, other) in [(previous, this), (this, previous), (this, next), (next, this)] {
+        let programs = [majority, majority, other];
         let since = Instant::now();
         let mut cluster = prepared_with(3, &[&CALM[..], &SHORT_LOG].concat())?;
         let password = cluster.directory().join("password");

@@ -2,10 +2,10 @@
 
 use std::collections::VecDeque;
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::{BufRead, BufReader, Lines, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, ensure};
@@ -296,19 +296,42 @@ pub(crate) fn output_of(command: &mut Command) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Builds `NAME.go` with etcd's Go client, or skips the test if that is missing. Returns the program
-/// and the directory that holds it.
-pub(crate) fn build_go_program(name: &str) -> Result<(PathBuf, TempDir)> {
-    testkit::require_program("go");
-    if !Path::new(GOPATH).join("src/go.etcd.io/etcd/clientv3").is_dir() {
-        testkit::skip_for_missing("golang-etcd-server-dev");
+/// A running program that uses etcd's Go client, and prints one line for each line of its input.
+pub(crate) struct GoProgram {
+    process: ChildGuard,
+    output: Lines<BufReader<ChildStdout>>,
+    _directory: TempDir,
+}
+
+impl GoProgram {
+    /// Builds and starts `NAME.go`, or skips the test if etcd's Go client is missing.
+    pub(crate) fn start(name: &str, arguments: impl IntoIterator<Item = String>) -> Result<Self> {
+        testkit::require_program("go");
+        if !Path::new(GOPATH).join("src/go.etcd.io/etcd/clientv3").is_dir() {
+            testkit::skip_for_missing("golang-etcd-server-dev");
+        }
+        let directory = tempfile::tempdir()?;
+        let program = directory.path().join(name);
+        let source = format!("{}/tests/launch/{name}.go", env!("CARGO_MANIFEST_DIR"));
+        let mut build = Command::new("go");
+        build.args(["build", "-o"]).arg(&program).arg(source);
+        output_of(build.envs([("GOPATH", GOPATH), ("GO111MODULE", "off")]))?;
+        let mut command = Command::new(program);
+        command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = ChildGuard(command.spawn()?);
+        let output = BufReader::new(process.0.stdout.take().context("no stdout")?).lines();
+        Ok(Self { process, output, _directory: directory })
     }
-    let directory = tempfile::tempdir()?;
-    let program = directory.path().join(name);
-    let source = format!("{}/tests/launch/{name}.go", env!("CARGO_MANIFEST_DIR"));
-    let variables = [("GOPATH", GOPATH), ("GO111MODULE", "off")];
-    output_of(Command::new("go").args(["build", "-o"]).arg(&program).arg(source).envs(variables))?;
-    Ok((program, directory))
+
+    pub(crate) fn pid(&self) -> Pid {
+        Pid::from_child(&self.process.0)
+    }
+
+    /// Asks for the program's next line, and waits for it. Fails if the program has exited.
+    pub(crate) fn report(&mut self) -> Result<String> {
+        writeln!(self.process.0.stdin.as_ref().context("no stdin")?)?;
+        Ok(self.output.next().context("the Go program has exited")??)
+    }
 }
 
 /// Returns the value of `--initial-cluster` that lists `members`.

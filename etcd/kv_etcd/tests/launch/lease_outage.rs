@@ -7,8 +7,6 @@
 //! while it waits to redial can return even later. So the test also checks that an abandoned lease
 //! lasts another second, as it does in etcd.
 
-use std::io::{BufRead, BufReader, Write};
-use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,10 +14,10 @@ use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
 };
-use rustix::process::{Pid, Signal, kill_process};
-use testkit::setup::{ChildGuard, eventually, freeze};
+use rustix::process::{Signal, kill_process};
+use testkit::setup::{eventually, freeze};
 
-use crate::harness::{KV_ETCD, Member, build_go_program, new_cluster, start_all};
+use crate::harness::{GoProgram, KV_ETCD, Member, new_cluster, start_all};
 
 const LEASES: usize = 40;
 const TTL: Duration = Duration::from_secs(10);
@@ -29,7 +27,6 @@ const OUTAGE: Duration = Duration::from_secs(12);
 const FREEZE_AFTER: Duration = Duration::from_secs(11);
 
 fn check_that_an_outage_ends_no_lease(program: &str, size: usize) -> Result<()> {
-    let (holders, _directory) = build_go_program("holders")?;
     let mut members = new_cluster(size, |member| {
         member.program = program.into();
         // These are etcd's defaults. An election just before the kill would use up the whole TTL.
@@ -37,18 +34,12 @@ fn check_that_an_outage_ends_no_lease(program: &str, size: usize) -> Result<()> 
         Ok(())
     })?;
     start_all(&mut members)?;
-    let mut command = Command::new(holders);
-    command.args([LEASES.to_string(), TTL.as_secs().to_string()]);
-    command.args(members.iter().map(Member::client_url));
-    let mut holders = ChildGuard(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?);
-    let pid = Pid::from_child(&holders.0);
-    let mut input = holders.0.stdin.take().context("no stdin")?;
-    let mut output = BufReader::new(holders.0.stdout.take().context("no stdout")?).lines();
-    let mut wait_for_renewals = || -> Result<Vec<i64>> {
-        writeln!(input).context("the clients have exited")?;
-        let ids = output.next().context("the clients have exited")??;
-        ids.split(' ').map(|id| Ok(id.parse()?)).collect()
-    };
+    let leases_and_ttl = [LEASES.to_string(), TTL.as_secs().to_string()];
+    let urls = members.iter().map(Member::client_url);
+    let mut holders = GoProgram::start("holders", leases_and_ttl.into_iter().chain(urls))?;
+    let pid = holders.pid();
+    let mut wait_for_renewals =
+        || -> Result<Vec<i64>> { holders.report()?.split(' ').map(|id| Ok(id.parse()?)).collect() };
     let ids = wait_for_renewals()?;
     assert_eq!(ids.len(), LEASES);
 

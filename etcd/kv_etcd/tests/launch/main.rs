@@ -34,6 +34,7 @@ mod slow_networks;
 mod snapshots;
 mod start;
 mod top;
+mod upgrades;
 mod users;
 mod view;
 #[cfg(target_os = "linux")]

@@ -1,24 +1,22 @@
 //! Tests the life of the process: its start, its probes, its log and its end.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixDatagram;
-use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
-use anyhow::{Context, Result};
+use anyhow::Result;
 use kv_gateway::api::{RangeRequest, StatusRequest};
 use kv_gateway::server::protocol::HTTP2_PREFACE;
 use kvstore_local_cluster::{TIMEOUT, free_ports};
 use rustix::process::{Resource, Rlimit, Signal, prlimit};
 use serde_json::Value;
-use testkit::setup::{ChildGuard, eventually};
+use testkit::setup::eventually;
 
 use crate::harness::{
-    KV_ETCD, Member, READY, build_go_program, http_get, leader, new_cluster, output_of, running,
-    start_all,
+    GoProgram, KV_ETCD, Member, READY, http_get, leader, new_cluster, output_of, running,
 };
 
 /// The number of concurrent calls in `callers.go`.
@@ -26,20 +24,9 @@ const CALLERS: usize = 8;
 
 #[test]
 fn rolling_restart_fails_no_call_and_a_kill_fails_only_calls_in_flight() -> Result<()> {
-    let (program, _directory) = build_go_program("callers")?;
     let mut members = running(3)?;
-    let mut command = Command::new(program);
-    command
-        .args(members.iter().map(Member::client_url))
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped());
-    let mut callers = ChildGuard(command.spawn()?);
-    let mut input = callers.0.stdin.take().context("no stdin")?;
-    let mut output = BufReader::new(callers.0.stdout.take().context("no stdout")?).lines();
-    let mut failures = || -> Result<usize> {
-        writeln!(input)?;
-        Ok(output.next().context("the callers have exited")??.parse()?)
-    };
+    let mut callers = GoProgram::start("callers", members.iter().map(Member::client_url))?;
+    let mut failures = || -> Result<usize> { Ok(callers.report()?.parse()?) };
 
     assert_eq!(failures()?, 0);
     for member in &mut members {
@@ -54,28 +41,6 @@ fn rolling_restart_fails_no_call_and_a_kill_fails_only_calls_in_flight() -> Resu
     assert!(failed <= CALLERS, "{failed} calls failed");
     members[killed].start()?;
     assert_eq!(failures()?, failed);
-    Ok(())
-}
-
-#[test]
-fn members_upgrade_to_the_next_release_and_go_back_one_at_a_time() -> Result<()> {
-    let next = testkit::next_release("kv_etcd");
-    let mut members = new_cluster(3, |_| Ok(()))?;
-    start_all(&mut members)?;
-    let mut keys = Vec::new();
-    for program in [&next, Path::new(KV_ETCD)] {
-        for index in 0..3 {
-            members[index].terminate()?;
-            let key = format!("key{}", keys.len());
-            members[(index + 1) % 3].put(&key, "written while a member was down")?;
-            keys.push(key);
-            members[index].program = program.to_owned();
-            members[index].start()?;
-            for key in &keys {
-                assert!(members[index].get(key)?.is_some(), "{program:?} lacks {key}");
-            }
-        }
-    }
     Ok(())
 }
 
