@@ -67,6 +67,12 @@ impl NetworkLab {
         ip(&format!("netns exec {} tc qdisc add dev port{node} {shape}", self.switch()))
     }
 
+    /// Limits the traffic from `node` to `megabits` per second, with a queue of 500 ms.
+    pub fn limit_uplink(&self, node: usize, megabits: u32) -> bool {
+        let shape = format!("root tbf rate {megabits}mbit burst 16kb latency 500ms");
+        ip(&format!("netns exec {} tc qdisc add dev cable {shape}", self.machine(node)))
+    }
+
     /// Returns a command that runs `program` in the namespace of `node`.
     pub fn command(&self, node: usize, program: &str) -> Command {
         let mut command = Command::new("ip");

@@ -185,7 +185,6 @@ impl Replica {
             .next_to_apply()
             .expect("the applied entry is the next committed one");
         self.snapshots.on_applied(&entry);
-        self.leader_choice.probes.on_applied(now, entry.encoded().len());
         self.integrity.comparison.on_applied(&entry, &self.state, &self.raft);
         let overwritten = self.requests.writes.take_overwritten(index);
         self.reject_lost(overwritten);

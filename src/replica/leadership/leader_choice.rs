@@ -8,13 +8,13 @@
 //! |---|---|
 //! | 1. has enough disk space and memory, as does a majority | not at all |
 //! | 2. is not an arbiter (priority 0) | until that voter has been healthy for 0.25 s |
-//! | 3. has links that carry large messages much faster | for [probes](super::link_probes) |
+//! | 3. has links that do not drop large messages | for [probes](super::link_probes) |
 //! | 4. has a disk that is not much slower than a majority's | until it has been slow for 3 s |
 //! | 5. has a higher priority | until that voter has been healthy for 5 s |
 //!
-//! Row 3 compares the delays with which voters reach a majority, so the leader stays if all links
-//! are equally bad. The leader asks the voters to probe their links while it considers a transfer,
-//! or while a link is stuck.
+//! Row 3 asks whether a voter's large messages reach a majority at all, so a voter with slow links
+//! may lead. The leader asks the voters to probe their links while it considers a transfer, or while
+//! a link is stuck.
 //!
 //! Row 4 exists although followers can commit entries without their leader's disk. A slow leader
 //! needs more followers for each commit, and holds more unsynced entries in memory.
@@ -23,9 +23,10 @@
 //!
 //! *While the machines do not change,* a transfer for one row never goes to a voter that is worse
 //! in an earlier row. Every transfer therefore moves up in one fixed order, and the transfers end.
-//! Only rows 3 and 4 depend on measurements. A transfer for either divides the leader's delay or
-//! sync time by at least four. A transfer for a later row avoids every voter whose
-//! [links](has_slower_links) or [disk](would_be_slow) could reverse it.
+//! Only rows 3 and 4 depend on measurements. A transfer for row 3 needs proof that the target's
+//! links work, and one for row 4 divides the leader's sync time by at least four. A transfer for a
+//! later row avoids every voter whose [links](has_worse_links) or [disk](would_be_slow) could
+//! reverse it.
 //!
 //! *If the machines change, or the measurements are wrong,* a transfer can fail or be reversed. For
 //! example, the preferred voter crashes whenever it leads, or an idle cluster has not timed its
@@ -37,9 +38,9 @@
 //! # Manual transfers
 //!
 //! A leader that transfers at a client's request sends [`PeerMessage::ManualTransfer`] to the
-//! target. The new leader then ignores rows 2 to 5 until its term ends or a priority changes. Row 4
-//! applies again once its disk has been fast, because the operator's choice does not cover a disk
-//! that becomes slow later. Row 3 still applies to links that drop large messages.
+//! target. The new leader then ignores rows 2, 4 and 5 until its term ends or a priority changes.
+//! Row 4 applies again once its disk has been fast, because the operator's choice does not cover a
+//! disk that becomes slow later.
 
 use kvstore_core::raft::{MemberProgress, Raft, WriteLatency};
 use kvstore_core::time::{Duration, Instant};
@@ -48,7 +49,7 @@ use kvstore_core::wire::entry::{Configuration, LeaderPriority, Member};
 use kvstore_protocol::peer::PeerMessage;
 use litemap::LiteMap;
 
-use super::link_probes::{DROPPED, LinkProbes, SLOW_LINK};
+use super::link_probes::LinkProbes;
 use super::slowness::{SLOW_SYNC, Slowness};
 use super::{MAX_WAIT, responsive_progress};
 use crate::replica::membership::Membership;
@@ -201,10 +202,11 @@ impl LeaderChoice {
                 format!("it was low on {resource}")
             }
             Reason::Links => {
-                let delay = self.probes.least_delay(raft, raft.member());
-                slowness.on_slow_links(now, raft.member(), delay, names);
-                log::warn!("transferring leadership to id={to}, which has better links{name}");
-                "its links dropped or delayed large messages".to_owned()
+                slowness.on_bad_links(now, raft.member(), names);
+                log::warn!(
+                    "transferring leadership to id={to}, whose links carry large messages{name}"
+                );
+                "its links dropped large messages".to_owned()
             }
             Reason::Slow => {
                 self.tenure.slower_for = Duration::ZERO;
@@ -229,8 +231,8 @@ impl LeaderChoice {
         if self.tenure.term != raft.term() {
             self.tenure = Tenure { term: raft.term(), ..Tenure::default() };
             // Forget the attempts for low space or a slow disk, so that a defect of this node is
-            // not tolerated for longer because it has had it before. Keep those for slow links,
-            // because this node's own load can distort their measurement.
+            // not tolerated for longer because it has had it before. Keep those for bad links,
+            // because this node's load can make an echo so late that its probe counts as dropped.
             self.attempts
                 .retain(|(reason, _), _| !matches!(reason, Reason::LowSpace | Reason::Slow));
             self.probes.forget();
@@ -296,11 +298,10 @@ impl LeaderChoice {
         let before = std::mem::take(&mut tenure.healthy_since);
         for voter in voters.iter().filter(is_better).filter(|_| !tenure.is_manual) {
             self.probes.ask(now);
-            if local.is_arbiter() || !has_slower_links(&self.probes, raft, voter) {
+            if local.is_arbiter() || !has_worse_links(&self.probes, raft, voter) {
                 tenure.healthy_since.insert(voter, before.get(&voter).copied().unwrap_or(now));
             } else {
-                let delay = self.probes.least_delay(raft, voter);
-                slowness.on_slow_links(now, voter, delay, &membership.members.names);
+                slowness.on_bad_links(now, voter, &membership.members.names);
             }
         }
 
@@ -348,14 +349,13 @@ impl LeaderChoice {
         let is_faster = |voter| {
             is_slow
                 && is_much_faster(now, raft, voter)
-                && !has_slower_links(&self.probes, raft, voter)
+                && !has_worse_links(&self.probes, raft, voter)
                 && may_replace(Reason::Slow, voter)
         };
-        let delay = self.probes.least_delay(raft, raft.member());
-        let intolerable = if *is_manual { DROPPED } else { SLOW_LINK * 2 };
+        let has_bad_links = self.probes.has_bad_links(raft, raft.member());
         let has_better_links = |voter| {
-            delay >= intolerable
-                && self.probes.most_delay(raft, voter) * SLOWER_FACTOR <= delay
+            has_bad_links
+                && self.probes.has_good_links(raft, voter)
                 && responsive_progress(now, raft, voter).is_some()
                 && may_replace(Reason::Links, voter)
         };
@@ -412,12 +412,9 @@ fn is_healthy(now: Instant, raft: &Raft, membership: &Membership, voter: Member)
         && reached.count() >= voters.majority()
 }
 
-/// Returns whether `voter`, if it led, might transfer leadership back because its links are worse
-/// than this node's. To leave a margin for errors, this uses half of
-/// [`SLOWER_FACTOR`], and half of the delay at which a leader transfers.
-fn has_slower_links(probes: &LinkProbes, raft: &Raft, voter: Member) -> bool {
-    let local = probes.least_delay(raft, raft.member());
-    probes.least_delay(raft, voter) >= SLOW_LINK.max(local * (SLOWER_FACTOR / 2))
+/// Returns whether the links of `voter` drop large messages, and those of this node do not.
+fn has_worse_links(probes: &LinkProbes, raft: &Raft, voter: Member) -> bool {
+    probes.has_bad_links(raft, voter) && !probes.has_bad_links(raft, raft.member())
 }
 
 /// Returns how long a write usually takes. A new connection has too few writes for a median.

@@ -1,21 +1,20 @@
-//! Measures how long the links between voters take to carry a large message in both directions.
+//! Finds the links between voters that drop large messages, as a link with a wrong MTU does.
 //!
-//! Heartbeats are small enough to pass a link with a wrong MTU or a slow uplink, so they prove
-//! little. Entries are no better: a follower sends none, and a write that cannot reach the leader
-//! never becomes an entry.
+//! Heartbeats are small enough to pass such a link, so they prove little. Entries are no better: a
+//! follower sends none, and a write that cannot reach the leader never becomes an entry.
 //!
 //! Nodes probe only while the leader has a reason to [ask](LinkProbes::ask). Each node then sends
-//! small probes, which measure the round trip. Their echoes carry the echoing node's results, which
-//! is how the leader learns them. After such an echo, a node may send a large probe, which is as
-//! large as the recent entries. Its *delay* is the time that it takes beyond what the round trip
-//! explains.
+//! small probes, which show that a link is not blocked already. Their echoes carry the echoing
+//! node's results, which is how the leader learns them. After such an echo, a node may send a large
+//! probe, which fills a jumbo frame. Its only result is whether its echo arrives. The speed of a
+//! link is not measured, because a probe that is large enough for that delays writes on slow links.
 //!
 //! A large probe that is dropped blocks its link until TCP gives up. So a node sends only one at a
-//! time, and repeats a slow one at growing intervals. It never [risks](LinkProbes::may_probe) a
+//! time, and repeats a dropped one at growing intervals. It never [risks](LinkProbes::may_probe) a
 //! leader's quorum unless another voter is known to have good links.
 
 use kvstore_core::raft::Raft;
-use kvstore_core::time::{Duration, Instant, millis};
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::Bytes;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::peer::{LinkProbe, PeerMessage};
@@ -24,40 +23,54 @@ use litemap::LiteMap;
 use super::{MAX_WAIT, responsive_progress};
 use crate::replica::transport::Transport;
 
-/// A link is slow from this delay on. The largest probe takes that long at 20 Mbit/s.
-pub(super) const SLOW_LINK: Duration = Duration::from_millis(100);
-/// The delay at which a probe counts as dropped. Measured delays are limited to this value.
-pub(super) const DROPPED: Duration = Duration::from_secs(2);
-/// The least padding of a large probe, in bytes. It fills a jumbo frame.
-const MIN_PADDING: usize = 10_000;
-/// The round trips that TCP's slow start needs to carry the largest probe there and back.
-const ROUND_TRIPS: u32 = 12;
+/// A large probe counts as dropped once its echo is this much later than a round trip explains.
+pub(super) const DROPPED_AFTER: Duration = Duration::from_millis(LinkProbe::DROPPED_MS);
+/// The padding of a large probe, in bytes. It fills a jumbo frame.
+const PADDING: usize = 10_000;
 /// The time between two small probes of a link.
 const SMALL_PERIOD: Duration = Duration::from_millis(500);
-/// How many small probes in a row a link must have echoed to count as steady. The fastest gives the
-/// round trip, because the others may have waited behind a large message.
+/// How many small probes in a row a link must have echoed to count as steady.
 const STEADY_ECHOES: usize = 3;
-/// The time between two large probes of a link. Each slow result doubles it.
+/// The time between two large probes of a link. Each dropped probe doubles it.
 const LARGE_PERIOD: Duration = Duration::from_secs(4);
 /// How long a node keeps probing after the leader has last asked.
 const ASKED_FOR: Duration = Duration::from_secs(5);
-/// How long a large entry determines the size of the probes.
-const ENTRY_TTL: Duration = Duration::from_secs(900);
+
+/// What has happened to a large probe.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Echoed,
+    Dropped,
+}
+
+impl Outcome {
+    /// Returns the outcome that a delay in [`LinkProbe::delays`] stands for.
+    fn from_delay(ms: u64) -> Self {
+        if ms < LinkProbe::DROPPED_MS { Self::Echoed } else { Self::Dropped }
+    }
+
+    /// Returns the delay that stands for this outcome in [`LinkProbe::delays`].
+    fn to_delay(self) -> u64 {
+        match self {
+            Self::Echoed => 0,
+            Self::Dropped => LinkProbe::DROPPED_MS,
+        }
+    }
+}
 
 /// What this node knows about its link to one voter.
 #[derive(Default)]
 struct Link {
-    /// The delay of the last large probe. Unless it is slow, it is forgotten after twice
-    /// `LARGE_PERIOD`.
-    delay: Option<Duration>,
+    /// The outcome of the last large probe. An echo is forgotten after twice `LARGE_PERIOD`.
+    outcome: Option<Outcome>,
     probed_at: Instant,
     /// The time from `probed_at` until the next large probe.
     wait: Duration,
-    /// The round trips of the latest small probes that were echoed without a gap, newest first.
-    round_trips: Vec<Duration>,
+    /// How many small probes have been echoed since the last gap.
+    echoes: usize,
     echoed_at: Instant,
-    /// The delays that the voter has measured on its own links, in milliseconds.
-    reported: Vec<(Member, u64)>,
+    /// The outcomes that the voter has reported for its links.
+    reported: Vec<(Member, Outcome)>,
 }
 
 impl Link {
@@ -65,10 +78,10 @@ impl Link {
         now.since(self.echoed_at) >= SMALL_PERIOD * 2
     }
 
-    /// Returns the round trip if the link is steady. A link that large writes keep blocking is not.
-    fn round_trip(&self, now: Instant) -> Option<Duration> {
-        let is_steady = self.round_trips.len() == STEADY_ECHOES && !self.has_gap(now);
-        self.round_trips.iter().copied().min().filter(|_| is_steady)
+    /// Returns whether small probes pass regularly. They do not if large writes keep blocking the
+    /// link.
+    fn is_steady(&self, now: Instant) -> bool {
+        self.echoes >= STEADY_ECHOES && !self.has_gap(now)
     }
 }
 
@@ -76,9 +89,8 @@ impl Link {
 #[derive(Clone, Copy)]
 struct InFlight {
     to: Member,
-    sent_at: Instant,
-    /// When the echo would arrive at the latest if only the distance delayed it.
-    expected_at: Instant,
+    /// When it counts as dropped.
+    deadline: Instant,
 }
 
 /// This node's probes, and the results that it knows.
@@ -88,8 +100,6 @@ pub(crate) struct LinkProbes {
     in_flight: Option<InFlight>,
     asked_until: Instant,
     next_small_at: Instant,
-    /// The size of the largest recent entry in bytes, and when it was applied.
-    largest_entry: (usize, Instant),
     /// The messages to send in this turn.
     outbox: Vec<(Member, LinkProbe)>,
 }
@@ -103,105 +113,91 @@ impl LinkProbes {
 
     /// Forgets all results, so that a new leader is not judged by a defect that has been repaired.
     pub(super) fn forget(&mut self) {
-        *self = Self { largest_entry: self.largest_entry, ..Self::default() };
+        *self = Self::default();
     }
 
-    /// Records that an entry of `bytes` has been applied.
-    pub(crate) fn on_applied(&mut self, now: Instant, bytes: usize) {
-        let (largest, at) = self.largest_entry;
-        if bytes >= largest.min(LinkProbe::MAX_PADDING) || now.since(at) >= ENTRY_TTL {
-            self.largest_entry = (bytes, now);
-        }
-    }
-
-    /// Discards the probe in flight, because a pause of this process would count as its delay.
+    /// Discards the probe in flight, because a pause of this process would make its echo late.
     pub(crate) fn on_stalled(&mut self) {
         self.in_flight = None;
     }
 
     /// Handles a probe or an echo from `from`.
     pub(crate) fn on_message(&mut self, now: Instant, from: Member, probe: LinkProbe, raft: &Raft) {
-        let sent_at = Instant::from_nanos(probe.sent_at);
         if !probe.is_echo {
             if raft.leader() == Some(from) {
                 self.ask(now);
             }
             let results = self.links.iter();
-            let delays = results.filter_map(|(to, link)| Some((*to, millis(link.delay?))));
+            let delays = results.filter_map(|(to, link)| Some((*to, link.outcome?.to_delay())));
             let echo = LinkProbe { is_echo: true, delays: delays.collect(), ..probe };
             self.outbox.push((from, echo));
         } else if probe.padding.is_empty() {
-            self.on_small_echo(now, from, now.since(sent_at), probe.delays, raft);
-        } else if self.in_flight.is_some_and(|sent| (sent.to, sent.sent_at) == (from, sent_at)) {
-            self.end_probe(now);
+            self.on_small_echo(now, from, &probe, raft);
+        } else {
+            // An echo counts even after its deadline. The link is then only slow, or its other end
+            // was paused.
+            self.record(now, from, Outcome::Echoed);
         }
     }
 
-    /// Handles the echo of a small probe: records the round trip and the delays that `from`
-    /// reports, and sends it a large probe if one is due.
-    fn on_small_echo(
-        &mut self,
-        now: Instant,
-        from: Member,
-        took: Duration,
-        delays: Vec<(Member, u64)>,
-        raft: &Raft,
-    ) {
+    /// Handles the echo of a small probe: records the outcomes that `from` reports, and sends it a
+    /// large probe if one is due.
+    fn on_small_echo(&mut self, now: Instant, from: Member, echo: &LinkProbe, raft: &Raft) {
         let Some(link) = self.links.get_mut(&from) else { return };
-        link.reported = delays;
-        link.round_trips.truncate(if link.has_gap(now) { 0 } else { STEADY_ECHOES - 1 });
-        link.round_trips.insert(0, took);
+        let outcomes = echo.delays.iter().map(|(to, ms)| (*to, Outcome::from_delay(*ms)));
+        link.reported = outcomes.collect();
+        link.echoes = if link.has_gap(now) { 1 } else { link.echoes + 1 };
         link.echoed_at = now;
-        let bytes = self.largest_entry.0.clamp(MIN_PADDING, LinkProbe::MAX_PADDING);
-        if let Some(round_trip) = link.round_trip(now)
+        if link.is_steady(now)
             && now.since(link.probed_at) >= link.wait
             && self.in_flight.is_none()
-            && self.may_probe(now, from, bytes, raft)
+            && self.may_probe(now, from, raft)
         {
-            let expected_at = now + round_trip.min(DROPPED) * ROUND_TRIPS;
-            self.in_flight = Some(InFlight { to: from, sent_at: now, expected_at });
-            self.outbox.push((from, probe(now, vec![0; bytes].into())));
+            let round_trip = now.since(Instant::from_nanos(echo.sent_at)).min(DROPPED_AFTER);
+            self.in_flight =
+                Some(InFlight { to: from, deadline: now + round_trip + DROPPED_AFTER });
+            self.outbox.push((from, probe(now, vec![0; PADDING].into())));
         }
     }
 
-    /// Returns whether a large probe of `bytes` may be sent to `to` now.
+    /// Returns whether a large probe may be sent to `to` now.
     ///
     /// A link to the leader is probed only by the leader, so that probes never block two of its
     /// links at the same time. The leader probes a voter that it needs for its quorum only if that
     /// voter could replace it. That case matters, because a follower that keeps relaying a large
     /// write keeps its link blocked.
-    fn may_probe(&self, now: Instant, to: Member, bytes: usize, raft: &Raft) -> bool {
+    fn may_probe(&self, now: Instant, to: Member, raft: &Raft) -> bool {
         let Some(progress) = raft.status().progress_of(to) else {
             return raft.leader().is_some_and(|leader| leader != to);
         };
         let others = self.links.iter().filter(|(voter, link)| {
             **voter != to
-                && link.round_trip(now).is_some()
+                && link.is_steady(now)
                 && responsive_progress(now, raft, **voter).is_some()
         });
         let is_needed = others.count() + 1 < raft.log().voters().majority();
-        // Do not probe while many entries are in flight, because the time spent behind them would
-        // count as the probe's delay.
-        progress.in_flight_bytes < bytes && (!is_needed || self.most_delay(raft, to) < SLOW_LINK)
+        // Do not probe while many entries are in flight, because the probe would wait behind them.
+        progress.in_flight_bytes < PADDING && (!is_needed || self.has_good_links(raft, to))
     }
 
-    /// Records the delay of the probe in flight.
-    fn end_probe(&mut self, now: Instant) {
-        let Some(InFlight { to, expected_at, .. }) = self.in_flight.take() else { return };
+    /// Records the outcome of the large probe that was sent to `to`.
+    fn record(&mut self, now: Instant, to: Member, outcome: Outcome) {
+        self.in_flight.take_if(|sent| sent.to == to);
         let Some(link) = self.links.get_mut(&to) else { return };
-        let delay = now.since(expected_at).min(DROPPED);
-        log::debug!("a large probe of the link to node {to} had a delay of {delay:?}");
-        link.wait = match delay >= SLOW_LINK {
-            true => (link.wait * 2).clamp(LARGE_PERIOD, MAX_WAIT),
-            false => LARGE_PERIOD,
+        link.wait = match outcome {
+            Outcome::Echoed => LARGE_PERIOD,
+            Outcome::Dropped => {
+                log::debug!("node {to} has not echoed a probe of {PADDING} bytes");
+                (link.wait * 2).clamp(LARGE_PERIOD, MAX_WAIT)
+            }
         };
-        (link.delay, link.probed_at) = (Some(delay), now);
+        (link.outcome, link.probed_at) = (Some(outcome), now);
     }
 
     /// Sends the probes and the echoes that are due. Call this in every turn.
     pub(crate) fn step(&mut self, now: Instant, raft: &Raft, transport: &mut dyn Transport) {
-        if self.in_flight.is_some_and(|sent| now.since(sent.expected_at) >= DROPPED) {
-            self.end_probe(now);
+        if let Some(sent) = self.in_flight.filter(|sent| now >= sent.deadline) {
+            self.record(now, sent.to, Outcome::Dropped);
         }
         if now >= self.next_small_at {
             self.next_small_at = now + SMALL_PERIOD;
@@ -220,7 +216,7 @@ impl LinkProbes {
         for voter in voters.iter().filter(|voter| *voter != raft.member()) {
             let link = self.links.entry(voter).or_default();
             if now.since(link.probed_at) >= LARGE_PERIOD * 2 {
-                link.delay.take_if(|delay| *delay < SLOW_LINK);
+                link.outcome.take_if(|outcome| *outcome == Outcome::Echoed);
             }
             if !is_asked {
                 link.reported.clear();
@@ -230,33 +226,38 @@ impl LinkProbes {
         }
     }
 
-    /// Returns the least delay with which `voter` may reach a majority. A link without a result
-    /// counts as fast.
-    pub(super) fn least_delay(&self, raft: &Raft, voter: Member) -> Duration {
-        to_majority(raft, voter, |other| self.between(raft, voter, other).unwrap_or_default())
-    }
-
-    /// Returns the highest delay with which `voter` may reach a majority without this node. A link
-    /// without a result counts as dropping large messages.
-    pub(super) fn most_delay(&self, raft: &Raft, voter: Member) -> Duration {
-        to_majority(raft, voter, |other| {
-            self.between(raft, voter, other).filter(|_| other != raft.member()).unwrap_or(DROPPED)
+    /// Returns whether so many links of `voter` have dropped a probe that its large messages cannot
+    /// reach a majority.
+    pub(super) fn has_bad_links(&self, raft: &Raft, voter: Member) -> bool {
+        !reaches_majority(raft, voter, |other| {
+            self.between(raft, voter, other) != Some(Outcome::Dropped)
         })
     }
 
-    /// Returns the delay of the link between two voters, if it is known.
-    fn between(&self, raft: &Raft, one: Member, other: Member) -> Option<Duration> {
-        let result_of = |from: Member, to: Member| {
+    /// Returns whether probes have shown that the large messages of `voter` reach a majority without
+    /// this node. Until enough links have been probed, a voter has neither good nor bad links.
+    pub(super) fn has_good_links(&self, raft: &Raft, voter: Member) -> bool {
+        reaches_majority(raft, voter, |other| {
+            other != raft.member() && self.between(raft, voter, other) == Some(Outcome::Echoed)
+        })
+    }
+
+    /// Returns the outcome for the link between two voters, if it is known. If both have probed it,
+    /// one echo suffices.
+    fn between(&self, raft: &Raft, one: Member, other: Member) -> Option<Outcome> {
+        let reported = |from: Member, to: Member| {
             let reported = &self.links.get(&from)?.reported;
-            reported.iter().find(|(peer, _)| *peer == to).map(|(_, ms)| Duration::from_millis(*ms))
+            reported.iter().find(|(peer, _)| *peer == to).map(|(_, outcome)| *outcome)
         };
         // Followers do not probe their links to the leader, so their results for those are old.
         match [one, other].map(|end| end == raft.member()) {
-            [true, _] => self.links.get(&other)?.delay,
-            [_, true] => self.links.get(&one)?.delay,
-            _ => result_of(one, other).into_iter().chain(result_of(other, one)).min(),
+            [true, _] => self.links.get(&other)?.outcome,
+            [_, true] => self.links.get(&one)?.outcome,
+            _ => match (reported(one, other), reported(other, one)) {
+                (_, echoed @ Some(Outcome::Echoed)) => echoed,
+                (first, second) => first.or(second),
+            },
         }
-        .map(|delay| delay.min(DROPPED))
     }
 }
 
@@ -264,11 +265,8 @@ fn probe(now: Instant, padding: Bytes) -> LinkProbe {
     LinkProbe { is_echo: false, sent_at: now.as_nanos(), padding, delays: Vec::new() }
 }
 
-/// Returns the delay with which `voter` reaches a majority, given its delay to each other voter.
-fn to_majority(raft: &Raft, voter: Member, delay_to: impl Fn(Member) -> Duration) -> Duration {
+/// Returns whether `voter` and the other voters for which `reaches` holds are a majority.
+fn reaches_majority(raft: &Raft, voter: Member, reaches: impl Fn(Member) -> bool) -> bool {
     let voters = raft.log().voters();
-    let delay = |other| if other == voter { Duration::ZERO } else { delay_to(other) };
-    let mut delays = Vec::from_iter(voters.iter().map(delay));
-    delays.sort_unstable();
-    delays.get(voters.majority() - 1).copied().unwrap_or(DROPPED)
+    voters.iter().filter(|other| *other == voter || reaches(*other)).count() >= voters.majority()
 }

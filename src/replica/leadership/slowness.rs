@@ -9,7 +9,7 @@ use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::{MemberNames, Warning, WarningKind};
 use litemap::LiteMap;
 
-use super::link_probes::DROPPED;
+use super::link_probes::DROPPED_AFTER;
 
 /// The minimum time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -209,22 +209,10 @@ impl Slowness {
         self.observe(now, raft.member(), Topic::Leadership, INCIDENT, reason, names);
     }
 
-    /// Records that `member` should not lead, because a large message needs `delay` to reach a
-    /// majority from it.
-    pub(crate) fn on_slow_links(
-        &mut self,
-        now: Instant,
-        member: Member,
-        delay: Duration,
-        names: &MemberNames,
-    ) {
-        let reason = if delay >= DROPPED {
-            "its links drop large messages, so it should not lead. Check their MTU".to_owned()
-        } else {
-            let ms = delay.as_millis();
-            format!("its links delay large messages by {ms} ms, so it should not lead")
-        };
-        self.observe(now, member, Topic::Links, delay, reason, names);
+    /// Records that `member` should not lead, because its large messages do not reach a majority.
+    pub(crate) fn on_bad_links(&mut self, now: Instant, member: Member, names: &MemberNames) {
+        let reason = "its links drop large messages, so it should not lead. Check their MTU";
+        self.observe(now, member, Topic::Links, DROPPED_AFTER, reason.to_owned(), names);
     }
 
     /// Updates the warnings. Call this in every turn.

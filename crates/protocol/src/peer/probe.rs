@@ -14,14 +14,17 @@ pub struct LinkProbe {
     pub sent_at: u64,
     /// Filler bytes that make the probe large. A probe without padding measures the round trip.
     pub padding: Bytes,
-    /// In an echo, the sender's own measurements: for its link to each member, how many
-    /// milliseconds longer a padded probe has taken than the distance explains.
+    /// In an echo, the sender's results for its link to each member, in milliseconds:
+    /// [`DROPPED_MS`](Self::DROPPED_MS) if a padded probe has not been echoed, and otherwise 0.
+    /// Release 0.4.0 also sends the values in between, for an echo that was that late.
     pub delays: Vec<(Member, u64)>,
 }
 
 impl LinkProbe {
-    /// The most padding in a probe, in bytes.
+    /// The most padding in a probe, in bytes. Only release 0.4.0 sends that much.
     pub const MAX_PADDING: usize = 256 << 10;
+    /// The delay from which a padded probe counts as dropped, in milliseconds.
+    pub const DROPPED_MS: u64 = 2_000;
 }
 
 layout! {

@@ -2,8 +2,11 @@
 //! the priorities that it lacks. Member 0 leads first, and member 2 has the defect.
 
 use std::fs::{self, File};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use rustix::process::Signal;
 use serde_json::Value;
 use testkit::network_lab::{NetworkLab, address};
 use testkit::setup::eventually;
@@ -104,15 +107,37 @@ fn check_that_a_wrong_mtu_outweighs_a_priority(program: &str) -> Result<()> {
     Ok(())
 }
 
-fn check_that_a_slow_uplink_outweighs_a_priority(program: &str) -> Result<()> {
+/// Each link has 2 Mbit/s and a queue of 500 ms, and a follower freezes twice.
+fn check_that_slow_links_are_left_alone(program: &str) -> Result<()> {
+    const FREEZE: Duration = Duration::from_millis(1_300);
+    /// The nodes probe their links for up to 5 s after a freeze.
+    const AFTER_FREEZE: Duration = Duration::from_secs(7);
+    /// The value that was written earlier, in bytes. Probes of that size used to block the links.
+    const LARGE_VALUE: usize = 300_000;
     let site = Site::start(program)?;
-    site.put(0, 1_000_000)?;
-    let shape = "qdisc add dev cable root tbf rate 8mbit burst 16kb latency 400ms";
-    output_of(site.lab.command(2, "tc").args(shape.split(' ')))?;
-    site.prefer_the_last()?;
-    site.wait_for_log("its links delay large messages")?;
-    site.put(1, 1_000_000)?;
-    assert_ne!(site.leader()?, 2);
+    site.put(0, LARGE_VALUE)?;
+    (0..3).try_for_each(|node| site.etcdctl(node, "get key --keys-only", 0).map(drop))?;
+    ensure!((0..3).all(|node| site.lab.limit_uplink(node, 2)));
+    // A follower sends no entries, so its traffic shows the size of the probes and their echoes.
+    let sent_by_follower = || -> Result<usize> {
+        let mut command = site.lab.command(2, "cat");
+        Ok(output_of(command.arg("/sys/class/net/cable/statistics/tx_bytes"))?.trim().parse()?)
+    };
+    let before = sent_by_follower()?;
+    for _ in 0..2 {
+        site.members[1].signal(Signal::STOP)?;
+        thread::sleep(FREEZE);
+        site.members[1].signal(Signal::CONT)?;
+        let thawed = Instant::now();
+        while thawed.elapsed() < AFTER_FREEZE {
+            site.put(0, 10)?;
+            thread::sleep(Duration::from_millis(200));
+        }
+    }
+    let sent = sent_by_follower()? - before;
+    ensure!(sent < LARGE_VALUE, "the other follower has sent {sent} bytes");
+    let has_warned = |member: &Member| member.log().contains("its links");
+    ensure!(!site.members.iter().any(has_warned), "a member has blamed its links");
     Ok(())
 }
 
@@ -149,13 +174,13 @@ fn etcd_serves_beside_a_member_with_a_wrong_mtu() -> Result<()> {
 }
 
 #[test]
-fn preferred_member_with_a_slow_uplink_does_not_take_over() -> Result<()> {
-    check_that_a_slow_uplink_outweighs_a_priority(KV_ETCD)
+fn freezes_of_a_follower_do_not_fill_slow_links() -> Result<()> {
+    check_that_slow_links_are_left_alone(KV_ETCD)
 }
 
 #[test]
-fn etcd_serves_beside_a_member_with_a_slow_uplink() -> Result<()> {
-    check_that_a_slow_uplink_outweighs_a_priority("etcd")
+fn freezes_of_an_etcd_follower_do_not_fill_slow_links() -> Result<()> {
+    check_that_slow_links_are_left_alone("etcd")
 }
 
 #[test]

@@ -134,28 +134,44 @@ fn leader_stays_if_all_links_or_only_those_of_a_follower_drop_large_messages() {
 }
 
 #[test]
-fn slow_uplink_outweighs_a_priority_only_if_values_are_large_and_other_links_are_faster() {
-    for (bytes, slow, leader) in [(300_000, 2..3, 0), (100, 2..3, 2), (300_000, 0..3, 2)] {
+fn preferred_voter_leads_although_its_uplink_is_slow() {
+    let mut world = World::with_priorities(&[1; 3]);
+    world.put_values(1..2, 300_000);
+    world.wait(100);
+    world.damage(Defect::Rate(250), |from, _| from == 2);
+    world.set_priority(2, 2);
+    world.wait(20_000);
+    assert_eq!(world.leader_and_term(), (2, 2));
+}
+
+/// The links have 2 Mbit/s, so the value of 300 kB would block one for 1.2 s in each direction.
+///
+/// Promise: Stable leadership.
+#[test]
+fn probes_of_slow_links_delay_no_put_and_move_no_leader() {
+    let links: [fn(usize, usize) -> bool; 2] = [|_, _| true, |from, _| from == 0];
+    for is_slow in links {
         let mut world = World::with_priorities(&[1; 3]);
-        world.put_values(1..2, bytes);
+        world.put_values(1..2, 300_000);
         world.wait(100);
-        world.damage(Defect::Rate(1_000), |from, _| slow.contains(&from));
-        world.set_priority(2, 2);
-        world.wait(20_000);
-        assert_eq!(world.leader_and_term(), (leader, 1 + leader as u64 / 2), "{bytes}, {slow:?}");
+        world.damage(Defect::Rate(250), is_slow);
+        // The follower is unresponsive twice for 1.3 s, which starts the probes.
+        for number in 2..200 {
+            world.cut_off.clear();
+            world.cut_off.extend(matches!(number, 10..23 | 45..58).then_some(1));
+            assert_eq!(world.call_within(200, put(number, "key", "value")), written(false));
+            world.wait(100);
+        }
+        assert_eq!(world.leader_and_term(), (0, 1));
     }
 }
 
+/// A large probe needs 2.5 s to reach the preferred voter, so it first counts as dropped.
 #[test]
-fn preferred_leader_with_a_slow_uplink_steps_aside_once_a_follower_has_stalled() {
-    let mut world = World::with_priorities(&[2, 1, 1]);
-    world.put_values(1..2, 300_000);
-    world.damage(Defect::Rate(1_000), |from, _| from == 0);
-    world.cut_off.insert(1);
-    world.wait(1_100);
-    world.cut_off.clear();
-    world.wait(20_000);
-    assert!(matches!(world.leader_and_term(), (1 | 2, 2)));
+fn late_echo_shows_that_a_link_carries_large_messages() {
+    let mut world = World::with_priorities(&[1, 1, 2]);
+    world.damage(Defect::Rate(4), |_, to| to == 2);
+    world.time_until_led_by(2, 25_000);
 }
 
 #[test]
