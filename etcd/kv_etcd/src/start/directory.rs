@@ -16,7 +16,9 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::thread;
 
 use anyhow::{Context, Result, bail, ensure};
 use kvstore::server::write_restored;
@@ -90,10 +92,13 @@ impl Marker {
         directory.join(STORE).join(self.name())
     }
 
-    fn write_to(self, store: &Path, value: &impl Field) -> io::Result<()> {
-        write_durably(store, self.name(), to_bytes(value))
+    fn with(self, value: &impl Field) -> SmallFile {
+        (self.name(), to_bytes(value).to_vec())
     }
 }
+
+/// The name and the content of a file in the store.
+type SmallFile = (&'static str, Vec<u8>);
 
 /// The node's open data directory.
 pub(super) struct Store {
@@ -293,7 +298,7 @@ impl Directory {
     pub(super) fn empty_store(&self, current: Option<Store>, id: NodeId) -> Result<Store> {
         match current {
             Some(store) if store.recovered.node == id => Ok(store),
-            unusable => self.replace(unusable, id, None, |_| Ok(())),
+            unusable => self.replace(unusable, id, None, Vec::new()),
         }
     }
 
@@ -305,15 +310,15 @@ impl Directory {
         record: &MemberRecord,
         peers: &[String],
     ) -> Result<Store> {
-        let mark = |store: &Path| self.change(|_| Marker::Joined.write_to(store, &peers.to_vec()));
+        let peers = peers.to_vec();
         // If the cluster awaits a new directory for this member, draw a random incarnation. A
         // replacement must not pass for the lost directory, whose votes and entries it lacks.
         let incarnation = if record.is_awaited() { None } else { record.directory };
         match current.filter(|store| !store.has_log()) {
             Some(store) if store.recovered.node == record.id => {
-                mark(&self.store_path()).map(|()| store)
+                self.write(Marker::Joined, &peers).map(|()| store)
             }
-            empty => self.replace(empty, record.id, incarnation, mark),
+            empty => self.replace(empty, record.id, incarnation, vec![Marker::Joined.with(&peers)]),
         }
     }
 
@@ -331,14 +336,13 @@ impl Directory {
         let disk = FileDisk::open(&partial)?;
         let snapshot =
             write_restored(disk, self.options, member, configuration, term, state.clone())?;
-        self.change(|_| Marker::History.write_to(&partial, history))?;
-        self.install_partial(empty, member.id)?;
+        self.install_partial(empty, member.id, vec![Marker::History.with(history)])?;
         let disk = FileDisk::open(&self.store_path())?;
         let (storage, recovered) = Storage::open_restored(disk, member, self.options, snapshot)?;
         Ok(Store { storage, recovered, restored_state: Some(state) })
     }
 
-    /// Replaces the store atomically with one without entries, to which `mark` may add files. The
+    /// Replaces the store atomically with one that has `files`, but no entries. The
     /// new store has `incarnation`, or a random one if that is `None`. The old store is set aside,
     /// unless it is passed as `empty`, in which case it is deleted.
     fn replace(
@@ -346,29 +350,38 @@ impl Directory {
         empty: Option<Store>,
         id: NodeId,
         incarnation: Option<Incarnation>,
-        mark: impl FnOnce(&Path) -> Result<()>,
+        mut files: Vec<SmallFile>,
     ) -> Result<Store> {
         let partial = self.path.join(PARTIAL);
         let incarnation = incarnation.unwrap_or(Incarnation(rand::random()));
         Storage::open(FileDisk::open(&partial)?, id, self.options, incarnation)?;
-        mark(&partial)?;
-        self.install_partial(empty, id)?;
+        if !self.store_path().join(KEY).exists() {
+            // Opening the store would create the key too, but with two syncs of its own.
+            files.push((KEY, rand::random::<[u8; 32]>().into()));
+        }
+        self.install_partial(empty, id, files)?;
         Ok(self.open_store(id)?)
     }
 
-    /// Completes the store that has been written for the member `id`, and makes it current.
-    fn install_partial(&self, empty: Option<Store>, id: NodeId) -> Result<()> {
+    /// Adds `files` to the store that has been written for the member `id`, and makes it current.
+    fn install_partial(
+        &self,
+        empty: Option<Store>,
+        id: NodeId,
+        mut files: Vec<SmallFile>,
+    ) -> Result<()> {
         let partial = self.path.join(PARTIAL);
         self.change(|_| {
             // These files describe the member, whichever store it has.
             for name in [KEY, Marker::Forced.name(), Marker::History.name()] {
                 match fs::read(self.store_path().join(name)) {
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    _ if partial.join(name).exists() => {}
-                    content => write_durably(&partial, name, content?)?,
+                    _ if files.iter().any(|(new, _)| *new == name) => {}
+                    content => files.push((name, content?)),
                 }
             }
-            write_durably(&partial, ID, format!("{:x}\n", id.0))?;
+            files.push((ID, format!("{:x}\n", id.0).into()));
+            write_together(&partial, &files)?;
             fs::rename(&partial, self.path.join(NEXT))?;
             sync(&self.path)?;
             if let Some(store) = empty {
@@ -424,7 +437,7 @@ impl Directory {
     }
 
     pub(super) fn write(&self, marker: Marker, value: &impl Field) -> Result<()> {
-        self.change(|_| marker.write_to(&self.store_path(), value))
+        self.change(|_| write_durably(&self.store_path(), marker.name(), to_bytes(value)))
     }
 
     /// Like [`Directory::write`], but only logs an error.
@@ -588,6 +601,29 @@ fn write_durably(directory: &Path, name: &str, content: impl AsRef<[u8]>) -> io:
     file.sync_all()?;
     fs::rename(next, directory.join(name))?;
     sync(directory)
+}
+
+/// Writes `files` into a directory that a crash discards, and makes them durable. They need not
+/// appear atomically or in order, so all syncs run in parallel, and a slow disk delays them only once.
+fn write_together(directory: &Path, files: &[SmallFile]) -> io::Result<()> {
+    let mut written = vec![File::open(directory)?];
+    for (name, content) in files {
+        let mut options = File::options();
+        let mut file = options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(directory.join(name))?;
+        file.write_all(content)?;
+        written.push(file);
+    }
+    thread::scope(|scope| {
+        let start =
+            |file: File| thread::Builder::new().spawn_scoped(scope, move || file.sync_all());
+        let syncs = written.into_iter().map(start).collect::<io::Result<Vec<_>>>()?;
+        syncs.into_iter().try_for_each(|sync| sync.join().expect("a sync does not panic"))
+    })
 }
 
 fn sync(directory: &Path) -> io::Result<()> {

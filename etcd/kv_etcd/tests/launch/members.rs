@@ -3,6 +3,7 @@
 use std::io::{self, Write};
 use std::net::TcpStream;
 use std::process::Command;
+use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result};
@@ -15,6 +16,7 @@ use kvstore_core::types::NodeId;
 use kvstore_local_cluster::{Port, free_ports};
 use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, eventually, run};
+use testkit::slow_disks::SlowDisks;
 
 use crate::harness::{Ca, Member, initial_cluster, leader, new_cluster, running, start_all};
 use crate::start::wait_until_stored;
@@ -233,6 +235,22 @@ fn dead_member_is_replaced_at_the_same_url_with_etcdctl() -> Result<()> {
     assert_ne!(dead.id()?, old_id);
     assert_eq!(dead.get("key")?.as_deref(), Some("value"));
     Ok(())
+}
+
+#[test]
+fn new_member_with_a_slow_disk_gets_its_vote_and_outlasts_another_failure() -> Result<()> {
+    let mut members = running(2)?;
+    let mut new = Member::new("new")?;
+    let disks = SlowDisks::new(new.directory.path());
+    let disks = disks.unwrap_or_else(|error| testkit::skip(&format!("{error:#}")));
+    disks.set_delay(0, Duration::from_millis(600))?;
+    let id = add(&members[0], &new.peer_url(), false)?;
+    let mut command = disks.wrap(0, &joining(&mut new, &members).command());
+    new.spawn_command(&mut command)?;
+    new.wait_for_log("joined cluster")?;
+    new.wait_for_log(&format!("member promoted id={id:x}"))?;
+    members[1].kill()?;
+    members[0].put("key", "value").map(drop)
 }
 
 #[test]
