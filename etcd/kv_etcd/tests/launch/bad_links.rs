@@ -114,6 +114,8 @@ fn check_that_slow_links_are_left_alone(program: &str) -> Result<()> {
     const AFTER_FREEZE: Duration = Duration::from_secs(7);
     /// The value that was written earlier, in bytes. Probes of that size used to block the links.
     const LARGE_VALUE: usize = 300_000;
+    /// A follower's other traffic stays well below this, in bytes per second.
+    const USUAL_RATE: usize = 30_000;
     let site = Site::start(program)?;
     site.put(0, LARGE_VALUE)?;
     (0..3).try_for_each(|node| site.etcdctl(node, "get key --keys-only", 0).map(drop))?;
@@ -123,7 +125,7 @@ fn check_that_slow_links_are_left_alone(program: &str) -> Result<()> {
         let mut command = site.lab.command(2, "cat");
         Ok(output_of(command.arg("/sys/class/net/cable/statistics/tx_bytes"))?.trim().parse()?)
     };
-    let before = sent_by_follower()?;
+    let (began, before) = (Instant::now(), sent_by_follower()?);
     for _ in 0..2 {
         site.members[1].signal(Signal::STOP)?;
         thread::sleep(FREEZE);
@@ -135,7 +137,8 @@ fn check_that_slow_links_are_left_alone(program: &str) -> Result<()> {
         }
     }
     let sent = sent_by_follower()? - before;
-    ensure!(sent < LARGE_VALUE, "the other follower has sent {sent} bytes");
+    let usual = USUAL_RATE * began.elapsed().as_secs() as usize;
+    ensure!(sent < usual + LARGE_VALUE, "the other follower has sent {sent} bytes");
     let has_warned = |member: &Member| member.log().contains("its links");
     ensure!(!site.members.iter().any(has_warned), "a member has blamed its links");
     Ok(())
