@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_net::{PassedConnection, Socket, Stream};
+use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_protocol::client::{Warning, WarningKind};
 
 use super::Server;
@@ -22,6 +23,7 @@ const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// The schedule of the periodic work.
 pub(super) struct Housekeeping {
     pub(super) has_tls: bool,
+    pub(super) memory: MemoryLimit,
     /// When the memory is next measured.
     pub(super) measure_at: Instant,
     /// When the data directory is next checked.
@@ -46,12 +48,14 @@ impl Housekeeping {
 }
 
 impl Server {
-    /// Reports the process's memory to the node, at most once per [`MEMORY_PERIOD`].
+    /// Reports the process's memory and its limit to the node, at most once per [`MEMORY_PERIOD`].
     pub(super) fn measure_memory(&mut self, now: Instant) {
         if now >= self.housekeeping.measure_at {
             self.housekeeping.measure_at = now + MEMORY_PERIOD;
             if let Some(bytes) = kvstore_process::resources::anonymous_bytes() {
-                self.node.replica.on_memory_measured(bytes);
+                self.node
+                    .replica
+                    .on_memory_measured(bytes, self.housekeeping.memory.current_bytes());
             }
         }
     }

@@ -36,14 +36,14 @@ fn open() -> (Server, String, TempDir) {
         slow_call_ms: 0,
         users: Default::default(),
         max_watches: None,
-        max_memory_bytes: 8 << 30,
+        max_memory_bytes: None,
         max_data_bytes: None,
         tls: kvstore_cli::ListenFlags::default(),
         insecure: false,
         unsafe_no_fsync: true,
     };
     let start = |port| {
-        let config = ServerConfig::check(flags(port)).unwrap();
+        let config = ServerConfig::check(flags(port), 8 << 30).unwrap();
         let ports = take_ports(&config).ok()?;
         let directory = TempDir::new().unwrap();
         let disk = FileDisk::open(directory.path()).unwrap();

@@ -16,6 +16,8 @@ use mimalloc::sys::{
     mi_option_arena_purge_min_size, mi_option_page_max_reclaim, mi_option_purge_delay,
 };
 
+use crate::memory_limit::MemoryLimit;
+
 /// The interval between checks for free memory.
 const CHECK_PERIOD: Duration = Duration::from_millis(500);
 /// Free memory is purged once it exceeds both this many bytes and the peak use divided by
@@ -31,17 +33,16 @@ const SCARCE_PERCENT: u64 = 75;
 const PURGE_UNIT_KIB: c_long = 64;
 
 /// Starts the thread that returns free memory to the system, and stops other threads from doing so.
-/// `memory_bytes` is the process's memory limit, if it has one.
+/// `limit` is the process's memory limit, if it has one.
 ///
 /// # Errors
 /// Fails if the operating system cannot create the thread.
-pub fn start_purging(memory_bytes: Option<u64>) -> io::Result<()> {
+pub fn start_purging(limit: Option<MemoryLimit>) -> io::Result<()> {
     mimalloc::option_set(mi_option_purge_delay, c_long::MAX);
     mimalloc::option_set(mi_option_arena_purge_min_size, PURGE_UNIT_KIB);
-    let scarce_bytes = memory_bytes.map_or(u64::MAX, |bytes| bytes / 100 * SCARCE_PERCENT);
     thread::Builder::new()
         .name("purge".to_owned())
-        .spawn(move || purge_forever(scarce_bytes))
+        .spawn(move || purge_forever(limit.as_ref()))
         .map(drop)
 }
 
@@ -54,12 +55,13 @@ pub fn prefer_low_addresses() {
     mimalloc::option_set(mi_option_page_max_reclaim, 0);
 }
 
-fn purge_forever(scarce_bytes: u64) {
+fn purge_forever(limit: Option<&MemoryLimit>) {
     let mut peak_bytes = 0;
     loop {
         thread::park_timeout(CHECK_PERIOD);
         let heap = Heap::measure().unwrap_or(Heap { used_bytes: 0, unused_bytes: u64::MAX });
         peak_bytes = heap.used_bytes.max(peak_bytes);
+        let scarce_bytes = limit.map_or(u64::MAX, |it| it.current_bytes() / 100 * SCARCE_PERCENT);
         if heap.needs_purge(peak_bytes, scarce_bytes) {
             mimalloc::collect(true);
             peak_bytes = heap.used_bytes;

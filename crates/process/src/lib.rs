@@ -3,7 +3,8 @@
 //! - Logs: [`log_writer`] writes them without blocking. [`RateLimitedLog`], [`LineLimit`] and
 //!   [`slow_log`] limit their volume.
 //! - Metrics: [`Exposition`] writes Prometheus's text format, and [`histogram`] records latencies.
-//! - Resources: [`resources`] measures their use and limits, and [`allocator`] returns free memory.
+//! - Resources: [`resources`] measures their use, [`memory_limit`] finds out how much memory the
+//!   process may use, and [`allocator`] returns free memory.
 //! - Start and exit: [`announce_ready`] notifies systemd, and [`pid_one`] handles signals.
 //! - Standard streams: [`stdin`], [`stdout`] and [`stderr`] also work with non-blocking pipes.
 //!
@@ -21,6 +22,7 @@ mod exposition;
 pub mod histogram;
 mod line_limit;
 pub mod log_writer;
+pub mod memory_limit;
 pub mod pid_one;
 mod rate_limited_log;
 pub mod resources;

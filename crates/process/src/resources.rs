@@ -1,10 +1,9 @@
-//! The CPU time, memory and file descriptors that this process uses, and its limits.
+//! The CPU time, memory and file descriptors that this process uses.
 //!
 //! Most measurements come from `/proc`, and are therefore missing on macOS.
 
 use std::fs::{self, File};
 use std::io::Read;
-use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
@@ -92,65 +91,9 @@ pub(super) fn max_descriptors() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
-/// Returns the most memory that this process may use, in bytes: that of the machine, or the limit
-/// of a container or systemd unit if it is lower. Like `/proc`, the cgroup file system never waits
-/// for a disk.
-pub fn memory_limit_bytes() -> u64 {
-    let limit = cgroup_limit_bytes(|path| fs::read_to_string(path).ok());
-    machine_bytes().min(limit.unwrap_or(u64::MAX))
-}
-
-#[cfg(target_os = "linux")]
-fn machine_bytes() -> u64 {
-    let machine = rustix::system::sysinfo();
-    #[cfg_attr(target_pointer_width = "64", expect(clippy::useless_conversion))]
-    u64::from(machine.totalram).saturating_mul(machine.mem_unit.into())
-}
-
-/// Runs `sysctl`, because the system call needs unsafe code. If that fails, assumes the 8 GiB of a
-/// small laptop.
-#[cfg(not(target_os = "linux"))]
-fn machine_bytes() -> u64 {
-    let output = Command::new("/usr/sbin/sysctl").args(["-n", "hw.memsize"]).output().ok();
-    output
-        .and_then(|output| String::from_utf8_lossy(&output.stdout).trim().parse().ok())
-        .unwrap_or(8 << 30)
-}
-
-/// Returns the lowest memory limit of this process's cgroup and its ancestors, or `None` if they
-/// have none. `read` returns the contents of a file. The formats are those of cgroups(7), for both
-/// versions of cgroups.
-fn cgroup_limit_bytes(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let memberships = read(Path::new("/proc/self/cgroup"))?;
-    let limits = memberships.lines().filter_map(|line| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (root, file) = match controllers {
-            "" => ("/sys/fs/cgroup", "memory.max"),
-            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
-            _ => return None,
-        };
-        // Check every ancestor up to the root. In a container, the mounted root is the container's
-        // own cgroup, whatever path `/proc/self/cgroup` gives.
-        let files =
-            Path::new(group).ancestors().map(|group| Path::new(root).join(group).join(file));
-        files.filter_map(|file| read(&file)?.trim().parse().ok()).min()
-    });
-    limits.min()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn limit(memberships: &str, limits: &[(&str, &str)]) -> Option<u64> {
-        cgroup_limit_bytes(|path| match path.strip_prefix("/sys/fs/cgroup") {
-            Ok(path) => limits
-                .iter()
-                .find(|(name, _)| path == Path::new(name))
-                .map(|(_, text)| format!("{text}\n")),
-            Err(_) => Some(memberships.to_owned()),
-        })
-    }
 
     #[test]
     fn shell_reports_whether_a_signal_is_ignored() {
@@ -167,15 +110,5 @@ mod tests {
         again.arg(std::env::current_exe().unwrap()).arg(NAME).env("UNDER_NOHUP", "1");
         let output = again.output().unwrap();
         assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
-    }
-
-    #[test]
-    fn memory_limit_is_the_lowest_of_the_cgroup_and_its_ancestors() {
-        let unit = [("a/b/memory.max", "max"), ("a/memory.max", "200"), ("memory.max", "300")];
-        assert_eq!(limit("0::/a/b\n", &unit), Some(200));
-        assert_eq!(limit("0::/\n", &unit), Some(300));
-        assert_eq!(limit("0::/a/b\n", &unit[..1]), None);
-        let container = [("memory/memory.limit_in_bytes", "100")];
-        assert_eq!(limit("5:cpu:/x\n4:memory:/docker/x\n0::/\n", &container), Some(100));
     }
 }

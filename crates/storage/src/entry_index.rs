@@ -81,6 +81,13 @@ impl EntryIndex {
         self.spans.push_back(Span { first: indexes.start, salt, bytes, bytes_before });
     }
 
+    /// Returns the size in bytes of the records after the entry at `index`. The result may be too
+    /// low by one span.
+    pub(super) fn bytes_after(&self, index: LogIndex) -> u64 {
+        let later = self.spans.iter().filter(|span| span.first > index);
+        later.map(|span| span.bytes.len() as u64).sum()
+    }
+
     /// Forgets the entries in the segments before number `segment`.
     pub(super) fn release_before(&mut self, segment: u64) {
         while self.spans.pop_front_if(|span| span.salt.segment < segment).is_some() {}

@@ -126,7 +126,7 @@ pub fn inspect(disk: &mut dyn Disk) -> Inspection {
 pub fn has_joined(disk: &mut dyn Disk) -> bool {
     let mut survey = None;
     // A directory that is partly damaged still shows whether its node has joined.
-    _ = recovery::survey(disk, None, StorageOptions::default().versions, 0, None, &mut survey);
+    _ = recovery::survey(disk, None, StorageOptions::default(), 0, None, &mut survey);
     survey.is_some_and(|survey| survey.summary.state.join_record.is_some())
 }
 
@@ -150,7 +150,7 @@ fn begin_start(
     survey: &mut Option<Survey>,
 ) -> OpenResult<Option<TornTail>> {
     recovery::check_restored(disk)?;
-    recovery::survey(disk, None, options.versions, usize::MAX, None, survey)?;
+    recovery::survey(disk, None, options, usize::MAX, None, survey)?;
     let snapshot = survey.as_ref().and_then(Survey::snapshot_id);
     recovery::sort_files(disk, options, snapshot)?;
     let Some(survey) = survey else { return Ok(None) };

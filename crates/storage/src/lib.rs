@@ -112,11 +112,19 @@ pub struct StorageOptions {
     pub sync: bool,
     /// The cluster versions that this build supports. A log with any other version is rejected.
     pub versions: VersionRange,
+    /// The memory that the process may use, in bytes. Opening a directory logs a warning if its
+    /// data probably needs more.
+    pub memory_bytes: u64,
 }
 
 impl Default for StorageOptions {
     fn default() -> Self {
-        Self { segment_bytes: MAX_SEGMENT_BYTES, sync: true, versions: VersionRange::SUPPORTED }
+        Self {
+            segment_bytes: MAX_SEGMENT_BYTES,
+            sync: true,
+            versions: VersionRange::SUPPORTED,
+            memory_bytes: u64::MAX,
+        }
     }
 }
 
@@ -315,14 +323,7 @@ impl Storage {
     ) -> OpenResult<(Self, Recovered)> {
         let options = options.rounded();
         let mut survey = None;
-        recovery::survey(
-            &mut *disk,
-            Some(node),
-            options.versions,
-            RECOVERED_BYTES,
-            known,
-            &mut survey,
-        )?;
+        recovery::survey(&mut *disk, Some(node), options, RECOVERED_BYTES, known, &mut survey)?;
         disk.occupy()?;
         let snapshot = survey.as_ref().and_then(recovery::Survey::snapshot_id);
         let ClassifiedFiles { spares, useless } =

@@ -10,7 +10,7 @@ use jiff::SignedDuration;
 use kvstore_cli::{DialFlags, ENDPOINTS_VARIABLE, ListenFlags, Nodes, find_nodes};
 use kvstore_core::wire::MAX_REQUEST_BYTES;
 use kvstore_net::{self as net, ListenerKind};
-use kvstore_process::resources::memory_limit_bytes;
+use kvstore_process::memory_limit;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
 use kvstore_tls::{Credential, CredentialError, Role};
@@ -79,9 +79,9 @@ pub struct Flags {
     #[arg(help_heading = "Monitoring")]
     slow_call_ms: u32,
     /// The memory that this gateway may use, from which its limits follow. Set it if other programs
-    /// share the memory [default: the cgroup's limit, or the machine's memory]
+    /// share the memory [default: the container's limit, or the machine's memory]
     #[arg(long, value_name = "BYTES")]
-    #[arg(default_value_t = memory_limit_bytes(), hide_default_value = true)]
+    #[arg(default_value_t = memory_limit::measure_bytes(), hide_default_value = true)]
     #[arg(help_heading = "Limits")]
     max_memory_bytes: u64,
     /// The number of event loops, each of which can use one core, up to 64

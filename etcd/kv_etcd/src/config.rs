@@ -17,6 +17,7 @@ use kvstore::server::conn::ListenerRole;
 use kvstore_cli::ListenFlags;
 use kvstore_core::types::NodeId;
 use kvstore_net::ListenerKind;
+use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_tls::{Credential, Policy, Role};
 
 use super::relay::Relay;
@@ -26,7 +27,11 @@ use super::{contact, local_node, peer_tls};
 /// Reads the peer certificates, and returns the node's configuration.
 /// [`start::open`](super::start::open) completes it with what depends on the data directory: the
 /// id, the advertised address and the peers.
-pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConfig> {
+pub(super) fn node(
+    settings: &Settings,
+    memory: MemoryLimit,
+    handle: NodeHandle,
+) -> Result<ServerConfig> {
     Ok(ServerConfig {
         node: NodeId::MIN,
         listen: listen_address(&settings.listen_peer_urls[0]),
@@ -45,7 +50,7 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
         slow_call: settings.tuning.slow_call,
         users: settings.users.clone(),
         max_watches: Budget::for_memory(settings.memory_bytes).watches,
-        memory_bytes: settings.memory_bytes,
+        memory,
         max_data_bytes: settings.max_data_bytes,
         tls: ListenFlags::default(),
         insecure: false,

@@ -11,7 +11,7 @@ use kvstore::server::{self, Ports, Server, StartError, prepare_process};
 use kvstore_cli::Invocation;
 use kvstore_core::types::Incarnation;
 use kvstore_local_cluster::cleanup::end_with;
-use kvstore_process::{allocator, announce_ready, log_writer, pid_one};
+use kvstore_process::{allocator, announce_ready, log_writer, memory_limit, pid_one};
 use kvstore_protocol::address;
 use kvstore_storage::{FileDisk, Storage, has_joined};
 
@@ -26,7 +26,8 @@ const WAITING_LINE_PERIOD: Duration = Duration::from_secs(5);
 /// Runs a node until it stops, and returns the exit status. The node also exits when the parent
 /// process with the PID `ends_with` does.
 pub(crate) fn run(flags: Flags, ends_with: Option<i32>, invocation: &Invocation) -> ExitCode {
-    let config = match ServerConfig::check(flags) {
+    let has_memory_flag = flags.max_memory_bytes.is_some();
+    let config = match ServerConfig::check(flags, memory_limit::measure_bytes()) {
         Ok(config) => config,
         Err(error) => return wrong_usage(&invocation.explain(&error.to_string())),
     };
@@ -39,8 +40,9 @@ pub(crate) fn run(flags: Flags, ends_with: Option<i32>, invocation: &Invocation)
     // is much slower once the process has several threads.
     let prepared = prepare_process().map_err(anyhow::Error::from);
     let log = log_writer::init();
-    let result =
-        prepared.and_then(|()| ends_with.map_or(Ok(()), end_with)).and_then(|()| serve(&config));
+    let result = prepared
+        .and_then(|()| ends_with.map_or(Ok(()), end_with))
+        .and_then(|()| serve(&config, has_memory_flag));
     log.flush();
     exit_status(result, invocation)
 }
@@ -92,9 +94,12 @@ fn log_warnings(config: &ServerConfig) {
     }
 }
 
-fn serve(config: &ServerConfig) -> anyhow::Result<()> {
+fn serve(config: &ServerConfig, has_memory_flag: bool) -> anyhow::Result<()> {
+    if !has_memory_flag {
+        config.memory.follow_system().context("cannot start a thread")?;
+    }
     allocator::prefer_low_addresses();
-    allocator::start_purging(Some(config.memory_bytes)).context("cannot start a thread")?;
+    allocator::start_purging(Some(config.memory.clone())).context("cannot start a thread")?;
     log_warnings(config);
     anyhow::ensure!(
         !etcd_layout::is_data_dir(&config.data_dir),

@@ -18,7 +18,7 @@ use kvstore_cli::{ProgressReporter, ignore_broken_pipe, print_error, shell_word}
 use kvstore_core::types::{ClusterId, Incarnation, Revision, Term};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Member, Snapshot};
-use kvstore_process::stdout;
+use kvstore_process::{memory_limit, stdout};
 use kvstore_storage::{
     BackupError, Damage, FileDisk, Loss, OpenError, RestoreError, Salvaged, inspect, salvage,
 };
@@ -81,7 +81,7 @@ enum SourceError {
 /// Verifies the source, creates the data directory, and prints the commands to run next.
 pub(crate) fn run(flags: RestoreFlags) -> ExitCode {
     let RestoreFlags { file, up_to_damage, skip_hash_check, revision, node } = flags;
-    let config = match ServerConfig::check(node) {
+    let config = match ServerConfig::check(node, memory_limit::measure_bytes()) {
         Ok(config) => config,
         Err(error) => return wrong_usage(&error.to_string()),
     };

@@ -324,10 +324,13 @@ impl Replica {
         }
     }
 
-    /// Records that the process uses `bytes` of memory that the system cannot reclaim. Call it
-    /// several times per second.
-    pub fn on_memory_measured(&mut self, bytes: u64) {
-        self.space.on_memory_measured(bytes);
+    /// Records that the process uses `used_bytes` of memory that the system cannot reclaim, and may
+    /// use `limit_bytes`. Call it several times per second.
+    ///
+    /// The limit decides only whether the node is low on memory. The quota and the buffers keep the
+    /// sizes that they got from [`ReplicaOptions::memory_bytes`](super::ReplicaOptions).
+    pub fn on_memory_measured(&mut self, used_bytes: u64, limit_bytes: u64) {
+        self.space.on_memory_measured(used_bytes, limit_bytes);
     }
 
     /// Records when this turn of the event loop ended, so that the replica can measure how long

@@ -121,7 +121,8 @@ impl Snapshots {
         if id.bytes > self.memory_bytes / 100 * MAX_MEMORY_PERCENT {
             log::error!(
                 "ignoring the leader's snapshot of {} bytes, which does not fit this node's memory \
-                 of {} bytes: add memory, or delete keys and take a snapshot on the leader",
+                 of {} bytes: restart it with more memory, or delete keys and take a snapshot on \
+                 the leader",
                 id.bytes,
                 self.memory_bytes
             );

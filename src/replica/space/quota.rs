@@ -54,6 +54,7 @@ const MIN_HISTORY_BYTES: u64 = 1 << 20;
 /// This node's memory, and the progress of its changes to the storage limits.
 #[derive(Default)]
 pub(super) struct QuotaState {
+    /// The latest limit on the memory of the process.
     memory_bytes: u64,
     capacity: Capacity,
     /// The live data at the last measurement, or the quota if that is smaller.
@@ -89,17 +90,18 @@ impl Space {
         self.quota.memory_bytes
     }
 
-    /// Records that the process uses `used_bytes` of memory.
-    pub(crate) fn on_memory_measured(&mut self, used_bytes: u64) {
+    /// Records that the process uses `used_bytes` of memory, and may use `limit_bytes`.
+    pub(crate) fn on_memory_measured(&mut self, used_bytes: u64, limit_bytes: u64) {
         let QuotaState { memory_bytes, capacity, .. } = &mut self.quota;
+        *memory_bytes = limit_bytes;
         let percent =
             if capacity.is_low_on_memory { RECOVERED_MEMORY_PERCENT } else { LOW_MEMORY_PERCENT };
-        let is_low = used_bytes >= *memory_bytes / 100 * percent;
+        let is_low = used_bytes >= limit_bytes / 100 * percent;
         if std::mem::replace(&mut capacity.is_low_on_memory, is_low) == is_low {
             return;
         }
         let used = mebibytes(used_bytes);
-        let limit = mebibytes(*memory_bytes);
+        let limit = mebibytes(limit_bytes);
         if is_low {
             log::warn!(
                 "the memory is nearly full: {used} of {limit} used. Puts that need this node are \

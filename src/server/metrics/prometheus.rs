@@ -112,7 +112,7 @@ fn process(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
     out.family("gauge", "build_info", "Always 1. The label gives the running version.");
     out.sample_of("version", &status.version, 1);
     let help =
-        "Memory that this process may use: the machine's, its cgroup's limit, or a configured one.";
+        "Memory that this process may use: the machine's, its container's, or a configured limit.";
     out.gauge("memory_limit_bytes", help, node.replica.reports().memory_bytes());
     let help = "Memory that this node needs if it cannot hold the cluster's quota, else 0.";
     out.gauge(

@@ -54,6 +54,7 @@ impl Server {
         }
         let mut housekeeping = Housekeeping {
             has_tls: ports.encryption.credential().is_some(),
+            memory: config.memory.clone(),
             measure_at: Instant::ZERO,
             check_directory_at: Instant::ZERO,
             rejected_writes: 0,
@@ -135,7 +136,7 @@ fn create_node(
         driver.listen_for_http(side)?;
     }
     let limits = Limits::for_descriptors(descriptors, entries.len())
-        .within(Budget::for_memory(config.memory_bytes), config.tls.cert_file.is_some());
+        .within(Budget::for_memory(config.memory.initial_bytes()), config.tls.cert_file.is_some());
 
     let identity = LocalIdentity {
         node,
@@ -188,11 +189,12 @@ fn check_key(config: &ServerConfig, replica: &Replica, key: &NodeKey) -> Result<
 }
 
 fn warn_of_memory(config: &ServerConfig) {
-    if config.max_data_bytes > replica::default_max_data_bytes(config.memory_bytes) {
+    if config.max_data_bytes > replica::default_max_data_bytes(config.memory.initial_bytes()) {
         warn!(
             "the quota of {} bytes exceeds the default for this node's {} bytes of memory: puts \
              may be rejected below the quota, for example during a backup",
-            config.max_data_bytes, config.memory_bytes
+            config.max_data_bytes,
+            config.memory.initial_bytes()
         );
     }
     if !kvstore_process::resources::has_huge_pages() {
@@ -220,7 +222,7 @@ fn replica_options(config: &ServerConfig, seed: u64) -> replica::ReplicaOptions 
         slow_call: config.slow_call,
         users: config.users.clone(),
         max_watches: config.max_watches,
-        memory_bytes: config.memory_bytes,
+        memory_bytes: config.memory.initial_bytes(),
         max_data_bytes: config.max_data_bytes,
         fsync: config.fsync,
         contact_of: config.contact_of,

@@ -11,7 +11,7 @@ use kvstore_cli::ListenFlags;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_core::wire::MAX_MEMBERS;
-use kvstore_process::resources::memory_limit_bytes;
+use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
 use kvstore_storage::StorageOptions;
@@ -114,10 +114,9 @@ pub struct Flags {
     #[arg(long, value_name = "N", help_heading = "Limits")]
     pub max_watches: Option<u32>,
     /// The memory that this node may use. Set it if other programs share the memory [default: the
-    /// cgroup's limit, or the machine's memory].
+    /// container's limit, or the machine's memory].
     #[arg(long, value_name = "BYTES", help_heading = "Limits")]
-    #[arg(default_value_t = memory_limit_bytes(), hide_default_value = true)]
-    pub max_memory_bytes: u64,
+    pub max_memory_bytes: Option<u64>,
     /// The most keys, values and leases that this node can store. The cluster's quota is the most
     /// that a majority of the voters can store [default: 30% of the memory beyond 64 MiB].
     #[arg(long, value_name = "BYTES", help_heading = "Limits")]
@@ -176,8 +175,8 @@ pub struct ServerConfig {
     pub users: UserOptions,
     /// The maximum number of watches.
     pub max_watches: usize,
-    /// The memory that the process may use, in bytes.
-    pub memory_bytes: u64,
+    /// The memory that the process may use. The node reads this value, and never measures it.
+    pub memory: MemoryLimit,
     /// The most live data that the node can store, in bytes.
     pub max_data_bytes: u64,
     /// The files for TLS. The default disables it.
@@ -249,11 +248,12 @@ impl Default for Timing {
 }
 
 impl ServerConfig {
-    /// Validates the flags and fills in the defaults.
+    /// Validates the flags and fills in the defaults. `system_memory_bytes` is the default of
+    /// `--max-memory-bytes`.
     ///
     /// # Errors
     /// Returns the error for the first invalid flag.
-    pub fn check(flags: Flags) -> Result<Self> {
+    pub fn check(flags: Flags, system_memory_bytes: u64) -> Result<Self> {
         let Flags { host, snapshot_log_kib, .. } = flags;
         let node = NodeId(flags.id);
         ensure!(node >= NodeId::MIN, "invalid --id 0: node ids start at 1");
@@ -294,6 +294,7 @@ impl ServerConfig {
             "invalid --snapshot-log-kib {snapshot_log_kib}: it must be from {MIN_SNAPSHOT_LOG_KIB} \
              to {MAX_SNAPSHOT_LOG_KIB}; the default is {DEFAULT_SNAPSHOT_LOG_KIB}"
         );
+        let memory_bytes = flags.max_memory_bytes.unwrap_or(system_memory_bytes);
         Ok(Self {
             node,
             listen,
@@ -310,9 +311,9 @@ impl ServerConfig {
             users: flags.users.options(None)?,
             max_watches: flags
                 .max_watches
-                .map_or(Budget::for_memory(flags.max_memory_bytes).watches, |count| count as usize),
-            memory_bytes: flags.max_memory_bytes,
-            max_data_bytes: max_data_bytes(flags.max_data_bytes, flags.max_memory_bytes)?,
+                .map_or(Budget::for_memory(memory_bytes).watches, |count| count as usize),
+            memory: MemoryLimit::new(memory_bytes),
+            max_data_bytes: max_data_bytes(flags.max_data_bytes, memory_bytes)?,
             tls: flags.tls,
             insecure: flags.insecure,
             fsync: !flags.unsafe_no_fsync,
@@ -328,7 +329,11 @@ impl ServerConfig {
 
     /// Returns the options with which to open the data directory.
     pub fn storage_options(&self) -> StorageOptions {
-        StorageOptions { sync: self.fsync, ..StorageOptions::for_log(self.snapshot_log_bytes) }
+        StorageOptions {
+            sync: self.fsync,
+            memory_bytes: self.memory.initial_bytes(),
+            ..StorageOptions::for_log(self.snapshot_log_bytes)
+        }
     }
 
     /// Returns whether other machines can connect to this node in plain text.
@@ -344,7 +349,7 @@ fn max_data_bytes(flag: Option<u64>, memory_bytes: u64) -> Result<u64> {
     ensure!(
         (MIN_DATA_BYTES..=max).contains(&bytes),
         "invalid --max-data-bytes {bytes}: it must be from {MIN_DATA_BYTES} to {max}, two thirds \
-         of this node's memory"
+         of this node's memory (see --max-memory-bytes)"
     );
     Ok(bytes)
 }
@@ -489,7 +494,7 @@ mod tests {
     use super::*;
 
     fn checked(flags: Flags) -> Result<ServerConfig, String> {
-        ServerConfig::check(flags).map_err(|error| error.to_string())
+        ServerConfig::check(flags, 8 << 30).map_err(|error| error.to_string())
     }
 
     #[track_caller]
@@ -519,7 +524,7 @@ mod tests {
             slow_call_ms: DEFAULT_SLOW_CALL_MS,
             users: UserFlags::default(),
             max_watches: None,
-            max_memory_bytes: 8 << 30,
+            max_memory_bytes: None,
             max_data_bytes: None,
             tls: ListenFlags::default(),
             insecure: false,
@@ -564,8 +569,8 @@ mod tests {
 
     #[test]
     fn quota_follows_the_memory_and_must_fit_it() {
-        let quota = |max_memory_bytes, max_data_bytes| {
-            checked(Flags { max_memory_bytes, max_data_bytes, ..flags() })
+        let quota = |memory_bytes, max_data_bytes| {
+            checked(Flags { max_memory_bytes: Some(memory_bytes), max_data_bytes, ..flags() })
                 .map(|config| config.max_data_bytes)
         };
         assert_eq!([quota(1 << 30, None), quota(32 << 20, None)], [Ok(288 << 20), Ok(8 << 20)]);

@@ -117,7 +117,7 @@ const IO: &[(&str, &str)] = &[
     (
         "std::fs",
         "local-cluster/ storage/src/disk/ tls/src/reload.rs server/startup/ \
-         process/src/resources.rs cli/src/generate.rs",
+         process/src/resources.rs process/src/memory_limit.rs cli/src/generate.rs",
     ),
     (
         "std::net",

@@ -292,7 +292,7 @@ impl SimNode {
         assert!(self.process.is_none(), "the disk is in use");
         let Member { id, incarnation } = self.member();
         let versions = NEW_RELEASE;
-        let options = storage::StorageOptions { segment_bytes, sync: true, versions };
+        let options = storage::StorageOptions { segment_bytes, versions, ..Default::default() };
         self.disk.end_process(End::Kill);
         let (_, recovered) =
             Storage::open(self.disk.clone(), id, options, incarnation).expect("a sound disk");
@@ -325,8 +325,11 @@ impl SimNode {
     pub(crate) fn start(&mut self, now: Instant, start: Start) -> Result<Recovered, OpenError> {
         let Member { id, incarnation } = self.member();
         let versions = self.installed;
-        let options =
-            storage::StorageOptions { segment_bytes: start.segment_bytes, sync: true, versions };
+        let options = storage::StorageOptions {
+            segment_bytes: start.segment_bytes,
+            versions,
+            ..Default::default()
+        };
         let (mut storage, recovered) = Storage::open(self.disk.clone(), id, options, incarnation)?;
         if recovered.join_record.is_some_and(|join_record| join_record.removed.is_some()) {
             drop(storage);

@@ -21,7 +21,7 @@ mod entries;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use kvstore_core::types::{LogIndex, NodeId};
+use kvstore_core::types::{LogIndex, NodeId, mebibytes};
 use kvstore_core::wire::DecodeResult;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Entry, SnapshotId};
@@ -51,6 +51,10 @@ use super::{
 /// The names of temporary files. The log never depends on them, so recovery removes them.
 pub(super) const UNFINISHED: [&str; 4] =
     [super::key::UNFINISHED_KEY, UNFINISHED_SPARE, UNFINISHED_SNAPSHOT, UNFINISHED_SEGMENT];
+
+/// Files of up to this percentage of the memory are expected to fit. The allocator's rounding can
+/// add a quarter to the data, and the process needs buffers too.
+const FITTING_PERCENT: u64 = 65;
 
 /// The state that has been replayed from a data directory so far.
 pub(super) struct Survey {
@@ -163,7 +167,7 @@ pub fn check_format(disk: &mut dyn Disk) -> OpenResult {
 pub(super) fn survey(
     disk: &mut dyn Disk,
     node: Option<NodeId>,
-    versions: VersionRange,
+    options: StorageOptions,
     entry_bytes: usize,
     known: Option<RecoveredSnapshot>,
     survey: &mut Option<Survey>,
@@ -183,8 +187,11 @@ pub(super) fn survey(
         let what = format!("record {} was stored and cannot be read", scan.last + 1);
         return Err(damaged(disk, name, scan.end, what));
     }
+    if known.is_none() {
+        survey.warn_of_memory(disk, options.memory_bytes);
+    }
     survey.join_snapshot(disk, known)?;
-    survey.check_cluster_version(disk, versions)
+    survey.check_cluster_version(disk, options.versions)
 }
 
 /// Checks that a directory without log segments is really new. A snapshot or an old segment kept
@@ -429,6 +436,26 @@ impl Survey {
             }
         }
         Ok(contradiction)
+    }
+
+    /// Logs a warning if the snapshot and the log after it probably do not fit in `memory_bytes`.
+    /// The kernel would then kill the process without a message.
+    ///
+    /// It is only an estimate, so the node goes on: the log may delete or overwrite its own data.
+    fn warn_of_memory(&self, disk: &dyn Disk, memory_bytes: u64) {
+        let (index, snapshot_bytes) =
+            self.summary.state.snapshot.map_or((LogIndex::ZERO, 0), |id| (id.index, id.bytes));
+        let bytes = snapshot_bytes.saturating_add(self.index.bytes_after(index));
+        if bytes > memory_bytes / 100 * FITTING_PERCENT {
+            log::warn!(
+                "loading {} from {}, which probably does not fit in this node's {} of memory. If \
+                 the node is killed, see \"A node runs out of memory\" in \
+                 docs/operating/operations.md",
+                mebibytes(bytes),
+                disk.path_of(""),
+                mebibytes(memory_bytes)
+            );
+        }
     }
 
     /// Loads the snapshot that the log refers to, and skips the entries that it covers. Without a

@@ -35,7 +35,7 @@ impl World {
 
     pub(crate) fn set_memory_percent(&mut self, node: usize, percent: u64) {
         let limit = self.node(node).reports().memory_bytes();
-        self.node(node).on_memory_measured(limit / 100 * percent);
+        self.node(node).on_memory_measured(limit / 100 * percent, limit);
         self.pass(450);
     }
 }
@@ -225,11 +225,26 @@ fn follower_that_is_low_on_memory_stops_no_put_and_drops_no_history() {
 }
 
 #[test]
+fn new_memory_limit_moves_the_threshold_for_low_memory_but_not_the_quota() {
+    let mut world = filled();
+    let quota_mib = world.quota_mib();
+    for (limit_mib, is_low) in [(1_000, false), (110, true), (16_000, false)] {
+        for node in 0..3 {
+            world.node(node).on_memory_measured(100 * MIB, limit_mib * MIB);
+        }
+        world.pass(450);
+        assert_eq!(world.status(0).quota.alarm.contains("nearly out of memory"), is_low);
+        assert_eq!(world.node(0).reports().memory_bytes(), limit_mib * MIB);
+        assert_eq!(world.quota_mib(), quota_mib);
+    }
+}
+
+#[test]
 fn leader_that_alone_is_low_on_memory_transfers_leadership() {
     let mut world = filled();
     let history_bytes = world.node(0).state().changes().bytes();
     let limit = world.node(0).reports().memory_bytes();
-    world.node(0).on_memory_measured(limit / 100 * 90);
+    world.node(0).on_memory_measured(limit / 100 * 90, limit);
     let first = world.put_kib(10, "small", 0);
     assert!(matches!(first, ResponseBody::Error(RequestError::Busy { .. })), "{first:?}");
     world.pass(450);

@@ -37,8 +37,8 @@ impl World {
         image.end_process(End::PowerCut);
         let options = storage::StorageOptions {
             segment_bytes: self.plan.disk.segment_bytes,
-            sync: true,
             versions: NEW,
+            ..Default::default()
         };
         let Member { id, incarnation } = self.nodes[node].member();
         let recovered = match Storage::open(image.clone(), id, options, incarnation) {
@@ -85,8 +85,8 @@ impl World {
         image.put(&name, content);
         let options = storage::StorageOptions {
             segment_bytes: self.plan.disk.segment_bytes,
-            sync: true,
             versions: NEW,
+            ..Default::default()
         };
         let Member { id, incarnation } = self.nodes[node].member();
         let opened = Storage::open(image.clone(), id, options, incarnation);

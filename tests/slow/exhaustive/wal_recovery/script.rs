@@ -17,8 +17,12 @@ use testkit::sim_disk::SimDisk;
 /// The id of the node under test.
 pub(crate) const NODE: NodeId = NodeId(2);
 /// Options for the smallest possible segments, with two pages of records each.
-pub(crate) const SMALL: StorageOptions =
-    StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VersionRange::SUPPORTED };
+pub(crate) const SMALL: StorageOptions = StorageOptions {
+    segment_bytes: 16 << 10,
+    sync: true,
+    versions: VersionRange::SUPPORTED,
+    memory_bytes: u64::MAX,
+};
 
 /// Returns the peer with this id.
 pub(crate) fn peer(id: u64) -> Member {

@@ -21,8 +21,12 @@ const VERSIONS: VersionRange = VersionRange::SUPPORTED;
 const VOTE: Member = Member { id: NodeId(2), incarnation: Incarnation(2) };
 const NODE: NodeId = NodeId(2);
 const INCARNATION: Incarnation = Incarnation(5);
-const OPTIONS: StorageOptions =
-    StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VERSIONS };
+const OPTIONS: StorageOptions = StorageOptions {
+    segment_bytes: 16 << 10,
+    sync: true,
+    versions: VERSIONS,
+    memory_bytes: u64::MAX,
+};
 const PAGE: usize = 4096;
 const RECORD_HEADER: usize = 40;
 const TURNS: u64 = 40;

@@ -22,8 +22,12 @@ use testkit::memory_disk::Memory;
 use super::source::Source;
 
 const VERSIONS: VersionRange = VersionRange::SUPPORTED;
-const OPTIONS: StorageOptions =
-    StorageOptions { segment_bytes: 16 << 10, sync: true, versions: VERSIONS };
+const OPTIONS: StorageOptions = StorageOptions {
+    segment_bytes: 16 << 10,
+    sync: true,
+    versions: VERSIONS,
+    memory_bytes: u64::MAX,
+};
 const INDEX: u64 = 9;
 
 /// Runs the target. The first byte selects whether the rest mutates a snapshot file or the state in
