@@ -2,6 +2,7 @@
 //! simulator therefore does not run.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_net::{PassedConnection, Socket, Stream};
@@ -11,6 +12,7 @@ use kvstore_protocol::client::{Warning, WarningKind};
 use super::Server;
 use super::conn::Adopted;
 use super::journal::JournalUpkeep;
+use super::startup::lead_over_clock;
 use crate::replica::Transport;
 
 /// The minimum interval between measurements of the process's memory.
@@ -30,6 +32,8 @@ pub(super) struct Housekeeping {
     pub(super) check_directory_at: Instant,
     /// The number of writes that had been rejected for lack of space at the previous check.
     pub(super) rejected_writes: u64,
+    /// Whether this process has warned that the revision is ahead of the clock.
+    pub(super) has_warned_of_clock: bool,
     /// When the node next reports to its handle, or `None` if it has none.
     pub(super) report_at: Option<Instant>,
     pub(super) journal: JournalUpkeep,
@@ -60,13 +64,15 @@ impl Server {
         }
     }
 
-    /// Starts a check of the data directory and records the changes of the warnings, once per
-    /// [`DIRECTORY_PERIOD`]. The two share a period, so that an idle node wakes only once for both.
-    pub(super) fn check_health(&mut self, now: Instant) {
+    /// Checks the clock, starts a check of the data directory and records the changes of the
+    /// warnings, once per [`DIRECTORY_PERIOD`]. They share a period, so that an idle node wakes only
+    /// once for all of them.
+    pub(super) fn check_health(&mut self, now: Instant, unix_time: Duration) {
         if now < self.housekeeping.check_directory_at {
             return;
         }
         self.housekeeping.check_directory_at = now + DIRECTORY_PERIOD;
+        self.check_clock(SystemTime::UNIX_EPOCH + unix_time);
         let (replica, bus) = (&mut self.node.replica, &self.node.bus);
         replica.check_directory();
         let mut status = replica.reports().status(now);
@@ -84,6 +90,26 @@ impl Server {
             warnings.push(Warning { kind: WarningKind::Full, member: status.id, message });
         }
         replica.journal().check_warnings(now, warnings, has_caught_up);
+    }
+
+    /// Logs a warning, once in each process, if a restore at `time` would lower the revision.
+    ///
+    /// A restore takes its revision from the clock that is furthest ahead. The check belongs to the
+    /// running node and not to the restore, so that it also covers a node that restarts, a node that
+    /// receives the data from the leader, and a clock that is corrected afterwards.
+    fn check_clock(&mut self, time: SystemTime) {
+        let revision = self.node.replica.state().revision();
+        if !self.housekeeping.has_warned_of_clock
+            && let Some(lead) = lead_over_clock(revision, time)
+        {
+            self.housekeeping.has_warned_of_clock = true;
+            log::warn!(
+                "revision {revision} is {} minutes ahead of this machine's clock, so another \
+                 restore could lower the fencing tokens. Check the clocks of all members, and see \
+                 \"Restoring a backup\" in docs/operating/operations.md",
+                lead.as_secs().div_ceil(60)
+            );
+        }
     }
 
     /// Starts the DNS lookups that the node has asked for.

@@ -136,12 +136,13 @@ impl Server {
     /// Reads the input, fires the timers and carries out the effects, and then starts any
     /// background work.
     fn turn(&mut self, now: Instant) -> Result<(), RunError> {
-        self.node.replica.journal().set_wall_clock(now, Clock::unix_time());
+        let unix_time = Clock::unix_time();
+        self.node.replica.journal().set_wall_clock(now, unix_time);
         self.measure_memory(now);
         let Self { clock, reactor, node, .. } = self;
         let poll_again = |node: &mut _| reactor.poll(node, clock, Some(Duration::ZERO)).map(drop);
         node.turn(now, poll_again, &mut || clock.now())?;
-        self.check_health(now);
+        self.check_health(now, unix_time);
         self.start_look_ups(now);
         self.serve_handle(now);
         self.housekeeping.journal.step(now, &mut self.node.replica);

@@ -58,6 +58,7 @@ impl Server {
             measure_at: Instant::ZERO,
             check_directory_at: Instant::ZERO,
             rejected_writes: 0,
+            has_warned_of_clock: false,
             report_at: config.handle.is_some().then_some(Instant::ZERO),
             journal: JournalUpkeep::default(),
         };

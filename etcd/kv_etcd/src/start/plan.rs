@@ -8,7 +8,7 @@
 //! majority.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use anyhow::{Context, Result, ensure};
 use kv_gateway::url::Url;
@@ -173,10 +173,12 @@ impl Start<'_> {
         }
         let (configuration, term, revision) = first_log.context("etcd had too many members")?;
         log::info!("the new cluster starts at revision {revision}");
-        if plan.min_revision > Revision(0)
-            && let Some(doubt) = doubt_about_clocks(state.revision(), revision, SystemTime::now())
-        {
-            log::warn!("{doubt}");
+        // The node itself warns if a clock that is ahead has set the revision.
+        if plan.min_revision > Revision(0) && revision <= state.revision() {
+            log::warn!(
+                "the clocks are behind the snapshot's revision, so revisions and fencing tokens may \
+                 repeat. Unless you have used --bump-revision, correct the clocks and restore again"
+            );
         }
         let member = configuration.member(local).expect("a plan lists the local member");
         let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
@@ -307,26 +309,10 @@ fn etcd_hash(bytes: &[u8]) -> u64 {
     u64::from_be_bytes(*hash.as_ref().first_chunk().expect("SHA-1 has 20 bytes"))
 }
 
-/// Returns a warning if wrong clocks may have chosen the revision `start` for a cluster that is
-/// restored from a snapshot at the revision `saved`.
-fn doubt_about_clocks(saved: Revision, start: Revision, now: SystemTime) -> Option<&'static str> {
-    if start <= saved {
-        Some(
-            "the clocks are behind the snapshot's revision, so revisions and fencing tokens may \
-             repeat. Unless you have used --bump-revision, correct the clocks and restore again",
-        )
-    } else if start > revision_at(now + Duration::from_hours(24)) {
-        Some(
-            "another member's clock is more than a day ahead of this one, and has set the \
-             revision. If that clock is wrong, correct it and restore again",
-        )
-    } else {
-        None
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use kvstore_storage::StorageOptions;
 
     use super::*;
@@ -341,15 +327,5 @@ mod tests {
         assert!(error.to_string().contains("decades ahead"), "{error}");
         assert!(!directory.has(Marker::MinRevision));
         Ok(())
-    }
-
-    #[test]
-    fn restore_warns_if_the_clocks_are_behind_the_snapshot_or_far_apart() {
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(2_000_000_000);
-        let days_later = |days: u64| revision_at(now + Duration::from_hours(24 * days));
-        let doubt = |saved, start| doubt_about_clocks(saved, start, now).unwrap_or("none");
-        assert_eq!(doubt(Revision(9), days_later(0)), "none");
-        assert!(doubt(days_later(2), days_later(2)).contains("behind the snapshot"));
-        assert!(doubt(Revision(9), days_later(2)).contains("a day ahead"));
     }
 }
