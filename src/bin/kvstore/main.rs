@@ -43,9 +43,9 @@ Examples:
   Watch three nodes survive the loss of their leader:
     kvstore demo
   Run a cluster of one node:
-    kvstore --id 1 --port 9001
+    kvstore --id 1 --port 9001 --data-dir data/single
   Run the first of three nodes on this machine:
-    kvstore --id 1 --port 9001 --peers 9002,9003
+    kvstore --id 1 --port 9001 --peers 9002,9003 --data-dir data/node-1
   Check the data directory of a stopped node:
     kvstore inspect data/node-1";
 

@@ -84,7 +84,8 @@ pub enum WaitReason {
     /// A node in `--peers` already has a cluster, which may invite this node.
     #[error(
         "node {0} at {1} already belongs to cluster {2}; this node joins once \
-         it is added as a member"
+         it is added as a member. {hint}",
+        hint = old_directory_hint(&.0.to_string())
     )]
     InCluster(NodeId, String, ClusterId),
     /// A node in `--peers` has reached a different set of nodes than this node has. Either it has
@@ -104,6 +105,15 @@ pub enum WaitReason {
     /// All nodes agree, and this node waits for the node with the lowest ID to bootstrap.
     #[error("waiting for node {0} to bootstrap the cluster")]
     Bootstrapper(NodeId),
+}
+
+/// Returns the advice for an operator who wanted a new cluster, although the node with this `label`
+/// already has one.
+pub(super) fn old_directory_hint(label: &str) -> String {
+    format!(
+        "If you meant to create a new cluster, node {label} has started on an old data directory, \
+         such as ./data: stop all nodes, and move it aside"
+    )
 }
 
 fn list_nodes(ids: &[NodeId]) -> String {

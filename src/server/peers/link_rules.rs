@@ -12,6 +12,7 @@ use kvstore_protocol::hello::{ConnectionResult, PeerHello, Reject, RejectReason}
 
 use super::Peers;
 use super::address_book::AddressBook;
+use super::bootstrap::old_directory_hint;
 use super::clone_check::CloneCheck;
 use super::cluster_view::ClusterView;
 use super::dialler::Dialler;
@@ -282,8 +283,9 @@ fn rejection_of_newcomer(
             view.label(id)
         ),
         None => format!(
-            "node {} is not invited into this cluster; add it as a member first",
-            view.label(id)
+            "node {} is not invited into this cluster; add it as a member first. {}",
+            view.label(id),
+            old_directory_hint(&view.local_label())
         ),
     };
     // Include the index of any removal, because the node may have been accepted and then removed

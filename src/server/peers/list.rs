@@ -6,6 +6,8 @@ use kvstore_core::wire::entry::Configuration;
 use kvstore_protocol::client::MemberNames;
 use log::warn;
 
+use super::bootstrap::old_directory_hint;
+
 /// One entry of `--peers`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerEntry {
@@ -31,8 +33,9 @@ pub fn warn_of_list(
     {
         warn!(
             "the peer list does not add members: this data directory belongs to a cluster whose \
-             only member is node {}. To add a node, add it as a member",
-            names.label(only.id)
+             only member is node {}. To add a node, add it as a member. {}",
+            names.label(only.id),
+            old_directory_hint(&names.label(only.id))
         );
     }
     for entry in entries {

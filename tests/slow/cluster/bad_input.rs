@@ -296,6 +296,35 @@ fn uninvited_node_is_rejected_and_both_sides_log_it() -> Result<()> {
 }
 
 #[test]
+fn node_examples_of_the_help_have_separate_directories() -> Result<()> {
+    let help = String::from_utf8(Command::new(program()).arg("--help").output()?.stdout)?;
+    let examples = help.lines().filter(|line| line.trim_start().starts_with("kvstore --id 1"));
+    let directories = examples.map(|line| line.split_once("--data-dir ").map(|(_, path)| path));
+    // The second is the default directory, which the README's node 1 uses too.
+    assert_eq!(Vec::from_iter(directories), [Some("data/single"), Some("data/node-1")]);
+    Ok(())
+}
+
+#[test]
+fn both_sides_mention_the_old_directory_of_a_single_node() -> Result<()> {
+    let mut single = bootstrapped(1)?;
+    single.client()?.put("key", "value")?;
+    single.signal(0, Signal::TERM)?;
+    single.wait_for_exit(0)?;
+    let mut cluster = prepared(3)?;
+    fs::rename(single.data(0), cluster.data(0))?;
+    let since = Instant::now();
+    (0..3).try_for_each(|node| cluster.start(node))?;
+    for node in 0..3 {
+        cluster.wait_for_line(node, since, |line| {
+            line.contains("is not invited")
+                && line.contains("node 1 has started on an old data directory, such as ./data")
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
 fn duplicate_id_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = three_and_a_place()?;
     let port = &free_ports(1)?[0];
