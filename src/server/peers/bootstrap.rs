@@ -23,7 +23,7 @@
 use std::collections::BTreeSet;
 use std::iter;
 
-use kvstore_core::types::{ClusterId, NodeId, in_words};
+use kvstore_core::types::{ClusterId, NodeId, in_words, nodes_in_words};
 use kvstore_core::wire::entry::Member;
 use thiserror::Error;
 
@@ -88,12 +88,16 @@ pub enum WaitReason {
         hint = old_directory_hint(&.0.to_string())
     )]
     InCluster(NodeId, String, ClusterId),
-    /// A node in `--peers` has reached a different set of nodes than this node has. Either it has
-    /// not reached all of them yet, or its `--peers` differs.
+    /// A node in `--peers` has not reached all the nodes that it lists yet, or has a [`Veto`]. This
+    /// is a normal step of a first start.
+    #[error("waiting until node {0} at {1} is ready; if this lasts, see that node's log")]
+    NotReady(NodeId, String),
+    /// A node in `--peers` has reached all the nodes that it lists, but they differ from those that
+    /// this node has reached.
     #[error(
-        "node {0} at {1} has reached {met} so far; check that each node lists all \
-         the others in the peer list, then check that node's log",
-        met = list_nodes(.2)
+        "node {0} at {1} would form a cluster of {nodes}; check that each node lists all the \
+         others in the peer list",
+        nodes = nodes_in_words(.2)
     )]
     OtherSet(NodeId, String, Vec<NodeId>),
     /// This node has been accepted into a cluster, but has not received any log entry yet.
@@ -114,11 +118,6 @@ pub(super) fn old_directory_hint(label: &str) -> String {
         "If you meant to create a new cluster, node {label} has started on an old data directory, \
          such as ./data: stop all nodes, and move it aside"
     )
-}
-
-fn list_nodes(ids: &[NodeId]) -> String {
-    let names: Vec<String> = ids.iter().map(|id| format!("node {id}")).collect();
-    if names.is_empty() { "no nodes".to_owned() } else { names.join(", ") }
 }
 
 /// Returns the members of the cluster that `local` bootstraps now, or the reason why it waits.
@@ -164,6 +163,10 @@ pub(super) fn decide(
     let met = met(local, entries);
     for (report, at) in reports {
         let theirs: BTreeSet<Member> = report.met.iter().copied().collect();
+        // A node omits itself from its report until it is ready.
+        if !theirs.contains(&report.member()) {
+            return Err(WaitReason::NotReady(report.node, at.to_owned()));
+        }
         if theirs != met {
             let ids = theirs.iter().map(|member| member.id).collect();
             return Err(WaitReason::OtherSet(report.node, at.to_owned(), ids));
@@ -262,14 +265,16 @@ mod tests {
 
     #[test]
     fn peer_that_has_not_met_all_nodes_blocks_bootstrap() {
-        for (met, said) in [
-            (&[1, 2][..], "has reached node 1, node 2 so far"),
-            (&[], "has reached no nodes so far"),
-        ] {
+        for met in [&[1, 2][..], &[]] {
             let waiting = waiting(1, &[report(2, &[1, 2, 3]), report(3, met)]);
-            assert!(matches!(waiting, WaitReason::OtherSet(NodeId(3), ..)));
-            assert!(waiting.to_string().contains(said), "{waiting}");
+            assert_eq!(waiting, WaitReason::NotReady(NodeId(3), "c:3".to_owned()));
         }
+    }
+
+    #[test]
+    fn peer_with_a_shorter_list_blocks_bootstrap_and_the_lists_are_blamed() {
+        let waiting = waiting(1, &[report(2, &[1, 2, 3]), report(3, &[1, 3])]).to_string();
+        assert!(waiting.contains("of nodes 1 and 3; check that each node lists all"), "{waiting}");
     }
 
     #[test]

@@ -163,11 +163,17 @@ impl Discovery {
                 Err(WaitReason::Alone(aliases(view, book)))
             }
             // While a `Veto` forbids the bootstrap, report it in place of the wait reasons
-            // `Bootstrapper` and `OtherSet`. Keep any other wait reason, because it shows the
-            // operator what to fix.
-            (Ok(_) | Err(WaitReason::Bootstrapper(_) | WaitReason::OtherSet(..)), Some(veto)) => {
-                Err(WaitReason::Veto(veto))
-            }
+            // `Bootstrapper`, `NotReady` and `OtherSet`. Keep any other wait reason, because it
+            // shows the operator what to fix.
+            (
+                Ok(_)
+                | Err(
+                    WaitReason::Bootstrapper(_)
+                    | WaitReason::NotReady(..)
+                    | WaitReason::OtherSet(..),
+                ),
+                Some(veto),
+            ) => Err(WaitReason::Veto(veto)),
             (decision, _) => decision,
         }
     }
