@@ -152,17 +152,17 @@ impl EventLog {
                     let steps = timeline.steps(committed);
                     let [noticed, won, committed] = steps.map(|step| step.as_secs_f64() * 1e3);
                     let since = match timeline.cause {
-                        Cause::Bootstrap => "bootstrap",
-                        _ if timeline.last_heard == self.started => "start",
+                        Cause::Bootstrap => "the bootstrap",
+                        _ if timeline.last_heard == self.started => "this node started",
                         _ => {
                             counters.on_failover(steps);
-                            "last heard"
+                            "the old leader's last message"
                         }
                     };
                     log::info!(
-                        "elected leader id={id} port={port} term={term} cause=\"{}\" \
-                         since=\"{since}\" noticed_ms={noticed:.1} won_ms={won:.1} \
-                         first_commit_ms={committed:.1}{name}",
+                        "elected leader id={id} port={port} term={term} cause=\"{}\"{name}: serving \
+                         {committed:.1} ms after {since} (the election began at {noticed:.1} ms \
+                         and was won at {won:.1} ms)",
                         timeline.cause.as_str()
                     );
                 }

@@ -234,13 +234,13 @@ fn failover_of_a_frozen_leader_takes_as_long_in_the_view_as_in_the_log() -> Resu
     stop(&cluster, 0)?;
     let line =
         cluster.wait_for(since, |line| line.node != 0 && line.text.contains("elected leader"))?;
-    let logged = |name| line.text.split(' ').find_map(|word| word.strip_prefix(name)).context(name);
+    let logged =
+        |name| line.text.split(name).nth(1).and_then(|rest| rest.split(' ').next()).context(name);
     browser.visit(&format!("http://{}/", cluster.endpoint(line.node)))?;
-    let (term, took) = (logged("term=")?, logged("first_commit_ms=")?);
+    let (term, took) = (logged("term=")?, logged(": serving ")?);
     browser.wait_for_text("choice", &format!("Term {term}: node {}, {took} ms", line.node + 1))?;
     browser.run(&format!("chosen = 'term {term}'"))?;
-    browser
-        .wait_for_text("steps", &format!("timer expired after {} ms", logged("noticed_ms=")?))?;
+    browser.wait_for_text("steps", &format!("timer expired after {} ms", logged("began at ")?))?;
     Ok(())
 }
 
