@@ -262,6 +262,31 @@ fn late_first_commit_belongs_to_the_election_of_its_term() -> Result<()> {
 }
 
 #[test]
+fn request_that_a_restarted_node_has_granted_is_not_shown_as_lost() -> Result<()> {
+    let browser = Browser::open()?;
+    let cluster = bootstrapped(3)?;
+    browser.visit(&format!("http://{}/", cluster.endpoint(0)))?;
+    eventually("events from all three nodes", || {
+        (browser.run("return fresh().length").ok()? == 3).then_some(())
+    })?;
+    // Node 2 asks both others for their votes. Node 1 grants it, and its restart erases its steps.
+    let rows = browser.run(
+        "for (const feed of feeds.values()) feed.steps.clear();
+         const steps = [['vote asked', 'out', 1], ['vote asked', 'out', 3], ['vote answered', 'in', 1]];
+         steps.forEach(([what, way, member], at_us) => feeds.get(2).steps.set(
+             at_us, { what, way, member, term: 7, granted: way === 'in' || null, at_us: at_us * 99 }));
+         return elections()[0].rows.map((row) => drawStep(row, 0).lastChild.textContent)",
+    )?;
+    let expected = json!([
+        "Node 2 asks node 1 for its vote.",
+        "Node 2 asks node 3 for its vote. The message does not arrive in time.",
+        "Node 1 votes for node 2. The vote is saved to disk.",
+    ]);
+    ensure!(rows == expected, "{rows:#}");
+    Ok(())
+}
+
+#[test]
 fn warnings_leave_the_picture_and_play_on_the_screen_of_a_projector() -> Result<()> {
     let browser = Browser::open()?;
     let cluster = bootstrapped(5)?;

@@ -421,6 +421,7 @@ function align(group) {
   return error;
 }
 
+const REQUEST_OF = { "pre-vote answered": "pre-vote asked", "vote answered": "vote asked" };
 function messages(group) {
   const found = [];
   const ends = group.filter(({ what }) => MESSAGES.includes(what));
@@ -428,6 +429,12 @@ function messages(group) {
   for (const { node, member, what, term, granted, at } of ends.filter(({ way }) => way === "in")) {
     const sent = found.find((m) => m.from === member && m.to === node && m.what === what && m.term === term && !m.received);
     if (sent) sent.received = at; else found.push({ from: member, to: node, what, term, granted, received: at });
+  }
+  // A process that exits loses its last steps, but a response proves that the request has arrived.
+  for (const { from, to, what, term, granted, sent, received } of found.filter(({ what }) => what in REQUEST_OF)) {
+    // A rejection carries the voter's term instead of the request's.
+    const request = found.findLast((m) => m.from === to && m.to === from && m.what === REQUEST_OF[what] && (m.term === term || !granted) && m.sent <= (received ?? sent));
+    if (request) request.isAnswered = true;
   }
   return found;
 }
@@ -481,8 +488,8 @@ function describeElection(group) {
   return { key: won ? `term ${won.term}` : `at ${Math.round(group[0].at_us / 1e6)}`, title, rows, begin, error, cause: started?.cause };
 }
 
-// A message was lost if its recipient has an event stream but did not report receiving it.
-const isLost = (row) => Boolean(row.from && !row.received && feeds.get(row.to)?.state);
+// A message was lost if its recipient has an event stream, but neither reported it nor responded to it.
+const isLost = (row) => Boolean(row.from && !row.received && !row.isAnswered && feeds.get(row.to)?.state);
 const laneWidth = () => innerWidth > 900 ? 40 : 30;
 function drawStep(row, begin) {
   const ids = members.map(({ id }) => id), x = (id) => 14 + laneWidth() * Math.max(0, ids.indexOf(id));
