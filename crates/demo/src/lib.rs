@@ -45,6 +45,9 @@ pub struct DemoFlags {
     #[arg(long, value_name = "N", default_value_t = 40, requires = "view")]
     #[arg(value_parser = clap::value_parser!(u32).range(playground::SLOW_FACTORS))]
     slow: u32,
+    /// The port on 127.0.0.1 at which the browser finds the page [default: a free one].
+    #[arg(long, value_name = "P", requires = "view")]
+    port: Option<u16>,
     /// Internal: waits for the parent demo to exit, then removes its directory.
     #[arg(long, value_name = "DIR", hide = true, exclusive = true)]
     remove: Option<PathBuf>,
@@ -68,7 +71,7 @@ pub struct DefaultTiming {
 pub fn run(flags: &DemoFlags, timing: DefaultTiming, view_html: &str) -> ExitCode {
     let result = match &flags.remove {
         Some(directory) => cleanup::remove_after_demo(directory),
-        None if flags.view => playground::play(flags.slow, timing, view_html),
+        None if flags.view => playground::play(flags.port, flags.slow, timing, view_html),
         None => quest::play(),
     };
     match result {

@@ -7,19 +7,20 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
-use kvstore_local_cluster::TIMEOUT;
+use kvstore_local_cluster::{TIMEOUT, free_ports};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::exits::has_ended;
-use testkit::setup::{ProcessOutput, eventually, program, run};
+use testkit::setup::{ChildGuard, ProcessOutput, eventually, program, run};
 
 use crate::full_disk::SmallDisk;
+use crate::http::exchange;
 
-/// Returns the command for a demo that creates its directory in `place` and runs until its stdin is
-/// closed.
+/// Returns the command for a demo that creates its directory in `place` and runs until it is
+/// killed.
 fn demo(place: &Path) -> Command {
     let mut demo = Command::new(program());
-    demo.args(["demo", "--view"]).env("TMPDIR", place).stdin(Stdio::piped());
+    demo.args(["demo", "--view"]).env("TMPDIR", place).stdin(Stdio::null());
     demo
 }
 
@@ -71,6 +72,30 @@ fn rejected(demo: Command, place: &Path, words: &[&str]) -> Result<ProcessOutput
     ensure!(words.iter().all(|word| ended.stderr.contains(word)), "{words:?}: {ended:?}");
     ensure!(fs::read_dir(place)?.next().is_none(), "it left something behind");
     Ok(ended)
+}
+
+#[test]
+fn playground_without_input_keeps_serving_on_the_chosen_port() -> Result<()> {
+    let places = [TempDir::new()?, TempDir::new()?];
+    let free = free_ports(1)?;
+    let port = free[0].number();
+    let [mut first, second] = places.each_ref().map(|place| {
+        let mut demo = demo(place.path());
+        demo.args(["--port", &port.to_string()]);
+        demo
+    });
+    let _first = ChildGuard(first.stdout(Stdio::null()).spawn()?);
+    // Only the main loop performs an action, and it would handle the end of the input first.
+    let body = r#"{"action": "pause"}"#;
+    let request = format!(
+        "POST /action HTTP/1.1\r\nHost: localhost\r\nOrigin: http://localhost\r\nContent-Length: \
+         {}\r\n\r\n{body}",
+        body.len()
+    );
+    eventually("an action", || exchange(port, &request).ok().filter(|it| it.contains(" 200 ")))?;
+    rejected(second, places[1].path(), &[&port.to_string(), "choose another --port"])?;
+    ensure!(exchange(port, &request)?.contains(" 200 "));
+    Ok(())
 }
 
 #[test]

@@ -14,13 +14,13 @@ mod requests;
 mod stage;
 
 use std::io::{BufRead, BufReader};
-use std::net::TcpListener;
+use std::net::{Ipv4Addr, TcpListener};
 use std::ops::RangeInclusive;
 use std::sync::mpsc::{self, Sender, SyncSender};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result};
+use anyhow::{Result, anyhow};
 use kvstore_local_cluster::free_ports;
 use kvstore_process::stdin;
 
@@ -53,12 +53,21 @@ struct Viewer {
     next_report: u64,
 }
 
-/// Runs the playground until the user types `quit` or standard input is closed.
-pub(super) fn play(slow: u32, timing: DefaultTiming, view_html: &str) -> Result<()> {
+/// Runs the playground until the user types `quit` or a signal ends the process. It serves its page
+/// on `port`, or on a free port if that is `None`.
+pub(super) fn play(
+    port: Option<u16>,
+    slow: u32,
+    timing: DefaultTiming,
+    view_html: &str,
+) -> Result<()> {
+    let free = free_ports(1)?;
+    let port = port.unwrap_or(free[0].number());
+    // Listen first, so that no node takes the port.
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
+        .map_err(|error| anyhow!("cannot listen on port {port}: {error}; choose another --port"))?;
+    let address = listener.local_addr()?;
     let mut stage = Stage::start(1, 3, slow, timing)?;
-    let ports = free_ports(1)?;
-    let address = ports[0].address();
-    let listener = TcpListener::bind(&address).context("cannot listen on a free port")?;
     say!("open http://{address}/ in a browser")?;
     say!("to stop the nodes and remove their data, press Ctrl-C or type quit")?;
 
@@ -67,8 +76,9 @@ pub(super) fn play(slow: u32, timing: DefaultTiming, view_html: &str) -> Result<
     let page = http::page(view_html);
     thread::spawn(move || http::serve(&listener, &page, &sender));
     thread::spawn(move || {
-        BufReader::new(stdin()).lines().map_while(Result::ok).find(|line| line.trim() == "quit");
-        quit.send(Command::Quit)
+        // The end of the input does not quit, because an IDE, `nohup` or a container may give none.
+        let mut lines = BufReader::new(stdin()).lines().map_while(Result::ok);
+        lines.any(|line| line.trim() == "quit").then(|| quit.send(Command::Quit))
     });
 
     let mut viewers = Vec::new();
