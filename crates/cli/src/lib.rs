@@ -21,7 +21,6 @@ mod tls;
 pub mod warnings;
 
 use std::env;
-use std::ffi::OsString;
 use std::fmt::Display;
 use std::io::{self, Write};
 
@@ -86,10 +85,13 @@ pub fn write_table(
 }
 
 /// Formats a clap error as one line. Omits clap's usage text and help hint, because the caller
-/// prints its own.
-pub fn one_line(error: &clap::Error) -> String {
+/// prints its own. `list_options` are the program's options that take a list of addresses.
+pub fn one_line(error: &clap::Error, list_options: &[&str]) -> String {
     if error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
         return "a subcommand is missing".to_owned(); // clap would print the whole help text
+    }
+    if let Some(line) = describe_split_list(error, list_options) {
+        return line;
     }
     let text = error.to_string();
     let is_hint =
@@ -97,20 +99,33 @@ pub fn one_line(error: &clap::Error) -> String {
     let lines = text.lines().map(str::trim).take_while(|line| !is_hint(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
     let line = words.join(" ").replace(" tip: ", "; ");
-    let hint =
-        if is_split_list(error) { "; put a list that contains spaces in quotes" } else { "" };
-    format!("{}{hint}", line.trim_start_matches("error: ").trim_end_matches('.'))
+    line.trim_start_matches("error: ").trim_end_matches('.').to_owned()
 }
 
-/// Returns whether the unexpected argument is the rest of a list that the shell split, as in
-/// `--port 9001, 9002`.
-fn is_split_list(error: &clap::Error) -> bool {
+/// Returns the message for `error` if its unexpected argument is the rest of a list that the shell
+/// has split, as in `--port 9001, 9002` or `--peers 9002 9003`.
+fn describe_split_list(error: &clap::Error, list_options: &[&str]) -> Option<String> {
     let context = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
-    let Some(ContextValue::String(rest)) = context.iter().find_map(|kind| error.get(*kind)) else {
-        return false;
+    let ContextValue::String(rest) = context.iter().find_map(|kind| error.get(*kind))? else {
+        return None;
     };
-    let words: Vec<OsString> = env::args_os().collect();
-    words.windows(2).any(|pair| pair[0].as_encoded_bytes().ends_with(b",") && pair[1] == **rest)
+    let words = Vec::from_iter(env::args_os().map(|word| word.to_string_lossy().into_owned()));
+    let hint = (1..words.len()).filter(|at| words[*at] == *rest).find_map(|at| {
+        let before = words[at - 1].as_str();
+        if before.ends_with(',') {
+            return Some("put a list that contains spaces in quotes".to_owned());
+        }
+        let (option, first) = match before.split_once('=') {
+            Some((option, first)) if option.starts_with("--") => (option, first),
+            _ => (words[at.checked_sub(2)?].as_str(), before),
+        };
+        // Every address ends with its port, unlike a misspelled subcommand.
+        let is_address =
+            rest.trim_end_matches([',', '/']).ends_with(|it: char| it.is_ascii_digit());
+        (is_address && list_options.contains(&option))
+            .then(|| format!("separate the items with commas, as in {option} {first},{rest}"))
+    })?;
+    Some(format!("unexpected argument '{rest}': {hint}"))
 }
 
 /// The list items in one command-line argument. The list `1,2 3` has the two parts `[1, 2]` and

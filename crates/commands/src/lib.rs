@@ -65,7 +65,7 @@ pub fn run(
 /// output succeed. Anything else is a one-line usage error, which `json` also prints as an object.
 pub fn report_usage(error: &clap::Error, json: bool) -> ExitCode {
     let failure = if error.use_stderr() {
-        Failure::Usage(one_line(error))
+        Failure::Usage(one_line(error, &["--port", "--endpoints"]))
     } else {
         let Err(error) = print_help(error) else { return ExitCode::SUCCESS };
         Failure::Output(error)

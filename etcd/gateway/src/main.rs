@@ -71,7 +71,9 @@ fn main() -> ExitCode {
         Err(error) if !error.use_stderr() => {
             print_help(&error).context("cannot write to standard output")
         }
-        Err(error) => return wrong_usage(invocation.explain(&one_line(&error))),
+        Err(error) => {
+            return wrong_usage(invocation.explain(&one_line(&error, &["--port", "--endpoints"])));
+        }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

@@ -263,7 +263,7 @@ mod tests {
     fn read(line: &str, environment: Option<&str>) -> Result<ClientSettings, String> {
         let words = line.split('|').map(OsString::from).collect();
         let arguments = Arguments::read(words, environment.map(OsString::from));
-        Ok(arguments.map_err(|error| one_line(&error))?.settings(None, None))
+        Ok(arguments.map_err(|error| one_line(&error, &[]))?.settings(None, None))
     }
 
     #[test]

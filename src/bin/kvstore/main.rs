@@ -17,6 +17,7 @@ use std::fmt::Display;
 use std::io::{self, Write};
 use std::process::ExitCode;
 
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kvstore::server::config::{Flags, Timing};
 use kvstore::server::http::view_html;
@@ -92,7 +93,8 @@ fn main() -> ExitCode {
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) if error.use_stderr() => {
-            return wrong_usage(&invocation.explain(&one_line(&error)));
+            let line = one_line(&without_false_subcommand(error, &command), &["--peers"]);
+            return wrong_usage(&invocation.explain(&line));
         }
         // clap reports the help and the version as errors, but they go to stdout and succeed.
         Err(help) => return after_printing(print_help(&help), ExitCode::SUCCESS),
@@ -108,6 +110,21 @@ fn main() -> ExitCode {
             Some(flags) => node::run(flags, cli.ends_with, &invocation),
             None => wrong_usage("--id and --port are required"),
         },
+    }
+}
+
+/// Corrects `error` if it is about a stray word after a node's options. clap reports any such word
+/// as a subcommand that conflicts with them.
+fn without_false_subcommand(error: clap::Error, command: &clap::Command) -> clap::Error {
+    match (error.kind(), error.get(ContextKind::InvalidSubcommand)) {
+        (ErrorKind::ArgumentConflict, Some(stray @ ContextValue::String(word)))
+            if command.find_subcommand(word).is_none() =>
+        {
+            let mut error = clap::Error::new(ErrorKind::UnknownArgument);
+            error.insert(ContextKind::InvalidArg, stray.clone());
+            error
+        }
+        _ => error,
     }
 }
 

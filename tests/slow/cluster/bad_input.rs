@@ -90,6 +90,17 @@ fn wrong_usage_is_one_line_and_exit_2() -> Result<()> {
     ] {
         rejected(another(id, port, peers, data.clone()), 2, &words)?;
     }
+    for (options, expected) in [
+        ("--peers 9002 9003", "'9003': separate the items with commas, as in --peers 9002,9003 ("),
+        ("--peers=2=a:1 3=b:1", "as in --peers 2=a:1,3=b:1 ("),
+        ("--peers 9002, 9003", "'9003': put a list that contains spaces in quotes"),
+        ("9002", "unexpected argument '9002' found ("),
+        ("--join true", "unexpected argument 'true' found ("),
+    ] {
+        let mut command = Command::new(program());
+        command.args(["--id", "1", "--port", "9001"]).args(options.split(' '));
+        rejected(command, 2, &[expected])?;
+    }
     let mut nothing = Command::new(program());
     nothing.args(["--id", "1"]);
     rejected(nothing, 2, &["--port"])?;
