@@ -54,6 +54,7 @@ pub fn run(
 ) -> ExitCode {
     let command = &arguments.command;
     let mut output = Output::new(settings.json, settings.is_backup_to_stdout(command));
+    output.unreachable_hint = settings.unreachable_hint();
     let result = commands::run(command, settings, definition, &mut output).and_then(|status| {
         ignore_broken_pipe(output.flush())?;
         Ok(status)

@@ -16,6 +16,8 @@ use crate::arguments::{ClientCommand, parse_client_id, txn};
 pub struct ClientSettings {
     /// The addresses of the nodes, as `HOST:PORT` and without duplicates.
     pub endpoints: Vec<String>,
+    /// Whether no option or variable names a node, so that `endpoints` has only the default.
+    pub is_default_endpoint: bool,
     /// The trusted CAs and the client's certificate, or `None` for plain TCP.
     pub credential: Option<Credential>,
     /// The user's name and password.
@@ -41,6 +43,15 @@ impl ClientSettings {
             .with_tls(self.credential.clone());
         options.user.clone_from(&self.login);
         options
+    }
+
+    /// Returns the advice to append to the message of [`Error::Unreachable`], which may be empty.
+    pub(crate) fn unreachable_hint(&self) -> &'static str {
+        if self.is_default_endpoint {
+            ". That address is only the default: name your node with --port or --endpoints"
+        } else {
+            ""
+        }
     }
 
     /// Returns the bytes of a key, prefix or session id, decoding hexadecimal if `--hex` is set.

@@ -122,6 +122,9 @@ pub(crate) struct Arguments {
     /// without duplicates
     #[arg(skip)]
     pub(crate) nodes: Nodes,
+    /// Whether no option or variable names a node
+    #[arg(skip)]
+    is_default_endpoint: bool,
     /// Whether the last argument follows `--`
     #[arg(skip)]
     last_is_literal: bool,
@@ -163,7 +166,9 @@ impl Arguments {
             find_nodes(port, host.as_deref(), endpoints, variable, list).map_err(invalid)?;
         let follows_etcdctl = names_no_node || etcdctl::adopt(&mut nodes, &arguments);
         let user = arguments.user.or_else(|| env::var(user::USER_VARIABLE).ok());
-        let mut arguments = Self { user, nodes, last_is_literal, ..arguments };
+        let is_default_endpoint =
+            names_no_node && env::var_os(etcdctl::ENDPOINTS_VARIABLE).is_none();
+        let mut arguments = Self { user, nodes, is_default_endpoint, last_is_literal, ..arguments };
         if follows_etcdctl {
             etcdctl::complete(&mut arguments).map_err(invalid)?;
         }
@@ -190,6 +195,7 @@ impl Arguments {
     ) -> ClientSettings {
         ClientSettings {
             endpoints: self.nodes.addresses.clone(),
+            is_default_endpoint: self.is_default_endpoint,
             credential,
             login,
             timeout: self.limit(),

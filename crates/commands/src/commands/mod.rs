@@ -70,8 +70,11 @@ pub(crate) fn run(
     }
     let mut client = Client::connect(options.clone())?;
     if io::stderr().is_terminal() {
-        client.on_retryable_error(|error| {
-            print_error(format_args!("kv_client: {}; still trying", with_hint(error)));
+        let unreachable_hint = settings.unreachable_hint();
+        client.on_retryable_error(move |error| {
+            let hint =
+                if matches!(error, Error::Unreachable { .. }) { unreachable_hint } else { "" };
+            print_error(format_args!("kv_client: {}{hint}; still trying", with_hint(error)));
         });
     }
     let mut runner = Runner { settings, options: &options, client, output };

@@ -31,6 +31,8 @@ use crate::{Failure, events, members};
 pub(crate) struct Output {
     out: BufWriter<Box<dyn Write>>,
     json: bool,
+    /// The advice to append to the error that no node is reachable.
+    pub(crate) unreachable_hint: &'static str,
 }
 
 impl Output {
@@ -38,7 +40,7 @@ impl Output {
     /// backup is being written to standard output.
     pub(crate) fn new(json: bool, is_taken: bool) -> Self {
         let out: Box<dyn Write> = if is_taken { Box::new(stderr()) } else { Box::new(stdout()) };
-        Self { out: BufWriter::new(out), json }
+        Self { out: BufWriter::new(out), json, unreachable_hint: "" }
     }
 
     /// Flushes the buffered output.
@@ -219,6 +221,11 @@ impl Output {
             if let Failure::LeasedPutUnknown { lease, .. } = failure {
                 message += &format!(", and --lease {lease} in place of --ttl");
             }
+        }
+        if let Failure::Client(error) | Failure::Preparation { error, .. } = failure
+            && matches!(error, Error::Unreachable { .. })
+        {
+            message += self.unreachable_hint;
         }
         // The message may contain text from a node, which must not be able to send escape sequences
         // to the terminal.
