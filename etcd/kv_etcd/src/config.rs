@@ -39,6 +39,7 @@ pub(super) fn node(
         role: ListenerRole::Peers,
         advertise: settings.advertise_peer_urls[0].address(),
         contact_of: Some(contact::of_member),
+        replacement_advice,
         peers: Vec::new(),
         join: false,
         outdated: None,
@@ -60,6 +61,15 @@ pub(super) fn node(
         new_cluster: None,
         restored_state: None,
     })
+}
+
+/// Returns the commands that replace the member `id`. They name no endpoint, because etcdctl cannot
+/// use the members' peer addresses.
+fn replacement_advice(NodeId(id): NodeId, _peer_addresses: &str) -> String {
+    format!(
+        "To replace it, run etcdctl member remove {id:x} and etcdctl member add NAME \
+         --peer-urls=URL, and start it on an empty --data-dir with --initial-cluster-state=existing"
+    )
 }
 
 /// Reads the certificates for clients, and returns the configuration of a gateway for the node

@@ -28,14 +28,17 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
         (_, Some(OpenError::OtherNode { found, .. })) => format!("{error} or --id {found}"),
         (_, Some(OpenError::Damaged { .. })) => {
             format!(
-                "{error}. `kvstore restore` does that, with --up-to-damage if some data is lost"
+                "{error}. `kvstore restore` does that, with --up-to-damage if some data is lost. To \
+                 replace the node instead, run `kv_client --endpoints HOST:PORT member replace ID` \
+                 against another node, and start this one on an empty --data-dir with --join"
             )
         }
         (_, Some(OpenError::OldFormat { .. })) => format!(
-            "{error}. To keep the keys, leases and users: (1) stop all clients; (2) start the old \
-             build on all nodes, and run its `kv_client backup FILE`; (3) stop all nodes, and move \
-             their data directories aside; (4) run `kvstore restore FILE` of this release with one \
-             node's options, which raises the revision and prints how to add the other nodes. See \
+            "{error}. To start without its data, choose another --data-dir. To keep the keys, \
+             leases and users: (1) stop all clients; (2) start the old build on all nodes, and run \
+             its `kv_client backup FILE`; (3) stop all nodes, and move their data directories \
+             aside; (4) run `kvstore restore FILE --id N --port P --data-dir DIR` of this release \
+             for one node, which raises the revision and prints how to add the other nodes. See \
              \"Data of an older build\" in docs/operating/operations.md, which also has the \
              steps for `kv_etcd`"
         ),

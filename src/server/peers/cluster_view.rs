@@ -33,6 +33,10 @@ pub struct LocalIdentity {
     pub versions: VersionRange,
 }
 
+/// Returns the sentence with a program's commands that replace a member. Its arguments are the
+/// member's id, and the addresses of other members with commas between them.
+pub type ReplacementAdvice = fn(NodeId, &str) -> String;
+
 /// This node's identity and what its replica knows about the cluster. Every decision on whether to
 /// trust another node is based on this view.
 ///
@@ -55,6 +59,7 @@ pub(super) struct ClusterView {
     self_introduced: Vec<MemberRecord>,
     /// The highest boot number and log index observed for each member.
     pub(super) high_water_mark: LiteMap<Member, HighWaterMark>,
+    pub(super) replacement_advice: Option<ReplacementAdvice>,
 }
 
 impl ClusterView {
@@ -74,6 +79,7 @@ impl ClusterView {
             introduced: Vec::new(),
             self_introduced: Vec::new(),
             high_water_mark: marks,
+            replacement_advice: None,
         }
     }
 
@@ -89,6 +95,15 @@ impl ClusterView {
     /// Returns the name that logs and errors use for this node.
     pub(super) fn local_label(&self) -> String {
         self.label(self.identity.node)
+    }
+
+    /// Returns the commands that replace the member `id`, as a sentence to append to a message.
+    pub(super) fn how_to_replace(&self, id: NodeId) -> String {
+        let latest = self.membership.configurations.last();
+        let others = latest.map(|latest| addresses_except(latest, id)).unwrap_or_default();
+        self.replacement_advice
+            .map(|advice| format!(". {}", advice(id, &others)))
+            .unwrap_or_default()
     }
 
     pub(super) fn local_member(&self) -> Member {
@@ -251,8 +266,9 @@ impl ClusterView {
         }
         let message = format!(
             "node {} does not have the key that the cluster has recorded for it. If the file `key` \
-             in its data directory was lost, restore that file or replace the member",
-            self.label(hello.node)
+             in its data directory was lost, restore that file or replace the member{}",
+            self.label(hello.node),
+            self.how_to_replace(hello.node)
         );
         Err(Reject::new(RejectReason::NotConfirmed, message))
     }
@@ -281,7 +297,8 @@ impl ClusterView {
         };
         let message = format!(
             "node {node} {what}, so its data directory is an old copy. If node {node} also runs \
-             elsewhere, stop the copy; otherwise move the directory aside and replace the member",
+             elsewhere, stop the copy; otherwise move the directory aside and replace the member{}",
+            self.how_to_replace(node),
             node = self.label(node)
         );
         Err(Reject::new(reason, message))
@@ -301,7 +318,8 @@ impl ClusterView {
         let advice = if self.is_only_voter() {
             format!(
                 "If the directory of node {local} is an old copy, stop node {local} immediately, \
-                 move the directory aside and replace the member",
+                 move the directory aside and replace the member{}",
+                self.how_to_replace(local.id),
                 local = self.label(local.id)
             )
         } else {
@@ -344,6 +362,12 @@ impl ClusterView {
         }
         Ok(())
     }
+}
+
+/// Returns the addresses of the members other than `id`, with commas between them.
+pub(crate) fn addresses_except(configuration: &Configuration, id: NodeId) -> String {
+    let others = configuration.records().iter().filter(|it| it.id != id && !it.address.is_empty());
+    Vec::from_iter(others.map(|record| record.address.as_str())).join(",")
 }
 
 impl ClusterView {

@@ -274,13 +274,14 @@ fn rejection_of_newcomer(
     let message = match record {
         Some(record) => format!(
             "id {id} belongs to another data directory{}. Start node {} with that directory or, \
-             if it is lost, replace the member",
+             if it is lost, replace the member{}",
             if record.address.is_empty() {
                 String::new()
             } else {
                 format!(", at {}", record.address)
             },
-            view.label(id)
+            view.label(id),
+            view.how_to_replace(id)
         ),
         None => format!(
             "node {} is not invited into this cluster; add it as a member first. {}",
@@ -316,8 +317,9 @@ fn not_endorsed(view: &ClusterView, member: Member) -> Reject {
     let local = view.local_label();
     let message = format!(
         "node {} cannot prove to node {local} that it has joined the cluster. Stop it if it \
-         is not a member; otherwise start a member that both nodes know, or replace node {local}",
-        view.label(member.id)
+         is not a member; otherwise start a member that both nodes know, or replace node {local}{}",
+        view.label(member.id),
+        view.how_to_replace(view.local_id())
     );
     Reject::new(RejectReason::NotConfirmed, message)
 }

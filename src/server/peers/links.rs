@@ -103,7 +103,7 @@ impl Links {
     /// Describes what this node is waiting for before it can join or bootstrap a cluster.
     pub(crate) fn waiting_for(&self) -> String {
         match self.peers.waiting() {
-            Some(reason) => reason.to_string(),
+            Some(reason) => self.peers.describe_wait(&reason),
             None => "the cluster is being bootstrapped".to_owned(),
         }
     }
@@ -700,7 +700,7 @@ impl Links {
             && self.logged_reason.is_none()
             && connections.now().since(self.bootstrap_logged_at) >= BOOTSTRAP_LOG_PERIOD
         {
-            info!("no cluster yet: {waiting}");
+            info!("no cluster yet: {}", self.peers.describe_wait(waiting));
             self.bootstrap_logged_at = connections.now();
             self.logged_reason = Some(waiting.clone());
         }

@@ -66,11 +66,13 @@ use rand::{RngExt, SeedableRng};
 
 use self::address_book::AddressBook;
 use self::addresses::ProbeResult;
-use self::bootstrap::WaitReason;
+use self::bootstrap::{Veto, WaitReason};
 use self::claims::Claim;
 use self::clone_check::CloneCheck;
 use self::cluster_view::ClusterView;
 pub use self::cluster_view::LocalIdentity;
+pub use self::cluster_view::ReplacementAdvice;
+pub(crate) use self::cluster_view::addresses_except;
 use self::dialler::Dialler;
 use self::discovery::Discovery;
 pub use self::guests::Guest;
@@ -484,6 +486,11 @@ impl Peers {
         self.discovery.forbid_bootstrap();
     }
 
+    /// Makes each message that advises replacing a member end with the commands from `advice`.
+    pub fn set_replacement_advice(&mut self, advice: ReplacementAdvice) {
+        self.view.replacement_advice = Some(advice);
+    }
+
     /// Sets the id of the cluster that this node may bootstrap. The caller must have ruled out that
     /// the cluster exists already. The node then neither waits for a dial from an existing cluster,
     /// nor lets such a dial prevent the bootstrap.
@@ -505,6 +512,16 @@ impl Peers {
     /// one.
     pub fn waiting(&self) -> Option<WaitReason> {
         self.discovery.waiting(&self.view, &self.book)
+    }
+
+    /// Returns the message for `reason`, with any commands that it calls for.
+    fn describe_wait(&self, reason: &WaitReason) -> String {
+        match reason {
+            WaitReason::Veto(Veto::Dialled(..)) => {
+                format!("{reason}{}", self.view.how_to_replace(self.view.local_id()))
+            }
+            _ => reason.to_string(),
+        }
     }
 
     /// Returns whether a connected node still reports that it has no cluster, although this node

@@ -156,6 +156,7 @@ fn create_node(
         &high_water_mark,
         random.random(),
     );
+    peers.set_replacement_advice(config.replacement_advice);
     if let Some(cluster) = config.new_cluster {
         peers.plan_bootstrap(cluster);
     }
@@ -184,7 +185,11 @@ fn check_key(config: &ServerConfig, replica: &Replica, key: &NodeKey) -> Result<
         && record.member() == Some(local)
         && record.key.is_some_and(|recorded| recorded != key.public())
     {
-        return Err(StartError::WrongKey { directory: config.data_dir.display().to_string() });
+        let others = peers::addresses_except(configuration, local.id);
+        return Err(StartError::WrongKey {
+            directory: config.data_dir.display().to_string(),
+            advice: (config.replacement_advice)(local.id, &others),
+        });
     }
     Ok(())
 }

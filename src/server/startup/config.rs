@@ -21,7 +21,7 @@ pub use super::user_flags::UserFlags;
 use crate::replica::{Budget, ContactOf, UserOptions, default_max_data_bytes};
 use crate::server::conn::ListenerRole;
 use crate::server::handle::NodeHandle;
-use crate::server::peers::PeerEntry;
+use crate::server::peers::{PeerEntry, ReplacementAdvice};
 use kvstore_store::StateMachine;
 
 /// The default address to listen on.
@@ -150,6 +150,8 @@ pub struct ServerConfig {
     /// Gives the members' names and client addresses, or is `None` if clients use the same
     /// addresses as the members.
     pub contact_of: Option<ContactOf>,
+    /// Gives the commands with which the operator of this program replaces a member.
+    pub replacement_advice: ReplacementAdvice,
     /// The other nodes listed in `--peers`, without duplicates.
     pub peers: Vec<PeerEntry>,
     /// Whether the node must never bootstrap a cluster.
@@ -320,6 +322,7 @@ impl ServerConfig {
             also_listen: Vec::new(),
             role: ListenerRole::Both,
             contact_of: None,
+            replacement_advice,
             peer_tls: None,
             handle: None,
             new_cluster: None,
@@ -341,6 +344,16 @@ impl ServerConfig {
         let (host, _) = host_and_port(&self.listen);
         self.insecure && !address::is_loopback(host)
     }
+}
+
+/// Returns the commands that replace the member `id` of a cluster that has further members at the
+/// addresses `others`, which is empty if they are unknown.
+fn replacement_advice(id: NodeId, others: &str) -> String {
+    let endpoints = if others.is_empty() { "HOST:PORT" } else { others };
+    format!(
+        "To replace node {id}, run `kv_client --endpoints {endpoints} member replace {id}`, and \
+         start it on an empty --data-dir with --join"
+    )
 }
 
 fn max_data_bytes(flag: Option<u64>, memory_bytes: u64) -> Result<u64> {

@@ -18,11 +18,13 @@ pub enum StartError {
     /// this node.
     #[error(
         "the file `key` in {directory} was lost or damaged: the cluster knows this member by \
-         another key. Restore that file, or replace the member"
+         another key. Restore that file, or replace the member. {advice}"
     )]
     WrongKey {
         /// The path of the data directory.
         directory: String,
+        /// The program's commands that replace the member.
+        advice: String,
     },
     /// The data directory's key cannot be read or created.
     #[error(transparent)]

@@ -357,7 +357,11 @@ fn emptied_directory_under_its_old_id_is_rejected() -> Result<()> {
     fs::rename(cluster.data(2), &kept)?;
     let since = Instant::now();
     cluster.start(2)?;
-    cluster.wait_for_line(2, since, |line| line.contains("rejected this node"))?;
+    let others = [0, 1].map(|node| cluster.endpoint(node)).join(",");
+    let command = format!("`kv_client --endpoints {others} member replace 3`");
+    cluster.wait_for_line(2, since, |line| {
+        line.contains("rejected this node") && line.contains(&command)
+    })?;
     cluster.wait_for(since, |line| {
         line.node != 2
             && line.text.contains("rejected")

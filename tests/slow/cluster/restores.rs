@@ -263,7 +263,8 @@ fn directory_of_an_older_build_is_neither_started_nor_restored_and_stays_unchang
             "nothing was changed",
             "(1) stop all clients",
             "`kv_client backup FILE`",
-            "`kvstore restore FILE`",
+            "choose another --data-dir",
+            "`kvstore restore FILE --id N --port P --data-dir DIR`",
         ] {
             ensure!(output.stderr.contains(expected), "expected {expected:?} in {output:?}");
         }

@@ -188,7 +188,7 @@ impl Directory {
             exists || self.fingerprint.is_none() || self.has_new_etcd_files(),
             "{} is missing. If this member has never served as kv_etcd, run `rm {}` to convert \
              etcd's files. Otherwise they lack every later write, so put that directory back or \
-             replace the member",
+             replace the member with etcdctl member remove and etcdctl member add",
             store_path.display(),
             quoted(self.path.join(IMPORTED))
         );
@@ -553,7 +553,8 @@ fn check_formats(data_dir: &Path, member: &Path) -> Result<()> {
                 "{error}. To keep the keys, leases and users: (1) stop all clients; (2) start the \
                  old build on all members, and run `etcdctl snapshot save FILE`; (3) stop all \
                  members, and move each whole data directory aside, here with `{}`; (4) run \
-                 `etcdutl snapshot restore FILE` for each member, and start this release. See \
+                 `etcdutl snapshot restore FILE --data-dir DIR` for each member, with its --name, \
+                 --initial-cluster and --initial-advertise-peer-urls, and start this release. See \
                  \"Data of an older build\" in docs/operating/operations.md",
                 move_aside(data_dir)
             );

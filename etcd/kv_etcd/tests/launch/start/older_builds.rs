@@ -41,7 +41,7 @@ fn check_old_store_is_rejected(member: &mut Member) -> Result<()> {
             "nothing was changed",
             "(1) stop all clients",
             "`etcdctl snapshot save FILE`",
-            "`etcdutl snapshot restore FILE`",
+            "`etcdutl snapshot restore FILE --data-dir DIR`",
         ] {
             ensure!(log.contains(expected), "expected {expected:?} in {log}");
         }
