@@ -487,6 +487,17 @@ fn directory_of_a_kvstore_node_never_leads_to_a_new_cluster_and_can_be_restored(
 }
 
 #[test]
+fn member_sees_the_memory_limit_of_an_lxc_container_through_its_sandbox() -> Result<()> {
+    let machines = installed_alone()?;
+    machines.run(
+        1,
+        "echo 'MemTotal: 262144 kB' >/run/meminfo; mount --bind /run/meminfo /proc/meminfo
+         touch /run/kvstore-bootstrap; systemctl start kvstore",
+    )?;
+    machines.wait_until(1, "curl -s 127.0.0.1:2381/metrics | grep 'memory_limit_bytes 268435456$'")
+}
+
+#[test]
 fn setting_that_systemd_would_drop_or_that_would_lose_data_prevents_the_start() -> Result<()> {
     let machines = installed_alone()?;
     for (unit, file, line, pattern, state) in [
