@@ -33,15 +33,20 @@ impl Cgroup {
     pub fn wrap(&self, node: &Command) -> Command {
         let mut command = Command::new("sh");
         command.args(["-c", r#"echo $$ > "$0/cgroup.procs" && exec "$@""#]).arg(&self.0);
-        command.arg(node.get_program()).args(node.get_args());
-        for (name, value) in node.get_envs() {
-            match value {
-                Some(value) => command.env(name, value),
-                None => command.env_remove(name),
-            };
-        }
-        command
+        with_prefix(command, node)
     }
+}
+
+/// Returns a command that runs `node` through `command`, which must execute its last arguments.
+pub(crate) fn with_prefix(mut command: Command, node: &Command) -> Command {
+    command.arg(node.get_program()).args(node.get_args());
+    for (name, value) in node.get_envs() {
+        match value {
+            Some(value) => command.env(name, value),
+            None => command.env_remove(name),
+        };
+    }
+    command
 }
 
 impl Drop for Cgroup {

@@ -16,6 +16,7 @@ pub mod footprint;
 pub mod idle_driver;
 pub mod kubernetes;
 pub mod logged;
+pub mod lxc;
 pub mod memory_disk;
 pub mod memory_network;
 pub mod mesh;

@@ -114,6 +114,17 @@ pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> Result<
     }
 }
 
+/// Returns the environment variables that shift a process's clock by `by`, such as `+2y`. Skips
+/// the test if `faketime` is not installed.
+pub fn later(by: &str) -> [(&'static str, String); 3] {
+    crate::require_program("faketime");
+    // The loader expands `$LIB`. The program `faketime` knows the path too, but it fails if a
+    // killed process with the same pid has left the library's semaphore behind.
+    let library = "/usr/$LIB/faketime/libfaketime.so.1";
+    [("LD_PRELOAD", library), ("FAKETIME", by), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]
+        .map(|(name, value)| (name, value.to_owned()))
+}
+
 /// The exit status and output of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProcessOutput {

@@ -39,6 +39,28 @@ fn check(address: &str, script: &str) {
 }
 
 #[test]
+fn unreachable_default_endpoint_names_the_port_option() {
+    // No node listens at the default endpoint in a new network namespace.
+    let stderr = |arguments: &str| {
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--net", env!("CARGO_BIN_EXE_kv_client")]);
+        command.env_remove("KVSTORE_ENDPOINTS").env_remove("ETCDCTL_ENDPOINTS");
+        let output = command.args(["--timeout", "500ms"]).args(arguments.split(' ')).output();
+        let stderr = output.map(|it| String::from_utf8(it.stderr).unwrap()).unwrap_or_default();
+        if !stderr.starts_with("kv_client: ") {
+            testkit::skip("it needs to create a network namespace");
+        }
+        stderr
+    };
+    for words in ["get key", "status", "put key value --ttl 5s"] {
+        let default = stderr(words);
+        assert!(default.contains("127.0.0.1:2379") && default.contains("--port"), "{default}");
+    }
+    let named = stderr("--port 2379 get key");
+    assert!(named.contains("127.0.0.1:2379") && !named.contains("--port"), "{named}");
+}
+
+#[test]
 fn commands_have_the_documented_output_and_exit_codes() {
     let node = Store::node();
     check(

@@ -10,10 +10,9 @@ use kvstore_tls::{Credential, Policy, Role};
 use tempfile::TempDir;
 use testkit::certificates::{REVOCATION_LIST, credential, files, issue};
 use testkit::require_program;
-use testkit::setup::{ProcessOutput, eventually, program, run};
+use testkit::setup::{ProcessOutput, eventually, later, program, run};
 
 use crate::permissions::{kv_as, secured};
-use crate::tls::later;
 
 /// Runs `kvstore certs` in `directory`.
 fn certs(directory: &Path, words: &str) -> Result<ProcessOutput> {

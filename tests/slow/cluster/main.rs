@@ -32,6 +32,7 @@ mod loading;
 mod lock_command;
 mod lost_output;
 mod members;
+mod memory;
 mod names;
 mod permissions;
 mod playground;

@@ -15,8 +15,8 @@ use kvstore_tls::Credential;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use testkit::certificates::{certify, credential, dial_options, issue, listen_options};
-use testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, program, run};
-use testkit::{require_program, skip};
+use testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, later, program, run};
+use testkit::skip;
 
 /// A cluster of three nodes with TLS, and the directory with its certificates.
 pub(crate) struct Secured {
@@ -346,17 +346,6 @@ fn ca_rotation_under_load_disconnects_clients_of_the_old_ca() -> Result<()> {
         .context("a client with a certificate from the old CA is still connected")?;
     ensure!(matches!(rejected, Error::Unauthenticated(_)), "{rejected:?}");
     load.end()
-}
-
-/// Returns the environment variables that shift a process's clock by `by`, such as `+2y`. Skips
-/// the test if `faketime` is not installed.
-pub(crate) fn later(by: &str) -> [(&'static str, String); 3] {
-    require_program("faketime");
-    // The loader expands `$LIB`. The program `faketime` knows the path too, but it fails if a
-    // killed process with the same pid has left the library's semaphore behind.
-    let library = "/usr/$LIB/faketime/libfaketime.so.1";
-    [("LD_PRELOAD", library), ("FAKETIME", by), ("FAKETIME_DONT_FAKE_MONOTONIC", "1")]
-        .map(|(name, value)| (name, value.to_owned()))
 }
 
 #[test]

@@ -1,16 +1,19 @@
 //! Tests that one member's lack of memory does not affect the cluster. etcd is the control.
 
+use std::process::Command;
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
 use etcd_testkit::grpc_client::GrpcClient;
-use kv_gateway::api::RangeRequest;
+use kv_gateway::api::{CompactionRequest, RangeRequest};
 use testkit::cgroup::Cgroup;
+use testkit::lxc::Meminfo;
 
-use crate::harness::{KV_ETCD, Member, READY, leader, new_cluster};
+use crate::harness::{KV_ETCD, Member, READY, leader, new_cluster, output_of};
 
 const SMALL_BYTES: u64 = 256 << 20;
 const VALUE_BYTES: usize = 100_000;
+const DOES_NOT_FIT: &str = "probably does not fit";
 
 /// Returns a cgroup of [`SMALL_BYTES`] with this number, or skips the test.
 fn small_cgroup(number: usize) -> Cgroup {
@@ -122,4 +125,60 @@ fn member_that_restarts_with_too_little_memory_stops_no_put_and_says_what_it_nee
 fn etcd_that_restarts_with_little_memory_stops_no_put() -> Result<()> {
     testkit::require_etcd();
     check_that_a_small_member_stops_no_put("etcd", 40).map(drop)
+}
+
+/// Overwrites one key with more data than fits in the container, and restarts the member.
+fn check_that_history_fits_in_lxc(program: &str, cgroup: usize) -> Result<()> {
+    let (cgroup, meminfo) = (small_cgroup(cgroup), Meminfo::create(SMALL_BYTES)?);
+    let mut member = Member::new("m0")?;
+    member.program = program.into();
+    member.directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
+    let start = |member: &mut Member| {
+        member.spawn_command(&mut cgroup.wrap(&meminfo.wrap(&member.command())))?;
+        member.wait_for_log(READY)
+    };
+    start(&mut member)?;
+    let value = "v".repeat(VALUE_BYTES);
+    (0..3_000).try_for_each(|_| member.put("key", &value).map(drop))?;
+    member.kill()?;
+    start(&mut member)?;
+    ensure!(member.get("key")? == Some(value) && !member.log().contains(DOES_NOT_FIT));
+    Ok(())
+}
+
+#[test]
+fn member_in_lxc_keeps_a_history_that_fits() -> Result<()> {
+    check_that_history_fits_in_lxc(KV_ETCD, 50)
+}
+
+#[test]
+fn etcd_in_lxc_keeps_a_history_that_fits() -> Result<()> {
+    testkit::require_etcd();
+    check_that_history_fits_in_lxc("etcd", 60)
+}
+
+#[test]
+fn member_follows_its_limit_and_warns_of_its_history_until_a_compaction() -> Result<()> {
+    let meminfo = Meminfo::create(1 << 30)?;
+    let mut member = Member::new("m0")?;
+    let start = |member: &mut Member| {
+        member.spawn_command(&mut meminfo.wrap(&member.command()))?;
+        member.wait_for_log(READY)
+    };
+    start(&mut member)?;
+    let value = "v".repeat(VALUE_BYTES);
+    let revision = (0..500).try_fold(0, |_, _| member.put("key", &value))?;
+    meminfo.set(64 << 20)?;
+    member.wait_for_log("the memory limit has changed from 1024.0 MiB to 64.0 MiB")?;
+    member.terminate()?;
+    start(&mut member)?;
+    ensure!(member.log().contains(DOES_NOT_FIT));
+
+    member.client()?.call(&CompactionRequest { revision, physical: true })?;
+    let mut snapshot = Command::new(testkit::binary("kv_client"));
+    output_of(snapshot.args(["--endpoints", &member.client_url(), "snapshot"]))?;
+    member.terminate()?;
+    start(&mut member)?;
+    ensure!(member.get("key")? == Some(value) && !member.log().contains(DOES_NOT_FIT));
+    Ok(())
 }

@@ -231,7 +231,27 @@ fn restore_on_one_member_takes_a_bump_beyond_the_clock() -> Result<()> {
     restore(&members[0], &members, &snapshot, &[&option, "--mark-compacted"])?;
     members[0].start()?;
     assert_eq!(header(&members[0])?.2, revision + bump);
+    members[0].wait_for_log("the clocks are behind the snapshot's revision")?;
     all_have(&members, "key", "saved")
+}
+
+#[test]
+fn restore_with_one_clock_five_hours_ahead_warns_at_every_start() -> Result<()> {
+    const AHEAD: &str = "minutes ahead of this machine's clock";
+    let source = running(1)?.remove(0);
+    let snapshot = save(&source, "snapshot")?;
+    let mut members = new_cluster(3, |_| Ok(()))?;
+    members.iter().try_for_each(|member| restore(member, &members, &snapshot, &[]))?;
+    let mut command = members[0].command();
+    members[0].spawn_command(command.envs(testkit::setup::later("+5h")))?;
+    start_all(&mut members[1..])?;
+    members[1..].iter().try_for_each(|member| member.wait_for_log(AHEAD).map(drop))?;
+
+    // The first member's clock is corrected.
+    members[0].wait_for_log(READY)?;
+    members.iter_mut().try_for_each(Member::kill)?;
+    start_all(&mut members)?;
+    members.iter().try_for_each(|member| member.wait_for_log(AHEAD).map(drop))
 }
 
 #[test]
