@@ -269,20 +269,27 @@ fn request_that_a_restarted_node_has_granted_is_not_shown_as_lost() -> Result<()
     eventually("events from all three nodes", || {
         (browser.run("return fresh().length").ok()? == 3).then_some(())
     })?;
-    // Node 2 asks both others for their votes. Node 1 grants it, and its restart erases its steps.
-    let rows = browser.run(
-        "for (const feed of feeds.values()) feed.steps.clear();
-         const steps = [['vote asked', 'out', 1], ['vote asked', 'out', 3], ['vote answered', 'in', 1]];
-         steps.forEach(([what, way, member], at_us) => feeds.get(2).steps.set(
-             at_us, { what, way, member, term: 7, granted: way === 'in' || null, at_us: at_us * 99 }));
-         return elections()[0].rows.map((row) => drawStep(row, 0).lastChild.textContent)",
-    )?;
+    // Node 2 asks both others for their votes. Node 1 grants it and exits before it reports that.
+    let rows = |node_3_has_restarted: bool| {
+        browser.run(&format!(
+            "for (const [node, feed] of feeds) {{
+                 const at_us = node === 3 && {node_3_has_restarted} ? 9e6 : -9e6;
+                 feed.steps = new Map([['other', {{ what: 'snapshot', at_us }}]]);
+                 feed.offset = 0;
+             }}
+             const steps = [['vote asked', 'out', 1], ['vote asked', 'out', 3], ['vote answered', 'in', 1]];
+             steps.forEach(([what, way, member], at_us) =>
+                 feeds.get(2).steps.set(at_us, {{ what, way, member, term: 7, granted: true, at_us }}));
+             return elections()[0].rows.map((row) => drawStep(row, 0).lastChild.textContent)"
+        ))
+    };
     let expected = json!([
         "Node 2 asks node 1 for its vote.",
         "Node 2 asks node 3 for its vote. The message does not arrive in time.",
         "Node 1 votes for node 2. The vote is saved to disk.",
     ]);
-    ensure!(rows == expected, "{rows:#}");
+    assert_eq!(rows(false)?, expected);
+    assert_eq!(rows(true)?[1], "Node 2 asks node 3 for its vote.");
     Ok(())
 }
 

@@ -488,8 +488,10 @@ function describeElection(group) {
   return { key: won ? `term ${won.term}` : `at ${Math.round(group[0].at_us / 1e6)}`, title, rows, begin, error, cause: started?.cause };
 }
 
-// A message was lost if its recipient has an event stream, but neither reported it nor responded to it.
-const isLost = (row) => Boolean(row.from && !row.received && !row.isAnswered && feeds.get(row.to)?.state);
+// Returns whether a node's steps reach back to the time `at`. Those from before a restart may be gone.
+const reachesBack = (feed, at) => Boolean(feed?.state) && [...feed.steps.values()].some(({ at_us }) => at_us / 1000 + feed.offset <= at);
+// A message was lost if its recipient would have reported it, but has neither done that nor responded.
+const isLost = (row) => Boolean(row.from) && !row.received && !row.isAnswered && reachesBack(feeds.get(row.to), row.sent);
 const laneWidth = () => innerWidth > 900 ? 40 : 30;
 function drawStep(row, begin) {
   const ids = members.map(({ id }) => id), x = (id) => 14 + laneWidth() * Math.max(0, ids.indexOf(id));
