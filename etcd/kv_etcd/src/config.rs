@@ -27,11 +27,7 @@ use super::{contact, local_node, peer_tls};
 /// Reads the peer certificates, and returns the node's configuration.
 /// [`start::open`](super::start::open) completes it with what depends on the data directory: the
 /// id, the advertised address and the peers.
-pub(super) fn node(
-    settings: &Settings,
-    memory: MemoryLimit,
-    handle: NodeHandle,
-) -> Result<ServerConfig> {
+pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConfig> {
     Ok(ServerConfig {
         node: NodeId::MIN,
         listen: listen_address(&settings.listen_peer_urls[0]),
@@ -51,7 +47,7 @@ pub(super) fn node(
         slow_call: settings.tuning.slow_call,
         users: settings.users.clone(),
         max_watches: Budget::for_memory(settings.memory_bytes).watches,
-        memory,
+        memory: MemoryLimit::new(settings.memory_bytes),
         max_data_bytes: settings.max_data_bytes,
         tls: ListenFlags::default(),
         insecure: false,

@@ -49,7 +49,6 @@ use kvstore::server::config::ServerConfig;
 use kvstore::server::{NodeHandle, prepare_process};
 use kvstore_core::worker::Wake;
 use kvstore_process::log_writer::{self, LogWriter, write_with_timeout};
-use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_process::{allocator, notify_systemd, pid_one, stderr, stdout};
 use rustls::crypto::CryptoProvider;
 
@@ -132,9 +131,6 @@ fn serve(settings: Settings) -> Result<()> {
         log::warn!("--unsafe-no-fsync: a crash of the machine may lose acknowledged writes");
     }
     allocator::prefer_low_addresses();
-    let memory = MemoryLimit::new(settings.memory_bytes);
-    memory.follow_system().context("cannot start a thread")?;
-    allocator::start_purging(Some(memory.clone())).context("cannot start a thread")?;
     // Apply the allowed cipher suites. Every TLS configuration uses this provider, and `rustls`
     // disables a TLS version that has no suite in it.
     let provider = CryptoProvider {
@@ -144,7 +140,9 @@ fn serve(settings: Settings) -> Result<()> {
     provider.install_default().expect("nothing has used TLS yet");
 
     let node = NodeHandle::default();
-    let node_config = config::node(&settings, memory, node.clone())?;
+    let node_config = config::node(&settings, node.clone())?;
+    node_config.memory.follow_system().context("cannot start a thread")?;
+    allocator::start_purging(Some(node_config.memory.clone())).context("cannot start a thread")?;
     let relay = Relay::new(node.clone(), node_config.peer_tls.clone());
     let gateway = Server::start(config::gateway(&settings, relay.clone())?)?;
     kvstore_process::exit_on_second_signal().context("cannot handle signals")?;
