@@ -116,7 +116,7 @@ pub enum WaitReason {
 pub(super) fn old_directory_hint(label: &str) -> String {
     format!(
         "If you meant to create a new cluster, node {label} has started on an old data directory, \
-         such as ./data: stop all nodes, and move it aside"
+         such as ./data: stop all nodes, and move that directory aside"
     )
 }
 

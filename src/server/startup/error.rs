@@ -10,8 +10,8 @@ use thiserror::Error;
 
 use crate::replica;
 
-/// An error that prevents a node from starting. The messages name no options, because each program
-/// has its own.
+/// An error that prevents a node from starting. The messages themselves name no options, because
+/// each program has its own.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// The data directory's key differs from the one in its log, so the other members would reject

@@ -127,11 +127,12 @@ fn etcd_that_restarts_with_little_memory_stops_no_put() -> Result<()> {
     check_that_a_small_member_stops_no_put("etcd", 40).map(drop)
 }
 
-/// Overwrites one key with more data than fits in the container, and restarts the member.
-fn check_that_history_fits_in_lxc(program: &str, cgroup: usize) -> Result<()> {
-    let (cgroup, meminfo) = (small_cgroup(cgroup), Meminfo::create(SMALL_BYTES)?);
+/// Overwrites one key with more data than fits in the container, and restarts the member. etcd is
+/// no control here, because it does not survive these puts in that container.
+#[test]
+fn member_in_lxc_keeps_a_history_that_fits() -> Result<()> {
+    let (cgroup, meminfo) = (small_cgroup(50), Meminfo::create(SMALL_BYTES)?);
     let mut member = Member::new("m0")?;
-    member.program = program.into();
     member.directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))?;
     let start = |member: &mut Member| {
         member.spawn_command(&mut cgroup.wrap(&meminfo.wrap(&member.command())))?;
@@ -144,17 +145,6 @@ fn check_that_history_fits_in_lxc(program: &str, cgroup: usize) -> Result<()> {
     start(&mut member)?;
     ensure!(member.get("key")? == Some(value) && !member.log().contains(DOES_NOT_FIT));
     Ok(())
-}
-
-#[test]
-fn member_in_lxc_keeps_a_history_that_fits() -> Result<()> {
-    check_that_history_fits_in_lxc(KV_ETCD, 50)
-}
-
-#[test]
-fn etcd_in_lxc_keeps_a_history_that_fits() -> Result<()> {
-    testkit::require_etcd();
-    check_that_history_fits_in_lxc("etcd", 60)
 }
 
 #[test]
