@@ -65,8 +65,8 @@ impl Server {
     }
 
     /// Checks the clock, starts a check of the data directory and records the changes of the
-    /// warnings, once per [`DIRECTORY_PERIOD`]. They share a period, so that an idle node wakes only
-    /// once for all of them.
+    /// warnings, once per [`DIRECTORY_PERIOD`]. They share a period, so that an idle node wakes
+    /// only once for all of them.
     pub(super) fn check_health(&mut self, now: Instant, unix_time: Duration) {
         if now < self.housekeeping.check_directory_at {
             return;
@@ -95,8 +95,8 @@ impl Server {
     /// Logs a warning, once in each process, if a restore at `time` would lower the revision.
     ///
     /// A restore takes its revision from the clock that is furthest ahead. The check belongs to the
-    /// running node and not to the restore, so that it also covers a node that restarts, a node that
-    /// receives the data from the leader, and a clock that is corrected afterwards.
+    /// running node and not to the restore, so that it also covers a node that restarts, a node
+    /// that receives the data from the leader, and a clock that is corrected afterwards.
     fn check_clock(&mut self, time: SystemTime) {
         let revision = self.node.replica.state().revision();
         if !self.housekeeping.has_warned_of_clock

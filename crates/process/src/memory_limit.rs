@@ -2,12 +2,11 @@
 //!
 //! Container runtimes show their limit in different places, so the lowest of these counts:
 //!
-//! | Source | Shows |
-//! |---|---|
-//! | `sysinfo(2)` | The machine's memory |
-//! | `MemTotal` in `/proc/meminfo` | The limit of an LXC container, which replaces that file |
-//! | The limits of the process's cgroup and its ancestors | The limit of Docker, Kubernetes or systemd |
-//! | `hierarchical_memory_limit` in `memory.stat` | The limit that a cgroup of version 1 inherits, even from an ancestor that is not mounted |
+//! - The machine's memory.
+//! - `MemTotal` in `/proc/meminfo`, which LXC replaces in its containers.
+//! - The limits of the process's cgroup and its ancestors, which Docker and systemd set.
+//! - `hierarchical_memory_limit` in `memory.stat`: the limit that a cgroup of version 1 inherits,
+//!   even from an ancestor that is not mounted.
 //!
 //! In LXC, a process outside the container serves `/proc/meminfo`, so reading it can block. The
 //! event loop therefore reads only a [`MemoryLimit`], which another thread updates.

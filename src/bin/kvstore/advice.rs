@@ -28,9 +28,9 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
         (_, Some(OpenError::OtherNode { found, .. })) => format!("{error} or --id {found}"),
         (_, Some(OpenError::Damaged { .. })) => {
             format!(
-                "{error}. `kvstore restore` does that, with --up-to-damage if some data is lost. To \
-                 replace the node instead, run `kv_client --endpoints HOST:PORT member replace ID` \
-                 against another node, and start this one on an empty --data-dir with --join"
+                "{error}. `kvstore restore` does that, with --up-to-damage if some data is lost. \
+                 To replace the node instead, run `kv_client --endpoints HOST:PORT member replace \
+                 ID` against another node, and start this one on an empty --data-dir with --join"
             )
         }
         (_, Some(OpenError::OldFormat { .. })) => format!(

@@ -160,9 +160,9 @@ impl EventLog {
                         }
                     };
                     log::info!(
-                        "elected leader id={id} port={port} term={term} cause=\"{}\"{name}: serving \
-                         {committed:.1} ms after {since} (the election began at {noticed:.1} ms \
-                         and was won at {won:.1} ms)",
+                        "elected leader id={id} port={port} term={term} cause=\"{}\"{name}: \
+                         serving {committed:.1} ms after {since} (the election began at \
+                         {noticed:.1} ms and was won at {won:.1} ms)",
                         timeline.cause.as_str()
                     );
                 }

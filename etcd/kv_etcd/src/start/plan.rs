@@ -176,8 +176,9 @@ impl Start<'_> {
         // The node itself warns if a clock that is ahead has set the revision.
         if plan.min_revision > Revision(0) && revision <= state.revision() {
             log::warn!(
-                "the clocks are behind the snapshot's revision, so revisions and fencing tokens may \
-                 repeat. Unless you have used --bump-revision, correct the clocks and restore again"
+                "the clocks are behind the snapshot's revision, so revisions and fencing tokens \
+                 may repeat. Unless you have used --bump-revision, correct the clocks and restore \
+                 again"
             );
         }
         let member = configuration.member(local).expect("a plan lists the local member");
