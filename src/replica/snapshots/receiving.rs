@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_secs(30);
 const OFFER_TTL: Duration = Duration::from_secs(10);
 
 /// A snapshot above this percentage of the node's memory is ignored, because loading it would get
-/// the node killed. The largest `--max-data-bytes` that a node accepts stays below it.
+/// the node killed.
 const MAX_MEMORY_PERCENT: u64 = 75;
 
 /// The maximum number of queued chunks, equal to the number that a leader keeps in flight. Further

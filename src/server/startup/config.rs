@@ -315,7 +315,10 @@ impl ServerConfig {
                 .max_watches
                 .map_or(Budget::for_memory(memory_bytes).watches, |count| count as usize),
             memory: MemoryLimit::new(memory_bytes),
-            max_data_bytes: max_data_bytes(flags.max_data_bytes, memory_bytes)?,
+            max_data_bytes: match flags.max_data_bytes {
+                Some(bytes) => check_max_data_bytes(bytes, flags.max_memory_bytes)?,
+                None => default_max_data_bytes(memory_bytes),
+            },
             tls: flags.tls,
             insecure: flags.insecure,
             fsync: !flags.unsafe_no_fsync,
@@ -356,13 +359,18 @@ fn replacement_advice(id: NodeId, others: &str) -> String {
     )
 }
 
-fn max_data_bytes(flag: Option<u64>, memory_bytes: u64) -> Result<u64> {
-    let Some(bytes) = flag else { return Ok(default_max_data_bytes(memory_bytes)) };
-    let max = memory_bytes / 3 * 2;
+/// Checks the `bytes` of `--max-data-bytes` against `--max-memory-bytes`. A measured limit only leads
+/// to a warning, because it can fall between two starts of a node whose data still fits.
+fn check_max_data_bytes(bytes: u64, max_memory_bytes: Option<u64>) -> Result<u64> {
     ensure!(
-        (MIN_DATA_BYTES..=max).contains(&bytes),
-        "invalid --max-data-bytes {bytes}: it must be from {MIN_DATA_BYTES} to {max}, two thirds \
-         of this node's memory (see --max-memory-bytes)"
+        bytes >= MIN_DATA_BYTES,
+        "invalid --max-data-bytes {bytes}: it must be at least {MIN_DATA_BYTES}"
+    );
+    let max = max_memory_bytes.map_or(u64::MAX, |memory_bytes| memory_bytes / 3 * 2);
+    ensure!(
+        bytes <= max,
+        "invalid --max-data-bytes {bytes}: it must be at most {max}, two thirds of \
+         --max-memory-bytes"
     );
     Ok(bytes)
 }
@@ -588,12 +596,16 @@ mod tests {
         };
         assert_eq!([quota(1 << 30, None), quota(32 << 20, None)], [Ok(288 << 20), Ok(8 << 20)]);
         assert_eq!(quota(3 << 30, Some(2 << 30)), Ok(2 << 30));
-        for bytes in [0, 2048, (2 << 30) + 1] {
-            assert_fails(
-                quota(3 << 30, Some(bytes)),
-                &format!("{bytes}: it must be from 1048576 to 2147483648,"),
-            );
+        for bytes in [0, 2048] {
+            assert_fails(quota(3 << 30, Some(bytes)), "it must be at least 1048576");
         }
+        assert_fails(quota(3 << 30, Some((2 << 30) + 1)), "it must be at most 2147483648,");
+    }
+
+    #[test]
+    fn explicit_quota_wins_over_a_measured_memory_limit() {
+        let flags = Flags { max_data_bytes: Some(1 << 30), ..flags() };
+        assert_eq!(ServerConfig::check(flags, 256 << 20).unwrap().max_data_bytes, 1 << 30);
     }
 
     #[test]
