@@ -140,7 +140,8 @@ impl Credential {
     /// Reads a credential like [`read`](Self::read), with the role in `policy`.
     ///
     /// # Errors
-    /// Fails like `read`, and also if a [`Role::Node`] would reject its own certificate.
+    /// Fails like `read`, and also if a [`Role::Node`] would reject its own certificate both now
+    /// and later.
     pub fn open(files: &CredentialFiles, policy: Policy) -> Result<Self, CredentialError> {
         let certificate = match (&files.cert, &files.key) {
             (Some(cert), Some(key)) => Some(vec![cert.clone(), key.clone()]),
@@ -199,7 +200,7 @@ impl Credential {
             return Err(CredentialError("a server needs a certificate".to_owned()));
         }
         if role == Role::Node {
-            loaded.check_local().map_err(CredentialError)?;
+            loaded.check_local_eventually().map_err(CredentialError)?;
         }
         let current = Mutex::new(Arc::new(loaded));
         Ok(Self(Arc::new(Shared {
@@ -293,13 +294,28 @@ impl Credential {
     #[must_use]
     pub fn first_to_expire(&self) -> Option<Certificate> {
         let loaded = self.loaded();
-        let presented =
-            || loaded.certificate.iter().chain(&loaded.dialling).flat_map(|local| &local.chain);
         let cas = self.cas();
-        let issuers = presented().filter_map(|certificate| {
+        let issuers = loaded.presented().filter_map(|certificate| {
             cas.iter().filter(|ca| ca.subject == certificate.issuer).max_by_key(|ca| ca.expires)
         });
-        presented().chain(issuers).min_by_key(|certificate| certificate.expires).cloned()
+        loaded.presented().chain(issuers).min_by_key(|certificate| certificate.expires).cloned()
+    }
+
+    /// Returns a warning if a presented certificate is not valid yet by this machine's clock.
+    ///
+    /// That is no reason to exit. A machine often boots with an old time, and corrects it seconds
+    /// later.
+    #[must_use]
+    pub fn early_start_warning(&self) -> Option<String> {
+        let loaded = self.loaded();
+        let last = loaded.presented().max_by_key(|certificate| certificate.begins)?;
+        let seconds = last.begins.saturating_sub(unix_now());
+        (seconds > 0).then(|| {
+            format!(
+                "{last} is not valid yet, and connections may fail until it is: check the clocks. \
+                 By this machine's clock, it becomes valid in {seconds} s"
+            )
+        })
     }
 
     /// Returns the certificates in the CA file, omitting each CA for which the file also has a
@@ -365,17 +381,47 @@ impl Loaded {
         }
     }
 
-    /// Checks that another member with the same CAs would accept this member's certificates. It
-    /// checks nothing for a client or a gateway, whose certificates may come from a CA that only
-    /// their peers trust.
-    pub(super) fn check_local(&self) -> Result<(), String> {
+    /// Returns the certificates that this process presents on either side, with their intermediate
+    /// CAs.
+    fn presented(&self) -> impl Iterator<Item = &Certificate> {
+        self.certificate.iter().chain(&self.dialling).flat_map(|local| &local.chain)
+    }
+
+    /// Checks that the certificate of `part` is valid at `now`, in seconds since 1970. Checks
+    /// nothing for the other parts.
+    pub(super) fn check_validity(&self, part: Part, now: i64) -> Result<(), String> {
+        let local = match part {
+            Part::Certificate => self.certificate.as_deref(),
+            Part::DiallingCertificate => self.dialling.as_deref(),
+            Part::Cas | Part::Revocations => None,
+        };
+        let Some(leaf) = local.map(LocalCertificate::leaf) else { return Ok(()) };
+        leaf.validity_error(now).map_or(Ok(()), |why| Err(format!("{leaf} {why}")))
+    }
+
+    /// Like [`check_local`](Self::check_local), but also succeeds if the check will succeed once a
+    /// certificate or a CA has become valid.
+    fn check_local_eventually(&self) -> Result<(), String> {
+        let leaves = self.certificate.iter().chain(&self.dialling).map(|local| local.leaf());
+        let first = leaves.map(|leaf| leaf.begins).fold(unix_now(), i64::max);
+        let cas = self.verifier.cas.newest().map(|ca| &ca.certificate);
+        let mut later = self.presented().chain(cas).map(|it| it.begins).filter(|at| *at > first);
+        match self.check_local(first) {
+            Err(_) if later.any(|at| self.check_local(at).is_ok()) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Checks that another member with the same CAs would accept this member's certificates at
+    /// `time`, in seconds since 1970. It checks nothing for a client or a gateway, whose
+    /// certificates may come from a CA that only their peers trust.
+    pub(super) fn check_local(&self, time: i64) -> Result<(), String> {
         if matches!(self.verifier.policy.role, Role::Client | Role::Gateway) {
             return Ok(());
         }
         for side in [Side::Server, Side::Client] {
             if let Some(local) = self.presented_by(side) {
-                let result =
-                    self.verifier.cas.verify(side, local.leaf(), &local.chain[1..], unix_now());
+                let result = self.verifier.cas.verify(side, local.leaf(), &local.chain[1..], time);
                 result.map_err(|why| {
                     format!("the other members would reject this one, because {}", why.message)
                 })?;

@@ -23,7 +23,7 @@ impl LocalCertificate {
     ///
     /// # Errors
     /// Returns the reason if a file is damaged, the key does not match or has an unsupported type,
-    /// or the certificate is not for `side` or is not valid now.
+    /// or the certificate is not for `side` or has expired. Its validity may begin in the future.
     pub(super) fn parse(side: Side, certificates: &[u8], key: &[u8]) -> Result<Self, String> {
         let chain = pem::certificates(certificates)
             .map_err(|why| format!("the certificate file: {why}"))?;
@@ -46,7 +46,7 @@ impl LocalCertificate {
                 "the private key does not match {leaf}, which is the first in its file"
             ));
         }
-        trust::check_leaf(side, leaf, unix_now()).map_err(|why| why.message)?;
+        trust::check_leaf(side, leaf, unix_now().max(leaf.begins)).map_err(|why| why.message)?;
         let presented = chain.iter().map(|certificate| certificate.der.clone()).collect();
         Ok(Self { chain, key: Arc::new(CertifiedKey::new(presented, key).into()) })
     }

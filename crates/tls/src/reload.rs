@@ -75,10 +75,13 @@ impl Source {
         let contents = contents?;
         let mut next = current.clone();
         next.set(self.part, &contents).map_err(|why| format!("{self:?}: {why}"))?;
+        // Keep the current certificate until the new one is valid. Each further reload checks again.
+        let now = unix_now();
+        next.check_validity(self.part, now).map_err(|why| format!("{self:?}: {why}"))?;
         // Reject a change after which the members would not accept this node's own certificate. A
         // wrong file that reaches all members would otherwise stop a healthy cluster.
-        if current.check_local().is_ok() {
-            next.check_local().map_err(|why| format!("{self:?}: {why}"))?;
+        if current.check_local(now).is_ok() {
+            next.check_local(now).map_err(|why| format!("{self:?}: {why}"))?;
         }
         self.in_force = Ok(contents);
         self.found = None;

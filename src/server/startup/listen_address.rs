@@ -60,6 +60,9 @@ fn encryption(config: &ServerConfig) -> Result<Encryption, StartError> {
     };
     let Some(credential) = credential else { return Ok(Encryption::default()) };
     credential.log_cas();
+    if let Some(warning) = credential.early_start_warning() {
+        log::warn!("{warning}");
+    }
     Ok(Encryption::new(credential))
 }
 

@@ -238,6 +238,38 @@ fn member_keeps_its_files_if_the_new_ones_are_unusable_or_would_cut_it_off() {
 }
 
 #[test]
+fn certificate_that_is_not_valid_yet_is_loaded_at_the_start_but_not_by_a_reload() {
+    let ca = TestCa::new();
+    let early =
+        ca.issue_with("node", &[HOST], |params| params.not_before = date_time_ymd(2097, 1, 1));
+    let valid = ca.issue("node", &[HOST]);
+    for role in [Role::Client, Role::Gateway, Role::Peer, Role::Node] {
+        let files = OnDisk::new(role, &ca, &early);
+        assert!(files.credential.early_start_warning().unwrap().contains("is not valid yet"));
+        assert_eq!(files.replace("pem", &valid), "");
+        assert_eq!(files.credential.early_start_warning(), None);
+        assert!(files.replace("pem", &early).contains("is not valid before 2097-01-01"));
+        assert_eq!(files.credential.certificate().unwrap().serial, serial(&valid));
+    }
+}
+
+#[test]
+fn node_starts_before_its_cas_are_valid_only_if_they_will_accept_it() {
+    let begin_later =
+        |params: &mut CertificateParams| params.not_before = date_time_ymd(2090, 1, 1);
+    let start = |ca: &TestCa, pem: &str| {
+        let policy = Policy { role: Role::Node, ..Policy::default() };
+        Credential::parse(Some(&ca.pem()), Some((pem, pem)), policy)
+    };
+    let (current, early) = (TestCa::new(), TestCa::with(begin_later));
+    start(&early, &early.issue("node", &[HOST])).unwrap();
+    let issuing = intermediate(&current, "issuing", begin_later);
+    start(&current, &(issuing.issue("node", &[HOST]) + &issuing.pem())).unwrap();
+    let error = start(&current, &TestCa::new().issue_with("node", &[HOST], begin_later));
+    assert!(error.unwrap_err().to_string().contains("untrusted CA"));
+}
+
+#[test]
 fn revocation_applies_in_both_directions_and_no_damaged_file_undoes_or_delays_it() {
     let ca = TestCa::new();
     let issuing = intermediate(&ca, "issuing", |_| {});

@@ -30,6 +30,14 @@ pub struct Config {
 }
 
 impl Config {
+    /// Warns of each of the gateway's certificates that is not valid yet.
+    pub(super) fn log_early_certificates(&self) {
+        let credentials = self.listen_tls.iter().chain(&self.service.tls);
+        for warning in credentials.filter_map(Credential::early_start_warning) {
+            log::warn!("{warning}");
+        }
+    }
+
     /// Logs which callers are accepted, and warns of each way to get in without authentication.
     pub(super) fn log_exposure(&self) {
         if let Some(tls) = &self.listen_tls {

@@ -143,6 +143,7 @@ impl Server {
         let mut signals = Signals::new([SIGTERM, SIGINT]).context("cannot handle signals")?;
         registry.register(&mut signals, SIGNALS, Interest::READABLE)?;
         config.log_exposure();
+        config.log_early_certificates();
 
         let now = setup.clock.now();
         let service = Service::new(config.service, setup.registration()?, rand::random(), now)?;
