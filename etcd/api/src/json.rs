@@ -1,17 +1,31 @@
 //! The JSON form of protobuf fields, as etcd reads and writes it.
 //!
 //! Output has bytes in padded base64, 64-bit numbers as strings and enums by name, and omits every
-//! default. Input also accepts plain numbers, enums by number, either base64 alphabet, and `null`
-//! for the default.
+//! default. Input also accepts plain numbers, whole numbers that are written like `5.0` or `5e3`,
+//! enums by number, and `null` for the default. Base64 may use either alphabet, and may have line
+//! breaks.
 
 use std::fmt;
 use std::marker::PhantomData;
+use std::str::FromStr;
 
-use base64::Engine;
-use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::{GeneralPurpose, GeneralPurposeConfig, NO_PAD, STANDARD};
+use base64::{Engine, alphabet};
 use bytes::Bytes;
 use serde::de::{self, DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+/// Reads base64 whose padding has been removed. Like Go, it ignores the unused bits of the last
+/// character.
+const LENIENT: GeneralPurposeConfig = NO_PAD.with_decode_allow_trailing_bits(true);
+/// The decoders for the two alphabets of base64.
+static BASE64_DECODERS: [GeneralPurpose; 2] = [
+    GeneralPurpose::new(&alphabet::STANDARD, LENIENT),
+    GeneralPurpose::new(&alphabet::URL_SAFE, LENIENT),
+];
+/// The limit on a number with a fraction or an exponent. Such a number is read as an `f64`, which
+/// could turn a larger one, such as a lease id, into a different integer.
+const MAX_FLOAT: f64 = 1e15;
 
 /// Declares messages, with the derives and attributes that they all share.
 ///
@@ -168,8 +182,7 @@ macro_rules! quoted_integer {
 
         impl ReadField for $type {
             fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
-                let parse = |text: &str| text.parse().ok();
-                input.deserialize_any(Scalar { expected: $expected, parse })
+                input.deserialize_any(Scalar { expected: $expected, parse: parse_integer })
             }
         }
     };
@@ -177,6 +190,21 @@ macro_rules! quoted_integer {
 
 quoted_integer!(i64, "a 64-bit integer");
 quoted_integer!(u64, "an unsigned 64-bit integer");
+
+/// Parses an integer, which may also be written like `5.0` or `5e3`.
+fn parse_integer<T: FromStr + TryFrom<i64>>(text: &str) -> Option<T> {
+    text.parse().ok().or_else(|| {
+        let number = text.parse::<f64>().ok()?;
+        let is_exact = number.fract() == 0.0 && number.abs() < MAX_FLOAT;
+        is_exact.then_some(number as i64)?.try_into().ok()
+    })
+}
+
+/// Decodes base64 in either alphabet, with or without padding.
+fn decode_base64(text: &str) -> Option<Bytes> {
+    let text = text.trim_end_matches('=');
+    BASE64_DECODERS.iter().find_map(|decoder| decoder.decode(text).ok()).map(Bytes::from)
+}
 
 impl WriteField for Bytes {
     fn write<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -187,9 +215,8 @@ impl WriteField for Bytes {
 impl ReadField for Bytes {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         let parse = |text: &str| {
-            let text = text.trim_end_matches('=');
-            let bytes = STANDARD_NO_PAD.decode(text).or_else(|_| URL_SAFE_NO_PAD.decode(text));
-            bytes.ok().map(Bytes::from)
+            // The program `base64` breaks its output into lines. Other text needs no copy.
+            decode_base64(text).or_else(|| decode_base64(&text.replace(['\r', '\n'], "")))
         };
         input.deserialize_str(Scalar { expected: "base64", parse })
     }
@@ -229,7 +256,7 @@ struct Borrowed<'a, T: WriteField>(#[serde(serialize_with = "T::write")] &'a T);
 #[serde(transparent)]
 struct Owned<T: ReadField>(#[serde(deserialize_with = "T::read")] T);
 
-/// Reads a string, or an integer as if it were in quotes.
+/// Reads a string, or a number as if it were in quotes.
 struct Scalar<T> {
     expected: &'static str,
     parse: fn(&str) -> Option<T>,
@@ -249,6 +276,11 @@ impl<T> Visitor<'_> for Scalar<T> {
 
     fn visit_i64<E: de::Error>(self, number: i64) -> Result<T, E> {
         self.visit_str(&number.to_string())
+    }
+
+    fn visit_f64<E: de::Error>(self, number: f64) -> Result<T, E> {
+        // Keep an exponent, so that a number that was rounded is not taken for an exact integer.
+        self.visit_str(&format!("{number:e}"))
     }
 
     fn visit_u64<E: de::Error>(self, number: u64) -> Result<T, E> {
@@ -278,7 +310,7 @@ impl<E: Enumeration> ReadField for Named<E> {
     fn read<'de, D: Deserializer<'de>>(input: D) -> Result<Self, D::Error> {
         let parse = |text: &str| {
             let known = E::NAMES.iter().find(|(_, name)| *name == text).map(|(number, _)| *number);
-            known.or_else(|| text.parse().ok()).map(|number| Self(number, PhantomData))
+            known.or_else(|| parse_integer(text)).map(|number| Self(number, PhantomData))
         };
         input.deserialize_any(Scalar { expected: "the name or number of an enum value", parse })
     }

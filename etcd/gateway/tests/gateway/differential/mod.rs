@@ -10,6 +10,7 @@ mod large;
 mod locks;
 mod rules;
 mod server;
+mod spellings;
 mod users;
 mod watches;
 

@@ -55,7 +55,7 @@ impl Server {
     }
 
     /// Returns the HTTP status and the body.
-    fn post(&mut self, path: &str, body: &str) -> Result<(u16, Vec<u8>)> {
+    pub(super) fn post(&mut self, path: &str, body: &str) -> Result<(u16, Vec<u8>)> {
         let head = format!(
             "POST /v3/{path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {}",
             body.len()
