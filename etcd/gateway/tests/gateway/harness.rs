@@ -219,8 +219,7 @@ impl Etcd {
         command.arg("--data-dir").arg(self.data(member));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-        command
-            .args(&self.command[1..])
+        etcd_testkit::use_several_loops(command.args(&self.command[1..]))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());

@@ -128,7 +128,7 @@ impl Member {
     pub(crate) fn spawn_command(&mut self, command: &mut Command) -> Result<()> {
         ensure!(self.process.is_none(), "{} is already running", self.name);
         let log = File::create(self.directory.path().join("log"))?;
-        command
+        etcd_testkit::use_several_loops(command)
             .current_dir(&self.directory)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)

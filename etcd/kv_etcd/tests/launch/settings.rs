@@ -81,6 +81,14 @@ fn a_file_configures_the_member_and_its_log() -> Result<()> {
 }
 
 #[test]
+fn members_in_these_tests_run_several_loops_on_any_machine() -> Result<()> {
+    let mut member = Member::new("m")?;
+    member.start()?;
+    let loops = std::env::var("ETCD_GATEWAY_LOOPS").unwrap_or_else(|_| "3".to_owned());
+    member.wait_for_log(&format!("--gateway-loops={loops}")).map(drop)
+}
+
+#[test]
 fn limits_are_enforced() -> Result<()> {
     let mut member = Member::new("m")?;
     member.add_options(&["--max-request-bytes=40000", "--quota-backend-bytes=53248"]).start()?;
