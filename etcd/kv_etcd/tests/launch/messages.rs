@@ -1,8 +1,10 @@
 //! Tests what the operator and the clients of a member read when something fails.
 
 use std::fs;
+use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::process::Command;
+use std::thread;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::MemberRemoveRequest;
@@ -47,6 +49,21 @@ fn unusable_peer_address_is_reported_with_the_flag_of_etcd() -> Result<()> {
     let log = member.add_options(&["--listen-peer-urls=http://192.0.2.1:2380"]).fail_to_start()?;
     assert!(log.contains("--listen-peer-urls: cannot listen on 192.0.2.1:2380"), "{log}");
     check_advice(&log)
+}
+
+#[test]
+fn http_proxy_at_a_peer_address_is_named_as_a_possible_cause() -> Result<()> {
+    let mut members = new_cluster(2, |_| Ok(()))?;
+    let proxy = TcpListener::bind(("127.0.0.1", members[1].peer_port.number()))?;
+    thread::spawn(move || {
+        for mut stream in proxy.incoming().map_while(Result::ok) {
+            _ = stream.write_all(b"HTTP/1.1 400 Bad request\r\nConnection: close\r\n\r\n");
+            _ = stream.read_to_end(&mut Vec::new());
+        }
+    });
+    let log = members[0].fail_to_start()?;
+    assert!(log.contains("If it is an HTTP proxy, use a TCP proxy"), "{log}");
+    Ok(())
 }
 
 #[test]

@@ -14,9 +14,10 @@ pub(super) fn decide(local: &Local, survey: &Survey) -> Decision {
     let Local { report, advice, plan, .. } = local;
     if let Some((address, _)) = survey.find_failure(is_http) {
         return Decision::Fail(format!(
-            "etcd or another HTTP server is running at the peer address {address}. A cluster \
-             cannot be converted one member at a time: stop etcd on all members, then start \
-             kvstore on all"
+            "etcd or another HTTP server is running at the peer address {address}. If it is an \
+             HTTP proxy, use a TCP proxy instead, because the peer port does not speak HTTP and \
+             serves no clients. If it is etcd, stop it on all members and then start kvstore on \
+             all, because a cluster cannot be converted one member at a time"
         ));
     }
     if let Some(other) = find_cluster(local, survey) {
