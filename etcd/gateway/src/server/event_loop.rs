@@ -22,7 +22,7 @@ use super::connections::Connections;
 use super::loops::Loops;
 use super::meter::Meter;
 use super::protocol::{Event, Shared};
-use super::{Page, pages};
+use super::{Check, Page, pages};
 use crate::call::{CallKey, Input, Output};
 use crate::service::{Service, ServiceConditions};
 
@@ -307,15 +307,24 @@ impl EventLoop {
         {
             return pages::unhealthy(reason);
         }
-        if page == Page::Health && self.service.is_corrupt(now) {
-            return pages::unhealthy("ALARM CORRUPT");
+        page.render(
+            |check| self.passes(check, now),
+            || self.metrics_page.get_or_init(|| self.metrics(now).into()).clone(),
+        )
+    }
+
+    fn passes(&self, check: Check, now: Instant) -> bool {
+        match check {
+            Check::Running => true,
+            Check::SerializableRead => self.is_ready() || self.service.serves_local_reads(),
+            // Report "not ready" while the node only relays calls to another node. It has no vote
+            // then, so a rolling restart must not go on to the next node.
+            Check::LinearizableRead => {
+                self.is_ready() && !self.loops.node.as_ref().is_some_and(|node| node.is_relaying())
+            }
+            Check::DataCorruption => !self.service.is_corrupt(now),
+            Check::NonLearner => self.service.is_learner() == Some(false),
         }
-        // Report "not ready" while the node only relays calls to another node. It has no vote then,
-        // so a rolling restart must not go on to the next node.
-        let is_relaying = self.loops.node.as_ref().is_some_and(|node| node.is_relaying());
-        page.render(self.is_ready() && !is_relaying, || {
-            self.metrics_page.get_or_init(|| self.metrics(now).into()).clone()
-        })
     }
 
     /// Returns the `/metrics` page.

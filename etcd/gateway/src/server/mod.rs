@@ -59,7 +59,7 @@ pub use self::listener::{Endpoint, ListenAddress, Security};
 use self::loops::{FIRST, Loops};
 pub use self::metrics::CallMetrics;
 use self::node_connections::NodeConnections;
-pub use self::pages::Page;
+pub use self::pages::{Check, Page};
 use self::probes::Probes;
 use self::protocol::Shared;
 use crate::service::{Service, Sibling};

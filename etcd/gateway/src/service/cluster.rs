@@ -387,6 +387,10 @@ impl Cluster {
             (_, &Probe::Running(probe)) if probe.id == id => self.on_warnings(now, probe, result),
             _ => return false,
         }
+        if let Ok(Completion { value: ResponseBody::Members(list), .. }) = result {
+            let learners = list.records().filter(|record| record.role == MemberRole::Reader);
+            self.known().learners = Some(learners.map(|record| record.id).collect());
+        }
         true
     }
 

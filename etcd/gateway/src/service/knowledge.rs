@@ -39,6 +39,8 @@ pub(super) struct Knowledge {
     pub(super) cluster: Option<(ClusterId, String)>,
     /// All members, at the last probe that has listed them.
     pub(super) members: Arc<[MemberAddress]>,
+    /// The learners at the last probe that has listed the members, or `None` before the first.
+    pub(super) learners: Option<Vec<NodeId>>,
     /// The size of the data and the quota at the last successful probe. Both are 0 before the
     /// first.
     pub(super) quota: QuotaStatus,
@@ -81,6 +83,16 @@ impl Knowledge {
     /// it has found no leader in time, or there is no local node.
     pub(super) fn has_started(&self, now: Instant) -> bool {
         !matches!(self.local_node, LocalNode::CatchingUp(wait_until) if now < wait_until)
+    }
+
+    /// Returns whether the local node, or else any node, has caught up with a leader. It can serve
+    /// serializable reads from then on.
+    pub(super) fn has_served(&self) -> bool {
+        match self.local_node {
+            LocalNode::Absent => self.availability.last_success.is_some(),
+            LocalNode::CatchingUp(_) => false,
+            LocalNode::Serving => true,
+        }
     }
 
     /// Records a response. `is_for_leader` says whether only a leader serves its request.

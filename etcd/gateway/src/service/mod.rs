@@ -498,6 +498,18 @@ impl Service {
         self.cluster.is_ready(now) && !self.is_shutting_down
     }
 
+    /// Returns whether serializable reads can succeed, even if the cluster has no leader now.
+    pub fn serves_local_reads(&self) -> bool {
+        self.cluster.known().has_served() && !self.is_shutting_down
+    }
+
+    /// Returns whether the member that the gateway claims to be is a learner, or `None` until a
+    /// leader has listed the members.
+    pub fn is_learner(&self) -> Option<bool> {
+        let known = self.cluster.known();
+        Some(known.learners.as_ref()?.contains(&known.header.member))
+    }
+
     /// Returns the conditions at `now`.
     pub fn conditions(&self, now: Instant) -> ServiceConditions {
         let known = self.cluster.known();

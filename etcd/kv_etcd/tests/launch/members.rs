@@ -18,7 +18,9 @@ use rustix::process::Signal;
 use testkit::setup::{ProcessOutput, eventually, run};
 use testkit::slow_disks::SlowDisks;
 
-use crate::harness::{Ca, Member, initial_cluster, leader, new_cluster, running, start_all};
+use crate::harness::{
+    Ca, Member, http_get, initial_cluster, leader, new_cluster, running, start_all,
+};
 use crate::start::wait_until_stored;
 use crate::users::{add_user, set_root_password};
 
@@ -136,6 +138,23 @@ fn learner_is_added_started_and_promoted() -> Result<()> {
     call(first, &transfer)?;
     assert_eq!(call(&new, &StatusRequest {})?.leader, id);
     Ok(())
+}
+
+#[test]
+fn learner_is_ready_but_fails_the_check_non_learner_until_its_promotion() -> Result<()> {
+    let members = running(1)?;
+    let mut new = Member::new("new")?;
+    let id = add(&members[0], &new.peer_url(), true)?;
+    joining(&mut new, &members).start()?;
+    let await_status = |member: &Member, path: &str, status: u16| {
+        let get = || http_get(member.client_port.number(), path).ok();
+        eventually(path, || get().filter(|(found, _)| *found == status).map(drop))
+    };
+    await_status(&members[0], "/readyz/non_learner", 200)?;
+    await_status(&new, "/readyz", 200)?;
+    assert_eq!(http_get(new.client_port.number(), "/readyz/non_learner")?.0, 503);
+    promote(&members[0], id)?;
+    await_status(&new, "/readyz/non_learner", 200)
 }
 
 #[test]

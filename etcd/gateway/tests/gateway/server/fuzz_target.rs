@@ -81,7 +81,7 @@ impl CheckingService {
                 match event {
                     Event::Call(call, input) => self.on_input(call, input),
                     Event::Page(page) => {
-                        self.protocol.send_page(page.render(true, Default::default))
+                        self.protocol.send_page(page.render(|_| true, Default::default))
                     }
                 }
             }

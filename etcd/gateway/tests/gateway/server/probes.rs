@@ -64,12 +64,18 @@ fn readiness_follows_the_cluster_and_the_shutdown_and_liveness_does_not() -> Res
         );
         assert_eq!(client.call(&HealthCheckRequest::default())?.status, status as i32);
         let (code, has_leader) = if status == Serving { (200, 1) } else { (503, 0) };
-        for path in ["/readyz", "/health", "/health?serializable=false"] {
+        for path in
+            ["/readyz", "/readyz/linearizable_read", "/health", "/health?serializable=false"]
+        {
             assert!(get(&port, path)?.starts_with(&format!("HTTP/1.1 {code} ")), "{path}");
         }
         assert!(get(&port, "/health")?.ends_with(health));
         // These are kubeadm's liveness probes. A restart would not bring a leader back.
         for path in ["/livez", "/health?exclude=NOSPACE&serializable=true"] {
+            assert!(get(&port, path)?.starts_with("HTTP/1.1 200 "), "{path}");
+        }
+        // These checks need no leader.
+        for path in ["/readyz/serializable_read", "/readyz?exclude=linearizable_read"] {
             assert!(get(&port, path)?.starts_with("HTTP/1.1 200 "), "{path}");
         }
         let metrics = get(&port, "/metrics")?;
