@@ -46,7 +46,7 @@ pub use names::{Resolver, resolve};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use stream::{Stream, tls_error};
 pub use tcp::{
-    HTTP_LISTENER, LISTENER, Port, TcpDriver, TcpSocket, finish_connect, readiness,
+    HTTP_LISTENER, LISTENER, Port, PortOptions, TcpDriver, TcpSocket, finish_connect, readiness,
     reserve_descriptors,
 };
 

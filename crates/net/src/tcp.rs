@@ -60,6 +60,15 @@ pub struct TcpDriver {
 #[derive(Debug)]
 pub struct Port(socket2::Socket);
 
+/// The socket options of a [`Port`]. The default leaves them as the operating system sets them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PortOptions {
+    /// Whether `[::]` includes IPv4, even if the system's default is that it does not.
+    pub dual_stack: bool,
+    /// Whether to set `SO_REUSEPORT`, which lets other sockets with that option bind the same port.
+    pub reuse_port: bool,
+}
+
 impl Port {
     /// Binds to `address` and starts listening.
     ///
@@ -67,7 +76,21 @@ impl Port {
     /// Fails if the address is in use (`AddrInUse`), is not local (`AddrNotAvailable`), or is not
     /// permitted (`PermissionDenied`).
     pub fn take(address: SocketAddr) -> io::Result<Self> {
+        Self::take_with(address, PortOptions::default())
+    }
+
+    /// Like [`take`](Self::take), but sets `options` first.
+    ///
+    /// # Errors
+    /// Fails like `take`.
+    pub fn take_with(address: SocketAddr, options: PortOptions) -> io::Result<Self> {
         let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        if options.dual_stack && address.is_ipv6() {
+            socket.set_only_v6(false)?;
+        }
+        if options.reuse_port {
+            socket.set_reuse_port(true)?;
+        }
         socket.set_nonblocking(true)?;
         // Let a restarted node bind its port while old connections are still in TIME-WAIT.
         socket.set_reuse_address(true)?;

@@ -114,6 +114,7 @@ impl Status {
         MEMBER_NOT_LEARNER = FAILED_PRECONDITION, "can only promote a learner member";
         LEARNER_NOT_READY = FAILED_PRECONDITION,
             "can only promote a learner member which is in sync with leader";
+        TOO_MANY_LEARNERS = FAILED_PRECONDITION, "too many learner members in cluster";
         NOT_ENOUGH_STARTED = FAILED_PRECONDITION,
             "re-configuration failed due to not enough started members";
         UNHEALTHY = UNAVAILABLE, "unhealthy cluster";

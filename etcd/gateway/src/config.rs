@@ -9,7 +9,7 @@ use clap::{Args, value_parser};
 use jiff::SignedDuration;
 use kvstore_cli::{DialFlags, ENDPOINTS_VARIABLE, ListenFlags, Nodes, find_nodes};
 use kvstore_core::wire::MAX_REQUEST_BYTES;
-use kvstore_net::{self as net, ListenerKind};
+use kvstore_net::{self as net, ListenerKind, PortOptions};
 use kvstore_process::memory_limit;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
@@ -64,6 +64,16 @@ pub struct Flags {
     #[arg(long, alias = "experimental-watch-progress-notify-interval", value_name = "DURATION")]
     #[arg(value_parser = progress_interval, help_heading = "Serving clients")]
     watch_progress_notify_interval: Option<Duration>,
+    /// Ping an HTTP/2 connection on which nothing has arrived for this long, at least 1s. Keep it
+    /// below the idle timeout of a proxy. 0 pings none [default: 2h]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(help_heading = "Serving clients")]
+    grpc_keepalive_interval: Option<Duration>,
+    /// Close a connection if nothing arrives and no output is sent for this long after a ping, at
+    /// least 1s. 0 pings none [default: 20s]
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(help_heading = "Serving clients")]
+    grpc_keepalive_timeout: Option<Duration>,
     /// The most compares in a transaction, and operations in each of its branches, from 2. The
     /// nodes accept 12288 in total [default: 128]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(2..))]
@@ -136,6 +146,8 @@ impl Flags {
             max_write_bytes: max_request_bytes.map_or(default.max_write_bytes, |max| max as usize),
             progress_interval: watch_progress_notify_interval.unwrap_or(default.progress_interval),
             slow_call: Duration::from_millis(self.slow_call_ms.into()),
+            ping_interval: self.grpc_keepalive_interval.unwrap_or(default.ping_interval),
+            ping_timeout: self.grpc_keepalive_timeout.unwrap_or(default.ping_timeout),
         };
         let limits = Limits::for_memory(self.max_memory_bytes, tuning.max_write_bytes)
             .for_loops(self.loops.into())
@@ -153,6 +165,7 @@ impl Flags {
         let listen = Endpoint { address, kind: ListenerKind::Main, security, option: "--listen" };
         Ok(Config {
             listen: [listen].into_iter().chain(http).collect(),
+            port_options: PortOptions::default(),
             listen_tls: self.listen_tls.open(Role::Gateway, Vec::new()).map_err(unavailable)?,
             hosts,
             max_streams: None,
@@ -185,13 +198,17 @@ impl Flags {
     }
 }
 
+/// Parses a duration with a unit, or `0`.
+fn duration(text: &str) -> Result<Duration, &'static str> {
+    let signed = if text == "0" { Some(SignedDuration::ZERO) } else { text.parse().ok() };
+    signed.and_then(|it| it.try_into().ok()).ok_or("expected a duration, such as 30s or 2h")
+}
+
 /// Parses the value of `--watch-progress-notify-interval`. etcd has the same minimum.
 fn progress_interval(text: &str) -> Result<Duration, &'static str> {
-    let allowed = SignedDuration::from_millis(100)..=SignedDuration::from_hours(24);
-    let interval = text.parse().ok().filter(|interval| allowed.contains(interval));
-    interval
-        .map(SignedDuration::unsigned_abs)
-        .ok_or("expected a duration from 100ms to 24h, such as 5s or 10m")
+    let allowed = Duration::from_millis(100)..=Duration::from_hours(24);
+    let interval = duration(text).ok().filter(|interval| allowed.contains(interval));
+    interval.ok_or("expected a duration from 100ms to 24h, such as 5s or 10m")
 }
 
 /// Checks the value of `--http`. As on a node, the host is required.

@@ -1,6 +1,7 @@
 //! Turns the settings into the configurations of the node and the gateway.
 
-use std::net::UdpSocket;
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,9 +17,10 @@ use kvstore::server::config::{DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SE
 use kvstore::server::conn::ListenerRole;
 use kvstore_cli::ListenFlags;
 use kvstore_core::types::NodeId;
-use kvstore_net::ListenerKind;
+use kvstore_net::{ListenerKind, PortOptions};
 use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_tls::{Credential, Policy, Role};
+use socket2::{Domain, Socket, Type};
 
 use super::relay::Relay;
 use super::settings::Settings;
@@ -28,10 +30,17 @@ use super::{contact, local_node, peer_tls};
 /// [`start::open`](super::start::open) completes it with what depends on the data directory: the
 /// id, the advertised address and the peers.
 pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConfig> {
+    let mut addresses = Vec::new();
+    for address in settings.listen_peer_urls.iter().map(listen_address) {
+        if !addresses.contains(&address) {
+            addresses.push(address);
+        }
+    }
     Ok(ServerConfig {
         node: NodeId::MIN,
-        listen: listen_address(&settings.listen_peer_urls[0]),
-        also_listen: settings.listen_peer_urls[1..].iter().map(listen_address).collect(),
+        listen: addresses.remove(0),
+        also_listen: addresses,
+        port_options: port_options(settings),
         role: ListenerRole::Peers,
         advertise: settings.advertise_peer_urls[0].address(),
         contact_of: Some(contact::of_member),
@@ -80,6 +89,7 @@ pub(super) fn gateway(settings: &Settings, relay: Relay) -> Result<Config> {
     Ok(Config {
         listen_tls,
         listen: endpoints(settings)?,
+        port_options: port_options(settings),
         hosts: settings.hosts.clone(),
         max_streams: settings.max_streams,
         service: ServiceConfig {
@@ -114,12 +124,14 @@ fn local_member(settings: &Settings) -> LocalMember {
             .map(|(name, urls)| describe(name, urls, &[]))
             .collect(),
         has_peer_tls: settings.listen_peer_urls[0].is_https(),
+        max_learners: settings.max_learners,
         history_age_ms: settings.history_age_ms,
         history_revisions: settings.history_revisions,
     }
 }
 
-/// Resolves the client and metrics URLs. Client URLs with the same address share one endpoint.
+/// Resolves the client and metrics URLs. Client URLs with the same address share one endpoint, and
+/// so do metrics URLs with the same address and scheme.
 fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
     let mut endpoints: Vec<Endpoint> = Vec::new();
     for (option, urls, kind) in [
@@ -135,10 +147,10 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
             let security = if url.is_https() { Security::Tls } else { Security::Plain };
             // A metrics URL never shares an endpoint with a client URL. If it were plain text, that
             // would open a client port that is meant to require certificates.
-            match endpoints
-                .iter_mut()
-                .find(|other| other.address == address && kind == ListenerKind::Main)
-            {
+            let can_share = |other: &Endpoint| {
+                other.kind == kind && (kind == ListenerKind::Main || other.security == security)
+            };
+            match endpoints.iter_mut().find(|other| other.address == address && can_share(other)) {
                 Some(other) if other.security != security => other.security = Security::Either,
                 Some(_) => {}
                 None => endpoints.push(Endpoint { address, kind, security, option }),
@@ -148,15 +160,27 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
     Ok(endpoints)
 }
 
-/// Returns the `HOST:PORT` to bind for `url`. As in every Go program, `0.0.0.0` includes IPv6 if
-/// the system allows that. Manifests rely on it in clusters that have only IPv6.
+/// Returns the `HOST:PORT` to bind for `url`. As in every Go program, both `0.0.0.0` and `[::]` mean
+/// both IP versions, or IPv4 on a system without IPv6. Manifests rely on that to work in any
+/// cluster.
 fn listen_address(url: &Url) -> String {
-    match url.address().strip_prefix("0.0.0.0:") {
-        // Test whether the system has dual-stack sockets: only a socket that serves both IPv4 and
-        // IPv6 can bind an IPv4-mapped address.
-        Some(port) if UdpSocket::bind("[::ffff:0.0.0.0]:0").is_ok() => format!("[::]:{port}"),
+    match url.host() {
+        "0.0.0.0" | "::" if check_dual_stack().is_ok() => format!("[::]:{}", url.port()),
+        "::" => format!("0.0.0.0:{}", url.port()),
         _ => url.address(),
     }
+}
+
+/// Checks that the system has sockets that serve both IPv4 and IPv6. Only those can bind an
+/// IPv4-mapped address.
+fn check_dual_stack() -> io::Result<()> {
+    let socket = Socket::new(Domain::IPV6, Type::STREAM, None)?;
+    socket.set_only_v6(false)?;
+    socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED.to_ipv6_mapped(), 0)).into())
+}
+
+fn port_options(settings: &Settings) -> PortOptions {
+    PortOptions { dual_stack: true, reuse_port: settings.reuse_port }
 }
 
 fn listener_tls(settings: &Settings) -> Result<Option<Credential>> {

@@ -11,6 +11,7 @@ use kvstore_cli::ListenFlags;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{ClusterId, NodeId};
 use kvstore_core::wire::MAX_MEMBERS;
+use kvstore_net::PortOptions;
 use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
@@ -143,6 +144,8 @@ pub struct ServerConfig {
     pub listen: String,
     /// Further `HOST:PORT` addresses to listen on, in the same way.
     pub also_listen: Vec<String>,
+    /// The socket options of all listeners.
+    pub port_options: PortOptions,
     /// The kinds of connection that those listeners accept.
     pub role: ListenerRole,
     /// The `HOST:PORT` that other nodes use to reach this node.
@@ -323,6 +326,7 @@ impl ServerConfig {
             insecure: flags.insecure,
             fsync: !flags.unsafe_no_fsync,
             also_listen: Vec::new(),
+            port_options: PortOptions::default(),
             role: ListenerRole::Both,
             contact_of: None,
             replacement_advice,

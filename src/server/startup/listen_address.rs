@@ -3,7 +3,7 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 
-use kvstore_net::{self as net, ListenerKind, Port, resolve};
+use kvstore_net::{self as net, ListenerKind, Port, PortOptions, resolve};
 use kvstore_tls::Role;
 
 use super::config::ServerConfig;
@@ -36,6 +36,7 @@ pub struct Ports {
 /// [`StartError::may_pass`] returns whether a retry may succeed.
 pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let encryption = encryption(config)?.with_exposure(config.is_exposed());
+    let take = |address: &str| take(address, config.port_options);
     let main = take(&config.listen)?;
     let side = config.http.as_deref().map(take).transpose()?;
     let further =
@@ -66,13 +67,13 @@ fn encryption(config: &ServerConfig) -> Result<Encryption, StartError> {
     Ok(Encryption::new(credential))
 }
 
-fn take(address: &str) -> Result<Port, StartError> {
+fn take(address: &str, options: PortOptions) -> Result<Port, StartError> {
     let mut found = resolve(address)
         .map_err(|cause| StartError::Resolve { address: address.to_owned(), cause })?;
     found.sort_by_key(preference);
     let address = address.to_owned();
     for candidate in found {
-        match Port::take(candidate) {
+        match Port::take_with(candidate, options) {
             Ok(port) => return Ok(port),
             Err(cause) => match cause.kind() {
                 ErrorKind::AddrNotAvailable => {}

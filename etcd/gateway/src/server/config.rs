@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kvstore_net::ListenerKind;
+use kvstore_net::{ListenerKind, PortOptions};
 use kvstore_tls::Credential;
 
 use super::LocalNode;
@@ -14,6 +14,8 @@ pub struct Config {
     /// Where to listen. The first endpoint serves callers. An endpoint with TLS requires
     /// `listen_tls`.
     pub listen: Vec<Endpoint>,
+    /// The socket options of the TCP endpoints.
+    pub port_options: PortOptions,
     /// The listener's certificate, or `None` to serve plain text.
     pub listen_tls: Option<Credential>,
     /// The host names that the `Host` header of an HTTP/1.1 request may have besides loopback

@@ -14,6 +14,7 @@ use kvstore_tls::{FIRST_BYTE, Tls};
 use super::detection::detect_protocol;
 use super::limits::{PROGRESS_BYTES, READING_TIME};
 use super::node_connections::{self, NodeConnections};
+use super::pings::{Action, Pings};
 use super::protocol::{HTTP2_PREFACE, Protocol, Shared};
 use super::tls::PROTOCOLS;
 use crate::call::STALL_TIMEOUT;
@@ -51,6 +52,9 @@ pub(super) struct Connection {
     pub(super) peer: Option<SocketAddr>,
     pub(super) stream: Stream<TcpSocket>,
     phase: Phase,
+    /// `None` before the protocol is known, if pings are off, or once the protocol has turned out to
+    /// have none.
+    pings: Option<Pings>,
     /// Whether the next byte is the first, and may begin a TLS handshake.
     may_start_tls: bool,
     /// The bytes that TLS has read without yielding any plaintext. They count as held memory,
@@ -83,6 +87,7 @@ impl Connection {
             peer: stream.socket().peer_address(),
             stream,
             phase: Phase::Detecting { until: Instant::MAX },
+            pings: None,
             may_start_tls,
             handshake_bytes: 0,
             is_held: false,
@@ -140,6 +145,9 @@ impl Connection {
         let is_released = !shared.is_starting.get() && std::mem::take(&mut self.is_held);
         let may_read = self.wants_input() && self.stream.is_readable();
         let count = if may_read { self.stream.read(buffer)? } else { 0 };
+        if let Some(pings) = self.pings.as_mut().filter(|_| count > 0) {
+            pings.on_input(now);
+        }
         let is_early = !self.is_accepted && self.stream.input.is_empty();
         self.handshake_bytes = if is_early { self.handshake_bytes + count } else { 0 };
         if count == 0 && !is_released {
@@ -181,6 +189,7 @@ impl Connection {
                 return Ok(());
             };
             self.phase = Phase::Open(protocol);
+            self.pings = Pings::new(now, shared.ping_interval, shared.ping_timeout);
         }
         let bytes = std::mem::take(&mut self.stream.input);
         self.received_bytes += bytes.len();
@@ -238,7 +247,7 @@ impl Connection {
     /// has ended, adds the numbers of the calls that this cancels to `cancelled`.
     pub(super) fn write(&mut self, now: Instant, cancelled: &mut Vec<u64>) -> io::Result<()> {
         let unsent_before = self.stream.unsent();
-        self.stream.flush()?;
+        let mut accepted = self.stream.flush()?;
         self.has_more_output = false;
         let mut written = 0;
         while let Phase::Open(protocol) = &mut self.phase
@@ -258,7 +267,10 @@ impl Connection {
             written += output.len();
             self.sent_bytes += output.len();
             self.stream.output().put_owned(output);
-            self.stream.flush()?;
+            accepted += self.stream.flush()?;
+        }
+        if let Some(pings) = self.pings.as_mut().filter(|_| accepted > 0) {
+            pings.on_output(now);
         }
         self.reading.1 += (unsent_before + written).saturating_sub(self.stream.unsent());
         if self.reading.1 >= PROGRESS_BYTES {
@@ -297,7 +309,9 @@ impl Connection {
     /// Returns the time at which `on_deadline` is due.
     pub(super) fn deadline(&self) -> Instant {
         match &self.phase {
-            Phase::Open(protocol) => protocol.deadline(),
+            Phase::Open(protocol) => {
+                protocol.deadline().min(self.pings.as_ref().map_or(Instant::MAX, Pings::deadline))
+            }
             Phase::ForNode => Instant::MAX,
             Phase::Detecting { until } | Phase::Closing { until, quiet_since: None } => *until,
             Phase::Closing { until, quiet_since: Some(since) } => {
@@ -307,8 +321,27 @@ impl Connection {
     }
 
     pub(super) fn on_deadline(&mut self, now: Instant) -> io::Result<()> {
-        if now >= self.deadline() {
-            self.protocol().ok_or(io::ErrorKind::TimedOut)?.on_deadline(now);
+        if now < self.deadline() {
+            return Ok(());
+        }
+        let Phase::Open(protocol) = &mut self.phase else {
+            return Err(io::ErrorKind::TimedOut.into());
+        };
+        protocol.on_deadline(now);
+        let Some(pings) = &mut self.pings else { return Ok(()) };
+        match pings.on_deadline(now) {
+            Action::Wait => {}
+            Action::Ping => {
+                if !protocol.ping() {
+                    self.pings = None;
+                }
+            }
+            // Input has arrived, but has not been read yet.
+            Action::Close if self.stream.is_readable() => pings.on_input(now),
+            Action::Close => {
+                let reason = "the caller has not responded to a ping";
+                return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
+            }
         }
         Ok(())
     }

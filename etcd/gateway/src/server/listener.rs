@@ -9,7 +9,9 @@ use std::{fmt, fs, io};
 
 use anyhow::Context;
 use kvstore_core::time::Instant;
-use kvstore_net::{self as net, ConnectionId, ListenerKind, Port, Stream, TcpDriver, TcpSocket};
+use kvstore_net::{
+    self as net, ConnectionId, ListenerKind, Port, PortOptions, Stream, TcpDriver, TcpSocket,
+};
 use kvstore_process::RateLimitedLog;
 use mio::net::{UnixListener, UnixStream};
 use mio::{Interest, Registry};
@@ -107,10 +109,14 @@ enum Source {
 
 impl Source {
     /// Listens on `address`, and replaces a port 0 in it by the chosen port.
-    fn open(registry: Registry, address: &mut ListenAddress) -> io::Result<Self> {
+    fn open(
+        registry: Registry,
+        address: &mut ListenAddress,
+        options: PortOptions,
+    ) -> io::Result<Self> {
         match address {
             ListenAddress::Tcp(address) => {
-                let port = Port::take(*address)?;
+                let port = Port::take_with(*address, options)?;
                 *address = TcpListener::from(port.as_fd().try_clone_to_owned()?).local_addr()?;
                 TcpDriver::listen(registry, port).map(Self::Tcp)
             }
@@ -151,9 +157,13 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Listens on `endpoint`.
-    pub(super) fn open(registry: &Registry, mut endpoint: Endpoint) -> anyhow::Result<Self> {
-        let source = Source::open(registry.try_clone()?, &mut endpoint.address);
+    /// Listens on `endpoint`. A Unix socket ignores `options`.
+    pub(super) fn open(
+        registry: &Registry,
+        mut endpoint: Endpoint,
+        options: PortOptions,
+    ) -> anyhow::Result<Self> {
+        let source = Source::open(registry.try_clone()?, &mut endpoint.address, options);
         let Endpoint { address, kind, option, .. } = &endpoint;
         let source = source.with_context(|| match kind {
             ListenerKind::Main => format!("cannot listen on {address}"),

@@ -29,6 +29,7 @@ mod metrics;
 mod node_connections;
 mod pages;
 mod pieces;
+mod pings;
 mod probes;
 pub mod protocol;
 mod routes;
@@ -138,7 +139,8 @@ impl Server {
         let setup = setups.remove(FIRST);
 
         let registry = setup.poll.registry();
-        let open = |endpoint: &Endpoint| Listener::open(registry, endpoint.clone());
+        let open =
+            |endpoint: &Endpoint| Listener::open(registry, endpoint.clone(), config.port_options);
         let listeners = config.listen.iter().map(open).collect::<anyhow::Result<_>>()?;
         let mut signals = Signals::new([SIGTERM, SIGINT]).context("cannot handle signals")?;
         registry.register(&mut signals, SIGNALS, Interest::READABLE)?;
@@ -292,6 +294,8 @@ fn prepare_loops(config: &Config) -> io::Result<Vec<Setup>> {
         hosts: config.hosts.clone(),
         max_streams: config.max_streams,
         request_limit: RequestLimit(config.service.tuning.max_write_bytes),
+        ping_interval: config.service.tuning.ping_interval,
+        ping_timeout: config.service.tuning.ping_timeout,
         is_starting: config.node.is_some().into(),
         node_connections: (config.node.as_ref())
             .map(|node| NodeConnections::new(limits, node.max_clients())),

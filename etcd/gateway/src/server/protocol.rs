@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::task::Waker;
 
 use bytes::BytesMut;
-use kvstore_core::time::Instant;
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_http::Head;
 use kvstore_tls::Credential;
@@ -40,6 +40,10 @@ pub struct Shared {
     pub max_streams: Option<u32>,
     /// The limit on the request of a unary call.
     pub request_limit: RequestLimit,
+    /// See [`Tuning::ping_interval`](crate::service::Tuning::ping_interval).
+    pub ping_interval: Duration,
+    /// See [`Tuning::ping_timeout`](crate::service::Tuning::ping_timeout).
+    pub ping_timeout: Duration,
     /// The JSON calls that count against `max_streams`, and those that wait.
     pub json_slots: JsonSlots,
     /// Whether the node in this process cannot serve yet. HTTP/2 connections then get no `SETTINGS`
@@ -195,6 +199,12 @@ pub trait Protocol {
 
     /// Ends whatever has timed out. Does nothing before the deadline.
     fn on_deadline(&mut self, now: Instant);
+
+    /// Queues a ping, unless the caller has not acknowledged the last one. Returns `false` if the
+    /// protocol has no pings.
+    fn ping(&mut self) -> bool {
+        false
+    }
 
     /// Tells the caller to go elsewhere, and closes once the open calls have ended.
     fn shut_down(&mut self, now: Instant);

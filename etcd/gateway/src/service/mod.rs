@@ -121,6 +121,11 @@ pub struct Tuning {
     pub progress_interval: Duration,
     /// The duration from which a unary call is logged as slow, or zero to log none.
     pub slow_call: Duration,
+    /// The time without input after which an HTTP/2 connection is pinged, or zero to ping none.
+    pub ping_interval: Duration,
+    /// The time without input or output after which a connection that was pinged is closed, or zero
+    /// to ping none.
+    pub ping_timeout: Duration,
 }
 
 impl Default for Tuning {
@@ -130,6 +135,8 @@ impl Default for Tuning {
             max_write_bytes: USUAL_REQUEST_BYTES,
             progress_interval: Duration::from_secs(5),
             slow_call: Duration::from_millis(DEFAULT_SLOW_CALL_MS.into()),
+            ping_interval: Duration::from_hours(2),
+            ping_timeout: Duration::from_secs(20),
         }
     }
 }

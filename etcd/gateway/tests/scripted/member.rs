@@ -42,6 +42,7 @@ fn member_that_becomes(serve: fn(&RequestBody) -> Option<ResponseBody>) -> Scrip
         attributes: Attributes::default(),
         initial: Vec::new(),
         has_peer_tls: false,
+        max_learners: None,
         history_age_ms: 1,
         history_revisions: Some(1000),
     };

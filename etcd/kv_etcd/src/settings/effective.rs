@@ -92,6 +92,24 @@ const LISTENERS: &[Description] = &[
         "Where to serve the other members. The scheme selects TLS or plain text for all \
          connections between members.",
     ),
+    flag(
+        "socket-reuse-port",
+        "false",
+        "Set SO_REUSEPORT on the listeners, so that they can bind a port that another socket with \
+         that option holds.",
+    ),
+    flag(
+        "grpc-keepalive-interval=DURATION",
+        "2h",
+        "Ping an HTTP/2 connection on which nothing has arrived for this long, at least 1s. Keep it \
+         below the idle timeout of a proxy. With 0, no connection is pinged.",
+    ),
+    flag(
+        "grpc-keepalive-timeout=DURATION",
+        "20s",
+        "Close a connection if nothing arrives and no output is sent for this long after a ping, \
+         at least 1s. With 0, no connection is pinged.",
+    ),
 ];
 
 const FIRST_START: &[Description] = &[
@@ -158,6 +176,11 @@ const LIMITS: &[Description] = &[
          only the memory limits them.",
     ),
     flag(
+        "?max-learners=N",
+        "none",
+        "Reject a call to this member that would raise the number of learners above N.",
+    ),
+    flag(
         "auto-compaction-mode=periodic|revision",
         "periodic",
         "With periodic, --auto-compaction-retention limits the age of the history. With revision, \
@@ -178,6 +201,11 @@ const LIMITS: &[Description] = &[
         "?warning-unary-request-duration=DURATION",
         "300ms",
         "Log calls that take at least this long.",
+    ),
+    flag(
+        "?warning-apply-duration=DURATION",
+        "none",
+        "The same as --warning-unary-request-duration, unless that is set too.",
     ),
 ];
 

@@ -36,7 +36,7 @@ const WITHOUT_EFFECT: &[(&str, Treatment, &str)] = &[
     (
         "Consensus and integrity",
         Ignored,
-        "pre-vote strict-reconfig-check initial-election-tick-advance ?max-learners=
+        "pre-vote strict-reconfig-check initial-election-tick-advance
          ?downgrade-check-time= experimental-initial-corrupt-check ?corrupt-check-time=
          experimental-compact-hash-check-enabled ?compact-hash-check-time=
          experimental-enable-lease-checkpoint experimental-enable-lease-checkpoint-persist
@@ -45,8 +45,7 @@ const WITHOUT_EFFECT: &[(&str, Treatment, &str)] = &[
     (
         "Connections",
         Ignored,
-        "grpc-keepalive-min-time= grpc-keepalive-interval= grpc-keepalive-timeout=
-         socket-reuse-port socket-reuse-address raft-read-timeout= raft-write-timeout=
+        "grpc-keepalive-min-time= socket-reuse-address raft-read-timeout= raft-write-timeout=
          experimental-set-member-localaddr",
     ),
     // These are not needed, because the gateway rejects every request from a web page, and does not
@@ -61,7 +60,7 @@ const WITHOUT_EFFECT: &[(&str, Treatment, &str)] = &[
         "Diagnostics",
         Ignored,
         "logger= log-output= log-package-levels= debug metrics= enable-pprof
-         ?warning-apply-duration= ?enable-distributed-tracing ?distributed-tracing-address=
+         ?enable-distributed-tracing ?distributed-tracing-address=
          ?distributed-tracing-service-name= ?distributed-tracing-instance-id=
          ?distributed-tracing-sampling-rate=",
     ),
@@ -102,19 +101,30 @@ pub(super) fn name_of(entry: &str) -> &str {
     entry.split_once('=').map_or(entry, |(name, _)| name)
 }
 
-/// Returns the flag that is spelled `given`, without dashes.
-pub(super) fn find(given: &str) -> Option<Flag> {
+/// Returns the entries of both tables, each with its flag.
+fn entries() -> impl Iterator<Item = (&'static str, Flag)> {
     let effective = effective::GROUPS
         .iter()
         .flat_map(|&(_, treatment, flags)| flags.iter().map(move |flag| (flag.entry, treatment)));
     let others = WITHOUT_EFFECT.iter().flat_map(|&(_, treatment, entries)| {
         entries.split_whitespace().map(move |entry| (entry, treatment))
     });
-    effective.chain(others).find_map(|(entry, treatment)| {
-        let name = name_of(entry);
-        let is_alias = entry.starts_with('?') && given.strip_prefix("experimental-") == Some(name);
-        let is_switch = !entry.contains('=');
-        (given == name || is_alias).then_some(Flag { name, is_switch, treatment })
+    effective.chain(others).map(|(entry, treatment)| {
+        (entry, Flag { name: name_of(entry), is_switch: !entry.contains('='), treatment })
+    })
+}
+
+/// Returns every flag, including those that are ignored or rejected.
+pub(super) fn all() -> impl Iterator<Item = Flag> {
+    entries().map(|(_, flag)| flag)
+}
+
+/// Returns the flag that is spelled `given`, without dashes.
+pub(super) fn find(given: &str) -> Option<Flag> {
+    entries().find_map(|(entry, flag)| {
+        let is_alias =
+            entry.starts_with('?') && given.strip_prefix("experimental-") == Some(flag.name);
+        (given == flag.name || is_alias).then_some(flag)
     })
 }
 

@@ -7,10 +7,12 @@
 mod effective;
 mod flags;
 mod security;
+mod spelling;
 #[cfg(test)]
 mod tests;
 mod treatment;
 mod tuning;
+mod unknown;
 mod values;
 mod yaml;
 
@@ -64,6 +66,8 @@ pub struct Settings {
     pub listen_client_http_urls: Vec<Url>,
     /// Where to serve only probes and metrics.
     pub listen_metrics_urls: Vec<Url>,
+    /// Whether the TCP listeners set `SO_REUSEPORT`.
+    pub reuse_port: bool,
     /// Where peers reach this member at its first start. It is sorted, and never empty.
     pub advertise_peer_urls: Vec<Url>,
     /// Where clients reach this member. It is sorted, and never empty.
@@ -100,6 +104,8 @@ pub struct Settings {
     pub memory_bytes: u64,
     /// The value of `--max-concurrent-streams`, or `None` if it is 0 or not set.
     pub max_streams: Option<u32>,
+    /// The most learners with which this member lets `MemberAdd` succeed, or `None` for no limit.
+    pub max_learners: Option<usize>,
     /// The quota, in bytes. It fits `memory_bytes`.
     pub max_data_bytes: u64,
     /// How long to keep the history in milliseconds, or `u64::MAX` for no limit.
@@ -223,6 +229,7 @@ impl Settings {
             listen_client_urls,
             listen_client_http_urls,
             listen_metrics_urls,
+            reuse_port: values.is_on("socket-reuse-port"),
             initial_cluster: initial_cluster
                 .unwrap_or_else(|| [(name.clone(), advertise_peer_urls.clone())].into()),
             name,
@@ -245,6 +252,9 @@ impl Settings {
             timing: tuning::timing(&values)?,
             memory_bytes,
             max_streams: values.number("max-concurrent-streams")?.filter(|max| *max > 0),
+            max_learners: values
+                .number::<i64>("max-learners")?
+                .map(|max| max.try_into().unwrap_or(0)),
             max_data_bytes: tuning::quota(&mut values, memory_bytes)?,
             history_age_ms: tuning::history_age_ms(&values)?,
             history_revisions: tuning::history_revisions(&values)?,

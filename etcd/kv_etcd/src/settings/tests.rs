@@ -271,11 +271,110 @@ watch-progress-notify-interval: 7000000000";
 }
 
 #[test]
+fn other_spellings_in_the_file_have_the_same_meaning() -> Result<()> {
+    let quotas = "1_000_000 1e6 1.0e+06 1000000.0 +1000000 0xF4240 0o3641100 03641100";
+    for text in quotas.split(' ') {
+        let settings = parse_file(&format!("quota-backend-bytes: {text}"), "")?;
+        assert_eq!(settings.max_data_bytes, 1_000_000, "{text}");
+    }
+    assert_fails(parse_file("quota-backend-bytes: 1.5", ""), "a whole number");
+    for (yaml, plain) in [
+        ("unsafe-no-fsync: y\nforce-new-cluster: N", "unsafe-no-fsync: true"),
+        ("name: Null\ndata-dir: NULL", ""),
+        ("Name: a\nSocket-Options: {Reuse-Port: on}", "name: a\nsocket-reuse-port: true"),
+        ("grpc-keepalive-interval: 3e+10", "grpc-keepalive-interval: 30s"),
+        ("auto-compaction-retention: .5m1.5h", "auto-compaction-retention: 1h30m30s"),
+        ("name: &a x\ndata-dir: *a", "name: x\ndata-dir: x"),
+        ("name: a\n<<: [{name: b}, {name: c, wal-dir: d}]", "name: b\nwal-dir: d"),
+    ] {
+        let (spelled, plain) = (parse_file(yaml, "")?, parse_file(plain, "")?);
+        assert_eq!(format!("{spelled:?}"), format!("{plain:?}"), "{yaml}");
+    }
+    Ok(())
+}
+
+#[test]
+fn section_may_override_a_key_that_it_merges() -> Result<()> {
+    let yaml = "
+template: &tls {cert-file: shared, key-file: key}
+peer-transport-security:
+  <<: *tls
+  cert-file: peer";
+    let files = parse_file(yaml, "")?.peer_tls.files;
+    assert_eq!((files.cert, files.key), (Some("peer".into()), Some("key".into())));
+    Ok(())
+}
+
+#[test]
+fn unknown_key_gets_a_warning_with_the_nearest_name() -> Result<()> {
+    for (key, value, nearest) in [
+        ("hearbeat-interval", "secret", "heartbeat-interval"),
+        ("experimental-memory-lock", "true", "memory-mlock"),
+        ("log_level", "[[a], {b: c}]", "log-level"),
+    ] {
+        let settings = parse_file(&format!("{key}: {value}\nname: a"), "")?;
+        let [warning] = &settings.warnings[..] else { panic!("{:?}", settings.warnings) };
+        assert!(warning.contains(key) && warning.ends_with(nearest), "{warning}");
+        assert!(settings.name == "a" && !warning.contains("secret"));
+    }
+    Ok(())
+}
+
+#[test]
+fn unknown_key_that_may_be_critical_stops_the_start() {
+    for yaml in [
+        "nmae: a",
+        "datadir: a",
+        "wal-dri: a",
+        "initial-clutser-stat: existing",
+        "initial-cluster-members: a",
+        "lisen-client-url: a",
+        "cipher-suite: a",
+        "Peer_Client_Cert_Auth: true",
+        "root-pasword: a",
+        "peer-ca-fil: a",
+        "client-transport-security: {anything: a}",
+        "peer-transport-security: {anything: {nested: a}}",
+        "peer-transport-security: a",
+        "client-transport-securty: {allowed-hostname: a}",
+        "tls: {cert-file: a}",
+    ] {
+        assert_fails(parse_file(yaml, ""), "unknown key");
+    }
+    assert_fails(parse_file("discovery-config: {token: a}", ""), "is not supported");
+    assert!(parse_file("data-dir123: a", "").is_ok(), "three edits are too many");
+}
+
+#[test]
+fn pings_have_the_defaults_of_etcd_and_can_be_turned_off() -> Result<()> {
+    for (line, seconds) in [
+        ("", [7_200, 20]),
+        ("--grpc-keepalive-interval 30s --grpc-keepalive-timeout 0", [30, 0]),
+        ("--grpc-keepalive-interval -1s", [0, 20]),
+    ] {
+        let Tuning { ping_interval, ping_timeout, .. } = parse(line)?.tuning;
+        assert_eq!([ping_interval, ping_timeout], seconds.map(Duration::from_secs), "{line}");
+    }
+    Ok(())
+}
+
+#[test]
+fn either_flag_sets_the_threshold_for_slow_calls() -> Result<()> {
+    let old = "--experimental-warning-apply-duration 2s";
+    assert_eq!(parse(old)?.tuning.slow_call, Duration::from_secs(2));
+    let both = format!("{old} --warning-unary-request-duration 1s");
+    assert_eq!(parse(&both)?.tuning.slow_call, Duration::from_secs(1));
+    Ok(())
+}
+
+#[test]
 fn a_malformed_file_is_rejected() {
     for (yaml, expected) in [
         ("ETCD_NAME=a", "line 1 is not of the form"),
         ("- name", "is not of the form"),
-        ("name: &a x\ndata-dir: *a", "line 2 has an alias"),
+        ("name: &a [*a]", "line 1 has an alias inside its own anchor"),
+        ("<<: a", "not a mapping"),
+        (&"- ".repeat(10_000), "nested too deeply"),
         ("name: [[a]]", "nested list"),
         ("name: {a: b}", "unknown key name.a"),
         ("name: 'a", "invalid --config-file"),

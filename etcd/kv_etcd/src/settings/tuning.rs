@@ -26,8 +26,6 @@ const MAX_ELECTION_MS: u64 = 50_000;
 /// The maximum number of gateway loops if `--gateway-loops` is not set. A get takes about six times
 /// as long in a loop as on the node's thread, so that thread could not keep more loops busy.
 pub(super) const MAX_DEFAULT_LOOPS: usize = 8;
-/// The unit of a duration that a Go program has written to the YAML file as a number.
-const NANOSECOND: Duration = Duration::from_nanos(1);
 
 /// Returns kvstore's default timing if neither `--heartbeat-interval` nor `--election-timeout` is
 /// set. Otherwise etcd's rules apply, with etcd's default for a flag that is missing.
@@ -80,15 +78,17 @@ pub(super) fn gateway(values: &mut Values) -> Result<Tuning> {
     }
     let max_write_bytes =
         values.limit("max-request-bytes", MAX_REQUEST_BYTES as u64, "which is kvstore's limit")?;
-    let progress = values.duration("watch-progress-notify-interval", NANOSECOND)?;
-    let progress = progress.unwrap_or(default.progress_interval);
+    let positive = |name| anyhow::Ok(values.interval(name)?.filter(|it| !it.is_zero()));
+    let progress = positive("watch-progress-notify-interval")?.unwrap_or(default.progress_interval);
     Ok(Tuning {
         max_txn_ops: max_txn_ops.map_or(Ok(default.max_txn_ops), usize::try_from)?.max(2),
         max_write_bytes: max_write_bytes.map_or(Ok(default.max_write_bytes), usize::try_from)?,
         progress_interval: progress.clamp(Duration::from_millis(100), Duration::from_hours(24)),
-        slow_call: values
-            .duration("warning-unary-request-duration", NANOSECOND)?
+        slow_call: positive("warning-unary-request-duration")?
+            .or(positive("warning-apply-duration")?)
             .unwrap_or(default.slow_call),
+        ping_interval: values.interval("grpc-keepalive-interval")?.unwrap_or(default.ping_interval),
+        ping_timeout: values.interval("grpc-keepalive-timeout")?.unwrap_or(default.ping_timeout),
     })
 }
 
@@ -118,7 +118,7 @@ pub(super) fn history_revisions(values: &Values) -> Result<Option<u64>> {
     if !is_by_revision(values)? {
         return Ok(None);
     }
-    let retention = values.duration("auto-compaction-retention", NANOSECOND)?;
+    let retention = values.duration("auto-compaction-retention", Duration::from_nanos(1))?;
     Ok(retention.and_then(|count| count.as_nanos().try_into().ok()))
 }
 

@@ -4,16 +4,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fs;
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use jiff::SignedDuration;
 
 use super::flags::{self, Flag};
 use super::treatment::Treatment;
-use super::yaml;
+use super::{spelling, unknown, yaml};
 use kv_gateway::url::Url;
+
+/// Describes a valid duration in an error message.
+const EXPECTED_DURATION: &str = "a duration, such as 5s or 1h30m";
 
 /// The value of one flag.
 struct Value {
@@ -123,12 +124,17 @@ impl Values {
         self.is_from_file = true;
         let text = fs::read_to_string(&path)
             .with_context(|| format!("cannot read --config-file {path}"))?;
-        for (key, text) in
+        for setting in
             yaml::flatten(&text).with_context(|| format!("invalid --config-file {path}"))?
         {
-            let flag = flags::find(&yaml::flag_name(&key));
-            let flag =
-                flag.with_context(|| format!("unknown key {key} in {path}: correct or remove it"))?;
+            let Some(flag) = flags::find(&setting.flag_name()) else {
+                self.warn(unknown::warning(&setting, &path)?);
+                continue;
+            };
+            let yaml::Setting { key, text } = setting;
+            let text = text.with_context(|| {
+                format!("{key} in {path} has a nested list or mapping: give it a plain value")
+            })?;
             if let Some(earlier) = self.set(flag, text, format!("{key} in {path}"))? {
                 ensure!(
                     flag.treatment != Treatment::Security
@@ -160,8 +166,8 @@ impl Values {
     fn set(&mut self, flag: Flag, mut text: String, source: String) -> Result<Option<Value>> {
         if flag.is_switch {
             text = match text.to_ascii_lowercase().as_str() {
-                "true" | "t" | "1" | "yes" | "on" => "true".to_owned(),
-                "false" | "f" | "0" | "no" | "off" => "false".to_owned(),
+                "true" | "t" | "1" | "yes" | "y" | "on" => "true".to_owned(),
+                "false" | "f" | "0" | "no" | "n" | "off" => "false".to_owned(),
                 _ => bail!("invalid value {text:?} for {source}: expected true or false"),
             };
         }
@@ -239,8 +245,8 @@ impl Values {
         self.parse(name, &words, |text| Some(choices.iter().find(|(word, _)| *word == text)?.1))
     }
 
-    pub(super) fn number<T: FromStr>(&self, name: &str) -> Result<Option<T>> {
-        self.parse(name, "a whole number", |text| text.parse().ok())
+    pub(super) fn number<T: TryFrom<i128>>(&self, name: &str) -> Result<Option<T>> {
+        self.parse(name, "a whole number", |text| spelling::integer(text)?.try_into().ok())
     }
 
     /// Returns the number in a flag, lowered to `max` with a warning that gives `reason`. Returns
@@ -255,15 +261,27 @@ impl Values {
 
     /// Returns a duration such as `1h30m`, unless it is zero. A bare number counts `unit`s.
     pub(super) fn duration(&self, name: &str, unit: Duration) -> Result<Option<Duration>> {
-        let duration = self.parse(name, "a duration, such as 5s or 1h30m", |text| {
-            match text.parse::<u64>() {
-                Ok(count) => {
-                    (unit.as_nanos() * u128::from(count)).try_into().ok().map(Duration::from_nanos)
-                }
-                Err(_) => text.parse::<SignedDuration>().ok()?.try_into().ok(),
+        let duration = self.parse(name, EXPECTED_DURATION, |text| match text.parse::<u64>() {
+            Ok(count) => {
+                (unit.as_nanos() * u128::from(count)).try_into().ok().map(Duration::from_nanos)
             }
+            Err(_) => spelling::duration(text),
         })?;
         Ok(duration.filter(|duration| !duration.is_zero()))
+    }
+
+    /// Returns the value of a flag that is a `time.Duration` in etcd. A bare number counts
+    /// nanoseconds, which is how the YAML file gives it. A negative value becomes zero, because etcd
+    /// treats the two alike.
+    pub(super) fn interval(&self, name: &str) -> Result<Option<Duration>> {
+        self.parse(name, EXPECTED_DURATION, |text| {
+            let magnitude = text.strip_prefix('-').unwrap_or(text);
+            let duration = match spelling::integer(magnitude) {
+                Some(nanoseconds) => Duration::from_nanos(nanoseconds.try_into().ok()?),
+                None => spelling::duration(magnitude)?,
+            };
+            Some(if magnitude == text { duration } else { Duration::ZERO })
+        })
     }
 
     /// Returns the sorted, distinct URLs of a flag, or those in `default` if it has none. Peer URLs

@@ -1,87 +1,196 @@
 //! Translates etcd's YAML file into flags.
 //!
-//! The parser's events are used instead of a document tree, so that a scalar such as the name `007`
-//! keeps its text.
+//! The tree is built from the parser's events, so that a scalar such as the name `007` keeps its
+//! text.
 
-use anyhow::{Result, bail, ensure};
-use saphyr_parser::{Event, Parser, ScalarStyle};
+use std::collections::BTreeMap;
+use std::rc::Rc;
 
-/// Returns each key that is not null with its value. A nested key is `SECTION.KEY`, and a list is
-/// joined with commas.
-pub(super) fn flatten(text: &str) -> Result<Vec<(String, String)>> {
-    let mut pairs = Vec::new();
-    // The keys that lead to the current position. The next scalar is a key if there are fewer keys
-    // than open mappings.
-    let mut keys: Vec<String> = Vec::new();
-    let mut open_mappings = 0;
-    let mut list: Option<Vec<String>> = None;
-    for event in Parser::new_from_str(text.trim_start_matches('\u{feff}')) {
-        let (event, span) = event?;
-        let line = span.start.line();
-        let expects_key = keys.len() < open_mappings;
-        // Every event that does not continue the loop completes the value of the last key.
-        let value = match (event, &mut list) {
-            (
-                Event::StreamStart
-                | Event::StreamEnd
-                | Event::DocumentStart(_)
-                | Event::DocumentEnd,
-                _,
-            ) => {
-                continue;
-            }
-            (Event::Scalar(item, ..), Some(list)) => {
-                list.push(item.into_owned());
-                continue;
-            }
-            (Event::Scalar(key, ..), None) if expects_key => {
-                keys.push(key.into_owned());
-                continue;
-            }
-            (Event::MappingStart(..), None) if !expects_key => {
-                open_mappings += 1;
-                continue;
-            }
-            (Event::SequenceStart(..), None) if !expects_key => {
-                list = Some(Vec::new());
-                continue;
-            }
-            (Event::MappingEnd, _) => {
-                open_mappings -= 1;
-                None
-            }
-            (Event::SequenceEnd, _) => list.take().map(|items| items.join(",")),
-            (Event::Scalar(text, ScalarStyle::Plain, ..), _)
-                if ["", "~", "null"].contains(&&*text) =>
-            {
-                None
-            }
-            (Event::Scalar(text, ..), _) => Some(text.into_owned()),
-            _ => bail!("line {line} has an alias or a nested list: write the value out"),
-        };
-        ensure!(value.is_none() || !keys.is_empty(), "line {line} is not of the form KEY: VALUE");
-        if let Some(value) = value {
-            pairs.push((keys.join("."), value));
-        }
-        keys.pop();
-    }
-    Ok(pairs)
+use anyhow::{Context, Result, bail, ensure};
+use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
+
+/// The sections that hold the TLS settings.
+pub(super) const SECURITY_SECTIONS: [&str; 2] =
+    ["client-transport-security", "peer-transport-security"];
+/// The remaining sections of etcd's file.
+const OTHER_SECTIONS: [&str; 2] = ["socket-options", "discovery-config"];
+/// The most levels of nested lists and mappings. It protects the stack.
+const MAX_DEPTH: usize = 64;
+
+/// A key of the file, with a value that is not null.
+pub(super) struct Setting {
+    /// The key as it is written. In a section, it is `SECTION.KEY`.
+    pub(super) key: String,
+    /// The text, in which the items of a list are joined with commas. It is `None` if the value is
+    /// nested more deeply than that of any flag.
+    pub(super) text: Option<String>,
 }
 
-/// Returns the name of the flag that a key from [`flatten`] stands for.
-pub(super) fn flag_name(key: &str) -> String {
-    match key.split_once('.') {
-        Some(("client-transport-security", key)) if key.starts_with("allowed-") => {
-            format!("client-cert-{key}")
+impl Setting {
+    /// Returns the name of the flag that the key stands for. Like etcd, this ignores the case.
+    pub(super) fn flag_name(&self) -> String {
+        let key = self.key.to_ascii_lowercase();
+        match key.split_once('.') {
+            Some(("client-transport-security", key)) if key.starts_with("allowed-") => {
+                format!("client-cert-{key}")
+            }
+            Some(("client-transport-security", key)) => key.to_owned(),
+            Some(("peer-transport-security", key)) if key.starts_with("allowed-") => {
+                format!("peer-cert-{key}")
+            }
+            // The sample file of etcd 3.3 has this spelling.
+            Some(("peer-transport-security", key @ "peer-client-cert-auth")) => key.to_owned(),
+            Some(("peer-transport-security", key)) => format!("peer-{key}"),
+            Some(("socket-options", key)) => format!("socket-{key}"),
+            Some(("discovery-config", key)) => format!("discovery-{key}"),
+            _ => key,
         }
-        Some(("client-transport-security", key)) => key.to_owned(),
-        Some(("peer-transport-security", key)) if key.starts_with("allowed-") => {
-            format!("peer-cert-{key}")
+    }
+}
+
+/// Returns the settings in a file, in their order.
+pub(super) fn flatten(text: &str) -> Result<Vec<Setting>> {
+    let parser = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
+    let mut reader = Reader { parser, anchors: BTreeMap::new(), line: 0 };
+    let mut settings = Vec::new();
+    while let Some(document) = reader.next_node(0)? {
+        match &*document {
+            Node::Null => {}
+            Node::Mapping { entries, .. } => {
+                for Entry { key, value, .. } in entries {
+                    add_settings(key, value, &mut settings);
+                }
+            }
+            _ => bail!("line {} is not of the form KEY: VALUE", reader.line),
         }
-        // The sample file of etcd 3.3 has this spelling.
-        Some(("peer-transport-security", key @ "peer-client-cert-auth")) => key.to_owned(),
-        Some(("peer-transport-security", key)) => format!("peer-{key}"),
-        Some(("socket-options", key)) => format!("socket-{key}"),
-        _ => key.to_owned(),
+    }
+    Ok(settings)
+}
+
+/// Adds the settings under one key of the top level.
+fn add_settings(key: &str, value: &Node, settings: &mut Vec<Setting>) {
+    let mut add = |key: String, value: &Node| {
+        if !matches!(value, Node::Null) {
+            settings.push(Setting { key, text: value.text() });
+        }
+    };
+    let mut sections = SECURITY_SECTIONS.iter().chain(&OTHER_SECTIONS);
+    let is_section = sections.any(|section| section.eq_ignore_ascii_case(key));
+    match value {
+        // Outside the sections, a mapping with an anchor is only a template for later aliases.
+        Node::Mapping { entries, has_anchor } if is_section || !has_anchor => {
+            entries.iter().for_each(|entry| add(format!("{key}.{}", entry.key), &entry.value));
+        }
+        _ => add(key.to_owned(), value),
+    }
+}
+
+/// A value in the file. An alias shares the node of its anchor, so it cannot multiply the memory.
+enum Node {
+    Null,
+    Scalar(String),
+    List(Vec<Rc<Node>>),
+    Mapping { entries: Vec<Entry>, has_anchor: bool },
+}
+
+/// One key of a mapping, with its value.
+#[derive(Clone)]
+struct Entry {
+    key: String,
+    value: Rc<Node>,
+    /// Whether the entry comes from another mapping, by way of the merge key `<<`.
+    is_merged: bool,
+}
+
+impl Node {
+    /// Returns the text of a scalar, or of a list of scalars.
+    fn text(&self) -> Option<String> {
+        let scalar = |node: &Self| match node {
+            Self::Null => Some(String::new()),
+            Self::Scalar(text) => Some(text.clone()),
+            Self::List(_) | Self::Mapping { .. } => None,
+        };
+        let Self::List(items) = self else { return scalar(self) };
+        Some(items.iter().map(|item| scalar(item)).collect::<Option<Vec<_>>>()?.join(","))
+    }
+}
+
+/// Builds nodes from the events of the parser.
+struct Reader<'a> {
+    parser: Parser<'a, StrInput<'a>>,
+    /// The complete nodes that have an anchor, by the parser's id for it. The id 0 means no anchor.
+    anchors: BTreeMap<usize, Rc<Node>>,
+    /// The line of the last event, for messages.
+    line: usize,
+}
+
+impl Reader<'_> {
+    /// Reads a node inside `depth` lists and mappings. Returns `None` at the end of the innermost
+    /// one, or of the file.
+    fn next_node(&mut self, depth: usize) -> Result<Option<Rc<Node>>> {
+        ensure!(depth <= MAX_DEPTH, "line {} is nested too deeply", self.line);
+        loop {
+            let Some((event, span)) = self.parser.next().transpose()? else { return Ok(None) };
+            self.line = span.start.line();
+            let (node, anchor) = match event {
+                Event::Scalar(text, ScalarStyle::Plain, anchor, _)
+                    if ["", "~", "null", "Null", "NULL"].contains(&&*text) =>
+                {
+                    (Node::Null, anchor)
+                }
+                Event::Scalar(text, _, anchor, _) => (Node::Scalar(text.into_owned()), anchor),
+                Event::SequenceStart(anchor, ..) => {
+                    let items = std::iter::from_fn(|| self.next_node(depth + 1).transpose());
+                    (Node::List(items.collect::<Result<_>>()?), anchor)
+                }
+                Event::MappingStart(anchor, ..) => (
+                    Node::Mapping { entries: self.entries(depth + 1)?, has_anchor: anchor > 0 },
+                    anchor,
+                ),
+                Event::Alias(anchor) => {
+                    let node = self.anchors.get(&anchor).cloned();
+                    let error = || format!("line {} has an alias inside its own anchor", self.line);
+                    return node.with_context(error).map(Some);
+                }
+                Event::SequenceEnd | Event::MappingEnd | Event::StreamEnd => return Ok(None),
+                _ => continue,
+            };
+            let node = Rc::new(node);
+            if anchor > 0 {
+                self.anchors.insert(anchor, Rc::clone(&node));
+            }
+            return Ok(Some(node));
+        }
+    }
+
+    /// Reads the rest of a mapping. A key that is written twice is returned twice, so that a
+    /// contradiction can be reported.
+    fn entries(&mut self, depth: usize) -> Result<Vec<Entry>> {
+        let mut entries = Vec::<Entry>::new();
+        while let Some(key) = self.next_node(depth)? {
+            let line = self.line;
+            let (Some(key), Some(value)) = (key.text(), self.next_node(depth)?) else {
+                bail!("line {line} is not of the form KEY: VALUE");
+            };
+            if key != "<<" {
+                entries.retain(|entry| !(entry.is_merged && entry.key == key));
+                entries.push(Entry { key, value, is_merged: false });
+                continue;
+            }
+            let sources = match &*value {
+                Node::List(sources) => sources,
+                _ => std::slice::from_ref(&value),
+            };
+            // The first source in a list wins. As in etcd, but unlike in YAML's specification, a
+            // merge also replaces the keys that precede it.
+            for source in sources.iter().rev() {
+                let Node::Mapping { entries: merged, .. } = &**source else {
+                    bail!("line {line} merges a value that is not a mapping");
+                };
+                entries.retain(|entry| merged.iter().all(|new| new.key != entry.key));
+                entries.extend(merged.iter().map(|new| Entry { is_merged: true, ..new.clone() }));
+            }
+        }
+        Ok(entries)
     }
 }

@@ -28,6 +28,8 @@ mod process;
 mod relay;
 mod released;
 mod resource_flags;
+#[cfg(target_os = "linux")]
+mod same_as_etcd;
 mod settings;
 #[cfg(target_os = "linux")]
 mod slow_networks;

@@ -19,7 +19,7 @@ use std::task::{Context, Poll, Waker};
 
 use bytes::BytesMut;
 use h2::server::{Builder, Connection, Handshake};
-use h2::{Reason, RecvStream};
+use h2::{Ping, PingPong, Reason, RecvStream};
 use http::request::Parts;
 use kvstore_core::time::{Duration, Instant};
 
@@ -62,6 +62,8 @@ pub(super) struct GrpcProtocol {
     /// `None` after an error, when all further input is discarded.
     filter: Option<AuthorityFilter>,
     ping: DelayedPing,
+    /// Sends the gateway's own pings. It is created for the first one.
+    pinger: Option<PingPong>,
     /// The total bytes of responses that the caller's flow-control window for the connection has
     /// allowed so far. It is tracked here because `h2` does not report whether a stream waits for
     /// this window or for its own.
@@ -101,6 +103,7 @@ impl GrpcProtocol {
             buffers,
             filter: Some(AuthorityFilter::new()),
             ping: DelayedPing::default(),
+            pinger: None,
             allowed_bytes: INITIAL_WINDOW_BYTES,
             state: State::Handshake(Box::new(handshake)),
             close_at: Instant::MAX,
@@ -306,6 +309,19 @@ impl Protocol for GrpcProtocol {
                 self.close(Reason::NO_ERROR);
             }
         }
+    }
+
+    fn ping(&mut self) -> bool {
+        if let (None, State::Open(connection)) = (&self.pinger, &mut self.state) {
+            self.pinger = connection.ping_pong();
+        }
+        if let Some(pinger) = &mut self.pinger {
+            // `h2` allows one ping at a time, so take the last acknowledgement first. Sending fails
+            // if there is none, and the earlier ping then serves instead.
+            _ = pinger.poll_pong(&mut Context::from_waker(Waker::noop()));
+            _ = pinger.send_ping(Ping::opaque());
+        }
+        true
     }
 
     fn shut_down(&mut self, now: Instant) {

@@ -238,6 +238,11 @@ impl Change {
             (Action::Add { .. }, Some(_)) => Step::Finish,
             (&Action::Add { ref urls, is_learner: read_only }, None) => {
                 let address = urls.address_for(id, roster, local)?;
+                let records = roster.configuration.records();
+                let learners = records.iter().filter(|it| it.role == MemberRole::Reader).count();
+                if read_only && local.max_learners.is_some_and(|max| learners >= max) {
+                    return Err(Status::TOO_MANY_LEARNERS);
+                }
                 // Reject an https:// URL in a cluster without peer TLS. A new node that uses TLS
                 // could not join, and one that does not would be listed as if it did.
                 if !local.has_peer_tls

@@ -64,6 +64,8 @@ pub struct LocalMember {
     pub initial: Vec<Attributes>,
     /// Whether the members connect to each other with TLS. Either all of them do, or none.
     pub has_peer_tls: bool,
+    /// The number of learners at which no further one may be added, or `None` for no limit.
+    pub max_learners: Option<usize>,
     /// How long the cluster should keep its history in milliseconds, or `u64::MAX` for no limit.
     /// Each node stores its value when it starts, so the last one to start decides.
     pub history_age_ms: u64,

@@ -23,6 +23,7 @@ fn local() -> LocalMember {
         attributes: named(1),
         initial: vec![named(1), named(2)],
         has_peer_tls: false,
+        max_learners: None,
         history_age_ms: 1,
         history_revisions: None,
     }

@@ -12,6 +12,7 @@ mod http1;
 mod json;
 mod locks;
 mod loops;
+mod pings;
 mod probes;
 mod process;
 mod shared_events;
