@@ -75,7 +75,8 @@ impl Source {
         let contents = contents?;
         let mut next = current.clone();
         next.set(self.part, &contents).map_err(|why| format!("{self:?}: {why}"))?;
-        // Keep the current certificate until the new one is valid. Each further reload checks again.
+        // Keep the current certificate until the new one is valid. Each further reload checks
+        // again.
         let now = unix_now();
         next.check_validity(self.part, now).map_err(|why| format!("{self:?}: {why}"))?;
         // Reject a change after which the members would not accept this node's own certificate. A

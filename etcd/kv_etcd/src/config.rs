@@ -160,8 +160,8 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
     Ok(endpoints)
 }
 
-/// Returns the `HOST:PORT` to bind for `url`. As in every Go program, both `0.0.0.0` and `[::]` mean
-/// both IP versions, or IPv4 on a system without IPv6. Manifests rely on that to work in any
+/// Returns the `HOST:PORT` to bind for `url`. As in every Go program, both `0.0.0.0` and `[::]`
+/// mean both IP versions, or IPv4 on a system without IPv6. Manifests rely on that to work in any
 /// cluster.
 fn listen_address(url: &Url) -> String {
     match url.host() {

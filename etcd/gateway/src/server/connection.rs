@@ -52,8 +52,8 @@ pub(super) struct Connection {
     pub(super) peer: Option<SocketAddr>,
     pub(super) stream: Stream<TcpSocket>,
     phase: Phase,
-    /// `None` before the protocol is known, if pings are off, or once the protocol has turned out to
-    /// have none.
+    /// `None` before the protocol is known, if pings are off, or once the protocol has turned out
+    /// to have none.
     pings: Option<Pings>,
     /// Whether the next byte is the first, and may begin a TLS handshake.
     may_start_tls: bool,

@@ -101,8 +101,8 @@ const LISTENERS: &[Description] = &[
     flag(
         "grpc-keepalive-interval=DURATION",
         "2h",
-        "Ping an HTTP/2 connection on which nothing has arrived for this long, at least 1s. Keep it \
-         below the idle timeout of a proxy. With 0, no connection is pinged.",
+        "Ping an HTTP/2 connection on which nothing has arrived for this long, at least 1s. Keep \
+         it below the idle timeout of a proxy. With 0, no connection is pinged.",
     ),
     flag(
         "grpc-keepalive-timeout=DURATION",

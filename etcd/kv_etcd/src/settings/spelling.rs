@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 
-/// Parses an integer such as `1_000`, `0x10`, `0o17`, `0b11` or `8.5e+09`. Helm writes large numbers
-/// in the last form. As in Go, a leading zero also selects octal.
+/// Parses an integer such as `1_000`, `0x10`, `0o17`, `0b11` or `8.5e+09`. Helm writes large
+/// numbers in the last form. As in Go, a leading zero also selects octal.
 pub(super) fn integer(text: &str) -> Option<i128> {
     let text = text.replace('_', "").to_ascii_lowercase();
     let (sign, digits) = match text.strip_prefix('-') {

@@ -19,8 +19,8 @@ const CRITICAL_NAMES: [&str; 6] =
 /// The starts of further critical names.
 const CRITICAL_PREFIXES: [&str; 2] = ["initial-cluster", "listen-"];
 
-/// Returns the warning for an unknown `setting` in the file at `path`. It omits the value, which may
-/// be a password.
+/// Returns the warning for an unknown `setting` in the file at `path`. It omits the value, which
+/// may be a password.
 ///
 /// # Errors
 /// Fails if the key may stand for a setting that is unsafe to ignore.

@@ -271,8 +271,8 @@ impl Values {
     }
 
     /// Returns the value of a flag that is a `time.Duration` in etcd. A bare number counts
-    /// nanoseconds, which is how the YAML file gives it. A negative value becomes zero, because etcd
-    /// treats the two alike.
+    /// nanoseconds, which is how the YAML file gives it. A negative value becomes zero, because
+    /// etcd treats the two alike.
     pub(super) fn interval(&self, name: &str) -> Result<Option<Duration>> {
         self.parse(name, EXPECTED_DURATION, |text| {
             let magnitude = text.strip_prefix('-').unwrap_or(text);
