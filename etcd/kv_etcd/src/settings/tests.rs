@@ -272,7 +272,7 @@ watch-progress-notify-interval: 7000000000";
 
 #[test]
 fn other_spellings_in_the_file_have_the_same_meaning() -> Result<()> {
-    let quotas = "1_000_000 1e6 1.0e+06 1000000.0 +1000000 0xF4240 0o3641100 03641100";
+    let quotas = "1_000_000 1e6 1.0e+06 1000000.0 +1000000 0xF4240 0o3641100 01000000";
     for text in quotas.split(' ') {
         let settings = parse_file(&format!("quota-backend-bytes: {text}"), "")?;
         assert_eq!(settings.max_data_bytes, 1_000_000, "{text}");
