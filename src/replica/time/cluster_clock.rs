@@ -13,6 +13,13 @@ const MIN_OUTAGE: Duration = Duration::from_secs(1);
 /// of 1 s to the TTL, and takes longer to elect a leader.
 const REDIAL_TIME: Duration = Duration::from_millis(1_500);
 
+/// The longest delay that is part of normal operation, unless heartbeats are far apart or the
+/// election timeout is shorter. See [`tolerated_delay`].
+const TOLERATED_DELAY: Duration = Duration::from_millis(150);
+/// A delay of up to this many heartbeat intervals is normal too. An idle leader may run only one
+/// turn in each interval, and its clock must not stall between two of them.
+const TOLERATED_HEARTBEATS: u32 = 3;
+
 /// The leader's source of cluster time: the timestamp of its no-op entry, plus the time elapsed
 /// since it applied that entry, except for the time during which it was stalled.
 ///
@@ -88,13 +95,12 @@ impl ClusterClock {
     /// Sets how long the clock may keep running after the turn that ends at `now`.
     ///
     /// The clock stalls [`Config::SLOWEST_COMMIT`] after the timestamp of the oldest unapplied
-    /// entry. If the quorum is unresponsive, it stalls already one minimum election timeout after
-    /// that timestamp. While leases may exist, it also stalls one minimum election timeout after
-    /// `now`: a leader runs a turn for every heartbeat, so a longer gap means that its process was
-    /// paused.
+    /// entry. If the quorum is unresponsive, it stalls already the [`tolerated_delay`] after that
+    /// timestamp. While leases may exist, it also stalls that long after `now`: a leader runs a turn
+    /// for every heartbeat, so a longer gap means that its process was paused.
     pub(crate) fn extend(&mut self, now: Instant, raft: &Raft, leases: LeaseState) {
         let oldest = oldest_unapplied(raft);
-        let slack = raft.config().election_min;
+        let slack = tolerated_delay(raft.config());
         let commit_time = if raft.status().is_sticky(now) { Config::SLOWEST_COMMIT } else { slack };
         let longest = match leases {
             LeaseState::None if oldest.is_none() => Duration::MAX,
@@ -105,8 +111,8 @@ impl ClusterClock {
     }
 
     /// Raises the grace period to the time that a renewal would have spent waiting for its commit
-    /// or its round of heartbeats, less one minimum election timeout. Followers do so too, so that
-    /// the period survives an election.
+    /// or its round of heartbeats, less the [`tolerated_delay`]. Followers do so too, so that the
+    /// period survives an election.
     pub(crate) fn update_grace(&mut self, now: Instant, raft: &Raft) {
         if self.running.is_some() || (raft.leader().is_some() && !raft.is_leader()) {
             self.led_at = Some(now);
@@ -122,7 +128,7 @@ impl ClusterClock {
         let for_round = (self.running.zip(raft.status().unconfirmed_since()))
             .map(|(running, began)| now.min(running.until).since(began.max(running.resumed)));
         let waited = for_entry.max(for_round).unwrap_or_default().min(Config::SLOWEST_COMMIT);
-        let grace = waited.saturating_sub(raft.config().election_min);
+        let grace = waited.saturating_sub(tolerated_delay(raft.config()));
         if grace > self.grace(time) {
             self.peak_grace = (grace, time);
         }
@@ -174,6 +180,12 @@ impl ClusterClock {
         let running = self.running?;
         Some(running.moment_of(time)).filter(|moment| *moment <= running.until)
     }
+}
+
+/// Returns how much of a pause of the leader, or of a wait for a majority, the holder of a lease
+/// must allow for. It does not grow with the election timeout, which may be longer than a TTL.
+fn tolerated_delay(config: &Config) -> Duration {
+    TOLERATED_DELAY.max(config.heartbeat * TOLERATED_HEARTBEATS).min(config.election_min)
 }
 
 /// Returns the timestamp of the oldest entry that has not been applied, if there is one.

@@ -51,6 +51,17 @@ impl World {
         world
     }
 
+    /// Returns a cluster of `count` nodes with this heartbeat interval and minimum election timeout.
+    fn with_timing(count: usize, heartbeat_ms: u64, election_ms: u64) -> Self {
+        let [heartbeat, election_min, election_max] =
+            [heartbeat_ms, election_ms, election_ms * 2].map(Duration::from_millis);
+        let disks: Vec<Free> = (0..count).map(|_| Free::default()).collect();
+        for disk in &disks {
+            disk.timing.set(Timing { heartbeat, election_min, election_max });
+        }
+        Self::bootstrapped_on(disks, SnapshotOptions::default())
+    }
+
     fn last_index(&mut self) -> u64 {
         self.node(self.leader().expect("there is a leader")).raft().log().last_index().0
     }
@@ -239,10 +250,8 @@ fn slow_round_of_heartbeats_expires_no_lease() {
 
 #[test]
 fn renewal_whose_round_outlasts_its_ttl_waits_for_the_expiry() {
-    let disks: Vec<Free> = (0..3).map(|_| Free::default()).collect();
-    // A round that is shorter than the election timeout starts no grace period.
-    disks.iter().for_each(|disk| disk.extra_election_timeout.set(Duration::from_secs(1)));
-    let mut world = World::bootstrapped_on(disks, SnapshotOptions::default());
+    // A round that is shorter than three heartbeat intervals starts no grace period.
+    let mut world = World::with_timing(3, 250, 5_000);
     world.grant_with_key(500);
     assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
     world.ask(0, 1, renew(LEASE));
@@ -406,6 +415,60 @@ fn paused_leader_expires_no_lease_when_it_resumes() {
         world.now += Duration::from_secs(60);
         world.pass(100);
         assert_eq!(world.exchange(0, renew(LEASE)), renewed(500));
+    }
+}
+
+/// Promise: Leases.
+#[test]
+fn little_of_a_pause_counts_against_a_lease_whatever_the_election_timeout() {
+    for (heartbeat_ms, election_ms, counted_ms) in
+        [(30, 150, 150), (30, 5_000, 150), (250, 5_000, 750), (5, 25, 25)]
+    {
+        let mut world = World::with_timing(1, heartbeat_ms, election_ms);
+        world.grant_with_key(2_000);
+        assert_eq!(world.exchange(0, renew(LEASE)), renewed(2_000));
+        world.step(4_500);
+        assert_eq!(
+            world.time_to_expiry(2_100),
+            2_001 - counted_ms,
+            "{heartbeat_ms}, {election_ms}"
+        );
+    }
+}
+
+/// Promise: Leases.
+#[test]
+fn holder_that_waits_for_a_frozen_majority_keeps_its_lease() {
+    for (heartbeat_ms, election_ms, frozen_ms) in [(30, 150, 1_300), (100, 5_000, 4_500)] {
+        let mut world = World::with_timing(3, heartbeat_ms, election_ms);
+        world.kill(2);
+        world.grant_with_key(1_000);
+        assert_eq!(world.exchange(0, renew(LEASE)), renewed(1_000));
+        world.pass(300);
+        world.ask(0, 1, renew(LEASE));
+        world.pause_followers(frozen_ms);
+        assert_eq!(world.response(1).unwrap().1.body, renewed(1_000), "{election_ms}");
+        world.pass(300);
+        assert_eq!(world.exchange(0, renew(LEASE)), renewed(1_000), "{election_ms}");
+    }
+}
+
+/// Promise: Leases.
+#[test]
+fn abandoned_lease_ends_on_time_on_an_idle_cluster_with_slow_heartbeats() {
+    for (count, heartbeat_ms) in [(1, 250), (3, 250), (3, 1_000)] {
+        let mut world = World::with_timing(count, heartbeat_ms, 5_000);
+        world.grant_with_key(8_000);
+        assert_eq!(world.exchange(0, renew(LEASE)), renewed(8_000));
+        let renewed_at = world.now;
+        // The nodes run only when the leader asks to be woken, as on an idle machine.
+        while world.node(0).state().leases().contains(LEASE) {
+            let wake = world.node(0).next_wake().expect("a timer is armed");
+            world.now = wake.max(world.now + Duration::from_millis(1));
+            world.settle();
+            assert!(world.now.since(renewed_at).as_millis() <= 8_001, "{count}, {heartbeat_ms}");
+        }
+        assert_eq!(world.now.since(renewed_at).as_millis(), 8_001);
     }
 }
 

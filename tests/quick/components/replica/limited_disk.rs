@@ -12,6 +12,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use kvstore::replica::UserOptions;
+use kvstore::server::config::Timing;
 use kvstore_core::time::Duration;
 use kvstore_storage::{Disk, DiskFile, FileDisk, FileHandle, FileId, FinishedJob, Job, JobKind};
 
@@ -38,8 +39,8 @@ pub(crate) struct FreeBytes {
     pub(crate) memory_bytes: Cell<u64>,
     /// Whether that node resumes its leadership after a restart.
     pub(crate) resumes_leadership: Cell<bool>,
-    /// How much longer than the default that node's election timeouts are.
-    pub(crate) extra_election_timeout: Cell<Duration>,
+    /// That node's heartbeat interval and election timeouts.
+    pub(crate) timing: Cell<Timing>,
     /// That node's settings for passwords and tokens.
     pub(crate) users: RefCell<UserOptions>,
 }
@@ -52,7 +53,7 @@ impl Default for FreeBytes {
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
             resumes_leadership: Cell::new(false),
-            extra_election_timeout: Cell::default(),
+            timing: Cell::default(),
             users: RefCell::default(),
             sync_ms: Cell::new(0),
             sync_left_ms: Cell::new(0),

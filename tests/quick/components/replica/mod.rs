@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use kvstore::replica::{ClientConnection, Replica, ReplicaOptions, SnapshotOptions, Transport};
+use kvstore::server::config::Timing;
 use kvstore_core::raft::{Config, Heartbeat, Message};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::Account;
@@ -162,9 +163,9 @@ fn open_with(
     let memory_bytes = free.memory_bytes.get();
     let resumes_leadership = free.resumes_leadership.get();
     let users = free.users.borrow().clone();
-    let mut raft = Config { resumes_leadership, ..Config::new(Member::default(), node as u64 + 1) };
-    raft.election_min += free.extra_election_timeout.get();
-    raft.election_max += free.extra_election_timeout.get();
+    let Timing { heartbeat, election_min, election_max } = free.timing.get();
+    let default = Config::new(Member::default(), node as u64 + 1);
+    let raft = Config { heartbeat, election_min, election_max, resumes_leadership, ..default };
     let disk = LimitedDisk::open(&path, free);
     let id = NodeId(node as u64 + 1);
     let small = storage::StorageOptions { segment_bytes, ..storage::StorageOptions::default() };
