@@ -76,7 +76,7 @@ use kvstore_protocol::client::{
     HistoryInfo, Operation, Outcome, Range, RangeResult, RequestError, RequestResult,
     ResourceUsage, ResponseBody, SessionInfo, StorageLimits, StoreResult, Txn, Write,
 };
-pub use lease::{LeaseRecord, Leases};
+pub use lease::{Extension, LeaseRecord, Leases};
 pub use operations::OperationCounts;
 pub use sessions::{Quota, SessionLimits};
 use sessions::{Sessions, Summary};

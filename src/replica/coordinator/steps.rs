@@ -136,6 +136,7 @@ impl Replica {
         let index = entry.index;
         match entry.payload {
             Payload::NoOp { .. } => {
+                self.leases.outages.on_no_op(&entry, &self.state);
                 self.state.begin_term(index, entry.timestamp, entry.term);
                 // Start the cluster clock, unless this node has lost leadership since the no-op was
                 // committed.
@@ -333,6 +334,7 @@ impl Replica {
             now = now.max(clock());
             self.serve_lease_arrivals(now);
         }
+        self.leases.outages.observe(now, &mut self.raft);
         self.clock.update_grace(now, &self.raft);
         self.leases.propose(now, &self.clock, &mut self.raft, &self.state, &mut self.space);
         if has_arrivals {

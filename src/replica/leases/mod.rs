@@ -25,7 +25,7 @@
 //!    any lease. To limit that time, an idle leader keeps appending timestamps while any deadline
 //!    is not local.
 //! 6. **An outage expires nothing.** [`ClusterClock`] stops while the leader cannot renew leases.
-//!    After an outage, the holders of renewed leases also get some time to redial.
+//!    After an outage, the holders of renewed leases also get [some time to redial](outages).
 //! 7. **A slow majority expires nothing.** The clock's grace period covers a client whose last
 //!    renewal waits for a commit or for a round of heartbeats.
 
@@ -33,6 +33,7 @@ mod ages;
 mod holders;
 mod limit;
 mod local_deadlines;
+mod outages;
 mod reads;
 mod renewals;
 
@@ -45,6 +46,7 @@ use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Term};
 use kvstore_protocol::client::Command;
 use kvstore_store::{Leases, StateMachine};
 use local_deadlines::LocalDeadlines;
+use outages::Outages;
 pub(super) use reads::{lease_info, list_leases};
 pub(super) use renewals::Renewal;
 use renewals::Renewals;
@@ -80,6 +82,7 @@ pub(super) struct LeaseKeeper {
     pub(super) renewals: Renewals,
     pub(super) local: LocalDeadlines,
     pub(super) holders: Holders,
+    pub(super) outages: Outages,
     /// When the store reached each revision. Followers track this too, so that the ages of leased
     /// keys survive an election.
     pub(super) revision_times: RevisionTimes,
@@ -134,7 +137,7 @@ impl LeaseKeeper {
             };
             let limit = (EXPIRIES_PER_MILLISECOND * commit_ms.max(1)).min(MAX_EXPIRIES);
             let cutoff = ClusterTime(timestamp.0.saturating_sub(millis(grace)));
-            let mut commands = self.take_expiries(cutoff, clock.redial_time(), limit, state);
+            let mut commands = self.take_expiries(cutoff, limit, state);
             if commands.is_empty() {
                 commands.push(Command::Timestamp);
             }
@@ -153,7 +156,6 @@ impl LeaseKeeper {
     fn take_expiries(
         &mut self,
         cutoff: ClusterTime,
-        redial_time: Duration,
         limit: usize,
         state: &StateMachine,
     ) -> Vec<Command> {
@@ -166,7 +168,8 @@ impl LeaseKeeper {
             work_bytes += state.estimate_lease_end(*id).max(1);
             is_first || work_bytes <= MAX_UNAPPLIED_BYTES
         };
-        let expired = leases.expired(cutoff, redial_time).chain(self.local.expired(cutoff));
+        let expired =
+            leases.expired(cutoff, self.outages.extension()).chain(self.local.expired(cutoff));
         let ids = Vec::from_iter(expired.take(limit).take_while(fits));
         let expiry = |id| {
             self.local.on_expiry_proposed(id);
@@ -198,7 +201,7 @@ impl LeaseKeeper {
         space: &Space,
     ) -> Option<ClusterTime> {
         let started = clock.started().filter(|_| raft.is_leader())?;
-        let replicated = state.leases().earliest_deadline(clock.redial_time());
+        let replicated = state.leases().earliest_deadline(self.outages.extension());
         let earliest = replicated.into_iter().chain(self.local.earliest()).min()?;
         let log = raft.log();
         let is_pending = self

@@ -5,14 +5,6 @@ use kvstore_core::raft::{Config, Raft};
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterTime;
 
-/// An election ends an outage if its winner has known no other leader for this long.
-const MIN_OUTAGE: Duration = Duration::from_secs(1);
-/// The extra time that a lease gets after an outage, on top of its restarted TTL, so that its
-/// holder can reconnect. gRPC's backoff and a client's interval between renewals can add up to more
-/// than a TTL: 11.2 s after an outage of 12 s, with a TTL of 10 s. etcd adds its election timeout
-/// of 1 s to the TTL, and takes longer to elect a leader.
-const REDIAL_TIME: Duration = Duration::from_millis(1_500);
-
 /// The longest delay that is part of normal operation, unless heartbeats are far apart or the
 /// election timeout is shorter. See [`tolerated_delay`].
 const TOLERATED_DELAY: Duration = Duration::from_millis(150);
@@ -41,8 +33,6 @@ pub(crate) struct ClusterClock {
     peak_grace: (Duration, ClusterTime),
     /// When this node last knew no leader or had applied its whole log.
     caught_up_at: Instant,
-    /// When this node last followed a leader or ran its clock, if it has since it started.
-    led_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy)]
@@ -55,7 +45,6 @@ struct Running {
     until: Instant,
     /// The instant at which the clock started, or its last stall ended.
     resumed: Instant,
-    follows_outage: bool,
 }
 
 impl Running {
@@ -78,13 +67,7 @@ pub(crate) enum LeaseState {
 impl ClusterClock {
     /// Starts the clock at the timestamp of the no-op that this leader has just applied.
     pub(crate) fn start(&mut self, timestamp: ClusterTime, now: Instant) {
-        self.running = Some(Running {
-            started: timestamp,
-            origin: now,
-            until: now,
-            resumed: now,
-            follows_outage: self.led_at.is_none_or(|at| now.since(at) >= MIN_OUTAGE),
-        });
+        self.running = Some(Running { started: timestamp, origin: now, until: now, resumed: now });
     }
 
     /// Stops the clock when this node loses leadership.
@@ -114,9 +97,6 @@ impl ClusterClock {
     /// or its round of heartbeats, less the [`tolerated_delay`]. Followers do so too, so that the
     /// period survives an election.
     pub(crate) fn update_grace(&mut self, now: Instant, raft: &Raft) {
-        if self.running.is_some() || (raft.leader().is_some() && !raft.is_leader()) {
-            self.led_at = Some(now);
-        }
         let time = self.read(now, raft.log().last_timestamp());
         let oldest = oldest_unapplied(raft).filter(|_| raft.leader().is_some());
         if oldest.is_none() {
@@ -140,14 +120,6 @@ impl ClusterClock {
     pub(crate) fn grace(&self, time: ClusterTime) -> Duration {
         let (peak, at) = self.peak_grace;
         peak.saturating_sub(time.since(at) / 2)
-    }
-
-    /// Returns the extra time, beyond the grace period, that this leader gives a lease whose TTL an
-    /// election has restarted. It is `REDIAL_TIME` after an outage, and zero after an ordinary
-    /// failover.
-    pub(crate) fn redial_time(&self) -> Duration {
-        let follows_outage = self.running.is_some_and(|running| running.follows_outage);
-        if follows_outage { REDIAL_TIME } else { Duration::ZERO }
     }
 
     /// Lets the clock run from `now` for at most `longest`, and no further than `limit`.

@@ -36,6 +36,8 @@ pub(super) struct Core {
     pub(super) quarantined: LiteMap<Member, LogIndex>,
     /// Whether this node has [withdrawn](super::withdrawal).
     pub(super) is_withdrawn: bool,
+    /// How far the timestamp of this node's next no-op is ahead of that of the entry before it.
+    pub(super) no_op_step: Duration,
     pub(super) reads: Vec<ReadState>,
     pub(super) events: Vec<RaftEvent>,
     /// Received snapshot messages for the caller, which handles the snapshot data.
@@ -132,6 +134,7 @@ impl Core {
             links: LiteMap::new(),
             quarantined: LiteMap::new(),
             is_withdrawn: false,
+            no_op_step: Duration::ZERO,
             reads: Vec::new(),
             events: Vec::new(),
             snapshot_inputs: Vec::new(),

@@ -64,7 +64,8 @@ impl Leader {
         };
         leader.follow_configuration(core, now);
         let local = core.config.member.id;
-        leader.append(core, core.log.last_timestamp(), Payload::NoOp { leader: local });
+        let timestamp = core.log.last_timestamp().plus(core.no_op_step);
+        leader.append(core, timestamp, Payload::NoOp { leader: local });
         leader
     }
 

@@ -9,7 +9,7 @@ use super::follower::Follower;
 use super::leader::Leader;
 use super::log::{Log, Position};
 use super::ready::{Cause, RaftEvent, ReadState, Timeline};
-use crate::time::Instant;
+use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Configuration, Entry, HardState, Member, Payload, Snapshot};
 use crate::wire::raft::{
@@ -330,6 +330,12 @@ impl Raft {
             return Err(ProposeError::Full);
         }
         Ok(leader.append(core, timestamp, Payload::Command(command)))
+    }
+
+    /// Sets how far the timestamp of the no-op is ahead of that of the last entry, if this node
+    /// wins an election. It is initially zero.
+    pub fn set_no_op_step(&mut self, step: Duration) {
+        self.core.no_op_step = step;
     }
 
     /// Requests a read index (the log index that must be applied before a linearizable read) for a

@@ -42,9 +42,30 @@ impl EndedTerm {
     }
 }
 
+/// Extra time that a leader gives to some of the leases whose TTL an election has restarted. The
+/// default adds none.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Extension {
+    /// Only the leases that were last renewed in a term before this one get the time.
+    pub renewed_before: Term,
+    /// The time that is added to their deadlines.
+    pub time: Duration,
+}
+
+impl Extension {
+    /// Returns the extended `deadline` of a lease that was last renewed in `term`.
+    fn apply(self, deadline: ClusterTime, term: Term) -> ClusterTime {
+        if term < self.renewed_before { deadline.plus(self.time) } else { deadline }
+    }
+}
+
 /// A replicated deadline, in the order of expiry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Due(ClusterTime, LeaseId);
+
+/// The earliest deadline among the leases that were last renewed in an ended term.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct FirstDue(ClusterTime, Term);
 
 /// A renewed lease, ordered by term and then by TTL. The TTLs of all leases of one term restart
 /// together when it ends, so those leases expire in this order.
@@ -67,14 +88,14 @@ impl Renewed {
 /// Invariants:
 /// - `renewed` has every lease that has been renewed. Its term is `term`, or is in `ended`.
 /// - `granted` has every other lease.
-/// - `firsts` has the first lease in `renewed` of each term in `ended`.
+/// - `firsts` has the deadline of the first lease in `renewed` of each term in `ended`.
 /// - `ended_hashes` is the wrapping sum of the hashes of `ended`.
 #[derive(Clone, Default)]
 pub(super) struct Deadlines {
     /// The term of the last leader whose first entry has been applied.
     pub(super) term: Term,
     granted: Tree<Vec<Due>>,
-    firsts: Tree<Vec<Due>>,
+    firsts: Tree<Vec<FirstDue>>,
     renewed: Tree<Vec<Renewed>>,
     ended: Tree<Vec<EndedTerm>>,
     pub(super) ended_hashes: u64,
@@ -93,28 +114,25 @@ impl Deadlines {
         }
     }
 
-    /// Returns the earliest replicated deadline, after adding `extra` to those of renewed leases.
-    pub(super) fn earliest(&self, extra: Duration) -> Option<ClusterTime> {
+    /// Returns the earliest replicated deadline, including `extension`.
+    pub(super) fn earliest(&self, extension: Extension) -> Option<ClusterTime> {
         let granted = self.granted.iter().next().map(|due| due.0);
-        let renewed = self.firsts.iter().next().map(|due| due.0.plus(extra));
-        granted.into_iter().chain(renewed).min()
+        // The extension can change the order only among the terms that are due within its length.
+        let latest = self.firsts.iter().next().map(|first| extension.apply(first.0, first.1));
+        let firsts = self.firsts.iter().take_while(|first| Some(first.0) <= latest);
+        firsts.map(|first| extension.apply(first.0, first.1)).chain(granted).min()
     }
 
-    /// Returns the leases whose replicated deadline is before `time`, after adding `extra` to those
-    /// of renewed leases. `deadline_of` returns the [`Deadline`] in a lease's record.
+    /// Returns the leases whose replicated deadline, including `extension`, is before `time`.
     pub(super) fn before(
         &self,
         time: ClusterTime,
-        extra: Duration,
-        deadline_of: impl Fn(LeaseId) -> Deadline,
+        extension: Extension,
     ) -> impl Iterator<Item = LeaseId> {
-        let has_passed = move |due: &Due| due.0.plus(extra) < time;
-        let ended_term_of = move |first: Due| match deadline_of(first.1) {
-            Deadline::At(_) => None,
-            Deadline::RenewedIn(term) => self.ended.get(&term),
-        };
-        let terms = self.firsts.iter().copied().take_while(has_passed).filter_map(ended_term_of);
-        let renewed = terms.flat_map(move |ended| self.due_from(*ended).take_while(has_passed));
+        let firsts = self.firsts.iter().take_while(move |first| first.0 < time);
+        let renewed = firsts.filter_map(|first| self.ended.get(&first.1)).flat_map(move |ended| {
+            self.due_from(*ended).take_while(move |due| extension.apply(due.0, ended.term) < time)
+        });
         let granted = self.granted.iter().copied().take_while(move |due| due.0 < time);
         granted.chain(renewed).map(|due| due.1)
     }
@@ -143,8 +161,8 @@ impl Deadlines {
         renewed.take_while(move |it| it.term == ended.term).map(move |it| it.due(ended.end))
     }
 
-    fn first_due_from(&self, term: Term) -> Option<Due> {
-        self.due_from(*self.ended.get(&term)?).next()
+    fn first_due_from(&self, term: Term) -> Option<FirstDue> {
+        self.due_from(*self.ended.get(&term)?).next().map(|due| FirstDue(due.0, term))
     }
 }
 
@@ -180,7 +198,7 @@ impl Deadlines {
         let first = self.due_from(ended).next();
         if let Some(first) = first {
             self.add_ended(ended);
-            self.firsts.insert(first);
+            self.firsts.insert(FirstDue(first.0, ended.term));
         }
     }
 
@@ -233,6 +251,14 @@ impl Keyed for EndedTerm {
 }
 
 impl Keyed for Due {
+    type Key = Self;
+
+    fn key(&self) -> &Self {
+        self
+    }
+}
+
+impl Keyed for FirstDue {
     type Key = Self;
 
     fn key(&self) -> &Self {

@@ -29,6 +29,7 @@ use kvstore_protocol::client::quota::attachment_bytes;
 use kvstore_protocol::client::{DEFAULT_MAX_LEASES, ResourceUsage, StoreError, StoreResult};
 
 pub(super) use self::deadlines::EndedTerm;
+pub use self::deadlines::Extension;
 use self::deadlines::{Deadline, Deadlines};
 use super::store::{Hash64, Keyed, Leaves, Tree};
 
@@ -189,19 +190,22 @@ impl Leases {
     }
 
     /// Returns the earliest deadline that the log determines, or `None` if only the leader knows
-    /// all deadlines. `extra` is added to each deadline that an election has restarted.
-    pub fn earliest_deadline(&self, extra: Duration) -> Option<ClusterTime> {
-        self.deadlines.earliest(extra)
+    /// all deadlines. The deadlines include `extension`.
+    pub fn earliest_deadline(&self, extension: Extension) -> Option<ClusterTime> {
+        self.deadlines.earliest(extension)
     }
 
-    /// Returns the leases whose deadline the log determines and is before `time`. `extra` is added
-    /// to each deadline that an election has restarted.
+    /// Returns the leases whose deadline the log determines and is before `time`. The deadlines
+    /// include `extension`.
     ///
     /// The comparison is strict because timestamps are rounded down: two that differ by exactly the
     /// TTL may have been taken almost a millisecond less than the TTL apart.
-    pub fn expired(&self, time: ClusterTime, extra: Duration) -> impl Iterator<Item = LeaseId> {
-        let deadline_of = |id| self.get(id).expect("a deadline has a lease").deadline;
-        self.deadlines.before(time, extra, deadline_of)
+    pub fn expired(
+        &self,
+        time: ClusterTime,
+        extension: Extension,
+    ) -> impl Iterator<Item = LeaseId> {
+        self.deadlines.before(time, extension)
     }
 
     /// Returns the number of leases whose deadline only the leader knows.
@@ -210,7 +214,7 @@ impl Leases {
     }
 
     /// Returns the term of the last leader whose first entry has been applied.
-    pub(super) fn term(&self) -> Term {
+    pub fn term(&self) -> Term {
         self.deadlines.term
     }
 

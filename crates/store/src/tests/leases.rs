@@ -7,7 +7,7 @@ use kvstore_core::types::{LeaseId, Term};
 use kvstore_protocol::client::{DeleteRange, KeyRange, MAX_LEASE_TTL_MS, Put, StoreError, Txn};
 
 use super::*;
-use crate::lease::Payer;
+use crate::lease::{Extension, Payer};
 
 const LEASE: LeaseId = LeaseId(7);
 
@@ -76,10 +76,30 @@ fn deadline_is_replicated_until_a_renewal_and_again_after_the_next_election() {
         assert_eq!(applier.deadline(LEASE), Some(9_500));
     }
     for extra_ms in [0, 70] {
-        let extra = Duration::from_millis(extra_ms);
+        let extra = Extension { renewed_before: Term(9), time: Duration::from_millis(extra_ms) };
         let expired = |time| applier.machine.leases().expired(ClusterTime(time), extra).count();
         assert_eq!([9_500 + extra_ms, 9_501 + extra_ms].map(expired), [0, 1]);
     }
+}
+
+#[test]
+fn extension_applies_only_to_leases_that_were_last_renewed_before_its_term() {
+    let mut applier = Applier::new();
+    let mut renewed_before = Term::ZERO;
+    for (id, now_ms) in [(LEASE, 100), (LeaseId(8), 200)] {
+        applier.grant(id, 500);
+        applier.apply(Command::RenewLeases(vec![id]));
+        renewed_before = applier.machine.leases().term();
+        applier.at(now_ms).elect();
+    }
+    let leases = applier.machine.leases();
+    let extension = Extension { renewed_before, time: Duration::from_millis(300) };
+    assert_eq!(leases.earliest_deadline(extension), Some(ClusterTime(700)));
+    let expired = |time| Vec::from_iter(leases.expired(ClusterTime(time), extension));
+    assert_eq!(
+        [700, 701, 900, 901].map(expired),
+        [vec![], vec![LeaseId(8)], vec![LeaseId(8)], vec![LEASE, LeaseId(8)]]
+    );
 }
 
 #[test]
@@ -260,10 +280,10 @@ proptest::proptest! {
             }
             let leases = applier.machine.leases();
             let earliest = model.values().filter_map(|lease| lease.1).min();
-            assert_eq!(leases.earliest_deadline(Duration::ZERO), earliest.map(ClusterTime));
+            assert_eq!(leases.earliest_deadline(Extension::default()), earliest.map(ClusterTime));
             assert_eq!(leases.count_local(), model.values().filter(|it| it.1.is_none()).count());
             for time in [now_ms, now_ms + 600] {
-                let mut expired = Vec::from_iter(leases.expired(ClusterTime(time), Duration::ZERO));
+                let mut expired = Vec::from_iter(leases.expired(ClusterTime(time), Extension::default()));
                 expired.sort();
                 let due = model.iter().filter(|(_, it)| it.1.is_some_and(|due| due < time));
                 assert_eq!(expired, Vec::from_iter(due.map(|(id, _)| *id)));

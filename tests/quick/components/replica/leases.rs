@@ -74,6 +74,24 @@ impl World {
         self.restart(leader);
     }
 
+    /// Kills all three nodes, restarts the first two after 12 s, and waits until one of them serves.
+    fn suffer_outage(&mut self) {
+        (0..3).for_each(|node| self.kill(node));
+        self.now += Duration::from_secs(12);
+        (0..2).for_each(|node| self.restart(node));
+        while !self.has_leased_key() {
+            self.pass(1);
+        }
+    }
+
+    /// Makes the leader transfer its leadership to `node`. This takes 100 ms.
+    fn transfer_leadership_to(&mut self, node: usize) {
+        let to = NodeId(node as u64 + 1);
+        self.ask(self.leader().unwrap(), 1, RequestBody::Transfer { to });
+        self.pass(100);
+        assert_eq!(self.leader(), Some(node));
+    }
+
     fn grant_with_key(&mut self, ttl_ms: u64) {
         let granted = self.commit(Operation::grant_lease(LEASE, ttl_ms));
         assert_eq!(granted, Outcome::LeaseGranted { id: LEASE, ttl_ms });
@@ -295,6 +313,46 @@ fn renewed_lease_has_its_whole_ttl_and_time_to_redial_after_a_restart_of_all_nod
         }
         assert!(world.time_to_expiry(3_600) >= 3_490);
     }
+}
+
+/// Promise: Leases.
+#[test]
+fn time_to_redial_after_an_outage_survives_a_second_election() {
+    // The second leader has seen the outage end, finds it in the log, or starts from a snapshot.
+    for (has_seen_it, has_snapshot) in [(true, false), (false, false), (false, true)] {
+        let mut world = World::renewed(3, 10_000);
+        world.suffer_outage();
+        let served_at = world.now;
+        world.pass(5_000);
+        world.restart(2);
+        world.pass(200);
+        if has_snapshot {
+            world.ask(2, 2, RequestBody::Snapshot);
+            world.pass(200);
+            world.kill(2);
+            world.restart(2);
+            assert_eq!(world.node(2).state().leases().term(), world.node(0).raft().term());
+            world.pass(200);
+        }
+        world.transfer_leadership_to(if has_seen_it { 1 - world.leader().unwrap() } else { 2 });
+        world.time_to_expiry(7_000);
+        let lived_ms = world.now.since(served_at).as_millis();
+        assert!(
+            (11_490..12_100).contains(&lived_ms),
+            "{lived_ms} ms, {has_seen_it} {has_snapshot}"
+        );
+    }
+}
+
+/// Promise: Leases.
+#[test]
+fn lease_that_was_renewed_after_an_outage_gets_no_time_to_redial_after_a_failover() {
+    let mut world = World::renewed(3, 2_000);
+    world.suffer_outage();
+    let leader = world.leader().unwrap();
+    assert_eq!(world.exchange(leader, renew(LEASE)), renewed(2_000));
+    world.transfer_leadership_to(1 - leader);
+    assert!((1_900..2_010).contains(&world.time_to_expiry(4_000)));
 }
 
 #[test]
