@@ -23,6 +23,8 @@ const WRITERS: usize = 16;
 const KEYS: usize = 100_000;
 /// The leader is killed once every writer has completed this many puts.
 const PUTS_BEFORE_KILL: usize = 20;
+/// The options for a quiet local network that docs/performance.md describes.
+const SHORT_TIMEOUTS: [&str; 2] = ["--heartbeat-ms=5", "--election-ms=25-50"];
 
 /// Runs the benchmarks, and adds their latencies to `table`.
 pub(crate) fn run(criterion: &mut Criterion, table: &mut Table) {
@@ -32,6 +34,11 @@ pub(crate) fn run(criterion: &mut Criterion, table: &mut Table) {
     {
         group.measure(name, Nodes::start, |nodes| fail_over(nodes, signal));
     }
+    group.measure(
+        "SIGSTOP, 25-50 ms",
+        || Nodes::start_with(&SHORT_TIMEOUTS),
+        |nodes| fail_over(nodes, Signal::STOP),
+    );
     group.measure("SIGKILL, 16 writers", start_with_keys, fail_over_under_load);
 }
 

@@ -20,7 +20,7 @@ pub(crate) enum Role {
     Follower,
 }
 
-/// A new cluster with the default settings. Its processes and its directory are removed when it is
+/// A new cluster. Its processes and its directory are removed when it is
 /// dropped, and also if this process is killed.
 pub(crate) struct Nodes {
     pub(crate) cluster: Cluster,
@@ -28,9 +28,18 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    /// Starts the nodes, and returns once they have a leader.
+    /// Starts the nodes with the default settings, and returns once they have a leader.
     pub(crate) fn start() -> Result<Self> {
-        let (cluster, _cleaner) = prepare(program()?, NODES, list_of_others)?;
+        Self::start_with(&[])
+    }
+
+    /// Starts the nodes with these additional `options`, and returns once they have a leader.
+    pub(crate) fn start_with(options: &[&str]) -> Result<Self> {
+        let arguments = |node, ports: &[u16]| {
+            let options = options.iter().map(ToString::to_string);
+            list_of_others(node, ports).into_iter().chain(options).collect()
+        };
+        let (cluster, _cleaner) = prepare(program()?, NODES, arguments)?;
         let mut nodes = Self { cluster, _cleaner };
         for node in 0..NODES {
             nodes.cluster.start(node)?;

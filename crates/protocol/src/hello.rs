@@ -13,7 +13,7 @@
 //! ClientHello  protocol version u32
 //! ServerHello  cluster option u128 | node u64 | cluster time u64 | revision u64 | index u64
 //!              | term u64 | leader option u64 | list of (id u64, address string)
-//!              | cluster version u32 | protocol version u32
+//!              | cluster version u32 | protocol version u32 | election timeout in ms u32
 //! Reject       reason u8 | message string | for a removal: the index of a configuration u64
 //!              | optionally, up to the end of the frame: the sender's PeerHello
 //! ```
@@ -21,6 +21,7 @@
 //! These messages are read before the versions are known. The client's and the server's hello may
 //! therefore gain only fields that are safe to ignore, and the other messages here never change.
 
+use kvstore_core::time::Duration;
 use kvstore_core::types::{
     BootNumber, ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Revision, Term,
 };
@@ -36,6 +37,9 @@ use thiserror::Error;
 /// The version of the client protocol. It rises only with an incompatible change, and not with a
 /// new request or optional field.
 pub const PROTOCOL_VERSION: u32 = 1;
+
+/// The longest election timeout that a node can be configured with, in milliseconds.
+pub const MAX_ELECTION_MS: u64 = 60_000;
 
 /// An unguessable random number that identifies one outgoing connection of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -291,16 +295,26 @@ pub struct ServerHello {
     pub cluster_version: u32,
     /// The node's [`PROTOCOL_VERSION`], or 0 for a build from before the first release.
     pub protocol_version: u32,
+    /// The node's configured minimum election timeout in milliseconds, or 0 for a node of release
+    /// 0.4.0. Read it with [`Self::election_timeout`].
+    pub election_timeout_ms: u32,
 }
 
 layout! {
     struct ServerHello {
         cluster, node, cluster_time, revision, index, term, leader, members, cluster_version;
-        protocol_version
+        protocol_version, election_timeout_ms
     }
 }
 
 impl ServerHello {
+    /// Returns the node's minimum election timeout, or `None` if the hello has none, or has one that
+    /// no node can be configured with.
+    pub fn election_timeout(&self) -> Option<Duration> {
+        let millis = u64::from(self.election_timeout_ms);
+        (1..=MAX_ELECTION_MS).contains(&millis).then(|| Duration::from_millis(millis))
+    }
+
     /// Appends the encoded hello to `out`.
     pub fn encode(&self, out: &mut Writer) {
         put(self, out);

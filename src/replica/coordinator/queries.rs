@@ -214,6 +214,8 @@ impl Replica {
             members: self.membership.members.all_addresses(&self.raft),
             cluster_version: self.cluster_version(),
             protocol_version: PROTOCOL_VERSION,
+            election_timeout_ms: u32::try_from(self.raft.config().election_min.as_millis())
+                .unwrap_or(u32::MAX),
         }
     }
 

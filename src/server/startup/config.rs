@@ -15,6 +15,7 @@ use kvstore_net::PortOptions;
 use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
+use kvstore_protocol::hello::MAX_ELECTION_MS;
 use kvstore_storage::StorageOptions;
 use kvstore_tls::Credential;
 
@@ -40,8 +41,6 @@ pub const DEFAULT_UPGRADE_AFTER_SECS: u32 = 600;
 /// The minimum number of heartbeat intervals in the shortest election timeout, so that one lost or
 /// late heartbeat does not start an election.
 const HEARTBEATS_PER_ELECTION: u64 = 3;
-/// The largest accepted election timeout. A larger value is almost certainly a typo.
-const MAX_ELECTION_MS: u64 = 60_000;
 /// The smallest accepted `--snapshot-log-kib`. With less, the node would take snapshots almost
 /// constantly.
 const MIN_SNAPSHOT_LOG_KIB: u64 = 64;

@@ -103,6 +103,7 @@ fn greetings() -> Vec<(&'static str, Vec<u8>)> {
         members: vec![member(1, "10.0.0.1:9001"), member(2, "10.0.0.2:9001"), member(3, "")],
         cluster_version: 4,
         protocol_version: PROTOCOL_VERSION,
+        election_timeout_ms: 150,
     };
     let message = "frame payload of 4000000 bytes exceeds this connection's limit of 3158016 bytes"
         .to_owned();

@@ -144,6 +144,7 @@ impl FakeNode {
             members,
             cluster_version: 1,
             protocol_version: PROTOCOL_VERSION,
+            election_timeout_ms: 150,
         };
         thread::spawn(move || {
             for stream in listener.incoming() {

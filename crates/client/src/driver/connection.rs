@@ -228,6 +228,7 @@ mod tests {
             members: Vec::new(),
             cluster_version: 3,
             protocol_version: PROTOCOL_VERSION,
+            election_timeout_ms: 150,
         };
         let mut payload = Writer::new();
         hello.encode(&mut payload);

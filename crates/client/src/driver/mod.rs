@@ -318,6 +318,7 @@ mod tests {
             members: Vec::new(),
             cluster_version: 1,
             protocol_version: kvstore_protocol::hello::PROTOCOL_VERSION,
+            election_timeout_ms: 150,
         };
         driver.dispatcher.on_connected(now, *driver.links.keys().next().unwrap(), &hello);
         driver.turn(now);

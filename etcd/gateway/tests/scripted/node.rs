@@ -106,6 +106,7 @@ impl Node {
             members,
             cluster_version: VersionRange::SUPPORTED.highest,
             protocol_version: PROTOCOL_VERSION,
+            election_timeout_ms: 150,
         };
         self.send(connection, FrameKind::ServerHello, |out| hello.encode(out));
     }

@@ -443,6 +443,7 @@ fn server_hello_of_a_leader() {
         members: vec![MemberAddress { id: NodeId(1), address: String::from("h:1") }],
         cluster_version: 4,
         protocol_version: 1,
+        election_timeout_ms: 150,
     };
     assert_bytes(
         &server_hello,
@@ -457,7 +458,8 @@ fn server_hello_of_a_leader() {
          01 00 00 00 00 00 00 00  node: 1
          03 00 00 00 68 3A 31  h:1
          04 00 00 00  cluster version: 0.4
-         01 00 00 00  protocol version: 1",
+         01 00 00 00  protocol version: 1
+         96 00 00 00  election timeout: 150 ms",
     );
 }
 

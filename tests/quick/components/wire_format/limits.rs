@@ -115,6 +115,7 @@ fn server_hello(members: usize) -> ServerHello {
         members: (0..members as u64).map(member).collect(),
         cluster_version: 4,
         protocol_version: 1,
+        election_timeout_ms: 150,
     }
 }
 

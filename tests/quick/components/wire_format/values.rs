@@ -810,10 +810,10 @@ pub(super) fn confirmation() -> impl Strategy<Value = Confirmation> {
 }
 
 pub(super) fn server_hello() -> impl Strategy<Value = ServerHello> {
-    let numbers = any::<(Option<u128>, [u64; 5], Option<u64>, [u32; 2])>();
+    let numbers = any::<(Option<u128>, [u64; 5], Option<u64>, [u32; 3])>();
     (numbers, vec(member_address(), 0..5)).prop_map(
-        |((cluster, [node, time, revision, index, term], leader, versions), members)| {
-            let [cluster_version, protocol_version] = versions;
+        |((cluster, [node, time, revision, index, term], leader, last), members)| {
+            let [cluster_version, protocol_version, election_timeout_ms] = last;
             ServerHello {
                 cluster: cluster.map(ClusterId),
                 node: NodeId(node),
@@ -825,6 +825,7 @@ pub(super) fn server_hello() -> impl Strategy<Value = ServerHello> {
                 members,
                 cluster_version,
                 protocol_version,
+                election_timeout_ms,
             }
         },
     )

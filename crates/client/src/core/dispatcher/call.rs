@@ -8,8 +8,8 @@ use kvstore_protocol::client::users::Requester;
 use kvstore_protocol::client::{ExportStep, Operation, RequestBody, RequestError, ResponseBody};
 
 use super::{
-    EXPORT_HEDGE_DELAY, GIVE_UP, LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX, PARKED_HEDGE_DELAY,
-    READ_HEDGE_DELAY, TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
+    EXPORT_HEDGE_DELAY, GIVE_UP, LEADER_HEDGE_DELAY_MAX, PARKED_HEDGE_DELAY, READ_HEDGE_DELAY,
+    TAKEN_WITHIN, TRANSFER_HEDGE_DELAY,
 };
 use crate::core::attempts::{Attempt, Attempts, NamedBy, RetryDecision, meaning_of};
 use crate::core::ephemeral_sessions::Slot;
@@ -299,19 +299,19 @@ impl Pending {
 
     /// Returns whether to stop retrying a write whose attempts were all rejected, because its
     /// deadline is near. A retry that got no response in time would turn a certain failure into an
-    /// unknown outcome. `usual` is the leader's recent write latency.
-    pub(super) fn should_stop_retrying(&self, now: Instant, usual: Duration) -> bool {
+    /// unknown outcome. `for_leader` is the hedge delay for the leader.
+    pub(super) fn should_stop_retrying(&self, now: Instant, for_leader: Duration) -> bool {
         let last_attempt_margin =
-            self.hedge_delay(true, usual).min(self.deadline.since(self.began) / 10);
+            self.hedge_delay(true, for_leader).min(self.deadline.since(self.began) / 10);
         let is_rejected = self.attempts.sent > 0 && !self.attempts.perhaps_applied();
         matches!(self.asked, Call::Write(_))
             && is_rejected
             && self.deadline.since(now) < last_attempt_margin
     }
 
-    /// Returns how long to wait for a node's response before also trying other nodes. `usual` is
-    /// the leader's recent write latency.
-    pub(super) fn hedge_delay(&self, leads: bool, usual: Duration) -> Duration {
+    /// Returns how long to wait for a node's response before also trying other nodes. `for_leader`
+    /// is that delay for an ordinary request to the leader.
+    pub(super) fn hedge_delay(&self, leads: bool, for_leader: Duration) -> Duration {
         match (self.route, &self.asked) {
             _ if self.asked.begins_export() => EXPORT_HEDGE_DELAY,
             // Do not try other nodes while one is taking a snapshot. That can take any amount of
@@ -332,9 +332,7 @@ impl Pending {
             (Route::Leader, Call::Other(RequestBody::Transfer { .. })) if leads => {
                 TRANSFER_HEDGE_DELAY
             }
-            (Route::Leader, _) if leads => {
-                (usual * 2).clamp(LEADER_HEDGE_DELAY, LEADER_HEDGE_DELAY_MAX)
-            }
+            (Route::Leader, _) if leads => for_leader,
             (Route::Leader, _) => PARKED_HEDGE_DELAY,
         }
     }

@@ -29,7 +29,7 @@
 //! |---|---|
 //! | a redirect names a leader with a higher term | send to that leader immediately |
 //! | a connection breaks, or the leader cannot be dialled | fan out, and report the leader as unresponsive |
-//! | the leader does not respond within [`LEADER_HEDGE_DELAY`], or twice its recent latency | the same; a late response is still accepted |
+//! | the leader does not respond within [`LEADER_HEDGE_DELAY`] (less with a short election timeout), or twice its recent latency | the same; a late response is still accepted |
 //! | a follower redirects to the leader that was reported as unresponsive | unless the leader responds to a status request, ask one follower to relay, and redial the leader every second |
 //! | a follower does not respond within [`PARKED_HEDGE_DELAY`], or [`READ_HEDGE_DELAY`] for a read | fan out |
 //! | a node knows no leader, lets a read become overdue, or has failed | send reads elsewhere, and check every 5 s whether it can serve them again |
@@ -300,6 +300,8 @@ pub struct Dispatcher {
     /// The leader's recent write latency: an exponential moving average that gives the newest
     /// sample a weight of 1/4.
     usual: Duration,
+    /// The newest sample in `usual`.
+    latest: Duration,
     next_request: u64,
     rng: StdRng,
 }
@@ -334,6 +336,7 @@ impl Dispatcher {
             next_spare_at: Instant::MAX,
             spare_pause: SPARE_PAUSE_MIN,
             usual: Duration::ZERO,
+            latest: Duration::ZERO,
             next_request: 1,
             rng: StdRng::seed_from_u64(seed),
         }
@@ -711,6 +714,13 @@ impl Dispatcher {
     #[must_use]
     pub fn cluster_and_address(&self) -> Option<(ClusterId, String)> {
         self.known.cluster.clone()
+    }
+
+    /// Returns the longest of the connected nodes' minimum election timeouts, or `None` if no
+    /// connected node has reported one.
+    #[must_use]
+    pub fn election_timeout(&self) -> Option<Duration> {
+        self.known.election_timeout()
     }
 
     /// Makes a dispatcher that has not connected yet use only nodes of `cluster`, which comes from

@@ -146,6 +146,7 @@ impl Cluster {
             members: (1..=NODES).map(member).collect(),
             cluster_version: 1,
             protocol_version: kvstore_protocol::hello::PROTOCOL_VERSION,
+            election_timeout_ms: 150,
         };
         dispatcher.on_connected(now, link, &server_hello);
     }

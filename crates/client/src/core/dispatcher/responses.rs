@@ -55,7 +55,8 @@ impl Dispatcher {
                 if matches!(pending.asked, Call::Write(_))
                     && (attempt.to_leader || relayed_to.is_some())
                 {
-                    self.usual = (self.usual * 3 + now.since(attempt.sent_at)) / 4;
+                    self.latest = now.since(attempt.sent_at);
+                    self.usual = (self.usual * 3 + self.latest) / 4;
                 }
                 // Requests that go only to the caller's endpoints, such as a status request or
                 // stale read, succeed even during an outage. So they do not show that the cluster

@@ -8,6 +8,7 @@
 //! All calls share this view. Each call remembers in a [`Round`] which nodes it has tried.
 
 mod detour;
+mod hedge_delay;
 mod overdue_dials;
 mod recheck;
 mod replacement;
@@ -29,11 +30,10 @@ use super::last_error::{LastError, none_reachable};
 /// How long an unresponsive node stays demoted, which means that it is tried after all other nodes.
 /// Any message from the node ends the demotion early.
 const DEMOTION: Duration = Duration::from_secs(5);
-/// How long a dial may take before other nodes are dialled in parallel.
-pub(super) const DIAL_HEDGE_DELAY: Duration = Duration::from_millis(100);
-/// The minimum time to wait for the leader before also sending the request to other nodes.
+/// How long to wait for the leader, or for a dial, before also trying other nodes. The delay is
+/// shorter if the nodes report an election timeout below the default.
 ///
-/// The actual delay is twice the leader's recent write latency, if that is longer. The extra
+/// The delay for the leader is twice its recent write latency, if that is longer. The extra
 /// attempts are cheap only if the leader is down. They would slow a busy leader further, which
 /// would cause even more extra attempts.
 pub const LEADER_HEDGE_DELAY: Duration = Duration::from_millis(100);
@@ -98,6 +98,10 @@ pub(super) struct KnownNode {
     /// An upper limit of the connection's round trip: the shortest time that its dial or any
     /// response has taken.
     round_trip: Duration,
+    /// How long the latest dial may take before other nodes are dialled in parallel.
+    dial_hedge_delay: Duration,
+    /// The election timeout in the node's latest server hello, if that had a valid one.
+    election_timeout: Option<Duration>,
     /// Whether the node's latest server hello contained a cluster id. A node that has not joined a
     /// cluster sends none.
     named_cluster: bool,
@@ -282,6 +286,7 @@ impl KnownNodes {
         self.next_link += 1;
         assert_eq!(self.nodes[index].link, LinkState::Down, "a node has at most one connection");
         self.nodes[index].link = LinkState::Dialling { link, since: now };
+        self.nodes[index].dial_hedge_delay = self.base_hedge_delay();
         self.nodes[index].recheck_at = now + DEMOTION;
         link
     }
@@ -320,6 +325,7 @@ impl KnownNodes {
         node.link = LinkState::Up { link: node.link.id().expect("the node has been dialled") };
         node.id = Some(hello.node);
         node.named_cluster = hello.cluster.is_some();
+        node.election_timeout = hello.election_timeout();
         node.follows = hello.leader;
         if hello.leader.is_some() {
             // The node may have been dialled to check whether it serves reads again. Let that check
@@ -443,7 +449,7 @@ impl KnownNodes {
         self.nodes[index].demote(now, "connection broken");
     }
 
-    /// Demotes (tries last) the nodes whose dial has taken at least `DIAL_HEDGE_DELAY`.
+    /// Demotes (tries last) the nodes whose dial has taken at least its hedge delay.
     pub(super) fn note_slow_dials(&mut self, now: Instant) {
         for node in self.nodes.iter_mut().filter(|node| node.slow_dial(now).is_some()) {
             // Keep the previous dial's error, which is more informative than a timeout.
@@ -452,8 +458,7 @@ impl KnownNodes {
         }
     }
 
-    /// Returns whether a dial that started at or after `began` has taken at least
-    /// `DIAL_HEDGE_DELAY`.
+    /// Returns whether a dial that started at or after `began` has taken at least its hedge delay.
     ///
     /// Ignores a dial that only checks which cluster an endpoint is in. That endpoint is not a
     /// listed member, so its slowness is no reason to send a request to all members.
@@ -467,12 +472,7 @@ impl KnownNodes {
     }
 
     pub(super) fn is_dialling(&self) -> bool {
-        self.dial_starts().next().is_some()
-    }
-
-    /// Returns the time at which each pending dial began.
-    fn dial_starts(&self) -> impl Iterator<Item = Instant> {
-        self.nodes.iter().filter_map(|node| node.link.dialling_since())
+        self.nodes.iter().any(|node| node.link.dialling_since().is_some())
     }
 
     /// Returns the earliest time at which a pending dial times out.
@@ -482,9 +482,10 @@ impl KnownNodes {
         timeouts.min().unwrap_or(Instant::MAX)
     }
 
-    /// Returns the earliest time at which a pending dial reaches `DIAL_HEDGE_DELAY` or times out.
+    /// Returns the earliest time at which a pending dial reaches its hedge delay or times out.
     pub(super) fn next_dial_due(&self, now: Instant) -> Instant {
-        let hedges = self.dial_starts().map(|since| since + DIAL_HEDGE_DELAY);
+        let hedge_at = |node: &KnownNode| Some(node.link.dialling_since()? + node.dial_hedge_delay);
+        let hedges = self.nodes.iter().filter_map(hedge_at);
         hedges.filter(|at| now < *at).fold(self.next_dial_timeout(), Instant::min)
     }
 
@@ -712,8 +713,7 @@ impl KnownNode {
         }
     }
 
-    /// Returns whether a dial to this node began less than `DIAL_HEDGE_DELAY` ago and is still
-    /// pending.
+    /// Returns whether a dial to this node is pending, and within its hedge delay.
     pub(super) fn has_recent_dial(&self, now: Instant) -> bool {
         matches!(self.link, LinkState::Dialling { .. }) && self.slow_dial(now).is_none()
     }
@@ -737,9 +737,9 @@ impl KnownNode {
         GIVE_UP.max(GIVE_UP / 2 + self.round_trip * 2)
     }
 
-    /// Returns when the pending dial began, if it has taken at least `DIAL_HEDGE_DELAY`.
+    /// Returns when the pending dial began, if it has taken at least its hedge delay.
     fn slow_dial(&self, now: Instant) -> Option<Instant> {
-        self.link.dialling_since().filter(|since| *since + DIAL_HEDGE_DELAY <= now)
+        self.link.dialling_since().filter(|since| *since + self.dial_hedge_delay <= now)
     }
 
     pub(super) fn is_demoted(&self, now: Instant) -> bool {

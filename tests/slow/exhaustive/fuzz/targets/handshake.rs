@@ -219,6 +219,7 @@ fn server_hello() -> ServerHello {
         members: Vec::new(),
         cluster_version: VersionRange::SUPPORTED.highest,
         protocol_version: PROTOCOL_VERSION,
+        election_timeout_ms: 150,
     }
 }
 

@@ -23,6 +23,7 @@ mod nodes;
 mod outcomes;
 mod relay;
 mod replacement;
+mod short_timeouts;
 mod slow_commits;
 mod slow_link;
 
@@ -38,6 +39,7 @@ struct Script {
     term: u64,
     cluster: Option<u128>,
     cluster_time: u64,
+    election_timeout_ms: u32,
     /// The id of the latest connection to each node. `sent` holds the latest request sent to each
     /// node.
     links: [LinkId; 3],
@@ -62,6 +64,7 @@ impl Script {
             term: 5,
             cluster: Some(1),
             cluster_time: 1_000_000,
+            election_timeout_ms: 150,
             links: [LinkId(0); 3],
             sent: [None, None, None],
             result: None,
@@ -210,6 +213,7 @@ impl Script {
             members: self.members.iter().copied().map(member).collect(),
             cluster_version: 1,
             protocol_version: PROTOCOL_VERSION,
+            election_timeout_ms: self.election_timeout_ms,
         };
         self.dispatcher.on_connected(self.now, self.links[node], &server_hello);
     }
