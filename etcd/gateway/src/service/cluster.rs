@@ -438,6 +438,9 @@ impl Cluster {
                     ResponseBody::Status(status) => self.on_status(status),
                     _ => {}
                 }
+                if let Some(timeout) = self.dispatcher(probe.id.0).election_timeout() {
+                    self.known().election_timeout = timeout;
+                }
                 // Record the reply last, because that can publish the cluster id, and the other
                 // loops start calls as soon as they see it.
                 self.known().on_probed(now, probe.is_for_leader, reply);

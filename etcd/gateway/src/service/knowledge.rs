@@ -41,6 +41,9 @@ pub(super) struct Knowledge {
     pub(super) members: Arc<[MemberAddress]>,
     /// The learners at the last probe that has listed the members, or `None` before the first.
     pub(super) learners: Option<Vec<NodeId>>,
+    /// The nodes' minimum election timeout at the last successful probe, or zero if they have
+    /// reported none.
+    pub(super) election_timeout: Duration,
     /// The size of the data and the quota at the last successful probe. Both are 0 before the
     /// first.
     pub(super) quota: QuotaStatus,

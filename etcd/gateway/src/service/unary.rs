@@ -51,7 +51,7 @@
 
 use std::time::Duration;
 
-use kvstore_client::nonblocking::{CallResult, Instant};
+use kvstore_client::nonblocking::{CallResult, Instant, Operation};
 use kvstore_client::{Error, StoreError};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
@@ -61,7 +61,7 @@ use rustc_hash::FxHashMap;
 use super::cluster::{Cluster, NodeRequest, RequestId, Started};
 use super::handler::Handler;
 use super::lane::{Claim, Lane};
-use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, timeout_status};
+use super::{DEFAULT_TIMEOUT, ServiceConfig, Tuning, Turn, convert, cost, lease, timeout_status};
 use crate::api::{FixedLimit, Request, Status};
 use crate::call::{CallHead, CallKey, Input, STALL_TIMEOUT};
 use crate::pool::Places;
@@ -718,7 +718,11 @@ impl Call {
 
     /// Returns the next request to the nodes.
     fn request(&self, cluster: &Cluster) -> NodeRequest {
-        let request = self.handler.request(self.is_stale, cluster.local.is_some());
+        let mut request = self.handler.request(self.is_stale, cluster.local.is_some());
+        // A grant may arrive before any node has reported its election timeout, but starts later.
+        if let NodeRequest::Write(Operation::GrantLease { ttl_ms, .. }) = &mut request {
+            *ttl_ms = lease::shortest_ttl_ms(cluster.known().election_timeout).max(*ttl_ms);
+        }
         if self.class.is_small_read() { request.limited_to(SMALL_BYTES) } else { request }
     }
 

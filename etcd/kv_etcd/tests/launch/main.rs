@@ -14,6 +14,7 @@ mod harness;
 mod large_values;
 mod lease_outage;
 mod listeners;
+mod long_timeouts;
 mod lost_directories;
 mod members;
 #[cfg(target_os = "linux")]

@@ -42,7 +42,8 @@ fn random_requests_get_the_same_responses_as_from_etcd() -> Result<()> {
     let seed = variable("DIFFERENTIAL_SEED", 1)?;
     let cluster = setup::bootstrapped_with(1, &[&CALM[..], &["--unsafe-no-fsync"]].concat())?;
     let gateway = Gateway::start(&cluster)?;
-    let etcd = Etcd::start(1)?;
+    // The shortest TTL depends on the election timeout, so etcd gets that of `CALM`.
+    let etcd = Etcd::start_with(1, &["--election-timeout=4000"], None)?;
     let mut run = Run {
         gateway: Server::connect(gateway.port())?,
         etcd: Server::connect(etcd.port(0))?,

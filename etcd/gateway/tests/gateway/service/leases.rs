@@ -5,7 +5,7 @@ use kv_gateway::api::{
     LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus,
     LeaseTimeToLiveRequest, PutRequest, Status,
 };
-use testkit::setup::eventually;
+use testkit::setup::{bootstrapped_with, eventually};
 
 use super::{bytes, get, grant, put, revision, start};
 use crate::harness::Gateway;
@@ -35,7 +35,9 @@ fn lease_granted_through_one_gateway_is_served_by_another() -> Result<()> {
 
 #[test]
 fn ttl_is_checked_and_only_some_calls_fail_for_an_unknown_lease() -> Result<()> {
-    let (_cluster, _gateway, mut client) = start(1)?;
+    let cluster = bootstrapped_with(1, &[])?;
+    let gateway = Gateway::start(&cluster)?;
+    let mut client = gateway.client()?;
     assert_eq!(client.call(&grant(1, 9_000_000_000))?.ttl, 9_000_000_000);
     assert_eq!(client.call(&grant(1, 9_000_000_001)), Err(Status::LEASE_TTL_TOO_LARGE));
     assert_eq!(client.call(&grant(1, 60)), Err(Status::LEASE_EXISTS));
@@ -50,6 +52,17 @@ fn ttl_is_checked_and_only_some_calls_fail_for_an_unknown_lease() -> Result<()> 
     assert_eq!((ended.id, ended.granted_ttl), (short.id, 0));
     let renewed = client.call(&LeaseKeepAliveRequest { id: short.id })?;
     assert_eq!((renewed.id, renewed.ttl), (short.id, 0));
+    Ok(())
+}
+
+#[test]
+fn shortest_ttl_follows_the_election_timeout_of_the_nodes() -> Result<()> {
+    let cluster = bootstrapped_with(1, &["--election-ms=5000-10000"])?;
+    let gateway = Gateway::start(&cluster)?;
+    let mut client = gateway.client()?;
+    for (asked, granted) in [(5, 8), (8, 8), (9, 9)] {
+        assert_eq!(client.call(&grant(0, asked))?.ttl, granted);
+    }
     Ok(())
 }
 
