@@ -13,7 +13,6 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use kvstore::replica::UserOptions;
 use kvstore::server::config::Timing;
-use kvstore_core::time::Duration;
 use kvstore_storage::{Disk, DiskFile, FileDisk, FileHandle, FileId, FinishedJob, Job, JobKind};
 
 /// A shared handle to a disk's free space, which is initially 1 TiB.

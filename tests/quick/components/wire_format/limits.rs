@@ -181,7 +181,7 @@ fn list_with_a_count_far_beyond_its_bytes_is_cut_short_and_allocates_nothing_for
     for after in [12, 8, 4, 0] {
         assert_sized_count_is_not_trusted(&status, after, Some(status_at));
     }
-    assert_count_is_not_trusted(&server_hello(0), 8); // cluster version, protocol version
+    assert_count_is_not_trusted(&server_hello(0), 12); // two versions, election timeout
     assert_count_is_not_trusted(&hello(0), 18); // joined, has_moved, committed_voters, versions
     assert_count_is_not_trusted(&dial_back_about(0), 0);
     let before_length = [0; 20];
