@@ -280,7 +280,7 @@ fn other_spellings_in_the_file_have_the_same_meaning() -> Result<()> {
     assert_fails(parse_file("quota-backend-bytes: 1.5", ""), "a whole number");
     for (yaml, plain) in [
         ("unsafe-no-fsync: y\nforce-new-cluster: N", "unsafe-no-fsync: true"),
-        ("name: Null\ndata-dir: NULL", ""),
+        ("name: Null", "name: 'Null'"),
         ("Name: a\nSocket-Options: {Reuse-Port: on}", "name: a\nsocket-reuse-port: true"),
         ("grpc-keepalive-interval: 3e+10", "grpc-keepalive-interval: 30s"),
         ("auto-compaction-retention: .5m1.5h", "auto-compaction-retention: 1h30m30s"),
@@ -338,6 +338,13 @@ fn unknown_key_that_may_be_critical_stops_the_start() {
         "peer-transport-security: a",
         "client-transport-securty: {allowed-hostname: a}",
         "tls: {cert-file: a}",
+        "allowed-cn: [a]",
+        "ETCD_ROOT_PASSWORD: a",
+        "client-security: &unused {client-cert-auth: true}",
+        "security: {client: {client-cert-auth: true}}",
+        "auth: [{root-password: a}]",
+        "template: &tls {client-cert-auth: true}\nclient-security: *tls",
+        "peer-transport-security: &tls {cert-file: a}\nclient-security: *tls",
     ] {
         assert_fails(parse_file(yaml, ""), "unknown key");
     }
@@ -376,7 +383,7 @@ fn a_malformed_file_is_rejected() {
         ("<<: a", "not a mapping"),
         (&"- ".repeat(10_000), "nested too deeply"),
         ("name: [[a]]", "nested list"),
-        ("name: {a: b}", "unknown key name.a"),
+        ("name: {a: b}", "has a nested list or mapping"),
         ("name: 'a", "invalid --config-file"),
     ] {
         assert_fails(parse_file(yaml, ""), expected);

@@ -3,7 +3,7 @@
 //! etcd ignores such keys, so files that have worked for years contain them. But after some typing
 //! errors, a member would run without a protection, on an empty directory, or in another cluster.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, bail, ensure};
 use strsim::damerau_levenshtein;
 
 use super::flags::{self, Flag};
@@ -12,10 +12,18 @@ use super::yaml::{SECURITY_SECTIONS, Setting};
 
 /// The most edits by which a key may differ from a critical name and still stop the start.
 const MAX_EDITS: usize = 2;
-/// The critical flags that are not in a group for security. The last three restricted access in
-/// earlier versions.
-const CRITICAL_NAMES: [&str; 6] =
-    ["name", "data-dir", "wal-dir", "access", "ca-file", "peer-ca-file"];
+/// The critical names that are not flags in a group for security. Two are keys of the security
+/// sections, and the last three restricted access in earlier versions.
+const CRITICAL_NAMES: [&str; 8] = [
+    "name",
+    "data-dir",
+    "wal-dir",
+    "allowed-cn",
+    "allowed-hostname",
+    "access",
+    "ca-file",
+    "peer-ca-file",
+];
 /// The starts of further critical names.
 const CRITICAL_PREFIXES: [&str; 2] = ["initial-cluster", "listen-"];
 
@@ -33,19 +41,25 @@ pub(super) fn warning(setting: &Setting, path: &str) -> Result<String> {
         damerau_levenshtein(&name, known).min(damerau_levenshtein(plain_name, known))
     };
     let nearest = names.min_by_key(distance).unwrap_or_default();
-    // Check each part, so that a wrong section cannot hide a critical key.
     ensure!(
-        !normalize(key).split('.').any(resembles_critical_name),
+        !key.split('.').any(resembles_critical_name),
         "unknown key {key} in {path}: correct or remove it. The nearest setting is {nearest}"
     );
+    // A wrong section must not hide a critical key.
+    if let Some(inner) = setting.inner_keys.iter().find(|it| resembles_critical_name(it)) {
+        bail!("unknown key {key} in {path}: correct it, or move the {inner} that it contains");
+    }
     Ok(format!("ignoring the unknown key {key} in {path}. The nearest setting is {nearest}"))
 }
 
+/// Returns `key` in the form of a flag's name, even if it is written like an environment variable.
 fn normalize(key: &str) -> String {
-    key.to_ascii_lowercase().replace('_', "-")
+    let key = key.to_ascii_lowercase().replace('_', "-");
+    key.strip_prefix("etcd-").unwrap_or(&key).to_owned()
 }
 
 fn resembles_critical_name(key: &str) -> bool {
+    let key = &normalize(key);
     let has_prefix = |name: &str| CRITICAL_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
     let is_critical = |flag: &Flag| flag.treatment == Treatment::Security || has_prefix(flag.name);
     let flags = flags::all().filter(is_critical).map(|flag| flag.name);

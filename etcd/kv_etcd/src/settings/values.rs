@@ -131,7 +131,7 @@ impl Values {
                 self.warn(unknown::warning(&setting, &path)?);
                 continue;
             };
-            let yaml::Setting { key, text } = setting;
+            let yaml::Setting { key, text, .. } = setting;
             let text = text.with_context(|| {
                 format!("{key} in {path} has a nested list or mapping: give it a plain value")
             })?;

@@ -3,7 +3,8 @@
 //! The tree is built from the parser's events, so that a scalar such as the name `007` keeps its
 //! text.
 
-use std::collections::BTreeMap;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -24,6 +25,8 @@ pub(super) struct Setting {
     /// The text, in which the items of a list are joined with commas. It is `None` if the value is
     /// nested more deeply than that of any flag.
     pub(super) text: Option<String>,
+    /// The keys of all mappings inside the value, except those of a template.
+    pub(super) inner_keys: Vec<String>,
 }
 
 impl Setting {
@@ -71,14 +74,14 @@ pub(super) fn flatten(text: &str) -> Result<Vec<Setting>> {
 fn add_settings(key: &str, value: &Node, settings: &mut Vec<Setting>) {
     let mut add = |key: String, value: &Node| {
         if !matches!(value, Node::Null) {
-            settings.push(Setting { key, text: value.text() });
+            settings.push(Setting { key, text: value.text(), inner_keys: value.inner_keys() });
         }
     };
     let mut sections = SECURITY_SECTIONS.iter().chain(&OTHER_SECTIONS);
     let is_section = sections.any(|section| section.eq_ignore_ascii_case(key));
     match value {
-        // Outside the sections, a mapping with an anchor is only a template for later aliases.
-        Node::Mapping { entries, has_anchor } if is_section || !has_anchor => {
+        Node::Mapping { entries, is_template } if is_section => {
+            is_template.set(false);
             entries.iter().for_each(|entry| add(format!("{key}.{}", entry.key), &entry.value));
         }
         _ => add(key.to_owned(), value),
@@ -90,7 +93,12 @@ enum Node {
     Null,
     Scalar(String),
     List(Vec<Rc<Node>>),
-    Mapping { entries: Vec<Entry>, has_anchor: bool },
+    Mapping {
+        entries: Vec<Entry>,
+        /// Whether an alias uses this mapping, so that its keys need no effect where it is defined.
+        /// The first visit, which is that of the definition, clears this.
+        is_template: Cell<bool>,
+    },
 }
 
 /// One key of a mapping, with its value.
@@ -103,6 +111,26 @@ struct Entry {
 }
 
 impl Node {
+    /// Returns the keys of this node and of all mappings inside it, but skips the definition of a
+    /// template.
+    fn inner_keys(&self) -> Vec<String> {
+        // Aliases can repeat a node exponentially often, so visit each only once.
+        let (mut keys, mut visited, mut pending) = (Vec::new(), BTreeSet::new(), vec![self]);
+        while let Some(node) = pending.pop() {
+            match node {
+                Self::Mapping { is_template, .. } if is_template.take() => {}
+                _ if !visited.insert(std::ptr::from_ref(node)) => {}
+                Self::Null | Self::Scalar(_) => {}
+                Self::List(items) => pending.extend(items.iter().map(Rc::as_ref)),
+                Self::Mapping { entries, .. } => {
+                    keys.extend(entries.iter().map(|entry| entry.key.clone()));
+                    pending.extend(entries.iter().map(|entry| &*entry.value));
+                }
+            }
+        }
+        keys
+    }
+
     /// Returns the text of a scalar, or of a list of scalars.
     fn text(&self) -> Option<String> {
         let scalar = |node: &Self| match node {
@@ -134,7 +162,7 @@ impl Reader<'_> {
             self.line = span.start.line();
             let (node, anchor) = match event {
                 Event::Scalar(text, ScalarStyle::Plain, anchor, _)
-                    if ["", "~", "null", "Null", "NULL"].contains(&&*text) =>
+                    if ["", "~", "null"].contains(&&*text) =>
                 {
                     (Node::Null, anchor)
                 }
@@ -143,14 +171,17 @@ impl Reader<'_> {
                     let items = std::iter::from_fn(|| self.next_node(depth + 1).transpose());
                     (Node::List(items.collect::<Result<_>>()?), anchor)
                 }
-                Event::MappingStart(anchor, ..) => (
-                    Node::Mapping { entries: self.entries(depth + 1)?, has_anchor: anchor > 0 },
-                    anchor,
-                ),
+                Event::MappingStart(anchor, ..) => {
+                    let entries = self.entries(depth + 1)?;
+                    (Node::Mapping { entries, is_template: false.into() }, anchor)
+                }
                 Event::Alias(anchor) => {
-                    let node = self.anchors.get(&anchor).cloned();
                     let error = || format!("line {} has an alias inside its own anchor", self.line);
-                    return node.with_context(error).map(Some);
+                    let node = self.anchors.get(&anchor).with_context(error)?;
+                    if let Node::Mapping { is_template, .. } = &**node {
+                        is_template.set(true);
+                    }
+                    return Ok(Some(Rc::clone(node)));
                 }
                 Event::SequenceEnd | Event::MappingEnd | Event::StreamEnd => return Ok(None),
                 _ => continue,
