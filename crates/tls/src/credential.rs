@@ -301,15 +301,18 @@ impl Credential {
         loaded.presented().chain(issuers).min_by_key(|certificate| certificate.expires).cloned()
     }
 
-    /// Returns a warning if a presented certificate is not valid yet by this machine's clock.
+    /// Returns a warning if a presented certificate, or a CA that a node needs for its own
+    /// certificate, is not valid yet by this machine's clock.
     ///
     /// That is no reason to exit. A machine often boots with an old time, and corrects it seconds
     /// later.
     #[must_use]
     pub fn early_start_warning(&self) -> Option<String> {
-        let loaded = self.loaded();
-        let last = loaded.presented().max_by_key(|certificate| certificate.begins)?;
-        let seconds = last.begins.saturating_sub(unix_now());
+        let (loaded, now) = (self.loaded(), unix_now());
+        let is_rejected = loaded.check_local(now).is_err();
+        let cas = loaded.verifier.cas.newest().map(|ca| &ca.certificate).filter(|_| is_rejected);
+        let last = loaded.presented().chain(cas).max_by_key(|certificate| certificate.begins)?;
+        let seconds = last.begins.saturating_sub(now);
         (seconds > 0).then(|| {
             format!(
                 "{last} is not valid yet, and connections may fail until it is: check the clocks. \

@@ -262,7 +262,8 @@ fn node_starts_before_its_cas_are_valid_only_if_they_will_accept_it() {
         Credential::parse(Some(&ca.pem()), Some((pem, pem)), policy)
     };
     let (current, early) = (TestCa::new(), TestCa::with(begin_later));
-    start(&early, &early.issue("node", &[HOST])).unwrap();
+    let credential = start(&early, &early.issue("node", &[HOST])).unwrap();
+    assert!(credential.early_start_warning().is_some_and(|it| it.contains("is not valid yet")));
     let issuing = intermediate(&current, "issuing", begin_later);
     start(&current, &(issuing.issue("node", &[HOST]) + &issuing.pem())).unwrap();
     let error = start(&current, &TestCa::new().issue_with("node", &[HOST], begin_later));
