@@ -142,6 +142,7 @@ impl Replica {
                 // committed.
                 if self.raft.is_leader() && entry.term == self.raft.term() {
                     self.clock.start(entry.timestamp, now);
+                    self.leases.outages.on_serving(now, entry.term);
                 }
             }
             Payload::Configuration(configuration) => {

@@ -45,8 +45,19 @@ impl Outages {
         if raft.leader().is_some() && !is_starting_to_lead {
             self.led_at = Some(now);
         }
-        let is_outage = self.led_at.is_none_or(|at| now.since(at) >= MIN_OUTAGE);
-        raft.set_no_op_step(if is_outage { OUTAGE_STEP } else { Duration::ZERO });
+        raft.set_no_op_step(if self.is_outage(now) { OUTAGE_STEP } else { Duration::ZERO });
+    }
+
+    fn is_outage(&self, now: Instant) -> bool {
+        self.led_at.is_none_or(|at| now.since(at) >= MIN_OUTAGE)
+    }
+
+    /// Records that this node has begun to serve as the leader of `term`. If its no-op took long to
+    /// commit, that was an outage too, although it came too late for the log to show it.
+    pub(crate) fn on_serving(&mut self, now: Instant, term: Term) {
+        if self.is_outage(now) {
+            self.term_after_outage = term;
+        }
     }
 
     /// Records whether an outage came before `no_op`, which `state` is about to apply.

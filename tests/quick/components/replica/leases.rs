@@ -346,6 +346,22 @@ fn time_to_redial_after_an_outage_survives_a_second_election() {
 
 /// Promise: Leases.
 #[test]
+fn election_whose_first_commit_takes_long_gives_time_to_redial() {
+    let mut world = World::with_timing(3, 100, 5_000);
+    world.grant_with_key(10_000);
+    assert_eq!(world.exchange(0, renew(LEASE)), renewed(10_000));
+    world.ask(0, 1, RequestBody::Transfer { to: NodeId(2) });
+    world.pass_without_entries(2_000);
+    assert_eq!(world.leader(), Some(1));
+    assert_ne!(world.node(1).state().leases().term(), world.node(1).raft().term());
+    world.time_until(5_000, |world| {
+        world.node(1).state().leases().term() == world.node(1).raft().term()
+    });
+    assert!(world.time_to_expiry(16_000) >= 11_490);
+}
+
+/// Promise: Leases.
+#[test]
 fn lease_that_was_renewed_after_an_outage_gets_no_time_to_redial_after_a_failover() {
     let mut world = World::renewed(3, 2_000);
     world.suffer_outage();
