@@ -117,8 +117,12 @@ impl Load {
 
     /// Waits until `more` further calls have succeeded.
     pub(crate) fn wait_for(&self, more: u64) -> Result<()> {
+        self.wait_for_total(self.shared.acknowledged.load(Ordering::SeqCst) + more)
+    }
+
+    /// Waits until `goal` calls have been answered since the scenario began.
+    pub(crate) fn wait_for_total(&self, goal: u64) -> Result<()> {
         let acknowledged = || self.shared.acknowledged.load(Ordering::SeqCst);
-        let goal = acknowledged() + more;
         eventually(&format!("{goal} answers"), || (acknowledged() >= goal).then_some(()))
     }
 

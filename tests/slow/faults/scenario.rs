@@ -231,6 +231,8 @@ impl Scenario {
             }
         }
         self.load.wait_for(20)?;
+        // A short script ends before the verdict has enough calls. About half of them are reads.
+        self.load.wait_for_total(4 * verdict::MIN_RESPONSES as u64)?;
         self.load.stop();
         self.cluster.wait_until_whole()?;
         let path = self.cluster.directory().join(HISTORY);

@@ -17,7 +17,7 @@ use crate::load::{deadline_of, is_patient};
 /// The limit on search steps per key, far above what a run needs. Reaching it fails the test.
 const STEP_LIMIT: u64 = 2_000_000;
 /// A run needs at least this many successful reads, and as many writes, to be meaningful.
-const MIN_RESPONSES: usize = 50;
+pub(crate) const MIN_RESPONSES: usize = 50;
 /// How far a call may overrun its deadline, not counting machine stalls.
 const GRACE: Duration = Duration::from_millis(500);
 
