@@ -1,6 +1,7 @@
 //! Measures the time from a signal to the leader until a new leader has acknowledged a write.
 //!
-//! docs/internals/failover.md explains where that time goes.
+//! docs/internals/failover.md explains where that time goes, and why the connections of earlier
+//! trials delay a few kills.
 
 use std::sync::mpsc::{self, Sender};
 use std::thread;
