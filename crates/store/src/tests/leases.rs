@@ -283,7 +283,8 @@ proptest::proptest! {
             assert_eq!(leases.earliest_deadline(Extension::default()), earliest.map(ClusterTime));
             assert_eq!(leases.count_local(), model.values().filter(|it| it.1.is_none()).count());
             for time in [now_ms, now_ms + 600] {
-                let mut expired = Vec::from_iter(leases.expired(ClusterTime(time), Extension::default()));
+                let expired = leases.expired(ClusterTime(time), Extension::default());
+                let mut expired = Vec::from_iter(expired);
                 expired.sort();
                 let due = model.iter().filter(|(_, it)| it.1.is_some_and(|due| due < time));
                 assert_eq!(expired, Vec::from_iter(due.map(|(id, _)| *id)));
