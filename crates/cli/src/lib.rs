@@ -113,7 +113,7 @@ fn describe_split_list(error: &clap::Error, list_options: &[&str]) -> Option<Str
     let hint = (1..words.len()).filter(|at| words[*at] == *rest).find_map(|at| {
         let before = words[at - 1].as_str();
         if before.ends_with(',') {
-            return Some("put a list that contains spaces in quotes".to_owned());
+            return Some("remove the space after the comma".to_owned());
         }
         let (option, first) = match before.split_once('=') {
             Some((option, first)) if option.starts_with("--") => (option, first),

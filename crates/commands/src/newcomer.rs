@@ -93,8 +93,8 @@ impl Newcomer {
             others.iter().take(NAMED_PEERS).map(|member| member.record.address.as_str()),
         );
         Some(format!(
-            "{general}\nIf you start nodes by hand, run this on its machine, adding --host, \
-             --advertise and the certificates as needed:\n    kvstore --id {id} --port {port} \
+            "{general}\nIf you start nodes by hand, run this on its machine. Add an empty \
+             --data-dir, and --host, --advertise and the certificates as needed:\n    kvstore --id {id} --port {port} \
              --peers {} --join{alone}",
             peers.join(",")
         ))

@@ -122,8 +122,15 @@ impl Certificate {
                 day(self.expires)
             ));
         }
-        (now < self.begins)
-            .then(|| format!("is not valid before {}: check the clocks", day(self.begins)))
+        // A wrong clock is often behind by only seconds, so the day alone would not explain this.
+        (now < self.begins).then(|| {
+            let seconds = self.begins.rem_euclid(86_400);
+            let (hour, minute, second) = (seconds / 3_600, seconds / 60 % 60, seconds % 60);
+            format!(
+                "is not valid before {} {hour:02}:{minute:02}:{second:02} UTC: check the clocks",
+                day(self.begins)
+            )
+        })
     }
 
     /// Returns a warning if the certificate has expired at `now`, or expires within

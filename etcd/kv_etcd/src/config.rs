@@ -72,7 +72,7 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
 /// use the members' peer addresses.
 fn replacement_advice(NodeId(id): NodeId, _peer_addresses: &str) -> String {
     format!(
-        "To replace it, run etcdctl member remove {id:x} and etcdctl member add NAME \
+        "To replace it, stop it, run etcdctl member remove {id:x} and etcdctl member add NAME \
          --peer-urls=URL, and start it on an empty --data-dir with --initial-cluster-state=existing"
     )
 }

@@ -357,8 +357,8 @@ impl ServerConfig {
 fn replacement_advice(id: NodeId, others: &str) -> String {
     let endpoints = if others.is_empty() { "HOST:PORT" } else { others };
     format!(
-        "To replace node {id}, run `kv_client --endpoints {endpoints} member replace {id}`, and \
-         start it on an empty --data-dir with --join"
+        "To replace node {id}, stop it, run `kv_client --endpoints {endpoints} member replace \
+         {id}`, and start it on an empty --data-dir with --join"
     )
 }
 

@@ -379,7 +379,7 @@ fn wrong_usage_exits_2_with_one_line() {
     let (_, _, hinted) = line("127.0.0.1:15000", "put -k v");
     assert!(hinted.starts_with("kv_client: unexpected argument '-k' found; to pass"), "{hinted}");
     let (_, _, hinted) = line("127.0.0.1:15000", "--port 9001, 9002 status");
-    assert!(hinted.contains("put a list that contains spaces in quotes"), "{hinted}");
+    assert!(hinted.contains("remove the space after the comma"), "{hinted}");
     let (_, _, hinted) = line("127.0.0.1:15000", "--port 9001 9002 status");
     assert!(hinted.contains("with commas, as in --port 9001,9002;"), "{hinted}");
     let empty_key = run("127.0.0.1:15000", &["put", "", "v"]);

@@ -93,7 +93,7 @@ fn wrong_usage_is_one_line_and_exit_2() -> Result<()> {
     for (options, expected) in [
         ("--peers 9002 9003", "'9003': separate the items with commas, as in --peers 9002,9003 ("),
         ("--peers=2=a:1 3=b:1", "as in --peers 2=a:1,3=b:1 ("),
-        ("--peers 9002, 9003", "'9003': put a list that contains spaces in quotes"),
+        ("--peers 9002, 9003", "'9003': remove the space after the comma"),
         ("9002", "unexpected argument '9002' found ("),
         ("--join true", "unexpected argument 'true' found ("),
     ] {
@@ -358,7 +358,7 @@ fn emptied_directory_under_its_old_id_is_rejected() -> Result<()> {
     let since = Instant::now();
     cluster.start(2)?;
     let others = [0, 1].map(|node| cluster.endpoint(node)).join(",");
-    let command = format!("`kv_client --endpoints {others} member replace 3`");
+    let command = format!("stop it, run `kv_client --endpoints {others} member replace 3`");
     cluster.wait_for_line(2, since, |line| {
         line.contains("rejected this node") && line.contains(&command)
     })?;

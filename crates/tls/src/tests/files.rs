@@ -248,7 +248,9 @@ fn certificate_that_is_not_valid_yet_is_loaded_at_the_start_but_not_by_a_reload(
         assert!(files.credential.early_start_warning().unwrap().contains("is not valid yet"));
         assert_eq!(files.replace("pem", &valid), "");
         assert_eq!(files.credential.early_start_warning(), None);
-        assert!(files.replace("pem", &early).contains("is not valid before 2097-01-01"));
+        assert!(
+            files.replace("pem", &early).contains("is not valid before 2097-01-01 00:00:00 UTC")
+        );
         assert_eq!(files.credential.certificate().unwrap().serial, serial(&valid));
     }
 }

@@ -317,6 +317,7 @@ fn unknown_key_gets_a_warning_with_the_nearest_name() -> Result<()> {
         assert!(warning.contains(key) && warning.ends_with(nearest), "{warning}");
         assert!(settings.name == "a" && !warning.contains("secret"));
     }
+    assert!(!parse_file("favourite-colour: blue", "")?.warnings[0].contains("nearest"));
     Ok(())
 }
 

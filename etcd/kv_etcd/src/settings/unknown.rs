@@ -40,16 +40,19 @@ pub(super) fn warning(setting: &Setting, path: &str) -> Result<String> {
     let distance = |known: &&str| {
         damerau_levenshtein(&name, known).min(damerau_levenshtein(plain_name, known))
     };
-    let nearest = names.min_by_key(distance).unwrap_or_default();
+    // A name that differs in more than a third of its letters would only mislead.
+    let nearest =
+        names.min_by_key(distance).filter(|known| distance(known) <= name.len().div_ceil(3));
+    let hint = nearest.map(|name| format!(". The nearest setting is {name}")).unwrap_or_default();
     ensure!(
         !key.split('.').any(resembles_critical_name),
-        "unknown key {key} in {path}: correct or remove it. The nearest setting is {nearest}"
+        "unknown key {key} in {path}: correct or remove it{hint}"
     );
     // A wrong section must not hide a critical key.
     if let Some(inner) = setting.inner_keys.iter().find(|it| resembles_critical_name(it)) {
         bail!("unknown key {key} in {path}: correct it, or move the {inner} that it contains");
     }
-    Ok(format!("ignoring the unknown key {key} in {path}. The nearest setting is {nearest}"))
+    Ok(format!("ignoring the unknown key {key} in {path}{hint}"))
 }
 
 /// Returns `key` in the form of a flag's name, even if it is written like an environment variable.
