@@ -9,6 +9,7 @@ use kvstore_core::time::{Duration, Instant};
 use super::case::Case;
 use super::pipe_plan::Mode;
 use super::plan::DueFault;
+use super::settings::number;
 use super::stats::Stats;
 use super::suite::Suite;
 use super::world::World;
@@ -162,9 +163,19 @@ pub fn run_many(
     let began = RealTime::now();
     let mut stats = Stats::default();
     let mut failures = Vec::new();
+    let prints_hashes = number("SIM_HASHES") == Some(1);
     for seed in seeds {
         match run(suite, mode, seed, false) {
-            Ok(outcome) => stats.add(&outcome.stats),
+            Ok(outcome) => {
+                if prints_hashes {
+                    println!(
+                        "seed {seed}, mode {}, trace {:016x}",
+                        mode.name(),
+                        outcome.trace_hash
+                    );
+                }
+                stats.add(&outcome.stats);
+            }
             Err(failure) => {
                 eprintln!("{failure}\n");
                 failures.push(*failure);

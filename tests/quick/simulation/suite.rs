@@ -116,7 +116,7 @@ pub fn assert_seeds_pass(suite: &dyn Suite, mode: Mode, seeds: impl IntoIterator
 /// `SIM_SEEDS=n` runs n seeds and `SIM_SECONDS=n` runs for n seconds, starting at seed `SIM_FROM`.
 /// With `SIM_JUDGE_SPEED=1`, the test also fails if it is slower than expected of a release build.
 /// `SIM_IMPOSTORS=1` skips all seeds without clones, rollbacks and empty directories, and
-/// `SIM_SLOW=1` all seeds without slow machines.
+/// `SIM_SLOW=1` all seeds without slow machines. `SIM_HASHES=1` prints each seed's trace hash.
 pub fn assert_many_seeds_pass(suite: &dyn Suite) {
     let from = number("SIM_FROM").unwrap_or(1);
     let count = number("SIM_SEEDS");
