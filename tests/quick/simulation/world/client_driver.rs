@@ -170,6 +170,10 @@ impl World {
         if let [Some(at), _] = self.network.send(site, node, self.now) {
             let input = Input::ClientRequest { connection, bytes: bytes.clone() };
             self.queue.add(at, SimEvent::Arrive { node, process: end.process, input, other: 0 });
+        } else if matches!(body, RequestBody::Watch { .. }) {
+            // TCP cannot lose one request on a connection that keeps working. The client would wait
+            // 20 s for this watch, and so would everyone behind it in the queue of a lock.
+            self.drop_connection(connection);
         }
     }
 
