@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use clap::Parser;
 use kvstore_local_cluster::Cluster;
-use testkit::bench_report::{machine, millis, print_columns, quantile};
-use testkit::mesh::{LinkConditions, Mesh, prepare_with_links};
-use testkit::setup::program;
+use kvstore_testkit::bench_report::{machine, millis, print_columns, quantile};
+use kvstore_testkit::mesh::{LinkConditions, Mesh, prepare_with_links};
+use kvstore_testkit::setup::program;
 
 const NODES: usize = 3;
 

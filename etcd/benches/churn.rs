@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use clap::{Parser, value_parser};
-use etcd_testkit::grpc_client::GrpcClient;
-use kv_etcd_api::{
+use kvstore_etcd_api::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, Status,
     WatchCancelRequest, WatchCreateRequest, WatchRequest,
 };
-use testkit::bench_report::machine;
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
+use kvstore_testkit::bench_report::machine;
 
 use crate::etcd::{Etcd, Program};
 use crate::gateway::servers::{NODES, memory_mib};

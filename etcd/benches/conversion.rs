@@ -11,8 +11,8 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
 use clap::{Parser, value_parser};
-use kv_etcd_api::{PutRequest, RangeRequest, RequestOp, TxnRequest};
-use testkit::bench_report::{machine, print_columns};
+use kvstore_etcd_api::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use kvstore_testkit::bench_report::{machine, print_columns};
 
 use crate::etcd::{self, Etcd, Program};
 use crate::gateway::servers::NODES;

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use etcd_testkit::grpc_client::GrpcClient;
-use kv_etcd_api::{PutRequest, StatusRequest, StatusResponse};
+use kvstore_etcd_api::{PutRequest, StatusRequest, StatusResponse};
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::{Port, free_ports};
+use kvstore_testkit::mesh::Mesh;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::mesh::Mesh;
 
 use crate::hosts::Hosts;
 
@@ -37,16 +37,16 @@ impl Program {
     fn path(self) -> PathBuf {
         match self {
             Program::Etcd => self.name().into(),
-            Program::KvEtcd => testkit::binary(self.name()),
+            Program::KvEtcd => kvstore_testkit::binary(self.name()),
         }
     }
 }
 
-/// Returns etcd's version, or prints the reason and returns `None` if [`testkit::ETCD_VERSION`] is
-/// not installed.
+/// Returns etcd's version, or prints the reason and returns `None` if
+/// [`kvstore_testkit::ETCD_VERSION`] is not installed.
 pub(crate) fn version() -> Option<String> {
-    testkit::check_etcd().inspect_err(|reason| println!("{reason}")).ok()?;
-    Some(format!("etcd {}", testkit::ETCD_VERSION))
+    kvstore_testkit::check_etcd().inspect_err(|reason| println!("{reason}")).ok()?;
+    Some(format!("etcd {}", kvstore_testkit::ETCD_VERSION))
 }
 
 /// The processes of a cluster, which are killed on drop.

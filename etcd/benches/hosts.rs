@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::Result;
-use testkit::mesh::{LinkConditions, Mesh};
-use testkit::slow_disks::SlowDisks;
+use kvstore_testkit::mesh::{LinkConditions, Mesh};
+use kvstore_testkit::slow_disks::SlowDisks;
 
 use crate::gateway::servers::NODES;
 

@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
-use testkit::bench_report::{machine, print_columns};
+use kvstore_testkit::bench_report::{machine, print_columns};
 
 /// One line of the table.
 pub(crate) struct Row {

@@ -6,8 +6,8 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
-use simulator::gateway::{Stalled, Stalls, draw_sync_delays};
-use testkit::sim_disk::End;
+use kvstore_simulator::gateway::{Stalled, Stalls, draw_sync_delays};
+use kvstore_testkit::sim_disk::End;
 
 use crate::callers::{Activity, Greedy, TTL};
 use crate::counts::Counter;

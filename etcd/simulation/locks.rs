@@ -11,7 +11,7 @@ use kv_gateway::call::CallKey;
 use kvstore_core::time::Duration;
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{EventKind, KeyValue};
-use simulator::violated;
+use kvstore_simulator::violated;
 
 use crate::callers::Activity;
 use crate::counts::Counter;

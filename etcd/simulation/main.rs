@@ -1,6 +1,6 @@
 //! The simulator's tests in gateway mode. See `docs/internals/simulation.md`.
 //!
-//! [`simulator::suite`] describes the environment variables that select seeds.
+//! [`kvstore_simulator::suite`] describes the environment variables that select seeds.
 
 mod callers;
 mod counts;
@@ -13,8 +13,8 @@ mod run;
 use std::cell::RefCell;
 
 use kvstore_core::time::Duration;
-use simulator::suite::{self, Suite};
-use simulator::{Mode, Stats, World};
+use kvstore_simulator::suite::{self, Suite};
+use kvstore_simulator::{Mode, Stats, World};
 
 use crate::counts::GatewayCounts;
 

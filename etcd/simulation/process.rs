@@ -13,9 +13,9 @@ use kv_gateway::shares::Limits;
 use kvstore_client::nonblocking::{Network, Registration};
 use kvstore_core::time::Instant;
 use kvstore_net::{ConnectionId, Socket};
+use kvstore_simulator::gateway::{Connection, Pipes, operator_credential};
 use mio::Token;
 use mio::net::UnixStream;
-use simulator::gateway::{Connection, Pipes, operator_credential};
 
 thread_local! {
     /// The network of this thread's run. A driver's sockets must be `Send`, so they cannot hold it

@@ -11,8 +11,8 @@ use kv_gateway::call::CallKey;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::Revision;
 use kvstore_protocol::client::{Event, KeyValue};
-use simulator::gateway::Model;
-use simulator::violated;
+use kvstore_simulator::gateway::Model;
+use kvstore_simulator::violated;
 
 use crate::callers::{Call, Lease, PREFIX, TTL};
 use crate::counts::Counter;

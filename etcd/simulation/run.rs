@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 
 use kv_gateway::call::{CallKey, Input};
 use kvstore_core::time::{Duration, Instant};
-use simulator::World;
-use simulator::gateway::{Rng, Step, Wakeup};
+use kvstore_simulator::World;
+use kvstore_simulator::gateway::{Rng, Step, Wakeup};
 
 use crate::callers::{Activity, Call, Caller, Greedy};
 use crate::counts::{Counter, GatewayCounts};

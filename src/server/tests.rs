@@ -124,7 +124,7 @@ fn crowded() -> (Server, Vec<TcpStream>, TempDir) {
     // far as it can.
     let most = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     if most.is_some_and(|most| most < 2 * CLIENTS as u64 + 300) {
-        testkit::skip(&format!("the limit on open files is too low: {most:?}"));
+        kvstore_testkit::skip(&format!("the limit on open files is too low: {most:?}"));
     }
     let clients = connect(&mut server, &address, CLIENTS);
     (server, clients, directory)

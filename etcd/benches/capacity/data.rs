@@ -7,7 +7,7 @@ use std::thread;
 
 use anyhow::Result;
 use bytes::Bytes;
-use kv_etcd_api::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
+use kvstore_etcd_api::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
 
 use super::deployment::{Caller, Deployment};
 

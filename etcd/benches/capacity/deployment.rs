@@ -6,13 +6,13 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, bail, ensure};
-use etcd_testkit::grpc_client::GrpcClient;
-use kv_etcd_api::{Code, PutRequest, Rpc, Status, StatusRequest};
 use kvstore_client::Client;
 use kvstore_client::unstable::Admin;
+use kvstore_etcd_api::{Code, PutRequest, Rpc, Status, StatusRequest};
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::TIMEOUT;
+use kvstore_testkit::exits::has_ended;
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::exits::has_ended;
 
 use super::System;
 use crate::etcd::Etcd;

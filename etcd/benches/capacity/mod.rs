@@ -31,7 +31,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum, value_parser};
-use testkit::bench_report::machine;
+use kvstore_testkit::bench_report::machine;
 
 use self::data::Data;
 use self::deployment::Deployment;

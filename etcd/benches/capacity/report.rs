@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use testkit::bench_report::print_columns;
+use kvstore_testkit::bench_report::print_columns;
 
 use super::System;
 use super::steps::Step;

@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use etcd_testkit::grpc_client::{GrpcClient, Stream};
-use kv_etcd_api::{
+use kvstore_etcd_api::{
     Code, CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest,
     RangeRequest, RangeStreamRequest, Status, WatchCreateRequest, WatchRequest,
 };
-use testkit::bench_report::{millis, quantile};
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, Stream};
+use kvstore_testkit::bench_report::{millis, quantile};
 
 use super::data::{self, Data, EVENTS, LEASE, MAX_TXN_OPS, MIB, PODS, REGISTRY, SECRETS, SMALL};
 use super::deployment::{Deployment, ETCD_LOG_ENTRIES, loopback_bytes};

@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use kv_etcd_api::{PutRequest, RangeRequest, Rpc, WatchCreateRequest, WatchRequest};
+use kvstore_etcd_api::{PutRequest, RangeRequest, Rpc, WatchCreateRequest, WatchRequest};
 use kvstore_local_cluster::free_ports;
+use kvstore_testkit::setup::{ChildGuard, eventually};
 use rustix::process::Pid;
 use tempfile::TempDir;
-use testkit::setup::{ChildGuard, eventually};
 
 use super::Plan;
 use super::go::VALUE_BYTES;
@@ -258,7 +258,7 @@ impl Round<'_> {
     fn get_natively(&self, cost: &mut Cost) -> Result<()> {
         let port = self.cluster.port(self.leader);
         let bench = |words: String| {
-            let mut command = Command::new(testkit::binary("kv_client"));
+            let mut command = Command::new(kvstore_testkit::binary("kv_client"));
             command.args(format!("--port {port} bench --keys 1 {words}").split(' '));
             run(command).map(drop)
         };

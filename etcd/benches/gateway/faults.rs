@@ -15,9 +15,9 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Result, ensure};
+use kvstore_testkit::bench_report::{millis, quantile};
+use kvstore_testkit::stalls::StallWatch;
 use rustix::process::{Signal, kill_process};
-use testkit::bench_report::{millis, quantile};
-use testkit::stalls::StallWatch;
 
 use super::Plan;
 use super::go::{CALLERS, Call, DEADLINE, GoClient, PAUSE};

@@ -4,8 +4,8 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::Result;
+use kvstore_testkit::bench_report::{millis, quantile};
 use rustix::process::{Signal, kill_process};
-use testkit::bench_report::{millis, quantile};
 
 use super::Plan;
 use super::faults::{Trial, ensure_no_call_failed, load_description, summarise};

@@ -6,8 +6,8 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, Port, free_ports, list_of_others};
+use kvstore_testkit::setup::{eventually, kv, program};
 use rustix::process::Pid;
-use testkit::setup::{eventually, kv, program};
 
 use crate::etcd::{Etcd, Program};
 use crate::hosts::Hosts;
@@ -224,7 +224,7 @@ impl Gateway {
     /// Starts a gateway on `port` for the `nodes` at these ports, and waits until it listens.
     fn start(nodes: impl IntoIterator<Item = u16>, port: u16) -> Result<Self> {
         let nodes: Vec<String> = nodes.into_iter().map(|node| node.to_string()).collect();
-        let mut command = Command::new(testkit::binary("kv_gateway"));
+        let mut command = Command::new(kvstore_testkit::binary("kv_gateway"));
         command.args(["--port", &nodes.join(","), "--listen", &format!("127.0.0.1:{port}")]);
         let mut gateway = Self(command.env("RUST_LOG", "error").stdout(Stdio::piped()).spawn()?);
         let mut line = String::new();

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use etcd_testkit::grpc_client::GrpcClient;
 use hdrhistogram::Histogram;
-use kv_etcd_api::{PutRequest, RequestOp, TxnRequest};
+use kvstore_etcd_api::{PutRequest, RequestOp, TxnRequest};
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 
 use super::Plan;
 use super::go::{KEYS, Operation, VALUE_BYTES};

@@ -11,8 +11,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Result;
+use kvstore_testkit::bench_report::{machine, millis};
 use serde_json::{Value, json};
-use testkit::bench_report::{machine, millis};
 
 use super::Plan;
 use super::faults::{Fault, Trial, load_description};

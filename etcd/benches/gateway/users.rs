@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use etcd_testkit::grpc_client::GrpcClient;
-use kv_etcd_api::{
+use kvstore_etcd_api::{
     AuthDisableRequest, AuthEnableRequest, AuthRoleAddRequest, AuthRoleGrantPermissionRequest,
     AuthUserAddRequest, AuthUserGrantRoleRequest, AuthenticateRequest, Permission, PermissionType,
     UserAddOptions,
 };
-use testkit::bench_report::quantile;
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
+use kvstore_testkit::bench_report::quantile;
 
 use super::go::Operation;
 use super::{Plan, throughput};

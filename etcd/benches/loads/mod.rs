@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use clap::{Parser, ValueEnum, value_parser};
+use kvstore_testkit::bench_report::machine;
+use kvstore_testkit::slow_disks::SlowDisks;
 use tempfile::TempDir;
-use testkit::bench_report::machine;
-use testkit::slow_disks::SlowDisks;
 
 use self::report::{Case, Cost, Outcome, Report};
 use crate::etcd::{self, Etcd, Program};

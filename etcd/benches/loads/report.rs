@@ -4,7 +4,7 @@ use std::fmt::{self, Display, Formatter};
 
 use anyhow::{Result, ensure};
 use clap::ValueEnum;
-use testkit::bench_report::print_columns;
+use kvstore_testkit::bench_report::print_columns;
 
 use super::{GROWTH, Setting};
 use crate::etcd::Program;

@@ -7,10 +7,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
-use etcd_testkit::grpc_client::{ClientLimits, GrpcClient};
-use kv_etcd_api::{LeaseGrantRequest, PutRequest, RangeRequest, Rpc};
+use kvstore_etcd_api::{LeaseGrantRequest, PutRequest, RangeRequest, Rpc};
+use kvstore_etcd_testkit::grpc_client::{ClientLimits, GrpcClient};
 use kvstore_local_cluster::TIMEOUT;
-use testkit::bench_report::millis;
+use kvstore_testkit::bench_report::millis;
 
 /// A put may have to wait for a sync in flight and then for its own, and the slowest syncs take
 /// 5 s.

@@ -4,10 +4,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvstore_testkit::setup::eventually;
+use kvstore_testkit::slow_disks::SlowDisks;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::setup::eventually;
-use testkit::slow_disks::SlowDisks;
 
 use super::calls::{Call, Caller, Calls, under_load};
 use crate::gateway::servers::{NODES, Servers};

@@ -21,7 +21,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use clap::builder::PossibleValuesParser;
 use clap::{Parser, value_parser};
-use testkit::bench_report::{machine, quantile};
+use kvstore_testkit::bench_report::{machine, quantile};
 
 use self::calls::CALL_TIMEOUT;
 use self::faults::{Fault, Measurement, ROWS, Row, Start};

@@ -11,7 +11,7 @@
 // exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
-pub use kv_etcd_api as api;
+pub use kvstore_etcd_api as api;
 
 pub mod call;
 pub mod config;

@@ -11,8 +11,8 @@ use std::process::{Command, ExitCode};
 
 use anyhow::{Result, ensure};
 use kv_gateway::api::{PutRequest, RangeRequest};
+use kvstore_testkit::setup::{run, running};
 use libtest_mimic::{Arguments, Trial};
-use testkit::setup::{run, running};
 
 use crate::harness::{Gateway, kill_leader};
 
@@ -26,9 +26,9 @@ fn main() -> ExitCode {
             grpc_client_does_not_notice_a_leader_kill,
         ),
         trial("etcdctl_does_not_notice_a_leader_kill", etcdctl_does_not_notice_a_leader_kill)
-            .with_ignored_flag(testkit::find_program("etcdctl").is_none()),
+            .with_ignored_flag(kvstore_testkit::find_program("etcdctl").is_none()),
         trial("etcdctl_compares_the_hashes_of_members", etcdctl_compares_the_hashes_of_members)
-            .with_ignored_flag(testkit::find_program("etcdctl").is_none()),
+            .with_ignored_flag(kvstore_testkit::find_program("etcdctl").is_none()),
     ];
     libtest_mimic::run(&Arguments::from_args(), trials).exit_code()
 }
@@ -51,7 +51,7 @@ fn grpc_client_does_not_notice_a_leader_kill() -> Result<()> {
 }
 
 fn etcdctl_does_not_notice_a_leader_kill() -> Result<()> {
-    testkit::require_program("etcdctl");
+    kvstore_testkit::require_program("etcdctl");
     let (mut cluster, _) = running(3)?;
     let gateway = Gateway::start(&cluster)?;
     let etcdctl = |words| etcdctl(&gateway, words);
@@ -63,7 +63,7 @@ fn etcdctl_does_not_notice_a_leader_kill() -> Result<()> {
 }
 
 fn etcdctl_compares_the_hashes_of_members() -> Result<()> {
-    testkit::require_program("etcdctl");
+    kvstore_testkit::require_program("etcdctl");
     let (cluster, _) = running(2)?;
     let first = Gateway::start_for(&[cluster.endpoint(0)])?;
     let second = Gateway::start_for(&[cluster.endpoint(1)])?;

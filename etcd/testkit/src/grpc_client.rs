@@ -19,7 +19,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::client::{Connection, ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Uri};
-use kv_etcd_api::{Code, Rpc, Status};
+use kvstore_etcd_api::{Code, Rpc, Status};
 use mio::{Events, Interest, Token};
 use prost::Message;
 use rustls::pki_types::pem::PemObject;

@@ -11,11 +11,11 @@ use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, Reader, Writer};
 use kvstore_net::Socket;
 use kvstore_protocol::client::{Outcome, Request, RequestBody, RequestError, ResponseBody};
 use kvstore_protocol::hello::{ClientHello, DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_testkit::memory_network::{Host, MemorySocket, Network};
+use kvstore_testkit::test_ca::TestCa;
 use kvstore_tls::Credential;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use testkit::memory_network::{Host, MemorySocket, Network};
-use testkit::test_ca::TestCa;
 
 use super::*;
 use crate::replica::Budget;

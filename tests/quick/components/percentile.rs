@@ -1,6 +1,6 @@
 //! Checks the percentiles that the soak test and the benches report.
 
-use testkit::percentile::percentile;
+use kvstore_testkit::percentile::percentile;
 
 #[test]
 fn percentile_of_a_hundred_values_is_the_nearest_rank() {

@@ -32,13 +32,13 @@ const CRATES: &[(&str, &str)] = &[
     // The commands must not depend on the node or the store. They use storage for backup files.
     ("commands", "core protocol tls process net http storage client cli"),
     ("demo", "core protocol process http client cli local-cluster"),
-    ("gateway", "core protocol tls process net http client cli etcd_api"),
-    ("etcd_api", ""),
-    ("etcd", "core protocol tls process net http storage store client cli etcd_api gateway node"),
+    ("gateway", "core protocol tls process net http client cli etcd-api"),
+    ("etcd-api", ""),
+    ("etcd", "core protocol tls process net http storage store client cli etcd-api gateway node"),
     ("small-node", "core"),
     ("sockets", ""),
     ("testkit", "core protocol tls net storage client local-cluster"),
-    ("etcd-testkit", "core protocol tls net client local-cluster testkit etcd_api"),
+    ("etcd-testkit", "core protocol tls net client local-cluster testkit etcd-api"),
     ("same-features", ""),
 ];
 
@@ -99,14 +99,15 @@ const WITHOUT_RAFT: &[&str] = &[
 
 /// The folder of each crate in `etcd/` that is shipped, and the name of its library.
 const ETCD_CRATES: &[(&str, &str)] = &[
-    ("etcd/api/src", "kv_etcd_api"),
+    ("etcd/api/src", "kvstore_etcd_api"),
     ("etcd/gateway/src", "kv_gateway"),
     ("etcd/kv_etcd/src", "kv_etcd"),
 ];
 
 /// The modules in which no siblings may form an import cycle at any depth, whether they are files
 /// or folders. Elsewhere, only cycles between folders are forbidden.
-const WITHOUT_FILE_CYCLES: &[&str] = &["kvstore::replica", "kv_etcd_api", "kv_gateway", "kv_etcd"];
+const WITHOUT_FILE_CYCLES: &[&str] =
+    &["kvstore::replica", "kvstore_etcd_api", "kv_gateway", "kv_etcd"];
 
 /// The folders of the programs, which the simulator never runs.
 const PROGRAMS: [&str; 3] = ["src/bin/", "crates/commands/", "crates/demo/"];
@@ -358,12 +359,7 @@ fn local_dependencies(package: &Value) -> impl Iterator<Item = &Value> {
 #[test]
 fn crates_depend_only_on_lower_crates() {
     let short_name = |package: &Value| {
-        package["name"]
-            .as_str()
-            .unwrap()
-            .trim_start_matches("kvstore-")
-            .trim_start_matches("kv_")
-            .to_owned()
+        package["name"].as_str().unwrap().trim_start_matches("kvstore-").to_owned()
     };
     for package in &packages() {
         let name = short_name(package);

@@ -18,7 +18,7 @@ use kvstore_net::{ConnectionId, Readiness};
 use kvstore_protocol::client::Response;
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{Recovered, WriteError};
-use testkit::sim_disk::SimDisk;
+use kvstore_testkit::sim_disk::SimDisk;
 
 use super::checker::violated;
 use super::node::{Sent, TurnEffects};

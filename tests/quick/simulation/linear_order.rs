@@ -7,8 +7,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use kvstore_protocol::client::{Operation as Written, Outcome, ResponseBody};
-use testkit::checker::linearizability::{self, Operation, Return, Verdict};
-use testkit::checker::store_model::{Input, Output, Store, Value};
+use kvstore_testkit::checker::linearizability::{self, Operation, Return, Verdict};
+use kvstore_testkit::checker::store_model::{Input, Output, Store, Value};
 
 use super::checker::violated;
 use super::operations::{Asked, Ending, Operations, Record};

@@ -6,11 +6,11 @@ mod slow_machine_tests;
 
 use std::time::Duration;
 
-use simulator::narrow::{self, Outcome};
-use simulator::settings::{modes, number};
-use simulator::suite::{self, NativeClients};
-use simulator::wide::{Measurements, Wide};
-use simulator::{Case, Counter, Mode, Plan, behind, missed_move, runner};
+use kvstore_simulator::narrow::{self, Outcome};
+use kvstore_simulator::settings::{modes, number};
+use kvstore_simulator::suite::{self, NativeClients};
+use kvstore_simulator::wide::{Measurements, Wide};
+use kvstore_simulator::{Case, Counter, Mode, Plan, behind, missed_move, runner};
 
 #[test]
 #[ignore = "slow: `make check-all` runs it"]

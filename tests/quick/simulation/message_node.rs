@@ -17,7 +17,7 @@ use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_protocol::client::{Request, Response};
 use kvstore_protocol::peer::{JoinAccept, JoinRequest, PeerMessage};
 use kvstore_storage::WriteError;
-use testkit::sim_disk::SimDisk;
+use kvstore_testkit::sim_disk::SimDisk;
 
 use super::handshake::{Hello, Verdict};
 use super::node::{Connection, LinkRejection, Sent, TurnEffects, address, encoded, index_of};

@@ -22,7 +22,7 @@ use kvstore_protocol::client::{Command, Response};
 use kvstore_protocol::hello::ServerHello;
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{self as storage, OpenError, Recovered, Storage, WriteError};
-use testkit::sim_disk::{End, SimDisk};
+use kvstore_testkit::sim_disk::{End, SimDisk};
 
 use super::byte_node::{ByteNode, Surroundings};
 use super::clock::LocalClock;

@@ -7,6 +7,7 @@
 use std::sync::LazyLock;
 
 use bytes::{Buf, BytesMut};
+use kvstore_testkit::test_ca::TestCa;
 use kvstore_tls::{Credential, Role, Tls};
 use rustls::crypto::cipher::{
     AeadKey, InboundOpaqueMessage, InboundPlainMessage, Iv, MessageDecrypter, MessageEncrypter,
@@ -18,7 +19,6 @@ use rustls::{
     CipherSuiteCommon, ConnectionTrafficSecrets, ContentType, Error, ProtocolVersion,
     SupportedCipherSuite, Tls13CipherSuite,
 };
-use testkit::test_ca::TestCa;
 
 /// An address whose host is in every node's certificate. It is the host of the addresses that nodes
 /// start with.

@@ -38,7 +38,7 @@ impl Mode {
     pub(crate) fn test_command(self) -> &'static str {
         match self {
             Mode::Messages | Mode::Bytes => "cargo test --test simulation",
-            Mode::Gateway => "cargo test -p gateway-simulation --test gateway_simulation",
+            Mode::Gateway => "cargo test -p kvstore-gateway-simulation --test gateway_simulation",
         }
     }
 

@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 
 use kvstore_net::{ConnectionId, Readiness};
-use testkit::sim_disk::SimDisk;
+use kvstore_testkit::sim_disk::SimDisk;
 
 pub(crate) use self::flights::{Delivery, Piece};
 use self::watch::FrameTap;

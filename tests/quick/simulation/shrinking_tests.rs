@@ -1,10 +1,10 @@
 //! Tests the shrinking of failures, and the settings that replay a shrunk run.
 
 use kvstore_core::time::Instant;
-use simulator::runner::{Failure, faults_of, run, run_case};
-use simulator::shrinking::shrink_what_fails;
-use simulator::suite::NativeClients;
-use simulator::{Case, DueFault, Mode, Numbers};
+use kvstore_simulator::runner::{Failure, faults_of, run, run_case};
+use kvstore_simulator::shrinking::shrink_what_fails;
+use kvstore_simulator::suite::NativeClients;
+use kvstore_simulator::{Case, DueFault, Mode, Numbers};
 
 #[test]
 fn skipped_numbers_are_read_as_they_are_written() {

@@ -1,8 +1,8 @@
 //! Single episodes that replay reports from etcd's users. `SIM_TRACE=1` prints their logs.
 
 use kvstore_core::time::Duration;
-use simulator::scenarios::{self, Crash, Episode, Stalled, Stalls, cluster};
-use testkit::sim_disk::End;
+use kvstore_simulator::scenarios::{self, Crash, Episode, Stalled, Stalls, cluster};
+use kvstore_testkit::sim_disk::End;
 
 /// Returns an episode with these sync delays. The first is the leader's.
 fn slow_disks(millis: [u64; 3], crash: Crash) -> Episode {

@@ -37,7 +37,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_protocol::client::{Request, Response};
 use kvstore_protocol::hello::ServerHello;
 use kvstore_storage::JobKind;
-use testkit::sim_disk::{End, SimDisk};
+use kvstore_testkit::sim_disk::{End, SimDisk};
 
 pub(crate) use self::releases::NEW as NEW_RELEASE;
 use super::checker::Checker;

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use kvstore_testkit::setup::running;
+use kvstore_testkit::writers::{Writers, check_nothing_is_lost};
 use rustix::process::Signal;
-use testkit::setup::running;
-use testkit::writers::{Writers, check_nothing_is_lost};
 
 /// Promise: Durability.
 #[test]

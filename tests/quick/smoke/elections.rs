@@ -1,7 +1,7 @@
 //! Checks how a client that is not a candidate learns the leader of an election.
 
 use anyhow::Result;
-use testkit::setup::bootstrapped;
+use kvstore_testkit::setup::bootstrapped;
 
 #[test]
 fn observer_learns_of_each_leader_and_of_each_vacancy() -> Result<()> {

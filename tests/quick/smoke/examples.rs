@@ -16,7 +16,7 @@ use std::thread;
 
 use anyhow::Result;
 use kvstore::client::Client;
-use testkit::setup::bootstrapped;
+use kvstore_testkit::setup::bootstrapped;
 
 /// Runs four instances of an example at the same time.
 fn run_four(client: &Client, run: fn(&Client) -> Result<(), Box<dyn Error>>) {

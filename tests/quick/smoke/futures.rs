@@ -14,8 +14,8 @@ use kvstore::client::{
     WatchOptions,
 };
 use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_testkit::setup::{bootstrapped, eventually, running, stop};
 use rustix::process::Signal;
-use testkit::setup::{bootstrapped, eventually, running, stop};
 
 /// A TTL and a timeout that do not run out during a test. A destructor that waited for a frozen
 /// node would hang.

@@ -8,7 +8,7 @@ use kvstore::client::nonblocking::mio::{Events, Poll, Token};
 use kvstore::client::nonblocking::{Clock, Driver, Operation, Registration, RequestBody};
 use kvstore::client::{Error, KeyRange, MAX_VALUE_BYTES, Rejection, WatchOptions};
 use kvstore_local_cluster::TIMEOUT;
-use testkit::setup::bootstrapped;
+use kvstore_testkit::setup::bootstrapped;
 
 /// More than a node reads ahead on one connection.
 const KEYS: usize = 2_000;

@@ -7,8 +7,8 @@ use std::thread;
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, NodeId};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
-use testkit::mesh::{LinkConditions, Mesh};
-use testkit::setup::{bootstrapped, client_of, eventually, program};
+use kvstore_testkit::mesh::{LinkConditions, Mesh};
+use kvstore_testkit::setup::{bootstrapped, client_of, eventually, program};
 
 const WRITES: u64 = 300;
 /// The minimum number of reads per node. The writer continues until every reader has made this

@@ -3,8 +3,8 @@
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::setup::{bootstrapped, kv};
 use rustix::process::Signal;
-use testkit::setup::{bootstrapped, kv};
 
 const WRITE: &str = "--client-id shop --seq 3 put stock 10";
 const COMPARE: &str = "--client-id shop --seq 4 cas stock 10 9";

@@ -7,8 +7,8 @@ use std::thread;
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, Comparison, Options};
 use kvstore_local_cluster::TIMEOUT;
+use kvstore_testkit::setup::{bootstrapped, eventually};
 use rustix::process::Signal;
-use testkit::setup::{bootstrapped, eventually};
 
 #[test]
 fn thousand_calls_in_flight_are_applied_once_each_when_the_leader_is_killed() -> Result<()> {

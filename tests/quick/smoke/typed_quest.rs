@@ -9,9 +9,9 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Port, free_ports};
+use kvstore_testkit::setup::{eventually, program};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
-use testkit::setup::{eventually, program};
 
 /// The typed commands. Where a person would watch the logs, the script waits for the matching line.
 const SCRIPT: &str = r#"

@@ -48,7 +48,7 @@ fn unreachable_default_endpoint_names_the_port_option() {
         let output = command.args(["--timeout", "500ms"]).args(arguments.split(' ')).output();
         let stderr = output.map(|it| String::from_utf8(it.stderr).unwrap()).unwrap_or_default();
         if !stderr.starts_with("kv_client: ") {
-            testkit::skip("it needs to create a network namespace");
+            kvstore_testkit::skip("it needs to create a network namespace");
         }
         stderr
     };

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvstore::client::{Client, Error, Options};
 use kvstore_protocol::client::{Operation, RequestBody, ResponseBody, Write};
+use kvstore_testkit::stalls::StallWatch;
 use socket2::{Domain, Socket, Type};
-use testkit::stalls::StallWatch;
 
 use crate::fake_node::{FakeNode, Reaction, address, listener, unused_address};
 use crate::options::free_lock;

@@ -10,7 +10,7 @@ use kvstore_protocol::client::{
     Operation, Request, RequestBody, RequestError, UnresponsiveLeader, Write,
 };
 use kvstore_protocol::hello::MemberAddress;
-use testkit::stalls::StallWatch;
+use kvstore_testkit::stalls::StallWatch;
 
 use crate::fake_node::{FakeNode, Reaction, address, listener, reject, written};
 

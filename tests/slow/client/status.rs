@@ -7,7 +7,7 @@ use kvstore_protocol::client::{
     NodeStatus, RequestBody, RequestError, ResponseBody, RoleName, Warning, WarningKind,
 };
 use kvstore_protocol::hello::MemberAddress;
-use testkit::stalls::StallWatch;
+use kvstore_testkit::stalls::StallWatch;
 
 use crate::command_line::line;
 use crate::fake_node::{FakeNode, Reaction, Store, reject, unused_address};

@@ -8,11 +8,11 @@ use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::Cluster;
-use rustix::process::Signal;
-use socket2::{Domain, Socket, Type};
-use testkit::setup::{
+use kvstore_testkit::setup::{
     bootstrapped, bootstrapped_with, eventually, kv, prepared_with, program, voters,
 };
+use rustix::process::Signal;
+use socket2::{Domain, Socket, Type};
 
 /// Short election timeouts, so that failover is quick even when no refused redial suggests that
 /// the leader is dead.

@@ -8,8 +8,8 @@ use std::thread;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_testkit::setup::{ChildGuard, eventually};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::setup::{ChildGuard, eventually};
 
 /// Returns the command for `kv_client` against one node, with a timeout that suits a busy machine.
 pub(crate) fn kv_command(cluster: &Cluster, node: usize, arguments: &[&str]) -> Command {

@@ -10,9 +10,9 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::unstable::Admin;
 use kvstore::client::{Client, Error, Options, Rejection};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run};
+use kvstore_testkit::writers::Writers;
 use rustix::process::Signal;
-use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, run};
-use testkit::writers::Writers;
 
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;
@@ -51,7 +51,7 @@ pub(crate) fn fill(cluster: &Cluster, keys: usize, value_bytes: usize) -> Result
 
 #[test]
 fn sync_that_is_not_supported_fails_no_backup_but_any_other_error_does() -> Result<()> {
-    testkit::require_program("strace");
+    kvstore_testkit::require_program("strace");
     let cluster = bootstrapped(1)?;
     for (error, succeeds) in [("EINVAL", true), ("EOPNOTSUPP", true), ("EIO", false)] {
         let file = cluster.directory().join(error);

@@ -9,10 +9,10 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, Port, free_ports, list_of_others};
-use rustix::process::Signal;
-use testkit::setup::{
+use kvstore_testkit::setup::{
     CALM, ProcessOutput, bootstrapped, kv, prepared, prepared_with, program, run, with_options,
 };
+use rustix::process::Signal;
 
 use crate::members::wait_until_durable;
 

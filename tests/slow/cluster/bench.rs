@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::setup::{bootstrapped, kv, run, stop};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use testkit::setup::{bootstrapped, kv, run, stop};
 
 /// A `kv_client bench` process that runs in the background.
 struct Running {

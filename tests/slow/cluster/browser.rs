@@ -7,10 +7,10 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{ChildGuard, bootstrapped, eventually, stop};
 use rustix::process::{Signal, geteuid};
 use serde_json::{Value, json};
-use testkit::require_program;
-use testkit::setup::{ChildGuard, bootstrapped, eventually, stop};
 
 use crate::config_examples::start_nginx;
 use crate::http::read_response;

@@ -4,9 +4,9 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{bootstrapped, eventually, kv, run};
 use rustix::process::Signal;
-use testkit::require_program;
-use testkit::setup::{bootstrapped, eventually, kv, run};
 
 const VALUE_BYTES: usize = 256 << 10;
 

@@ -6,11 +6,11 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use kvstore_testkit::certificates::{REVOCATION_LIST, credential, files, issue};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{ProcessOutput, eventually, later, program, run};
 use kvstore_tls::{Credential, Policy, Role};
 use tempfile::TempDir;
-use testkit::certificates::{REVOCATION_LIST, credential, files, issue};
-use testkit::require_program;
-use testkit::setup::{ProcessOutput, eventually, later, program, run};
 
 use crate::permissions::{kv_as, secured};
 

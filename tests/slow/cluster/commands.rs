@@ -8,11 +8,11 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, free_ports};
-use rustix::process::Signal;
-use testkit::setup::{
+use kvstore_testkit::setup::{
     PATIENT, ProcessOutput, answered_by, bootstrapped, bootstrapped_with, eventually, kv,
     kv_client, run, stop,
 };
+use rustix::process::Signal;
 
 use crate::quota::wait_for_quota;
 

@@ -8,11 +8,11 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use kvstore::client::{Client, Options};
 use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others};
+use kvstore_testkit::certificates::{credential, dial_options, listen_options, revoke};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{CALM, ProcessOutput, eventually, program, run};
 use rustix::process::Signal;
 use tempfile::TempDir;
-use testkit::certificates::{credential, dial_options, listen_options, revoke};
-use testkit::require_program;
-use testkit::setup::{CALM, ProcessOutput, eventually, program, run};
 
 /// Creates the CAs and one directory per identity. The keys are SEC 1 after `EC PARAMETERS`,
 /// PKCS #1 and PKCS #8, and each certificate follows openssl's description of it. Only `ours` is in

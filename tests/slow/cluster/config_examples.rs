@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, Port, TIMEOUT, free_ports};
-use testkit::require_program;
-use testkit::setup::{ChildGuard, bootstrapped, eventually};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{ChildGuard, bootstrapped, eventually};
 
 use crate::http::page;
 use crate::permissions::secured;

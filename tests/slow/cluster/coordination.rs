@@ -14,8 +14,8 @@ use kvstore::client::{
 };
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::client::{MemberChange, RoleName};
+use kvstore_testkit::setup::{bootstrapped, client_of, eventually, running, stop};
 use rustix::process::Signal;
-use testkit::setup::{bootstrapped, client_of, eventually, running, stop};
 
 /// A TTL that does not run out during a test.
 const LONG_TTL: Duration = Duration::from_secs(600);

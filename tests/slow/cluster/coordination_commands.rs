@@ -3,9 +3,9 @@
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, running};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::setup::{ProcessOutput, bootstrapped, eventually, kv, kv_client, running};
 
 use crate::background::Background;
 use crate::commands::check;

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::setup::{ProcessOutput, bootstrapped, kv, run};
 use rustix::process::Signal;
-use testkit::setup::{ProcessOutput, bootstrapped, kv, run};
 
 /// The number of offsets per file at which a bit is flipped, one at a time.
 const PLACES: usize = 12;

@@ -6,10 +6,10 @@ use anyhow::{Result, ensure};
 use kvstore::client::{Compare, Put, Relation, Txn};
 use kvstore_local_cluster::Cluster;
 use kvstore_storage::{FileDisk, salvage};
+use kvstore_testkit::bit_flips::flip_in_process;
+use kvstore_testkit::setup::{eventually, kv, running, stop};
+use kvstore_testkit::writers::{Writers, check_nothing_is_lost};
 use rustix::process::Signal;
-use testkit::bit_flips::flip_in_process;
-use testkit::setup::{eventually, kv, running, stop};
-use testkit::writers::{Writers, check_nothing_is_lost};
 
 use crate::http::page;
 

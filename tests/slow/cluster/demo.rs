@@ -8,10 +8,10 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
+use kvstore_testkit::exits::has_ended;
+use kvstore_testkit::setup::{ChildGuard, ProcessOutput, eventually, program, run};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::exits::has_ended;
-use testkit::setup::{ChildGuard, ProcessOutput, eventually, program, run};
 
 use crate::full_disk::SmallDisk;
 use crate::http::exchange;

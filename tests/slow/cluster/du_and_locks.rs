@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Result;
 use kvstore::client::{Deadline, Error, Put, StoreError, Txn};
 use kvstore_local_cluster::TIMEOUT;
+use kvstore_testkit::setup::{CALM, bootstrapped, bootstrapped_with, client_of, eventually, kv};
 use serde_json::{Value, json};
-use testkit::setup::{CALM, bootstrapped, bootstrapped_with, client_of, eventually, kv};
 
 /// The TTL of a lease that is not renewed during a test.
 const HOUR: Duration = Duration::from_secs(3_600);

@@ -13,9 +13,9 @@ use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::client::{
     Operation, RequestBody, RequestError, Response, ResponseBody, Write,
 };
+use kvstore_testkit::certificates::credential;
 use kvstore_tls::BlockingTls;
 use rustix::process::Signal;
-use testkit::certificates::credential;
 
 use crate::permissions::{kv_as, secured};
 use crate::raw;

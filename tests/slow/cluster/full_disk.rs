@@ -9,9 +9,9 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use kvstore::client::unstable::Admin;
 use kvstore_local_cluster::{Cluster, DIRECTORY_PREFIX};
+use kvstore_testkit::setup::{CALM, eventually, kv, kv_client, prepared_with, run};
+use kvstore_testkit::skip;
 use rustix::process::Signal;
-use testkit::setup::{CALM, eventually, kv, kv_client, prepared_with, run};
-use testkit::skip;
 
 /// Enough space for two log segments, a spare segment, a snapshot and a small margin.
 const SIZE: &str = "size=72m";

@@ -10,10 +10,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports};
+use kvstore_testkit::setup::{
+    PATIENT, bootstrapped, eventually, kv, prepared, prepared_with, run, stop,
+};
+use kvstore_testkit::slow_disks::SlowDisks;
+use kvstore_testkit::{require_program, skip};
 use rustix::process::Signal;
-use testkit::setup::{PATIENT, bootstrapped, eventually, kv, prepared, prepared_with, run, stop};
-use testkit::slow_disks::SlowDisks;
-use testkit::{require_program, skip};
 
 /// Sends `request`, and returns everything that the node sends until it closes the connection.
 pub(crate) fn exchange(port: u16, request: &str) -> Result<String> {

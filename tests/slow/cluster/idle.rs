@@ -5,7 +5,7 @@ use std::{fs, thread};
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::Cluster;
-use testkit::setup::running;
+use kvstore_testkit::setup::running;
 
 use crate::hostile::{processor_time, resident_bytes};
 

@@ -15,10 +15,10 @@ use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, Member, Payload, Snapshot};
 use kvstore_local_cluster::Cluster;
 use kvstore_storage::{Batch, FileDisk, Storage, StorageEvent, StorageOptions};
-use rustix::process::Signal;
-use testkit::setup::{
+use kvstore_testkit::setup::{
     ProcessOutput, as_another, bootstrapped, eventually, kv, prepared, program, run,
 };
+use rustix::process::Signal;
 
 const SEGMENT: &str = "0000000001.wal";
 

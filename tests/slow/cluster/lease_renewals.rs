@@ -13,8 +13,8 @@ use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::client::{
     LeaseBatch, LeaseGroup, Operation, RenewalResult, RequestBody, ResponseBody, Write,
 };
+use kvstore_testkit::setup::{bootstrapped, client_of};
 use rustix::process::Signal;
-use testkit::setup::{bootstrapped, client_of};
 
 use crate::raw::{Raw, request};
 

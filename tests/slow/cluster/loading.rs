@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{ChildGuard, bootstrapped, client_of, eventually, kv, run, stop};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::require_program;
-use testkit::setup::{ChildGuard, bootstrapped, client_of, eventually, kv, run, stop};
 
 use crate::http::page;
 use crate::permissions::secured;

@@ -7,10 +7,10 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Deadline;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_testkit::exits::has_ended;
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{bootstrapped, eventually, kv, run, running, stop};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
-use testkit::exits::has_ended;
-use testkit::require_program;
-use testkit::setup::{bootstrapped, eventually, kv, run, running, stop};
 
 use crate::background::{Background, kv_command};
 

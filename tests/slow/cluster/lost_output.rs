@@ -6,9 +6,9 @@ use std::io::{PipeReader, PipeWriter, Write};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use kvstore_testkit::setup::{ChildGuard, bootstrapped, eventually, kv, prepared, program};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::setup::{ChildGuard, bootstrapped, eventually, kv, prepared, program};
 
 use crate::backups::backup;
 

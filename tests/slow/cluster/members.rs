@@ -9,11 +9,11 @@ use kvstore::client::unstable::Admin;
 use kvstore::client::{KeyRange, WatchOptions};
 use kvstore_local_cluster::{Cluster, free_ports, list_of_others};
 use kvstore_protocol::client::RoleName;
-use rustix::process::Signal;
-use testkit::setup::{
+use kvstore_testkit::setup::{
     CALM, ProcessOutput, eventually, kv, program, run, stop, voters, with_options,
 };
-use testkit::writers::{Writers, check_nothing_is_lost};
+use kvstore_testkit::writers::{Writers, check_nothing_is_lost};
+use rustix::process::Signal;
 
 use crate::full_disk::SmallDisk;
 use crate::http::page;
@@ -490,7 +490,7 @@ fn uncommitted_membership_change_is_never_reported_as_done() -> Result<()> {
     let cluster = bootstrapped_of(3, 3)?;
     ensure!(cluster.status(0)?.role == RoleName::Leader);
     for node in [1, 2] {
-        testkit::setup::stop(&cluster, node)?;
+        kvstore_testkit::setup::stop(&cluster, node)?;
     }
     for _ in 0..2 {
         let ended = kv(&cluster, 0, "--timeout-ms 300 member add 4")?;

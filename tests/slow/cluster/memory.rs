@@ -6,9 +6,9 @@ use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::lxc::Meminfo;
+use kvstore_testkit::setup::{CALM, bootstrapped, eventually, kv, prepared_with};
 use rustix::process::Signal;
-use testkit::lxc::Meminfo;
-use testkit::setup::{CALM, bootstrapped, eventually, kv, prepared_with};
 
 use crate::http::page;
 

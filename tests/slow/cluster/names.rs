@@ -12,9 +12,9 @@ use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::setup::{ChildGuard, ProcessOutput, bootstrapped, prepared, program, run};
+use kvstore_testkit::skip;
 use rustix::process::Signal;
-use testkit::setup::{ChildGuard, ProcessOutput, bootstrapped, prepared, program, run};
-use testkit::skip;
 
 /// The `/etc/hosts` file that a test's processes see.
 struct Hosts {
@@ -273,7 +273,7 @@ fn node_that_is_in_no_cluster_says_in_its_status_what_it_waits_for() -> Result<(
     kill(&mut cluster, 2)?;
     fs::remove_dir_all(cluster.data(2))?;
     cluster.start(2)?;
-    testkit::setup::eventually("a node that is kept out and says so", || {
+    kvstore_testkit::setup::eventually("a node that is kept out and says so", || {
         let waiting_for = cluster.status(2).ok()?.cluster.err()?;
         waiting_for
             .contains("rejected this node: id 3 belongs to another data directory")

@@ -16,13 +16,13 @@ use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
 use kvstore_protocol::client::{KeyRange, Range, RequestBody};
-use rustix::process::Signal;
-use tempfile::TempDir;
-use testkit::certificates::{
+use kvstore_testkit::certificates::{
     REVOCATION_LIST, certify, credential, dial_options, issue, listen_options, revoke,
 };
-use testkit::require_program;
-use testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, program, run};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, program, run};
+use rustix::process::Signal;
+use tempfile::TempDir;
 
 use crate::http::{exchange, page};
 use crate::raw;

@@ -8,9 +8,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use kvstore_testkit::setup::{ChildGuard, eventually, program};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::setup::{ChildGuard, eventually, program};
 
 use crate::browser::Browser;
 use crate::http::exchange;

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_testkit::setup::{prepared_with, stop};
+use kvstore_testkit::writers::{Writers, check_nothing_is_lost};
 use rustix::process::Signal;
-use testkit::setup::{prepared_with, stop};
-use testkit::writers::{Writers, check_nothing_is_lost};
 
 use crate::full_disk::SmallDisk;
 

@@ -12,9 +12,9 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, LeaseId, Put, Rejection, StoreError, Txn};
 use kvstore_local_cluster::Cluster;
 use kvstore_protocol::client::NodeStatus;
-use testkit::cgroup::Cgroup;
-use testkit::footprint::Footprint;
-use testkit::setup::{CALM, client_of, eventually, kv, kv_client, prepared_with};
+use kvstore_testkit::cgroup::Cgroup;
+use kvstore_testkit::footprint::Footprint;
+use kvstore_testkit::setup::{CALM, client_of, eventually, kv, kv_client, prepared_with};
 
 const DEFAULT_MEMORY_MIB: u64 = 160;
 const TIMEOUT: Duration = Duration::from_secs(60);

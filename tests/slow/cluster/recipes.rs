@@ -6,9 +6,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{bootstrapped, run};
 use tempfile::TempDir;
-use testkit::require_program;
-use testkit::setup::{bootstrapped, run};
 
 /// Returns the language and the text of each fenced code block.
 fn code_blocks(page: &str) -> Vec<(&str, &str)> {

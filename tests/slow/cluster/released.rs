@@ -4,8 +4,8 @@
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use testkit::released::{check_transcript, for_each_release, unpack};
-use testkit::setup::{prepared_with, program, run};
+use kvstore_testkit::released::{check_transcript, for_each_release, unpack};
+use kvstore_testkit::setup::{prepared_with, program, run};
 
 #[test]
 fn data_directory_keeps_its_keys_leases_users_history_and_sessions() -> Result<()> {

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use kvstore_core::types::ClusterId;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
-use rustix::process::Signal;
-use testkit::old_format::OldDirectory;
-use testkit::setup::{
+use kvstore_testkit::old_format::OldDirectory;
+use kvstore_testkit::setup::{
     ProcessOutput, bootstrapped, client_of, kv, kv_client, prepared, program, run,
 };
-use testkit::writers::{Writers, Written, check_nothing_is_lost};
+use kvstore_testkit::writers::{Writers, Written, check_nothing_is_lost};
+use rustix::process::Signal;
 
 use crate::background::Background;
 use crate::backups::{backup, fill, snapshot_file};

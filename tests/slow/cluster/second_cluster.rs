@@ -7,8 +7,8 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use kvstore::client::Consistency;
 use kvstore_local_cluster::{Cluster, list_of_others};
+use kvstore_testkit::setup::{CALM, ProcessOutput, kv, program, run, stop, with_options};
 use rustix::process::Signal;
-use testkit::setup::{CALM, ProcessOutput, kv, program, run, stop, with_options};
 
 /// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The
 /// first nodes list only each other in `--peers`.

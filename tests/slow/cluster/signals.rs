@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Result, ensure};
 use kvstore::client::Consistency;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
-use rustix::process::Signal;
-use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
-use testkit::setup::{
+use kvstore_testkit::setup::{
     CALM, PATIENT, bootstrapped, bootstrapped_with, client_of, eventually, kv, prepared_with,
     running, stop,
 };
-use testkit::writers::{Writers, check_nothing_is_lost};
+use kvstore_testkit::writers::{Writers, check_nothing_is_lost};
+use rustix::process::Signal;
+use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 
 use crate::raw::Raw;
 

@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Options};
 use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
-use rustix::process::Signal;
-use testkit::setup::{
+use kvstore_testkit::setup::{
     CALM, ChildGuard, bootstrapped, bootstrapped_with, client_of, eventually, kv, program, run,
     with_options,
 };
+use rustix::process::Signal;
 
 use crate::members::wait_until_durable;
 
@@ -147,7 +147,7 @@ fn restarted_nodes_are_never_mistaken_for_clones() -> Result<()> {
 fn clone_of_a_running_node_is_rejected_and_both_sides_log_it() -> Result<()> {
     let mut cluster = bootstrapped(3)?;
     let place = cluster.directory().join("copy");
-    testkit::setup::stop(&cluster, 1)?;
+    kvstore_testkit::setup::stop(&cluster, 1)?;
     copy(&cluster.data(1), &place)?;
     cluster.signal(1, Signal::CONT)?;
     let since = Instant::now();

@@ -11,12 +11,12 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Error, Options};
 use kvstore_local_cluster::{Cluster, TIMEOUT, list_of_others};
+use kvstore_testkit::certificates::{certify, credential, dial_options, issue, listen_options};
+use kvstore_testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, later, program, run};
+use kvstore_testkit::skip;
 use kvstore_tls::Credential;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::certificates::{certify, credential, dial_options, issue, listen_options};
-use testkit::setup::{CALM, ChildGuard, ProcessOutput, eventually, later, program, run};
-use testkit::skip;
 
 /// A cluster of three nodes with TLS, and the directory with its certificates.
 pub(crate) struct Secured {

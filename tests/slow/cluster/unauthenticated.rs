@@ -10,11 +10,11 @@ use std::time::Instant;
 use anyhow::{Context, Result, ensure};
 use kvstore_core::types::{ClientId, ClusterTime};
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::certificates::dial_options;
+use kvstore_testkit::setup::{ChildGuard, bootstrapped, kv, run};
+use kvstore_testkit::{require_program, skip};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::certificates::dial_options;
-use testkit::setup::{ChildGuard, bootstrapped, kv, run};
-use testkit::{require_program, skip};
 
 use crate::permissions::{kv_as, secured};
 use crate::raw;

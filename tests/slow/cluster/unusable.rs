@@ -10,10 +10,10 @@ use std::{fs, io};
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::Cluster;
-use rustix::process::Signal;
-use testkit::setup::{
+use kvstore_testkit::setup::{
     ProcessOutput, as_another, bootstrapped, kv, kv_client, prepared, program, run,
 };
+use rustix::process::Signal;
 
 use crate::full_disk::SmallDisk;
 use crate::inspect::inspect;

@@ -19,11 +19,11 @@ use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::client::users::*;
 use kvstore_protocol::client::{Operation, Outcome, RequestBody, ResponseBody, Write};
 use kvstore_storage::FileDisk;
+use kvstore_testkit::binary;
+use kvstore_testkit::certificates::{certify, issue, listen_options};
+use kvstore_testkit::setup::{CALM, ProcessOutput, eventually, kv, prepared, prepared_with, run};
 use rustix::process::Signal;
 use tempfile::TempDir;
-use testkit::binary;
-use testkit::certificates::{certify, issue, listen_options};
-use testkit::setup::{CALM, ProcessOutput, eventually, kv, prepared, prepared_with, run};
 
 use crate::http::exchange;
 use crate::permissions::kv_as;

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{eventually, program};
 use tempfile::TempDir;
-use testkit::require_program;
-use testkit::setup::{eventually, program};
 
 use crate::guide::blocks;
 use crate::sandbox::{self, output_of, repository_path};
@@ -27,7 +27,7 @@ const PRELUDE: &str = r#"cd /root
 /// Returns the directory with the package of the test build, which all tests share.
 fn package() -> Result<PathBuf> {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("debian");
-    testkit::fill_once_per_run(&directory, || {
+    kvstore_testkit::fill_once_per_run(&directory, || {
         let mut build = Command::new(repository_path("deploy/debian/build"));
         build.arg(program().parent().context("no directory")?).arg(&directory);
         output_of(build.env("DPKG_DEB_COMPRESSOR_TYPE", "none")).map(drop)

@@ -6,10 +6,10 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::{Port, free_ports};
+use kvstore_testkit::kubernetes::{TOKEN, apiserver_command};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{ChildGuard, eventually, program};
 use tempfile::TempDir;
-use testkit::kubernetes::{TOKEN, apiserver_command};
-use testkit::require_program;
-use testkit::setup::{ChildGuard, eventually, program};
 
 use crate::sandbox::{output_of, repository_path};
 

@@ -11,10 +11,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvstore::client::unstable::Admin;
 use kvstore_local_cluster::{Cluster, Port, TIMEOUT, free_ports};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{ChildGuard, bootstrapped, eventually, program};
 use rustix::process::Signal;
 use serde_json::Value;
-use testkit::require_program;
-use testkit::setup::{ChildGuard, bootstrapped, eventually, program};
 
 use crate::json::{list, text};
 

@@ -10,8 +10,8 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
-use testkit::certificates::{certify, dial_options};
-use testkit::setup::{ProcessOutput, as_another, eventually, prepared, program, run};
+use kvstore_testkit::certificates::{certify, dial_options};
+use kvstore_testkit::setup::{ProcessOutput, as_another, eventually, prepared, program, run};
 
 use crate::guide::CLIENT_TIMEOUT;
 

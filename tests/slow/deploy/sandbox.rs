@@ -23,9 +23,9 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, bail, ensure};
+use kvstore_testkit::setup::{self, ChildGuard, ProcessOutput, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::setup::{self, ChildGuard, ProcessOutput, eventually};
 
 /// The address of each network's router and DNS server.
 const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 88, 0, 1);
@@ -58,11 +58,11 @@ exec "$@"
 /// Skips the calling test unless this machine can run the sandbox.
 pub(crate) fn require() {
     let tools = ["unshare", "nsenter", "setpriv", "ip", "dnsmasq", "strip", "dpkg-query"];
-    tools.into_iter().for_each(testkit::require_program);
+    tools.into_iter().for_each(kvstore_testkit::require_program);
     let attempt = Command::new("unshare").args(["--net", "--mount", "true"]).output();
     let is_permitted = attempt.is_ok_and(|output| output.status.success());
     if !is_permitted {
-        testkit::skip("creating namespaces needs root");
+        kvstore_testkit::skip("creating namespaces needs root");
     }
 }
 
@@ -107,7 +107,7 @@ impl Image {
                 _ => bail!("the sandbox does not implement `{line}`"),
             }
         }
-        let etcdutl = testkit::find_program("etcdutl").context("etcdutl is not in PATH")?;
+        let etcdutl = kvstore_testkit::find_program("etcdutl").context("etcdutl is not in PATH")?;
         let mut assemble = Command::new(repository_path("deploy/container/assemble-root"));
         assemble.args([
             setup::program().with_file_name(""),

@@ -3,7 +3,7 @@
 use std::io;
 
 use kvstore_storage::{Disk, FileHandle};
-use testkit::sim_disk::{End, Fault, SimDisk};
+use kvstore_testkit::sim_disk::{End, Fault, SimDisk};
 
 fn written(disk: &mut SimDisk, content: &[u8]) -> FileHandle {
     let file = disk.create("file").unwrap();

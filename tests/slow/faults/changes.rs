@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use testkit::setup::{eventually, kv, voters};
+use kvstore_testkit::setup::{eventually, kv, voters};
 
 use crate::scenario::{Scenario, ScenarioConfig};
 

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvstore::client::Client;
+use kvstore_testkit::mesh::LinkConditions;
+use kvstore_testkit::setup::{eventually, program, run};
 use rustix::process::Signal;
-use testkit::mesh::LinkConditions;
-use testkit::setup::{eventually, program, run};
 
 use crate::scenario::{Scenario, ScenarioConfig};
 

@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
+use kvstore_testkit::setup::eventually;
 use rand::RngExt;
-use testkit::setup::eventually;
 
 use crate::scenario::{Scenario, ScenarioConfig};
 use crate::syscalls::{Injection, require_injection};

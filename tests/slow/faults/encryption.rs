@@ -3,9 +3,9 @@
 use std::mem;
 
 use anyhow::{Result, ensure};
+use kvstore_testkit::certificates::{certify, credential, listen_options};
 use kvstore_tls::Credential;
 use tempfile::TempDir;
-use testkit::certificates::{certify, credential, listen_options};
 
 use crate::load::{Load, REST};
 use crate::scenario::{Scenario, ScenarioConfig};

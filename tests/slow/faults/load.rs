@@ -13,12 +13,12 @@ use kvstore::client::{Client, Error, Options, Reply, WriteId};
 use kvstore_core::types::{ClientId, ClientName, Sequence};
 use kvstore_local_cluster::TIMEOUT;
 use kvstore_protocol::client::{Operation, Outcome};
+use kvstore_testkit::checker::history::{Attempt, Ending};
+use kvstore_testkit::checker::store_model::{Input, Output};
+use kvstore_testkit::setup::eventually;
 use kvstore_tls::Credential;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use testkit::checker::history::{Attempt, Ending};
-use testkit::checker::store_model::{Input, Output};
-use testkit::setup::eventually;
 
 use crate::record::Recorder;
 

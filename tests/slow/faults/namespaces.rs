@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::{Cluster, list_of_others};
-use testkit::network_lab::{NetworkLab, address};
-use testkit::setup::{CALM, eventually, program};
-use testkit::skip;
+use kvstore_testkit::network_lab::{NetworkLab, address};
+use kvstore_testkit::setup::{CALM, eventually, program};
+use kvstore_testkit::skip;
 
 const PORT: &str = "9000";
 

@@ -4,9 +4,9 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvstore_testkit::mesh::LinkConditions;
+use kvstore_testkit::setup::{CALM, eventually};
 use rand::RngExt;
-use testkit::mesh::LinkConditions;
-use testkit::setup::{CALM, eventually};
 
 use crate::deaths::Filler;
 use crate::scenario::{Scenario, ScenarioConfig};

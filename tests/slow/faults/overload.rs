@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use kvstore::client::Client;
-use testkit::setup::{bootstrapped, eventually};
+use kvstore_testkit::setup::{bootstrapped, eventually};
 
 use crate::load::Load;
 use crate::scenario::ScenarioConfig;

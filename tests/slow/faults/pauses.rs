@@ -3,8 +3,8 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
+use kvstore_testkit::setup::{CALM, stop};
 use rustix::process::Signal;
-use testkit::setup::{CALM, stop};
 
 use crate::scenario::{Scenario, ScenarioConfig};
 

@@ -9,8 +9,8 @@ use std::time::Instant;
 
 use anyhow::{Context, Result};
 use kvstore::client::Error;
+use kvstore_testkit::checker::history::Attempt;
 use serde_json::{Value as Json, json};
-use testkit::checker::history::Attempt;
 
 /// Writes the history file. Timestamps are nanoseconds since the start of the run, from one
 /// monotonic clock.

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::TIMEOUT;
+use kvstore_testkit::setup::{CALM, PATIENT, eventually, kv, prepared_with, stop};
 use rustix::process::Signal;
-use testkit::setup::{CALM, PATIENT, eventually, kv, prepared_with, stop};
 
 use crate::scenario::{Scenario, ScenarioConfig};
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, Result};
+use kvstore_testkit::{require_program, skip};
 use rustix::process::Pid;
-use testkit::{require_program, skip};
 
 /// A fault that affects the `fdatasync` calls of a process until this value is dropped.
 pub(crate) struct Injection {

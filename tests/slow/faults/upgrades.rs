@@ -28,8 +28,8 @@ use kvstore_protocol::client::{
     Write,
 };
 use kvstore_protocol::hello::ClientHello;
+use kvstore_testkit::setup::{CALM, eventually, kv, prepared_with, program, run};
 use rustix::process::Signal;
-use testkit::setup::{CALM, eventually, kv, prepared_with, program, run};
 
 use crate::deaths::leave;
 use crate::scenario::{Scenario, ScenarioConfig};
@@ -39,12 +39,12 @@ const SHORT_LOG: [&str; 2] = ["--snapshot-log-kib", "64"];
 
 /// Returns the node of the next release. Skips the test if it has not been built.
 fn next_release() -> PathBuf {
-    testkit::next_release("kvstore")
+    kvstore_testkit::next_release("kvstore")
 }
 
 /// Returns the node of the previous release. Skips the test if it has not been built.
 fn previous_release() -> PathBuf {
-    testkit::previous_release("kvstore")
+    kvstore_testkit::previous_release("kvstore")
 }
 
 /// Returns the command that starts `node` with the binary `program`.
@@ -106,7 +106,7 @@ fn switch_and_lead(scenario: &mut Scenario, node: usize, program: &Path) -> Resu
 fn check_previous_client(cluster: &Cluster) -> Result<()> {
     for node in 0..3 {
         for words in ["put previous client", "get previous", "status"] {
-            let mut command = Command::new(testkit::previous_release("kv_client"));
+            let mut command = Command::new(kvstore_testkit::previous_release("kv_client"));
             command.arg("--endpoints").arg(cluster.endpoint(node).to_string());
             command.args(words.split(' '));
             let output = run(command, b"")?;

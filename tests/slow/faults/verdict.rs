@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use testkit::checker::history::{Attempt, Ending, History};
-use testkit::checker::history_lines::parse_attempts;
-use testkit::checker::linearizability::{Verdict, check};
-use testkit::checker::revisions;
-use testkit::checker::store_model::Input;
+use kvstore_testkit::checker::history::{Attempt, Ending, History};
+use kvstore_testkit::checker::history_lines::parse_attempts;
+use kvstore_testkit::checker::linearizability::{Verdict, check};
+use kvstore_testkit::checker::revisions;
+use kvstore_testkit::checker::store_model::Input;
 
 use crate::load::{deadline_of, is_patient};
 

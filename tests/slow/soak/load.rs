@@ -5,7 +5,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use kvstore::client::{Client, Error};
-use testkit::percentile::percentile;
+use kvstore_testkit::percentile::percentile;
 
 /// The number of keys that each load client cycles through.
 const KEYS: u64 = 1_000;

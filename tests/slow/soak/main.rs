@@ -15,11 +15,11 @@ use std::{env, thread};
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::Cluster;
 use kvstore_local_cluster::stall_detector::StallDetector;
+use kvstore_testkit::mesh::{Mesh, prepare_with_links};
+use kvstore_testkit::setup::program;
+use kvstore_testkit::skip;
 use load::{Requests, Shared, keep_busy, probe};
 use phase::{PhaseReport, Soak, SoakPhase};
-use testkit::mesh::{Mesh, prepare_with_links};
-use testkit::setup::program;
-use testkit::skip;
 
 const NODES: usize = 3;
 /// The number of load clients. Each has one request in flight.

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
 use kvstore_local_cluster::{Cluster, place_of};
+use kvstore_testkit::footprint::Footprint;
+use kvstore_testkit::mesh::{LinkConditions, Mesh};
 use rustix::process::Signal;
-use testkit::footprint::Footprint;
-use testkit::mesh::{LinkConditions, Mesh};
 
 use super::load::{Requests, Shared, VALUE, pace};
 use super::{NODES, hostile_clients};

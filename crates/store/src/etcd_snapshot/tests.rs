@@ -128,9 +128,9 @@ fn value_that_is_damaged_only_while_it_is_encoded_is_noticed() {
     let value = state.get(&[0; 8]).unwrap();
     let mut writer = EtcdSnapshotWriter::new(state);
     assert!(!writer.is_corrupt());
-    testkit::bit_flips::flip(&value[0]);
+    kvstore_testkit::bit_flips::flip(&value[0]);
     writer.next_slice(usize::MAX);
-    testkit::bit_flips::flip(&value[0]);
+    kvstore_testkit::bit_flips::flip(&value[0]);
     assert!(writer.is_corrupt());
 }
 

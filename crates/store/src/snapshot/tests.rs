@@ -191,7 +191,7 @@ fn snapshot_size_estimate_is_a_close_upper_bound() {
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "flips bits through /proc")]
 fn writer_detects_a_flipped_bit_in_each_part_of_the_state() {
-    use testkit::bit_flips::flip;
+    use kvstore_testkit::bit_flips::flip;
 
     let mut state = example(60);
     let client = ClientId::Named(ClientName::new(b"other").unwrap());

@@ -7,10 +7,10 @@ use anyhow::{Result, ensure};
 use kv_gateway::api::{PutRequest, RangeRequest};
 use kvstore_core::types::NodeId;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_testkit::mesh::{LinkConditions, Mesh};
+use kvstore_testkit::setup::{client_of, eventually, kv, program};
+use kvstore_testkit::slow_disks::SlowDisks;
 use rustix::process::Signal;
-use testkit::mesh::{LinkConditions, Mesh};
-use testkit::setup::{client_of, eventually, kv, program};
-use testkit::slow_disks::SlowDisks;
 
 use crate::harness::Gateway;
 

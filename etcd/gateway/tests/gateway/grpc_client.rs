@@ -3,16 +3,16 @@
 use std::fs;
 
 use anyhow::{Context, Result};
-use etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kv_gateway::api::{Code, PutRequest, RangeRequest, Status, WatchCreateRequest, WatchRequest};
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
+use kvstore_testkit::test_ca::TestCa;
 use tempfile::TempDir;
-use testkit::test_ca::TestCa;
 
 use crate::harness::Etcd;
 
 #[test]
 fn calls_streams_and_errors_work_against_etcd() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let etcd = Etcd::start(1)?;
     let mut client = etcd.client()?;
     let mut watch = client.open::<WatchRequest>()?;
@@ -39,7 +39,7 @@ fn calls_streams_and_errors_work_against_etcd() -> Result<()> {
 
 #[test]
 fn tls_verifies_etcd_and_shows_a_client_certificate() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let ca = TestCa::new();
     let directory = TempDir::new()?;
     let save = |name: &str, pem: String| -> Result<String> {

@@ -8,13 +8,13 @@ use std::thread;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kv_gateway::api::{RangeRequest, Status};
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kvstore_local_cluster::{Cluster, Port, TIMEOUT, free_ports};
 use kvstore_protocol::client::RoleName;
+use kvstore_testkit::setup::{self, ChildGuard, eventually};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::setup::{self, ChildGuard, eventually};
 
 /// The path of the `kv_gateway` binary.
 pub(crate) const GATEWAY: &str = env!("CARGO_BIN_EXE_kv_gateway");
@@ -159,7 +159,8 @@ fn nodes(cluster: &Cluster) -> impl Iterator<Item = usize> {
     (0..).take_while(|node| cluster.data(*node).exists())
 }
 
-/// An etcd cluster, which is killed on drop. Check [`testkit::require_etcd`] before starting one.
+/// An etcd cluster, which is killed on drop. Check [`kvstore_testkit::require_etcd`] before
+/// starting one.
 pub(crate) struct Etcd {
     members: Vec<ChildGuard>,
     /// The client ports of all members, followed by their peer ports.
@@ -219,7 +220,7 @@ impl Etcd {
         command.arg("--data-dir").arg(self.data(member));
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-        etcd_testkit::use_several_loops(command.args(&self.command[1..]))
+        kvstore_etcd_testkit::use_several_loops(command.args(&self.command[1..]))
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());

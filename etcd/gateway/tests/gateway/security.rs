@@ -8,19 +8,19 @@ use std::process::Command;
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use etcd_testkit::grpc_client::{GrpcClient, Stream, TlsFiles};
 use kv_gateway::api::{
     LockRequest, ObserveRequest, PutRequest, RangeRequest, Status, UnlockRequest,
     WatchCreateRequest, WatchRequest,
 };
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, Stream, TlsFiles};
 use kvstore_local_cluster::{Cluster, free_ports, list_of_others};
-use rustix::process::Signal;
-use tempfile::TempDir;
-use testkit::certificates::{
+use kvstore_testkit::certificates::{
     certify, credential, dial_options, files, issue, listen_options, revoke,
 };
-use testkit::require_program;
-use testkit::setup::{self, eventually, run};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{self, eventually, run};
+use rustix::process::Signal;
+use tempfile::TempDir;
 
 use crate::certificates::words;
 use crate::harness::Gateway;

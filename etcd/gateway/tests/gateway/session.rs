@@ -5,8 +5,8 @@ use std::net::TcpStream;
 
 use anyhow::{Context, Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::{Code, Method, Request, Rpc, Status, WatchCreateRequest, WatchRequest};
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use serde_json::{Value, json};
 

@@ -8,15 +8,15 @@ use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::*;
 use kvstore_client::unstable::Admin;
 use kvstore_core::wire::{MAX_KEY_BYTES, USUAL_REQUEST_BYTES};
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::require_etcd;
+use kvstore_testkit::setup::{self, ProcessOutput, bootstrapped};
 use rustix::process::Signal;
 use tempfile::TempDir;
-use testkit::require_etcd;
-use testkit::setup::{self, ProcessOutput, bootstrapped};
 
 use crate::harness::{Etcd, Gateway, kill_leader};
 use crate::session::Session;

@@ -12,15 +12,15 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::{
     Event, EventType, FilterType, KeyValue, RangeRequest, Status, WatchCancelRequest,
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use kvstore_client::{Client, DeleteRange, KeyRange, Put, Revision, Txn};
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_testkit::setup::{self, eventually};
 use rustix::process::Signal;
-use testkit::setup::{self, eventually};
 
 use crate::harness::Gateway;
 

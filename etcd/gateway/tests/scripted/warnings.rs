@@ -3,7 +3,7 @@
 use kv_gateway::api::{AlarmMember, AlarmRequest, AlarmType, PutRequest, StatusRequest};
 use kvstore_client::NodeId;
 use kvstore_protocol::client::{Warning, WarningKind};
-use testkit::logged::logged;
+use kvstore_testkit::logged::logged;
 
 use super::*;
 

@@ -11,11 +11,11 @@ use std::{fs, thread};
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{DeleteRangeRequest, MoveLeaderRequest, PutRequest, StatusRequest};
 use kvstore_local_cluster::{Port, TIMEOUT, free_ports};
+use kvstore_testkit::setup::{ChildGuard, eventually};
+use kvstore_testkit::slow_disks::SlowDisks;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::setup::{ChildGuard, eventually};
-use testkit::slow_disks::SlowDisks;
 
 use crate::harness::{KV_ETCD, Member, READY, leader, new_cluster, start_all};
 
@@ -242,7 +242,7 @@ fn fail_writes(member: &Member) -> Result<()> {
 
 #[test]
 fn each_standard_alert_fires_under_its_fault() -> Result<()> {
-    testkit::require_program("prometheus");
+    kvstore_testkit::require_program("prometheus");
     let directory = TempDir::new()?;
     let disks = SlowDisks::new(directory.path())?;
     let mut members = new_cluster(3, |_| Ok(()))?;
@@ -315,7 +315,7 @@ fn shapes(member: &Member) -> Result<BTreeMap<String, BTreeSet<String>>> {
 
 #[test]
 fn series_have_the_types_labels_and_buckets_of_etcd() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let shapes_of = |program: &str| {
         let mut members = new_cluster(2, |member| {
             member.program = program.into();
@@ -433,7 +433,7 @@ fn check_store_series(program: &str) -> Result<()> {
 
 #[test]
 fn series_of_the_store_change_as_in_etcd() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     check_store_series("etcd")?;
     check_store_series(KV_ETCD)
 }

@@ -6,10 +6,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use kvstore_testkit::network_lab::{NetworkLab, address};
+use kvstore_testkit::setup::eventually;
 use rustix::process::Signal;
 use serde_json::Value;
-use testkit::network_lab::{NetworkLab, address};
-use testkit::setup::eventually;
 
 use crate::harness::{KV_ETCD, Member, READY, output_of};
 
@@ -25,9 +25,9 @@ fn url(node: usize, port: u16) -> String {
 
 impl Site {
     fn start(program: &str) -> Result<Self> {
-        testkit::require_etcd();
+        kvstore_testkit::require_etcd();
         let Some(lab) = NetworkLab::build(3) else {
-            testkit::skip("no network namespaces can be made here");
+            kvstore_testkit::skip("no network namespaces can be made here");
         };
         let list = [0, 1, 2].map(|node| format!("m{node}={}", url(node, 2380))).join(",");
         let mut members = Vec::new();
@@ -85,7 +85,8 @@ impl Site {
 
     /// Gives member 2 the highest priority.
     fn prefer_the_last(&self) -> Result<()> {
-        let mut command = self.lab.command(0, &testkit::binary("kv_client").to_string_lossy());
+        let mut command =
+            self.lab.command(0, &kvstore_testkit::binary("kv_client").to_string_lossy());
         command.args(["--endpoints", &url(0, 2379), "member", "priority", "m2", "2"]);
         if self.is_etcd { Ok(()) } else { output_of(&mut command).map(drop) }
     }

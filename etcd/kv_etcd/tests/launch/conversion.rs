@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{AlarmRequest, LeaseGrantRequest, RangeRequest, StatusRequest};
-use testkit::setup::eventually;
+use kvstore_testkit::setup::eventually;
 
 use crate::harness::{KV_ETCD, Member, initial_cluster, leader, new_cluster, output_of, start_all};
 use crate::start::{
@@ -301,7 +301,7 @@ fn no_member_converts_until_all_have_space_for_new_keys() -> Result<()> {
 #[test]
 fn directories_that_etcd_3_4_has_restored_convert_with_or_without_a_run_of_etcd() -> Result<()> {
     // These are the programs of Debian 12. They leave the snapshot's members in the database.
-    testkit::require_program("/usr/bin/etcd");
+    kvstore_testkit::require_program("/usr/bin/etcd");
     let source = running_etcd(1)?.remove(0);
     let snapshot = save(&source, "snapshot")?;
     for runs_etcd in [false, true] {
@@ -416,7 +416,7 @@ fn v2_keys_are_dropped_only_once_the_v2_api_is_off() -> Result<()> {
 
 #[test]
 fn clean_stop_of_etcd_3_4_does_not_excuse_an_outdated_database() -> Result<()> {
-    testkit::require_program("/usr/bin/etcd");
+    kvstore_testkit::require_program("/usr/bin/etcd");
     let mut member = Member::new("m0")?;
     let mut databases = Vec::new();
     member.program = "/usr/bin/etcd".into();

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use anyhow::Result;
 use kv_gateway::api::RangeRequest;
-use testkit::setup::eventually;
+use kvstore_testkit::setup::eventually;
 
 use crate::harness::{KV_ETCD, Member, http_get, new_cluster, output_of, start_all};
 use crate::start::{all_have, back_up};
@@ -15,7 +15,7 @@ use crate::start::{all_have, back_up};
 /// Stops three members, and replaces the directories of the first `copied` by copies. Then starts
 /// the first `started`, and checks that they continue as after an ordinary restart.
 fn check_copies(copied: usize, started: usize) -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     for program in ["etcd", KV_ETCD] {
         let mut members = new_cluster(3, |member| {
             member.program = program.into();
@@ -63,7 +63,7 @@ fn spawn_on_small_disk(member: &mut Member, mebibytes: u32) -> Result<()> {
         command
     };
     if let Err(error) = output_of(unshare().arg("mount -t tmpfs tmpfs /tmp")) {
-        testkit::skip(&format!("no small file system can be mounted here: {error}"));
+        kvstore_testkit::skip(&format!("no small file system can be mounted here: {error}"));
     }
     fs::create_dir_all(member.data_dir())?;
     let old = "data/member/kvstore.old-1";

@@ -4,8 +4,8 @@ use std::process::{Command, Stdio};
 
 use anyhow::Result;
 use kv_gateway::api::{LeaseGrantRequest, PutRequest};
+use kvstore_testkit::setup::{ChildGuard, bootstrapped, eventually};
 use serde_json::Value;
-use testkit::setup::{ChildGuard, bootstrapped, eventually};
 
 use crate::harness::{leader, new_cluster, running_with_long_timeouts, start_all};
 use crate::native::{Gateway, kv_client};
@@ -13,7 +13,7 @@ use crate::users::{PASSWORD, add_user, set_root_password};
 
 /// Starts an etcdctl that keeps running, with space-separated `words` as its arguments.
 fn spawn_etcdctl(url: &str, words: &str) -> Result<ChildGuard> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let mut command = Command::new("etcdctl");
     command.args(["--endpoints", url, "--dial-timeout=30s"]).args(words.split(' '));
     Ok(ChildGuard(command.stdout(Stdio::null()).spawn()?))

@@ -4,9 +4,9 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use kvstore_testkit::setup::eventually;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::setup::eventually;
 
 use crate::harness::{Member, leader, new_cluster, start_all};
 use crate::native::kv_client;

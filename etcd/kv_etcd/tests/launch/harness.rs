@@ -9,14 +9,14 @@ use std::process::{ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Context, Result, ensure};
-use etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kv_gateway::api::{PutRequest, RangeRequest, StatusRequest};
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kvstore_local_cluster::{Port, TIMEOUT, free_ports};
+use kvstore_testkit::exits::has_ended;
+use kvstore_testkit::setup::{ChildGuard, eventually};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
-use testkit::exits::has_ended;
-use testkit::setup::{ChildGuard, eventually};
 
 /// The path of the `kv_etcd` binary.
 pub(crate) const KV_ETCD: &str = env!("CARGO_BIN_EXE_kv_etcd");
@@ -128,7 +128,7 @@ impl Member {
     pub(crate) fn spawn_command(&mut self, command: &mut Command) -> Result<()> {
         ensure!(self.process.is_none(), "{} is already running", self.name);
         let log = File::create(self.directory.path().join("log"))?;
-        etcd_testkit::use_several_loops(command)
+        kvstore_etcd_testkit::use_several_loops(command)
             .current_dir(&self.directory)
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -190,7 +190,7 @@ impl Member {
     /// Sends a signal. For SIGSTOP, also waits until the member has stopped.
     pub(crate) fn signal(&self, signal: Signal) -> Result<()> {
         if signal == Signal::STOP {
-            return testkit::setup::freeze(self.pid()?);
+            return kvstore_testkit::setup::freeze(self.pid()?);
         }
         Ok(kill_process(self.pid()?, signal)?)
     }
@@ -254,7 +254,7 @@ impl Member {
     /// Runs etcdctl against this member, and returns its standard output. An error has its standard
     /// error.
     pub(crate) fn etcdctl(&self, arguments: &[&str]) -> Result<String> {
-        testkit::require_etcd();
+        kvstore_testkit::require_etcd();
         let mut command = Command::new("etcdctl");
         command.args([
             "--endpoints",
@@ -306,9 +306,9 @@ pub(crate) struct GoProgram {
 impl GoProgram {
     /// Builds and starts `NAME.go`, or skips the test if etcd's Go client is missing.
     pub(crate) fn start(name: &str, arguments: impl IntoIterator<Item = String>) -> Result<Self> {
-        testkit::require_program("go");
+        kvstore_testkit::require_program("go");
         if !Path::new(GOPATH).join("src/go.etcd.io/etcd/clientv3").is_dir() {
-            testkit::skip_for_missing("golang-etcd-server-dev");
+            kvstore_testkit::skip_for_missing("golang-etcd-server-dev");
         }
         let directory = tempfile::tempdir()?;
         let program = directory.path().join(name);

@@ -14,8 +14,8 @@ use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{
     LeaseGrantRequest, LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
 };
+use kvstore_testkit::setup::{eventually, freeze};
 use rustix::process::{Signal, kill_process};
-use testkit::setup::{eventually, freeze};
 
 use crate::harness::{GoProgram, KV_ETCD, Member, new_cluster, start_all};
 
@@ -100,12 +100,12 @@ fn forty_leases_survive_an_outage_of_three_members() -> Result<()> {
 
 #[test]
 fn forty_leases_survive_an_outage_of_one_etcd() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     check_that_an_outage_ends_no_lease("etcd", 1)
 }
 
 #[test]
 fn forty_leases_survive_an_outage_of_three_etcds() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     check_that_an_outage_ends_no_lease("etcd", 3)
 }

@@ -6,15 +6,15 @@ use std::net::TcpStream;
 use std::process::Command;
 
 use anyhow::{Context, Result};
-use etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kv_gateway::api::StatusRequest;
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
 
 use crate::harness::{Ca, KV_ETCD, Member, http_get, output_of};
 
 /// Requests `url` without verifying the server.
 fn curl(url: &str, options: &[&str]) -> Result<String> {
-    testkit::require_program("curl");
+    kvstore_testkit::require_program("curl");
     output_of(Command::new("curl").args(["-sSk", "--fail", "--noproxy", "*", url]).args(options))
 }
 
@@ -111,7 +111,7 @@ fn port_0_is_replaced_by_a_free_port_that_the_log_reports() -> Result<()> {
 
 #[test]
 fn unix_sockets_serve_clients_and_metrics_as_in_etcd() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     for program in ["etcd", KV_ETCD] {
         let mut member = Member::new("m")?;
         member.program = program.into();

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::Result;
 use kv_gateway::api::{LeaseGrantRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest};
+use kvstore_testkit::setup::freeze;
 use rustix::process::Signal;
-use testkit::setup::freeze;
 
 use crate::harness::{KV_ETCD, Member, leader, new_cluster, start_all};
 
@@ -48,7 +48,7 @@ fn shortest_ttl_follows_the_election_timeout() -> Result<()> {
 
 #[test]
 fn shortest_ttl_of_etcd_follows_the_election_timeout() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     check_the_shortest_ttl("etcd")
 }
 
@@ -78,6 +78,6 @@ fn lease_of_five_seconds_survives_a_pause_of_the_leader() -> Result<()> {
 
 #[test]
 fn lease_of_five_seconds_survives_a_pause_of_the_leader_of_etcd() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     check_that_a_pause_of_the_leader_ends_no_lease("etcd")
 }

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use testkit::setup::eventually;
+use kvstore_testkit::setup::eventually;
 
 use crate::harness::{Member, http_get, leader, running};
 use crate::snapshots::{save, start_from};
@@ -42,7 +42,7 @@ fn members_without_directories_stop_serving_and_save_their_data() -> Result<()> 
 /// etcd notices the loss when it next looks for old files, which it does every 30 s, and exits.
 #[test]
 fn etcd_without_its_directory_stops_serving() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let mut member = Member::new("m0")?;
     member.program = "etcd".into();
     member.start()?;

@@ -14,9 +14,9 @@ use kv_gateway::api::{
 };
 use kvstore_core::types::NodeId;
 use kvstore_local_cluster::{Port, free_ports};
+use kvstore_testkit::setup::{ProcessOutput, eventually, run};
+use kvstore_testkit::slow_disks::SlowDisks;
 use rustix::process::Signal;
-use testkit::setup::{ProcessOutput, eventually, run};
-use testkit::slow_disks::SlowDisks;
 
 use crate::harness::{
     Ca, Member, http_get, initial_cluster, leader, new_cluster, running, start_all,
@@ -61,7 +61,7 @@ fn remove(at: &Member, id: u64) -> Result<(), Status> {
 
 /// Runs `kv_client member` with `words` against the client URL of `at`.
 fn kv_client_member(at: &Member, words: &str) -> Result<ProcessOutput> {
-    let mut command = Command::new(testkit::binary("kv_client"));
+    let mut command = Command::new(kvstore_testkit::binary("kv_client"));
     command.args(["--port", &at.client_port.number().to_string(), "member"]).args(words.split(' '));
     run(command, b"")
 }
@@ -261,7 +261,7 @@ fn new_member_with_a_slow_disk_gets_its_vote_and_outlasts_another_failure() -> R
     let mut members = running(2)?;
     let mut new = Member::new("new")?;
     let disks = SlowDisks::new(new.directory.path());
-    let disks = disks.unwrap_or_else(|error| testkit::skip(&format!("{error:#}")));
+    let disks = disks.unwrap_or_else(|error| kvstore_testkit::skip(&format!("{error:#}")));
     disks.set_delay(0, Duration::from_millis(600))?;
     let id = add(&members[0], &new.peer_url(), false)?;
     let mut command = disks.wrap(0, &joining(&mut new, &members).command());

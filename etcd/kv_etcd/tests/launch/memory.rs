@@ -4,10 +4,10 @@ use std::process::Command;
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
-use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{CompactionRequest, RangeRequest};
-use testkit::cgroup::Cgroup;
-use testkit::lxc::Meminfo;
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
+use kvstore_testkit::cgroup::Cgroup;
+use kvstore_testkit::lxc::Meminfo;
 
 use crate::harness::{KV_ETCD, Member, READY, leader, new_cluster, output_of};
 
@@ -18,7 +18,7 @@ const DOES_NOT_FIT: &str = "probably does not fit";
 /// Returns a cgroup of [`SMALL_BYTES`] with this number, or skips the test.
 fn small_cgroup(number: usize) -> Cgroup {
     Cgroup::create(number, SMALL_BYTES)
-        .unwrap_or_else(|| testkit::skip("it needs to create a cgroup"))
+        .unwrap_or_else(|| kvstore_testkit::skip("it needs to create a cgroup"))
 }
 
 /// Returns three members that are not running. Their files are on disk, because files in memory
@@ -110,7 +110,7 @@ fn lists_on_a_follower_stop_no_put_and_drop_no_history() -> Result<()> {
 /// The kernel may kill etcd's follower, which holds all results at the same time.
 #[test]
 fn lists_on_a_follower_of_etcd_stop_no_put_and_drop_no_history() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     check_that_lists_on_a_follower_stop_no_put("etcd", 20).map(drop)
 }
 
@@ -123,7 +123,7 @@ fn member_that_restarts_with_too_little_memory_stops_no_put_and_says_what_it_nee
 
 #[test]
 fn etcd_that_restarts_with_little_memory_stops_no_put() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     check_that_a_small_member_stops_no_put("etcd", 40).map(drop)
 }
 
@@ -165,7 +165,7 @@ fn member_follows_its_limit_and_warns_of_its_history_until_a_compaction() -> Res
     ensure!(member.log().contains(DOES_NOT_FIT));
 
     member.client()?.call(&CompactionRequest { revision, physical: true })?;
-    let mut snapshot = Command::new(testkit::binary("kv_client"));
+    let mut snapshot = Command::new(kvstore_testkit::binary("kv_client"));
     output_of(snapshot.args(["--endpoints", &member.client_url(), "snapshot"]))?;
     member.terminate()?;
     start(&mut member)?;

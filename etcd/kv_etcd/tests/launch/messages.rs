@@ -8,7 +8,7 @@ use std::thread;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::MemberRemoveRequest;
-use testkit::setup::eventually;
+use kvstore_testkit::setup::eventually;
 
 use crate::harness::{KV_ETCD, Member, http_get, new_cluster, output_of, running, start_all};
 
@@ -96,7 +96,8 @@ fn ids_in_the_log_the_metrics_and_commands_are_those_of_etcdctl() -> Result<()> 
 
     let port = members[0].client_port.number().to_string();
     output_of(
-        Command::new(testkit::binary("kv_client")).args(["--port", &port, "transfer", other]),
+        Command::new(kvstore_testkit::binary("kv_client"))
+            .args(["--port", &port, "transfer", other]),
     )?;
     Ok(())
 }

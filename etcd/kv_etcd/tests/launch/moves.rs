@@ -9,8 +9,8 @@ use kv_gateway::api::{
     MemberListRequest, MemberUpdateRequest, PutRequest, Status, WatchCreateRequest, WatchRequest,
 };
 use kvstore_local_cluster::{Port, free_ports};
+use kvstore_testkit::setup::eventually;
 use rustix::process::Signal;
-use testkit::setup::eventually;
 
 use crate::harness::{Ca, Member, http_get, new_cluster, output_of, running, start_all};
 use crate::peer_port::survey;

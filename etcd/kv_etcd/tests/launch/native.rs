@@ -4,7 +4,6 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail};
-use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{
     AuthenticateRequest, LeaseGrantRequest, LeaseKeepAliveRequest, MemberListRequest, PutRequest,
     RangeRequest, StatusRequest,
@@ -13,14 +12,15 @@ use kvstore_client::unstable::Admin;
 use kvstore_client::{AuthError, Client, Error, Options, StoreError};
 use kvstore_core::wire::Reader;
 use kvstore_core::wire::frame::{Frame, FrameKind};
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::{Port, TIMEOUT, free_ports};
 use kvstore_protocol::client::users::{Proof, ROOT, Requester};
 use kvstore_protocol::client::{
     Request, RequestBody, RequestError, RequestOptions, Response, ResponseBody,
 };
 use kvstore_protocol::hello::{Reject, RejectReason};
+use kvstore_testkit::setup::{ChildGuard, eventually};
 use rustix::process::Signal;
-use testkit::setup::{ChildGuard, eventually};
 
 use crate::harness::{
     Member, READY, http_get, leader, new_cluster, output_of, running, running_with_long_timeouts,
@@ -44,7 +44,7 @@ fn follower(members: &[Member]) -> Result<&Member> {
 
 /// Runs `kv_client` against the local `port`, and returns its standard output.
 pub(crate) fn kv_client(port: u16, arguments: &[&str]) -> Result<String> {
-    let mut command = Command::new(testkit::binary("kv_client"));
+    let mut command = Command::new(kvstore_testkit::binary("kv_client"));
     output_of(command.args(["--port", &port.to_string(), "--timeout-ms", "30000"]).args(arguments))
 }
 
@@ -74,7 +74,7 @@ impl Gateway {
     /// Starts a gateway with `arguments`, and waits until it is ready.
     pub(crate) fn start(arguments: &[&str]) -> Result<Self> {
         let port = free_ports(1)?.remove(0);
-        let mut command = Command::new(testkit::binary("kv_gateway"));
+        let mut command = Command::new(kvstore_testkit::binary("kv_gateway"));
         command.args(arguments).args(["--listen", &format!("127.0.0.1:{}", port.number())]);
         let process = ChildGuard(command.stdout(Stdio::null()).spawn()?);
         eventually("a gateway that is ready", || {

@@ -122,7 +122,7 @@ fn certificates_and_logins_give_the_same_permissions_as_in_etcds_api() -> Result
     let unknown_user = ca.issue("unknown-user", &[])?;
 
     let put = |file: &str, arguments: &[&str]| {
-        let mut command = Command::new(testkit::binary("kv_client"));
+        let mut command = Command::new(kvstore_testkit::binary("kv_client"));
         command.env_clear();
         command.args(["--endpoints", &url, "--cacert", &ca_file, "--cert", file, "--key", file]);
         output_of(command.args(["--timeout-ms", "30000"]).args(arguments).arg("value"))

@@ -14,12 +14,12 @@ use kvstore_core::wire::Reader;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::frame::{Frame, FrameKind};
 use kvstore_protocol::hello::{Confirmation, DialBack, DialNumber, PeerHello, Proof};
+use kvstore_testkit::setup::eventually;
 use kvstore_tls::RELOAD_PERIOD;
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, Issuer, KeyIdMethod, KeyPair,
     RevokedCertParams,
 };
-use testkit::setup::eventually;
 
 use crate::harness::{Ca, Member, READY, initial_cluster, new_cluster, running, start_all};
 use crate::peer_port::{ask, receive, send, survey};

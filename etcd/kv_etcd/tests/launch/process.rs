@@ -11,9 +11,9 @@ use anyhow::Result;
 use kv_gateway::api::{RangeRequest, StatusRequest};
 use kv_gateway::server::protocol::HTTP2_PREFACE;
 use kvstore_local_cluster::{TIMEOUT, free_ports};
+use kvstore_testkit::setup::eventually;
 use rustix::process::{Resource, Rlimit, Signal, prlimit};
 use serde_json::Value;
-use testkit::setup::eventually;
 
 use crate::harness::{
     GoProgram, KV_ETCD, Member, READY, http_get, leader, new_cluster, output_of, running,
@@ -46,15 +46,15 @@ fn rolling_restart_fails_no_call_and_a_kill_fails_only_calls_in_flight() -> Resu
 
 #[test]
 fn serves_on_the_default_port_as_pid_1_under_the_name_etcd_without_arguments() -> Result<()> {
-    testkit::require_etcd();
-    testkit::require_program("ip");
+    kvstore_testkit::require_etcd();
+    kvstore_testkit::require_program("ip");
     let unshare = || {
         let mut command = Command::new("unshare");
         command.args(["--map-root-user", "--net", "--pid", "--kill-child", "sh", "-c"]);
         command
     };
     if let Err(error) = output_of(unshare().arg("true")) {
-        testkit::skip(&format!("cannot create namespaces: {error}"));
+        kvstore_testkit::skip(&format!("cannot create namespaces: {error}"));
     }
     let mut member = Member::new("default")?;
     symlink(KV_ETCD, member.directory.path().join("etcd"))?;
@@ -224,7 +224,7 @@ fn lone_member_with_a_flipped_bit_fails_its_liveness_probe_until_it_is_restarted
     member.put("key", &value)?;
     member.signal(Signal::STOP)?;
     let pid = member.pid()?.as_raw_nonzero().get().cast_unsigned();
-    testkit::bit_flips::flip_in_process(pid, &value.as_bytes()[..16], 16)?;
+    kvstore_testkit::bit_flips::flip_in_process(pid, &value.as_bytes()[..16], 16)?;
     member.signal(Signal::CONT)?;
     let port = member.client_port.number();
     let (_, body) = eventually("a failed probe", || {

@@ -2,7 +2,7 @@
 //! describes them.
 
 use anyhow::Result;
-use testkit::released::{check_transcript, for_each_release, unpack};
+use kvstore_testkit::released::{check_transcript, for_each_release, unpack};
 
 use crate::harness::Member;
 

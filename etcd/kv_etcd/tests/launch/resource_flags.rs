@@ -9,13 +9,13 @@ use std::{fs, thread};
 use anyhow::{Result, ensure};
 use kv_gateway::api::RangeRequest;
 use kvstore_local_cluster::TIMEOUT;
-use testkit::setup::eventually;
+use kvstore_testkit::setup::eventually;
 
 use crate::harness::{KV_ETCD, Member};
 
 /// Returns a member of etcd and one of `kv_etcd` that both have `options`, and starts neither.
 fn both_with(options: &[&str]) -> Result<[Member; 2]> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let mut members = [Member::new("etcd")?, Member::new("kv_etcd")?];
     for (member, program) in members.iter_mut().zip(["etcd", KV_ETCD]) {
         member.add_options(options).program = program.into();

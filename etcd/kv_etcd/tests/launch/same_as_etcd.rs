@@ -10,16 +10,16 @@ use anyhow::Result;
 use kv_gateway::api::{MemberAddRequest, Status};
 use kv_gateway::server::protocol::HTTP2_PREFACE;
 use kvstore_local_cluster::{TIMEOUT, free_ports};
+use kvstore_testkit::setup::eventually;
+use kvstore_testkit::test_ca::TestCa;
 use rustix::process::Signal;
 use socket2::{Domain, Socket, Type};
-use testkit::setup::eventually;
-use testkit::test_ca::TestCa;
 
 use crate::harness::{KV_ETCD, Member, READY, http_get, new_cluster, output_of, start_all};
 
 /// Runs `check` with a member of etcd, and then with one of `kv_etcd`. Neither has been started.
 fn check_both(check: impl Fn(&mut Member) -> Result<()>) -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     for (name, program) in [("etcd", "etcd"), ("kv_etcd", KV_ETCD)] {
         let mut member = Member::new(name)?;
         member.program = program.into();
@@ -129,7 +129,7 @@ fn listen_on_any_address(member: &mut Member, metrics_port: u16) -> [u16; 3] {
 
 #[test]
 fn any_ipv6_address_means_ipv4_on_a_kernel_without_ipv6() -> Result<()> {
-    testkit::require_program("cc");
+    kvstore_testkit::require_program("cc");
     check_both(|member| {
         let launcher = member.directory.path().join("no-ipv6");
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/launch/no_ipv6.c");
@@ -161,7 +161,9 @@ fn any_ipv6_address_includes_ipv4_whatever_the_default_of_the_system() -> Result
         command
     };
     if let Err(error) = output_of(&mut unshare("true")) {
-        testkit::skip(&format!("no network namespace with IPv6 can be created here: {error}"));
+        kvstore_testkit::skip(&format!(
+            "no network namespace with IPv6 can be created here: {error}"
+        ));
     }
     check_both(|member| {
         let metrics = free_ports(1)?.remove(0);
@@ -228,7 +230,7 @@ fn learners_can_be_limited_to_the_one_that_etcd_allows() -> Result<()> {
 
 #[test]
 fn cluster_forms_once_the_certificates_of_its_members_become_valid() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     for program in ["etcd", KV_ETCD] {
         let ca = TestCa::new();
         let begins = SystemTime::now().duration_since(UNIX_EPOCH)? + Duration::from_secs(8);

@@ -8,7 +8,7 @@ use std::process::Command;
 use anyhow::Result;
 use kv_gateway::api::{PutRequest, RangeRequest, RequestOp, Status, TxnRequest};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
-use testkit::setup::eventually;
+use kvstore_testkit::setup::eventually;
 
 use crate::harness::{KV_ETCD, Member, READY, http_get, output_of};
 
@@ -36,7 +36,7 @@ fn help_and_version_have_what_launchers_look_for() -> Result<()> {
 
 #[test]
 fn every_flag_in_the_help_of_etcd_is_known() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let help = output_of(Command::new("etcd").arg("--help"))?;
     let mut arguments = Vec::new();
     for line in help.lines().filter(|line| line.starts_with("  --")) {

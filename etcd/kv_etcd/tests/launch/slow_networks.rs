@@ -8,8 +8,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use kvstore_testkit::setup::{ChildGuard, eventually};
 use serde_json::Value;
-use testkit::setup::{ChildGuard, eventually};
 
 use crate::harness::{KV_ETCD, Member, READY, output_of};
 
@@ -31,12 +31,12 @@ struct Lab {
 impl Lab {
     /// Creates a network without delay for members that run `program`, or skips the test.
     fn new(program: &'static str) -> Result<Self> {
-        testkit::require_etcd();
-        testkit::require_program("python3");
-        testkit::require_program("curl");
+        kvstore_testkit::require_etcd();
+        kvstore_testkit::require_program("python3");
+        kvstore_testkit::require_program("curl");
         if output_of(Command::new("unshare").args(["--net", "test", "-w", "/dev/net/tun"])).is_err()
         {
-            testkit::skip("no network namespace with a tun device can be made here");
+            kvstore_testkit::skip("no network namespace with a tun device can be made here");
         }
         let hold = |arguments: &[&str]| -> Result<ChildGuard> {
             let mut command = Command::new("unshare");
@@ -117,7 +117,13 @@ impl Lab {
     /// by its words for a status.
     fn client(&self, endpoint: &str) -> (String, &'static str) {
         if self.program == KV_ETCD {
-            (format!("{} --endpoints {endpoint}", testkit::binary("kv_client").display()), "status")
+            (
+                format!(
+                    "{} --endpoints {endpoint}",
+                    kvstore_testkit::binary("kv_client").display()
+                ),
+                "status",
+            )
         } else {
             (etcdctl(endpoint), "endpoint status")
         }

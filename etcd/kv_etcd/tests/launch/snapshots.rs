@@ -6,7 +6,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{CompactionRequest, RangeRequest, StatusRequest};
-use testkit::setup::{eventually, program};
+use kvstore_testkit::setup::{eventually, program};
 
 use crate::harness::{KV_ETCD, Member, initial_cluster, output_of, running};
 

@@ -6,7 +6,6 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::{
     LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, WatchCreateRequest,
     WatchRequest,
@@ -15,13 +14,14 @@ use kvstore_client::unstable::Admin;
 use kvstore_client::{Client, Consistency, KeyRange, Options, Put, Range, Txn, WatchOptions};
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::layout::to_bytes;
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kvstore_local_cluster::TIMEOUT;
 use kvstore_protocol::client::load::{Dimension, GatewayMessage, Load, LoadReport, Row};
 use kvstore_protocol::client::{Request, RequestBody, RoleName};
 use kvstore_protocol::hello::ClientHello;
+use kvstore_testkit::setup::{self, ChildGuard};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::setup::{self, ChildGuard};
 
 use crate::harness::{new_cluster, output_of, start_all};
 use crate::native::Gateway;
@@ -86,7 +86,7 @@ impl Top {
 }
 
 fn kv_client(port: u16) -> Command {
-    let mut command = Command::new(testkit::binary("kv_client"));
+    let mut command = Command::new(kvstore_testkit::binary("kv_client"));
     command.args(["--port", &port.to_string()]);
     command
 }
@@ -101,7 +101,7 @@ fn native_options(port: u16) -> Options {
 }
 
 fn etcdctl(port: u16, words: &str) -> Result<String> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let mut command = Command::new("etcdctl");
     command.arg(format!("--endpoints=127.0.0.1:{port}"));
     output_of(command.args(["--dial-timeout=30s", "--command-timeout=30s"]).args(words.split(' ')))

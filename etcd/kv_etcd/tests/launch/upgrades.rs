@@ -46,10 +46,10 @@ fn check_upgrade_and_downgrade(old: &Path, new: &Path) -> Result<()> {
 /// Promise: Rolling upgrades.
 #[test]
 fn previous_release_upgrades_and_goes_back_under_load_and_fails_no_call() -> Result<()> {
-    check_upgrade_and_downgrade(&testkit::previous_release("kv_etcd"), Path::new(KV_ETCD))
+    check_upgrade_and_downgrade(&kvstore_testkit::previous_release("kv_etcd"), Path::new(KV_ETCD))
 }
 
 #[test]
 fn members_upgrade_to_the_next_release_and_go_back_one_at_a_time() -> Result<()> {
-    check_upgrade_and_downgrade(Path::new(KV_ETCD), &testkit::next_release("kv_etcd"))
+    check_upgrade_and_downgrade(Path::new(KV_ETCD), &kvstore_testkit::next_release("kv_etcd"))
 }

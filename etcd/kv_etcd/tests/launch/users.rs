@@ -12,8 +12,8 @@ use kv_gateway::api::{
     StatusRequest,
 };
 use kvstore_local_cluster::TIMEOUT;
+use kvstore_testkit::setup::eventually;
 use rustix::process::Signal;
-use testkit::setup::eventually;
 
 use crate::conversion::{INCOMPLETE, RARE_FLUSHES, etcd_with, kill_all};
 use crate::harness::{KV_ETCD, Member, READY, http_get, new_cluster, start_all};
@@ -294,8 +294,8 @@ fn describe_users(member: &Member) -> Result<String> {
 /// Promise: Authentication stays on.
 #[test]
 fn users_of_etcd_3_5_and_3_4_are_converted_and_etcd_serves_them_from_our_snapshot() -> Result<()> {
-    testkit::require_etcd();
-    testkit::require_program("/usr/bin/etcd");
+    kvstore_testkit::require_etcd();
+    kvstore_testkit::require_program("/usr/bin/etcd");
     for program in ["etcd", "/usr/bin/etcd"] {
         let mut members = new_cluster(2, |member| {
             member.add_options(&[FAST_HASHES, "--heartbeat-interval=50", "--election-timeout=500"]);
@@ -342,7 +342,7 @@ fn users_of_etcd_3_5_and_3_4_are_converted_and_etcd_serves_them_from_our_snapsho
 
 #[test]
 fn grants_that_allow_nothing_in_etcd_3_4_are_dropped_with_a_warning() -> Result<()> {
-    testkit::require_program("/usr/bin/etcd");
+    kvstore_testkit::require_program("/usr/bin/etcd");
     let mut members = new_cluster(1, |member| {
         member.add_options(&[FAST_HASHES, "--heartbeat-interval=10", "--election-timeout=50"]);
         member.program = "/usr/bin/etcd".into();

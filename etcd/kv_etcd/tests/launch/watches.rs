@@ -1,10 +1,10 @@
 //! Tests the limit on watches of a member with little memory.
 
 use anyhow::{Context, Result};
-use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::{WatchCreateRequest, WatchRequest};
-use testkit::cgroup::Cgroup;
-use testkit::footprint::Footprint;
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, Stream};
+use kvstore_testkit::cgroup::Cgroup;
+use kvstore_testkit::footprint::Footprint;
 
 use crate::harness::{Member, READY};
 

@@ -357,7 +357,7 @@ impl Connections {
 mod tests {
     use std::net::SocketAddr;
 
-    use testkit::idle_driver::IdleDriver;
+    use kvstore_testkit::idle_driver::IdleDriver;
 
     use super::*;
 

@@ -3,7 +3,7 @@
 
 use kvstore_core::wire::entry::MemberRole;
 use kvstore_protocol::client::{ExportStep, WarningKind};
-use testkit::bit_flips::flip;
+use kvstore_testkit::bit_flips::flip;
 
 use super::*;
 

@@ -1,6 +1,6 @@
 //! Tests the log of slow calls, whose threshold is 100 ms here.
 
-use testkit::logged::logged;
+use kvstore_testkit::logged::logged;
 
 use super::*;
 

@@ -7,10 +7,10 @@ use std::io::Write;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use kvstore_testkit::released::{for_each_release, golden_directory};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use testkit::released::{for_each_release, golden_directory};
 
 use super::Format;
 

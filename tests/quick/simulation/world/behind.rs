@@ -6,7 +6,7 @@
 
 use kvstore::replica::SnapshotOptions;
 use kvstore_core::time::{Duration, Instant};
-use testkit::sim_disk::End;
+use kvstore_testkit::sim_disk::End;
 
 use super::{SimEvent, World};
 use crate::pipe_plan::Mode;

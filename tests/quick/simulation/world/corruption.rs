@@ -12,7 +12,7 @@ use kvstore_protocol::client::{
     Compare, Operation, Put, Relation, Request, RequestBody, Txn, Write,
 };
 use kvstore_store::SessionLimits;
-use testkit::bit_flips::flip;
+use kvstore_testkit::bit_flips::flip;
 
 use super::{Phase, World};
 use crate::checker::violated;

@@ -2,7 +2,7 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_protocol::client::{Request, RequestBody, RoleName};
-use testkit::sim_disk::{self, End};
+use kvstore_testkit::sim_disk::{self, End};
 
 use super::{Phase, SimEvent, World};
 use crate::node::id_of;

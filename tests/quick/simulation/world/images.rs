@@ -4,7 +4,7 @@ use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::Member;
 use kvstore_storage::{self as storage, OpenError, Recovered, Storage};
 use kvstore_store::{SessionLimits, SnapshotReader, StateMachine};
-use testkit::sim_disk::End;
+use kvstore_testkit::sim_disk::End;
 
 use super::World;
 use super::releases::NEW;

@@ -25,7 +25,7 @@ use kvstore_core::time::Duration;
 use kvstore_core::types::{BootNumber, ClientId, ClientName, Sequence};
 use kvstore_core::wire::entry::{Configuration, Member, MemberRecord};
 use kvstore_protocol::client::{MemberChange, Operation, Request, RequestBody, Write};
-use testkit::sim_disk::{End, SimDisk};
+use kvstore_testkit::sim_disk::{End, SimDisk};
 
 use super::{SimEvent, World};
 use crate::checker::violated;

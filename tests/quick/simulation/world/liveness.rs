@@ -10,7 +10,7 @@ use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LogIndex, NodeId, Term};
 use kvstore_protocol::client::{Request, RequestBody, ResponseBody, RoleName};
-use testkit::sim_disk::{self, End};
+use kvstore_testkit::sim_disk::{self, End};
 
 use super::{Phase, SimEvent, World};
 use crate::checker::violated;

@@ -7,7 +7,7 @@ use kvstore_core::types::NodeId;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, MemberRecord, MemberRole};
 use kvstore_protocol::client::{MemberChange, Request, RequestBody};
-use testkit::sim_disk::{End, SimDisk};
+use kvstore_testkit::sim_disk::{End, SimDisk};
 
 use super::{Phase, SimEvent, World};
 use crate::checker::violated;

@@ -3,7 +3,7 @@
 
 use kvstore_core::time::{Duration, Instant};
 use kvstore_protocol::client::MemberChange;
-use testkit::sim_disk::End;
+use kvstore_testkit::sim_disk::End;
 
 use super::{SimEvent, World, behind};
 use crate::addresses::refuses_when_vacant;

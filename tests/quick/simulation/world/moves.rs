@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::{Configuration, MemberRecord};
 use kvstore_protocol::client::MemberChange;
-use testkit::sim_disk::End;
+use kvstore_testkit::sim_disk::End;
 
 use super::pipes::FaultEnd;
 use super::{Phase, SimEvent, World};

@@ -4,7 +4,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::ClusterId;
 use kvstore_core::wire::entry::Configuration;
 use kvstore_storage::{JobKind, OpenError};
-use testkit::sim_disk::End;
+use kvstore_testkit::sim_disk::End;
 
 use super::{Phase, SimEvent, ToClient, World};
 use crate::checker::violated;

@@ -8,7 +8,7 @@ use kvstore::replica::SnapshotOptions;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_protocol::client::RoleName;
-use testkit::sim_disk::End;
+use kvstore_testkit::sim_disk::End;
 
 use super::World;
 use crate::operations::Ending;

@@ -4,9 +4,9 @@ mod requirements;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::setup::{answered_by, bootstrapped, kv};
 use requirements::{Client, check};
 use rustix::process::Signal;
-use testkit::setup::{answered_by, bootstrapped, kv};
 
 struct KvClient;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use testkit::setup::{CALM, bootstrapped, eventually, prepared_with};
-use testkit::skip;
+use kvstore_testkit::setup::{CALM, bootstrapped, eventually, prepared_with};
+use kvstore_testkit::skip;
 
 use super::{Target, processor_time};
 use crate::raw::{Raw, client_hello};

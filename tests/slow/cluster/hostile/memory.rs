@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use kvstore_protocol::client::{KeyRange, Range, RequestBody, Txn};
-use testkit::setup::{CALM, eventually};
+use kvstore_testkit::setup::{CALM, eventually};
 
 use super::Target;
 use crate::raw::{Raw, request};

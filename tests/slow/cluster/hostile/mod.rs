@@ -20,7 +20,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::Client;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::client::NodeStatus;
-use testkit::setup::{CALM, bootstrapped_with, client_of, eventually};
+use kvstore_testkit::setup::{CALM, bootstrapped_with, client_of, eventually};
 
 /// How much more memory a node may hold after an attack than before it, including warm caches.
 const KEPT_BYTES: u64 = 24 << 20;

@@ -20,8 +20,8 @@ use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_protocol::hello::{
     Confirmation, DialBack, DialNumber, PeerHello, Proof, Reject, RejectReason,
 };
+use kvstore_testkit::setup::{client_of, eventually, stop};
 use rustix::process::Signal;
-use testkit::setup::{client_of, eventually, stop};
 
 use super::Target;
 use crate::raw::{Raw, frame};

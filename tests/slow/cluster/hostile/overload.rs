@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use kvstore_core::types::{ClientId, ClientName};
 use kvstore_protocol::client::{RequestBody, RequestError, ResponseBody};
+use kvstore_testkit::setup::{PATIENT, eventually, kv, stop};
 use rustix::process::Signal;
-use testkit::setup::{PATIENT, eventually, kv, stop};
 
 use super::Target;
 use crate::raw::{Raw, get, put, request};

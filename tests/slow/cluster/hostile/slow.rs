@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore_core::wire::MAX_CLIENT_FRAME_BYTES;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_protocol::client::{Response, ResponseBody};
-use testkit::setup::{CALM, eventually};
+use kvstore_testkit::setup::{CALM, eventually};
 
 use super::{Target, processor_time};
 use crate::raw::{Raw, client_hello, get, header, put, request};

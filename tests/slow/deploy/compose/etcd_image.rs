@@ -4,9 +4,9 @@ use std::fs;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
+use kvstore_testkit::setup::eventually;
 use serde_json::{Value, from_value};
 use tempfile::TempDir;
-use testkit::setup::eventually;
 
 use super::{GUIDE, require_tools};
 use crate::guide::ETCDCTL_TIMEOUTS;

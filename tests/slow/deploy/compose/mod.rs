@@ -15,11 +15,11 @@ use std::sync::mpsc::{self, TryRecvError};
 use std::thread;
 
 use anyhow::{Context, Result, ensure};
+use kvstore_testkit::setup::eventually;
+use kvstore_testkit::{require_etcd, require_program};
 use project::Project;
 use rustix::process::Signal;
 use serde_json::Value;
-use testkit::setup::eventually;
-use testkit::{require_etcd, require_program};
 
 use crate::guide::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS, blocks};
 use crate::sandbox::{self, ContainerSpec, Mount, output_of, repository_path};

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context, Result, bail, ensure};
+use kvstore_testkit::setup::{ChildGuard, eventually};
 use serde_json::{Value, from_value, json};
 use tempfile::TempDir;
-use testkit::setup::{ChildGuard, eventually};
 
 use crate::guide::{CLIENT_TIMEOUT, ETCDCTL_TIMEOUTS};
 use crate::json::{entries, list, text};

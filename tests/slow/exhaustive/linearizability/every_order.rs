@@ -1,10 +1,10 @@
 //! Compares the linearizability search with a brute-force check of every order, on short random
 //! histories.
 
+use kvstore_testkit::checker::linearizability::{Model, Operation, Return, Verdict, check};
+use kvstore_testkit::checker::store_model::{Input, Output, Store, Value};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use testkit::checker::linearizability::{Model, Operation, Return, Verdict, check};
-use testkit::checker::store_model::{Input, Output, Store, Value};
 
 use super::{STEP_LIMIT, one_key};
 

@@ -3,12 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use kvstore_testkit::checker::history::{Attempt, Ending, History};
+use kvstore_testkit::checker::linearizability::{Model, Verdict};
+use kvstore_testkit::checker::revisions::{self, RevisionViolation};
+use kvstore_testkit::checker::store_model::{Input, Output, Store};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use testkit::checker::history::{Attempt, Ending, History};
-use testkit::checker::linearizability::{Model, Verdict};
-use testkit::checker::revisions::{self, RevisionViolation};
-use testkit::checker::store_model::{Input, Output, Store};
 
 use super::STEP_LIMIT;
 use super::every_order::{State, input, output, true_output};

@@ -5,12 +5,12 @@
 use std::fs;
 use std::path::Path;
 
+use kvstore_testkit::checker::history::{Attempt, Ending, History};
+use kvstore_testkit::checker::history_lines::parse_attempts;
+use kvstore_testkit::checker::linearizability::{Operation, Verdict, check};
+use kvstore_testkit::checker::revisions::{self, RevisionViolation};
+use kvstore_testkit::checker::store_model::{Input, Output, Store};
 use serde_json::Value as Json;
-use testkit::checker::history::{Attempt, Ending, History};
-use testkit::checker::history_lines::parse_attempts;
-use testkit::checker::linearizability::{Operation, Verdict, check};
-use testkit::checker::revisions::{self, RevisionViolation};
-use testkit::checker::store_model::{Input, Output, Store};
 
 use super::STEP_LIMIT;
 

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use testkit::checker::linearizability::{Makes, Model, Operation, Return};
+use kvstore_testkit::checker::linearizability::{Makes, Model, Operation, Return};
 
 /// An integer register that is initially empty.
 #[derive(Clone, Debug)]

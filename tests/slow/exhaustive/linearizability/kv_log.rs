@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
-use testkit::checker::linearizability::{Makes, Model, Operation, Return};
+use kvstore_testkit::checker::linearizability::{Makes, Model, Operation, Return};
 
 /// A string value that is initially empty.
 #[derive(Clone, Debug)]

@@ -1,11 +1,11 @@
 //! Tests the checkers on histories as long as those of real runs, with many unknown outcomes.
 
+use kvstore_testkit::checker::history::{Attempt, Ending, History};
+use kvstore_testkit::checker::linearizability::{Model, Verdict, check};
+use kvstore_testkit::checker::revisions;
+use kvstore_testkit::checker::store_model::{Input, Output, Store, Value};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use testkit::checker::history::{Attempt, Ending, History};
-use testkit::checker::linearizability::{Model, Verdict, check};
-use testkit::checker::revisions;
-use testkit::checker::store_model::{Input, Output, Store, Value};
 
 use super::STEP_LIMIT;
 

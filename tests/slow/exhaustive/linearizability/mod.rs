@@ -12,7 +12,7 @@ mod recorded;
 
 use std::collections::BTreeMap;
 
-use testkit::checker::linearizability::{Model, Operation};
+use kvstore_testkit::checker::linearizability::{Model, Operation};
 
 /// A step limit that is ample for every history in these tests.
 const STEP_LIMIT: u64 = 1_000_000;

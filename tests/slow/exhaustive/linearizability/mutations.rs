@@ -2,12 +2,12 @@
 //!
 //! Each value is written once, so no order of operations can explain the error.
 
+use kvstore_testkit::checker::history::{Attempt, Ending, History};
+use kvstore_testkit::checker::linearizability::{Verdict, check};
+use kvstore_testkit::checker::revisions;
+use kvstore_testkit::checker::store_model::{Input, Output, Value};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use testkit::checker::history::{Attempt, Ending, History};
-use testkit::checker::linearizability::{Verdict, check};
-use testkit::checker::revisions;
-use testkit::checker::store_model::{Input, Output, Value};
 
 use super::STEP_LIMIT;
 use super::long_histories::{CLIENTS, random_run};

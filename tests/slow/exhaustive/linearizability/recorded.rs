@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use testkit::checker::linearizability::{Model, Operation, Verdict, Violation, check};
+use kvstore_testkit::checker::linearizability::{Model, Operation, Verdict, Violation, check};
 
 use super::{STEP_LIMIT, jepsen, kv_log, one_key};
 

@@ -1,7 +1,7 @@
 //! Tests recovery after a crash or an I/O error at every disk operation.
 
 use kvstore_storage::OpenError;
-use testkit::sim_disk::{End, Fault};
+use kvstore_testkit::sim_disk::{End, Fault};
 
 use super::script::{Ended, Node};
 

@@ -7,9 +7,9 @@ use kvstore_core::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId,
 use kvstore_core::wire::cluster_version::{Release, VersionRange};
 use kvstore_core::wire::entry::{Configuration, Entry, Payload};
 use kvstore_storage::{Batch, Disk, OpenError, Storage};
+use kvstore_testkit::sim_disk::{End, Fault, SimDisk};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
-use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::inspecting::{agree, inspected};
 use super::script::{Model, NODE, Node, SMALL, Turn, command, peer};

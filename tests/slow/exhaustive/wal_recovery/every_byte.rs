@@ -11,10 +11,10 @@ use bytes::Bytes;
 use kvstore_core::types::{Incarnation, LogIndex, Term};
 use kvstore_core::wire::entry::HardState;
 use kvstore_storage::{OpenError, Recovered, Storage, StorageEvent};
+use kvstore_testkit::memory_disk::Memory;
+use kvstore_testkit::sim_disk::{End, Fault};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
-use testkit::memory_disk::Memory;
-use testkit::sim_disk::{End, Fault};
 
 use super::damage::{Outcome, PAGE, SEGMENTS, records};
 use super::script::{Model, NODE, Node, SMALL, Turn, bootstrap, command};

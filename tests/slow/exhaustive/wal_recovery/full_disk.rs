@@ -4,7 +4,7 @@
 use kvstore_core::types::{Incarnation, Term};
 use kvstore_core::wire::entry::SnapshotId;
 use kvstore_storage::{Storage, StorageEvent, WriteError};
-use testkit::sim_disk::{End, Fault, SimDisk};
+use kvstore_testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::script::{NODE, SMALL, Turn, bootstrap, command};
 use super::snapshots::{begin, copy, file_at};

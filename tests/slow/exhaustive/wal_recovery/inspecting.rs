@@ -4,9 +4,9 @@
 use kvstore_core::types::{BootNumber, ClusterId, Incarnation, LogIndex, Term};
 use kvstore_core::wire::entry::JoinRecord;
 use kvstore_storage::{Batch, FileUse, Inspection, OpenError, Recovered, Storage, inspect};
+use kvstore_testkit::sim_disk::{End, Fault, SimDisk};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
-use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::script::{NODE, Node, SMALL, Turn, bootstrap, command};
 use super::snapshots::{file_at, install};

@@ -9,7 +9,7 @@ use kvstore_core::wire::entry::{Configuration, HardState, Member, Snapshot};
 use kvstore_storage::{
     BackupError, BackupWriter, FileDisk, OpenError, RestoreError, Storage, restore,
 };
-use testkit::sim_disk::{End, Fault, SimDisk};
+use kvstore_testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::inspecting::inspected;
 use super::script::{NODE, SMALL, Turn};

@@ -3,9 +3,9 @@
 use kvstore_core::types::{Incarnation, LogIndex, Term};
 use kvstore_core::wire::entry::{Entry, HardState};
 use kvstore_storage::{Salvaged, Storage, salvage};
+use kvstore_testkit::sim_disk::SimDisk;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
-use testkit::sim_disk::SimDisk;
 
 use super::damage::{PAGE, SEGMENTS, records};
 use super::script::{Model, NODE, SMALL, Turn, bootstrap, command};

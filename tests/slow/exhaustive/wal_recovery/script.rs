@@ -10,9 +10,9 @@ use kvstore_core::types::{
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload};
 use kvstore_storage::{Batch, OpenError, Recovered, Storage, StorageOptions};
+use kvstore_testkit::sim_disk::SimDisk;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
-use testkit::sim_disk::SimDisk;
 
 /// The id of the node under test.
 pub(crate) const NODE: NodeId = NodeId(2);

@@ -11,9 +11,9 @@ use kvstore_storage::{
     FileDisk, JobKind, OpenError, OpenSnapshot, Recovered, Storage, StorageEvent, StorageOptions,
     WriteError,
 };
+use kvstore_testkit::sim_disk::{End, Fault, SimDisk};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
-use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::script::{NODE, SMALL, Turn, bootstrap, command};
 

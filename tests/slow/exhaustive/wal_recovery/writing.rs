@@ -6,10 +6,10 @@ use kvstore_core::types::{BootNumber, Incarnation, Term};
 use kvstore_core::wire::entry::{HardState, HighWaterMark};
 use kvstore_core::worker::Wake;
 use kvstore_storage::{Batch, JobKind, Storage, StorageOptions};
+use kvstore_testkit::sim_disk::{End, Fault, SimDisk};
 use proptest::prelude::*;
 use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus as Rng;
-use testkit::sim_disk::{End, Fault, SimDisk};
 
 use super::script::{Model, NODE, SMALL, Turn, bootstrap, command, peer, random_turn};
 

@@ -8,6 +8,7 @@ use anyhow::Result;
 use bytes::BytesMut;
 use clap::{Args, Command, FromArgMatches};
 use kvstore_cli::ListenFlags;
+use kvstore_testkit::setup;
 use kvstore_tls::{Credential, Role, Tls, TlsError};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -16,7 +17,6 @@ use rustls::version::{TLS12, TLS13};
 use rustls::{
     ClientConfig, ClientConnection, HandshakeKind, RootCertStore, SupportedProtocolVersion,
 };
-use testkit::setup;
 
 use super::{Files, get, words};
 use crate::harness::Gateway;

@@ -8,18 +8,18 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Result, ensure};
-use etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
 use kv_gateway::api::{RangeRequest, Status};
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, TlsFiles};
+use kvstore_testkit::setup::{self, run};
+use kvstore_testkit::{require_etcd, require_program};
 use tempfile::TempDir;
-use testkit::setup::{self, run};
-use testkit::{require_etcd, require_program};
 
 use crate::harness::{Etcd, GATEWAY, Gateway};
 
 /// Returns the directory with the files that `issue.sh` writes. The script runs once for all tests.
 fn issued() -> Result<PathBuf> {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("certificates");
-    testkit::fill_once_per_run(&directory, || {
+    kvstore_testkit::fill_once_per_run(&directory, || {
         let mut command = Command::new("sh");
         command.args(["-c", include_str!("issue.sh")]).current_dir(&directory);
         let output = run(command, b"")?;

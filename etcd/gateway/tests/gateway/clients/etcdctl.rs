@@ -7,12 +7,12 @@ use kv_gateway::api::{
     CampaignRequest, LeaseGrantRequest, LockRequest, RangeRequest, ResignRequest, UnlockRequest,
 };
 use kvstore_local_cluster::Cluster;
-use rustix::process::Signal;
-use serde_json::Value;
-use testkit::require_program;
-use testkit::setup::{
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{
     bootstrapped, bootstrapped_with, eventually, kv_client, program, run, running,
 };
+use rustix::process::Signal;
+use serde_json::Value;
 
 use super::Process;
 use crate::harness::{Gateway, kill_leader};
@@ -100,7 +100,7 @@ fn etcdctl_watch_resumes_after_the_end_of_its_token_and_ends_after_a_removal() -
 
 #[test]
 fn etcdctl_reads_writes_and_compacts() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let (mut cluster, _) = running(3)?;
     let etcdctl = Etcdctl::new(&cluster)?;
     let first = etcdctl.json("put a 1")?["header"]["revision"].as_i64().context("no revision")?;

@@ -4,8 +4,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::Result;
-use testkit::require_program;
-use testkit::setup::running;
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::running;
 
 use super::{Process, run_with_faults, skip_for_missing, source};
 use crate::harness::Gateway;

@@ -11,9 +11,9 @@ use std::{env, fs};
 
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::{Cluster, free_ports};
-use testkit::kubernetes::{TOKEN, apiserver_command};
-use testkit::require_program;
-use testkit::setup::{run, running};
+use kvstore_testkit::kubernetes::{TOKEN, apiserver_command};
+use kvstore_testkit::require_program;
+use kvstore_testkit::setup::{run, running};
 
 use super::{Process, run_with_faults, source};
 use crate::harness::Gateway;

@@ -20,9 +20,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use kvstore_local_cluster::{Cluster, TIMEOUT};
+use kvstore_testkit::setup::ChildGuard;
+use kvstore_testkit::skip_for_missing;
 use rustix::process::{Pid, Signal, kill_process};
-use testkit::setup::ChildGuard;
-use testkit::skip_for_missing;
 
 use crate::harness::{freeze_leader, kill_leader};
 

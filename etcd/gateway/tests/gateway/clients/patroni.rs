@@ -10,11 +10,11 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::{MemberListRequest, RangeRequest, ResponseHeader};
 use kvstore_local_cluster::{Port, free_ports};
+use kvstore_testkit::setup::{eventually, run, running};
+use kvstore_testkit::{require_etcd, require_program};
 use rustix::process::{Signal, getuid};
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::setup::{eventually, run, running};
-use testkit::{require_etcd, require_program};
 
 use super::{Process, skip_for_missing};
 use crate::certificates::{Files, words};
@@ -109,7 +109,7 @@ fn patroni_keeps_running_while_its_etcd_is_converted_and_taken_back() -> Result<
     let original = header(&etcd)?;
     etcd.stop()?;
     insert()?;
-    etcd.start_as(testkit::binary("kv_etcd"))?;
+    etcd.start_as(kvstore_testkit::binary("kv_etcd"))?;
     first.shell(&etcd, &resume)?;
     first.wait_for_new_round(IS_PRIMARY)?;
     let converted = header(&etcd)?;
@@ -150,7 +150,7 @@ fn patroni_keeps_running_while_its_etcd_is_converted_and_taken_back() -> Result<
     eventually("a demotion", || {
         first.query("SELECT pg_is_in_recovery()").ok().filter(|result| result == "t")
     })?;
-    etcd.start_as(testkit::binary("kv_etcd"))?;
+    etcd.start_as(kvstore_testkit::binary("kv_etcd"))?;
     eventually("a writable server", || first.query(INSERT).or_else(|_| second.query(INSERT)).ok())?;
     for server in [&first, &second] {
         eventually("all rows", || {

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use anyhow::Result;
-use testkit::setup::running;
+use kvstore_testkit::setup::running;
 
 use super::{run_with_faults, skip_for_missing, source};
 use crate::certificates::{Files, words};

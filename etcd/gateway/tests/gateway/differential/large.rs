@@ -4,8 +4,8 @@
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use kv_gateway::api::*;
+use kvstore_testkit::setup::{self, CALM};
 use serde::Serialize;
-use testkit::setup::{self, CALM};
 
 use super::remove_identifiers;
 use super::server::Server;
@@ -53,7 +53,7 @@ fn txn(success: impl IntoIterator<Item = RequestOp>) -> TxnRequest {
 /// Promise: The same responses as etcd.
 #[test]
 fn results_above_3_mib_are_the_same_as_from_etcd() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let cluster = setup::bootstrapped_with(1, &[&CALM[..], &["--unsafe-no-fsync"]].concat())?;
     let gateway = Gateway::start(&cluster)?;
     let etcd = Etcd::start(1)?;

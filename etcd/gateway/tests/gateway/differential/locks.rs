@@ -2,9 +2,9 @@
 
 use anyhow::{Context, Result};
 use kv_gateway::api::*;
+use kvstore_testkit::setup::{self, eventually};
 use serde::Serialize;
 use serde_json::{Value, json};
-use testkit::setup::{self, eventually};
 
 use super::server::Server;
 use super::{remove_identifiers, to_json};
@@ -99,7 +99,7 @@ fn transcript(port: u16, is_json: bool) -> Result<Vec<Value>> {
 
 #[test]
 fn locks_and_elections_get_the_same_responses_as_from_etcd() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let cluster = setup::bootstrapped(1)?;
     let gateway = Gateway::start(&cluster)?;
     let etcd = Etcd::start(1)?;

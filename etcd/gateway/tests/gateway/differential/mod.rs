@@ -22,10 +22,10 @@ use generator::Generator;
 use kv_gateway::api::{
     LeaseGrantRequest, LeaseRevokeRequest, RangeRequest, Request, Rpc, TxnRequest,
 };
+use kvstore_testkit::setup::{self, CALM};
 use serde::Serialize;
 use serde_json::Value;
 use server::Server;
-use testkit::setup::{self, CALM};
 use watches::Watches;
 
 use crate::harness::{Etcd, Gateway};
@@ -37,7 +37,7 @@ const REQUESTS_PER_STREAM: usize = 250;
 /// Promise: The same responses as etcd.
 #[test]
 fn random_requests_get_the_same_responses_as_from_etcd() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let requests = variable("DIFFERENTIAL_REQUESTS", DEFAULT_REQUESTS)?;
     let seed = variable("DIFFERENTIAL_SEED", 1)?;
     let cluster = setup::bootstrapped_with(1, &[&CALM[..], &["--unsafe-no-fsync"]].concat())?;

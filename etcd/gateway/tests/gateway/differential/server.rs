@@ -4,8 +4,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 
 use anyhow::{Context, Result, ensure};
-use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::Rpc;
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::TIMEOUT;
 use serde::Serialize;
 use serde_json::{Value, json};

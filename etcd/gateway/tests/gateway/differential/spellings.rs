@@ -2,15 +2,15 @@
 
 use anyhow::Result;
 use kv_gateway::api::{Method, PutRequest};
+use kvstore_testkit::setup;
 use serde_json::Value;
-use testkit::setup;
 
 use super::server::Server;
 use crate::harness::{Etcd, Gateway};
 
 #[test]
 fn other_spellings_of_a_value_select_the_same_keys_as_in_etcd() -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     let (cluster, _) = setup::running(1)?;
     let (gateway, etcd) = (Gateway::start(&cluster)?, Etcd::start(1)?);
     for (name, port) in [("etcd", etcd.port(0)), ("the gateway", gateway.port())] {

@@ -11,8 +11,8 @@ use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use kv_gateway::api::{Code, Method, Request, Status};
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::setup::{CALM, bootstrapped_with};
 use serde_json::{Value, json};
-use testkit::setup::{CALM, bootstrapped_with};
 
 use super::generator::{self, Generator};
 use super::{number, rules, variable};
@@ -43,7 +43,7 @@ fn require_strict_etcd() {
         .output()
         .is_ok_and(|output| output.status.success())
     {
-        testkit::skip(&format!(
+        kvstore_testkit::skip(&format!(
             "{STRICT_ETCD} is not in PATH (run `PATH=$(.ci/fetch strict-etcd)/bin:$PATH`)"
         ));
     }

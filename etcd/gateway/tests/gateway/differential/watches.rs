@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 use bytes::Bytes;
-use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::*;
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, Stream};
 use serde_json::Value;
 
 use super::{Run, rules, to_json};

@@ -5,9 +5,9 @@ use std::net::TcpStream;
 
 use anyhow::{Context, Result, ensure};
 use kvstore_local_cluster::TIMEOUT;
+use kvstore_testkit::setup::{self, eventually};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::setup::{self, eventually};
 
 use crate::harness::Gateway;
 

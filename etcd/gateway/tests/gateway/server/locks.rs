@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use kv_gateway::api::{Code, LeaseGrantRequest, LockRequest, RangeRequest, UnlockRequest};
-use testkit::setup::{self, eventually};
+use kvstore_testkit::setup::{self, eventually};
 
 use super::json::Http;
 use crate::harness::Gateway;

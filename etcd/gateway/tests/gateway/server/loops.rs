@@ -5,11 +5,11 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use anyhow::Result;
-use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::{PutRequest, Status, WatchRequest};
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, Stream};
+use kvstore_testkit::setup;
 use rustix::process::{Signal, kill_process};
 use socket2::{Domain, Socket, Type};
-use testkit::setup;
 
 use super::json::Http;
 use crate::harness::Gateway;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::Result;
 use kv_gateway::api::{PutRequest, RangeRequest};
 use kvstore_local_cluster::TIMEOUT;
-use testkit::setup;
+use kvstore_testkit::setup;
 
 use super::frames::{self, DATA, PING, SETTINGS};
 use crate::harness::Gateway;

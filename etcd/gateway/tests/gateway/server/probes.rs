@@ -4,15 +4,15 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use anyhow::Result;
-use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{
     Code, HealthCheckRequest, HealthWatchRequest, PutRequest, RangeRequest, ServingStatus, Status,
 };
 use kv_gateway::server::limits::MAX_PROBE_CONNECTIONS;
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_http::MAX_HEAD_BYTES;
 use kvstore_local_cluster::{Cluster, Port, TIMEOUT, free_ports};
+use kvstore_testkit::setup::{self, eventually};
 use rustix::process::{Signal, kill_process};
-use testkit::setup::{self, eventually};
 
 use super::json::Http;
 use crate::harness::Gateway;

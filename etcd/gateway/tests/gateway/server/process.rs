@@ -14,8 +14,8 @@ use kv_gateway::server::limits::{
 };
 use kvstore_client::unstable::Admin;
 use kvstore_protocol::client::Operation;
+use kvstore_testkit::setup;
 use rustix::process::{Signal, kill_process};
-use testkit::setup;
 
 use super::frames;
 use super::json::Http;

@@ -303,7 +303,7 @@ fn range_that_is_encoded_in_pieces_arrives_whole() -> Result<()> {
 
 #[test]
 fn max_txn_ops_applies_to_each_of_the_three_lists() -> Result<()> {
-    let cluster = testkit::setup::bootstrapped(1)?;
+    let cluster = kvstore_testkit::setup::bootstrapped(1)?;
     let gateway = crate::harness::Gateway::start_with(&cluster, &["--max-txn-ops=4096"])?;
     let mut client = gateway.client()?;
     let key = |number| format!("key-{number}");

@@ -5,7 +5,7 @@ use kv_gateway::api::{
     LeaseKeepAliveRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseStatus,
     LeaseTimeToLiveRequest, PutRequest, Status,
 };
-use testkit::setup::{bootstrapped_with, eventually};
+use kvstore_testkit::setup::{bootstrapped_with, eventually};
 
 use super::{bytes, get, grant, put, revision, start};
 use crate::harness::Gateway;

@@ -7,7 +7,7 @@ use kv_gateway::api::{
     MemberRemoveRequest, MemberUpdateRequest, MoveLeaderRequest, ServingStatus, Status,
     StatusRequest,
 };
-use testkit::setup::{CALM, bootstrapped, bootstrapped_with};
+use kvstore_testkit::setup::{CALM, bootstrapped, bootstrapped_with};
 
 use super::{put, put_op, start, txn};
 use crate::harness::Gateway;

@@ -9,13 +9,13 @@ mod scheduling;
 
 use anyhow::Result;
 use bytes::Bytes;
-use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{
     KeyValue, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, TxnRequest,
 };
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::Cluster;
+use kvstore_testkit::setup::bootstrapped;
 use rustix::process::Signal;
-use testkit::setup::bootstrapped;
 
 use crate::harness::Gateway;
 

@@ -5,14 +5,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{
     Code, HashRequest, LeaseKeepAliveRequest, LeaseTimeToLiveRequest, LockRequest,
     MemberListRequest, PutRequest, RangeRequest, Status, StatusRequest,
 };
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::Cluster;
-use testkit::mesh::{LinkConditions, Mesh};
-use testkit::setup::{bootstrapped, eventually, kv, program, run, running, stop};
+use kvstore_testkit::mesh::{LinkConditions, Mesh};
+use kvstore_testkit::setup::{bootstrapped, eventually, kv, program, run, running, stop};
 
 use super::{get, grant, kill, put, revision, start};
 use crate::harness::{Gateway, freeze_leader, kill_leader};

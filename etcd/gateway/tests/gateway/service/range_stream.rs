@@ -1,8 +1,8 @@
 //! Tests `RangeStream` against `Range`.
 
 use anyhow::{Result, ensure};
-use etcd_testkit::grpc_client::{GrpcClient, Stream};
 use kv_gateway::api::{Code, RangeRequest, RangeResponse, RangeStreamRequest, Status};
+use kvstore_etcd_testkit::grpc_client::{GrpcClient, Stream};
 
 use super::{get, get_all, keys, kill, put, revision, start};
 

@@ -22,9 +22,9 @@ use kvstore_client::nonblocking::{Clock, Registration};
 use kvstore_core::types::account::Caller;
 use kvstore_local_cluster::{Cluster, TIMEOUT};
 use kvstore_net::readiness;
+use kvstore_testkit::setup::{bootstrapped, stop};
 use mio::{Events, Poll, Token};
 use rustix::process::Signal;
-use testkit::setup::{bootstrapped, stop};
 
 use super::{get, get_all, keys, kill, put, put_op, range_op, revision, txn};
 use crate::harness::{Gateway, MEMORY_BYTES};
@@ -338,7 +338,7 @@ fn compaction_between_pages_fails_only_a_read_of_the_past() -> Result<()> {
     fixture.block(past, 2)?;
     fixture.native.compact(fixture.native.delete("a")?.revision)?;
     // A node retains the revision of a range that it is serving, but not in its snapshot.
-    ensure!(testkit::setup::kv(&fixture.cluster, 0, "snapshot")?.status == 0);
+    ensure!(kvstore_testkit::setup::kv(&fixture.cluster, 0, "snapshot")?.status == 0);
     kill(&mut fixture.cluster, 0)?;
     fixture.cluster.start(0)?;
     fixture.unblock(current);

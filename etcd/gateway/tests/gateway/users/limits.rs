@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use kv_gateway::api::{AuthenticateRequest, Code, HealthCheckRequest, HealthWatchRequest, Status};
 use kvstore_protocol::client::users::MAX_USER_TABLE_BYTES;
-use testkit::setup::{CALM, bootstrapped_with};
+use kvstore_testkit::setup::{CALM, bootstrapped_with};
 
 use super::{Protected, start_nodes};
 use crate::session::{Session, create_watch};

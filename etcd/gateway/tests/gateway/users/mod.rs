@@ -12,7 +12,7 @@ use std::net::TcpStream;
 use anyhow::Result;
 use kv_gateway::api::Status;
 use kvstore_local_cluster::Cluster;
-use testkit::setup::{CALM, bootstrapped_with};
+use kvstore_testkit::setup::{CALM, bootstrapped_with};
 
 use crate::harness::Gateway;
 use crate::session::{CHEAP_HASHES, Session};

@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use anyhow::Result;
-use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{Method, Status};
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::{Cluster, free_ports};
+use kvstore_testkit::setup::{eventually, prepared_with};
 use rustix::process::Signal;
 use serde_json::json;
-use testkit::setup::{eventually, prepared_with};
 
 use super::{ALLOWED, DENIED, INVALID_TOKEN, NO_USER, Protected, http, start_nodes};
 use crate::certificates::{Files, words};

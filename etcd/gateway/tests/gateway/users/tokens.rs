@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use kv_gateway::api::{Code, LeaseKeepAliveRequest, LockRequest, PutRequest, Status};
-use testkit::setup::{eventually, running};
+use kvstore_testkit::setup::{eventually, running};
 
 use super::{ALLOWED, DENIED, INVALID_TOKEN, Protected, http, start_nodes};
 use crate::certificates::words;

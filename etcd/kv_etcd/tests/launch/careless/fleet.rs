@@ -7,10 +7,10 @@ use std::time::Duration;
 use std::{mem, thread};
 
 use anyhow::{Context, Result};
-use etcd_testkit::grpc_client::GrpcClient;
 use kv_gateway::api::{
     MemberAddRequest, MemberListRequest, MemberRemoveRequest, MemberUpdateRequest, PutRequest,
 };
+use kvstore_etcd_testkit::grpc_client::GrpcClient;
 use kvstore_local_cluster::TIMEOUT;
 
 use super::machine::{self, GRACE, Machine, POLL};

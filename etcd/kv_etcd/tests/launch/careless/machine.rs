@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use std::{fs, mem, thread};
 
 use anyhow::{Context, Result, ensure};
-use etcd_testkit::grpc_client::{ClientLimits, GrpcClient};
 use kv_gateway::api::{PutRequest, RangeRequest};
+use kvstore_etcd_testkit::grpc_client::{ClientLimits, GrpcClient};
 use kvstore_local_cluster::TIMEOUT;
 use rustix::process::Signal;
 use serde_json::Value;

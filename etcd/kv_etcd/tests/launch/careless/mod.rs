@@ -82,7 +82,7 @@ fn number(name: &str) -> Result<Option<u64>> {
 
 /// Runs the named `plans` in parallel, and prints the progress and each failure.
 fn run_all(plans: Vec<(String, Plan)>) -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     kvstore_net::raise_descriptor_limit();
     let cores = thread::available_parallelism()?.get();
     let began = Instant::now();

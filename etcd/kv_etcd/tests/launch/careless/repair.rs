@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use kvstore_local_cluster::TIMEOUT;
+use kvstore_testkit::setup::eventually;
 use rustix::process::Signal;
-use testkit::setup::eventually;
 
 use super::advice::Advice;
 use super::control::Exception;

@@ -243,7 +243,7 @@ fn restore_with_one_clock_five_hours_ahead_warns_at_every_start() -> Result<()> 
     let mut members = new_cluster(3, |_| Ok(()))?;
     members.iter().try_for_each(|member| restore(member, &members, &snapshot, &[]))?;
     let mut command = members[0].command();
-    members[0].spawn_command(command.envs(testkit::setup::later("+5h")))?;
+    members[0].spawn_command(command.envs(kvstore_testkit::setup::later("+5h")))?;
     start_all(&mut members[1..])?;
     members[1..].iter().try_for_each(|member| member.wait_for_log(AHEAD).map(drop))?;
 

@@ -15,8 +15,8 @@ use std::sync::Mutex;
 use anyhow::{Context, Result, ensure};
 use kv_gateway::api::StatusRequest;
 use kvstore_core::wire::frame::FrameKind;
+use kvstore_testkit::setup::eventually;
 use rustix::process::Signal;
-use testkit::setup::eventually;
 
 use crate::harness::{
     Ca, KV_ETCD, Member, READY, http_get, initial_cluster, leader, new_cluster, output_of, running,
@@ -155,7 +155,7 @@ pub(crate) fn all_have(members: &[Member], key: &str, value: &str) -> Result<()>
 
 /// Starts etcd on all of `members`, and writes `key`.
 pub(crate) fn start_etcd(members: &mut [Member]) -> Result<()> {
-    testkit::require_etcd();
+    kvstore_testkit::require_etcd();
     members.iter_mut().for_each(|member| member.program = "etcd".into());
     start_all(members)?;
     members[0].put("key", "etcd").map(drop)
@@ -217,7 +217,7 @@ pub(crate) fn add_last(members: &mut [Member]) -> Result<()> {
 /// Starts `member` under `strace`, which injects `fault` into the system calls of each thread.
 fn spawn_with_fault(member: &mut Member, fault: &str) -> Result<()> {
     if output_of(Command::new("strace").arg("true")).is_err() {
-        testkit::skip("strace is missing, or is not permitted to trace processes");
+        kvstore_testkit::skip("strace is missing, or is not permitted to trace processes");
     }
     let (calls, _) = fault.split_once(':').context("the fault names no system call")?;
     let mut strace = Command::new("strace");

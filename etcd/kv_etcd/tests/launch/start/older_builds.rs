@@ -2,7 +2,7 @@
 
 use kvstore_core::wire::Reader;
 use kvstore_protocol::hello::{Reject, RejectReason};
-use testkit::old_format::OldDirectory;
+use kvstore_testkit::old_format::OldDirectory;
 
 use super::*;
 use crate::peer_port::ask;

@@ -5,7 +5,7 @@
 //! the previous one.
 
 use kvstore_core::time::{Duration, Instant};
-use testkit::sim_disk::End;
+use kvstore_testkit::sim_disk::End;
 
 use super::rules::{ELECTION_STEPS, SLACK, STEP_ASIDE};
 use super::{Stalled, Stalls};

@@ -6,7 +6,7 @@ use kvstore::client::unstable::dispatcher::CallId;
 use kvstore_core::time::Duration;
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::Operation;
-use testkit::sim_disk::End;
+use kvstore_testkit::sim_disk::End;
 
 use crate::checker::violated;
 use crate::operations::{Asked, Ending, Record};

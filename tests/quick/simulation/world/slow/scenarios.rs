@@ -1,7 +1,7 @@
 //! Clusters and scenarios for `slow_machine_tests.rs`.
 
 use kvstore_core::time::{Duration, Instant};
-use testkit::sim_disk::End;
+use kvstore_testkit::sim_disk::End;
 
 pub use super::episodes::{Crash, Episode};
 use super::rules::{ELECTION_STEPS, SLACK};

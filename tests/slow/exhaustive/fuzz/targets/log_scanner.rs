@@ -12,7 +12,7 @@ use kvstore_core::types::{
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{Configuration, Entry, HardState, HighWaterMark, Member, Payload};
 use kvstore_storage::{Batch, Disk, OpenError, Recovered, Storage, StorageOptions};
-use testkit::memory_disk::Memory;
+use kvstore_testkit::memory_disk::Memory;
 
 use super::source::Source;
 

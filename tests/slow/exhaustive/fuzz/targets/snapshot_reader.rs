@@ -17,7 +17,7 @@ use kvstore_protocol::client::users::{
 use kvstore_protocol::client::{Command, KeyRange, Operation, Write};
 use kvstore_storage::{Batch, SnapshotCheck, Storage, StorageEvent, StorageOptions};
 use kvstore_store::{SessionLimits, SnapshotReader, SnapshotWriter, StateMachine};
-use testkit::memory_disk::Memory;
+use kvstore_testkit::memory_disk::Memory;
 
 use super::source::Source;
 

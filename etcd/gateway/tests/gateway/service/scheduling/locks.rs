@@ -8,8 +8,8 @@ use kv_gateway::api::{
 };
 use kv_gateway::call::{CallKey, Input};
 use kvstore_client::{KeyRange, LeaseId, Range};
+use kvstore_testkit::setup::{eventually, stop};
 use rustix::process::Signal;
-use testkit::setup::{eventually, stop};
 
 use super::super::{grant, kill};
 use super::{Fixture, get, rejection};

@@ -4,7 +4,7 @@ use kv_gateway::api::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use kvstore_client::{DeleteRange, KeyRange, Put, Revision, Txn};
-use testkit::setup::eventually;
+use kvstore_testkit::setup::eventually;
 
 use super::*;
 
