@@ -9,5 +9,4 @@ mod promises;
 mod protocol_doc;
 mod public_api;
 mod quotations;
-mod readme;
 mod start_messages;
