@@ -1,4 +1,4 @@
-"""Carries IP packets between the tun devices `near` and `far`. Run by slow_networks.rs.
+"""Carries IP packets between the tun devices `near` and `far`. Run by network_lab.rs.
 
 Unlike a TCP relay, it also delays and drops SYNs and acknowledgements. Each line of input sets the
 round trip in seconds, the rate in bits per second, and the seconds for which all packets are lost
