@@ -18,7 +18,7 @@
 //! | `leases/` | grants and renewals that wait for a timestamp or an entry; proposing expiry |
 //! | `users/` | checking users and passwords; renewing tokens; setting the root password |
 //! | `relay/` | requests that a follower passes to the leader for a client that cannot reach it |
-//! | `requests/` | requests that wait for a response; the pace of expensive writes |
+//! | `requests/` | the table of all places where a request waits; admission; waiting reads and writes |
 //! | `leadership/` | warnings about slow members, and the rule that moves leadership to a better voter |
 //! | `watches/` | open watches, and the delivery of their events |
 //! | `membership/` | joining, peer status, membership changes and leadership transfer |
@@ -28,6 +28,7 @@
 //! | `memory/` | the budget for queues; freeing compacted changes and fragmented pages |
 //! | `time/` | timers, the cluster clock and session expiry |
 //! | `transport/` | the [`Transport`] trait and the queue of responses |
+//! | `read_batch.rs` | the numbers with which the parts request read indexes from Raft |
 
 mod coordinator;
 mod integrity;
@@ -35,6 +36,7 @@ mod leadership;
 mod leases;
 mod membership;
 mod memory;
+mod read_batch;
 mod relay;
 mod reports;
 mod requests;

@@ -2,12 +2,13 @@
 //! or parks it until a leader is known.
 //!
 //! Each handler either responds, passes the request to the part of the replica where it waits, or
-//! returns the error to send to the client.
+//! returns the error to send to the client. [`Place`](crate::replica::requests::Place) lists where
+//! it can wait.
 
 use kvstore_core::raft::ProposeError;
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::TimerKey;
-use kvstore_core::types::{ClientId, ClusterTime, LeaseId, LogIndex, Revision};
+use kvstore_core::types::{ClientId, ClusterTime, LeaseId, Revision};
 use kvstore_core::wire::MAX_RESPONSE_BYTES;
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::client::journal::Action;
@@ -24,10 +25,11 @@ use kvstore_store::Recorded;
 use super::Replica;
 use crate::replica::leases::{self, Renewal, Sender};
 use crate::replica::membership::is_joining;
-use crate::replica::requests::{Pacer, PendingRequest, author_of};
-use crate::replica::transport::{
-    ClientConnection, Header, Progress, Transport, Waiter, at_limit, busy,
+use crate::replica::read_batch::ReadBatch;
+use crate::replica::requests::{
+    Admission, KnownLeader, Pacer, PendingRequest, Reachability, author_of,
 };
+use crate::replica::transport::{ClientConnection, Header, Progress, Waiter, at_limit, busy};
 use crate::replica::users::is_checked_only_by_leader;
 use crate::replica::watches::NewWatch;
 
@@ -81,18 +83,15 @@ impl Replica {
         if has_no_data && !body.has(Flag::Unjoined) {
             return Err(RequestError::NoCluster(String::new()));
         }
-        let is_for_leader = route == Route::Leader;
-        if (is_for_leader || timing == Timing::Read) && self.leader().is_none()
-            || is_for_leader && !self.knows_better_leader(now, pending.request.options.unresponsive_leader)
-            // This client needs its request relayed, but the link to the leader is down. Park the
-            // request, because the client cannot follow a redirect.
-            || is_for_leader && !self.raft.is_leader() && self.relays_unasked(&pending)
-        {
-            return self.requests.parking.park(now, pending, &mut self.timers);
-        }
         // ANCHOR: redirect
-        if is_for_leader && !self.raft.is_leader() {
-            return Err(self.not_leader());
+        match self.admission(now, route, timing, &pending) {
+            Admission::Serve => {}
+            Admission::Redirect => return Err(self.not_leader()),
+            Admission::AwaitLeader
+            | Admission::AwaitBetterLeader
+            | Admission::AwaitLinkToLeader => {
+                return self.requests.parking.park(now, pending, &mut self.timers);
+            }
         }
         // ANCHOR_END: redirect
         pending.awaits_authorization =
@@ -105,6 +104,30 @@ impl Replica {
             Timing::Clock => self.leases.arrived.push(pending),
         }
         Ok(())
+    }
+
+    /// Returns whether this node serves `pending`, redirects its client or parks it.
+    fn admission(
+        &self,
+        now: Instant,
+        route: Route,
+        timing: Timing,
+        pending: &PendingRequest,
+    ) -> Admission {
+        let leader = match self.leader() {
+            None => KnownLeader::None,
+            Some(_) if self.raft.is_leader() => KnownLeader::ThisNode,
+            Some(_) => KnownLeader::OtherNode,
+        };
+        Admission::decide(route, timing, leader, || {
+            if !self.knows_better_leader(now, pending.request.options.unresponsive_leader) {
+                Reachability::Unresponsive
+            } else if self.relays_unasked(pending) {
+                Reachability::OnlyByRelay
+            } else {
+                Reachability::Direct
+            }
+        })
     }
 
     /// Checks the user's permissions when a request arrives. Returns `true` if the request must
@@ -347,9 +370,9 @@ impl Replica {
         self.reject_lost(waiters);
     }
 
-    /// Returns whether this node knows a better leader than the one that the client reported as
-    /// unresponsive: either this node itself, or a leader of a later term. Also returns `true` if
-    /// the client reported none.
+    /// Returns whether this follower knows a better leader than the one that the client reported as
+    /// unresponsive, which means a leader of a later term. Also returns `true` if the client
+    /// reported none.
     ///
     /// The unresponsive node may have been re-elected in a later term. It then counts as a better
     /// leader only if this node has heard from it recently.
@@ -359,7 +382,7 @@ impl Replica {
                 && (self.leader().is_none_or(|leader| leader.id != unresponsive.id)
                     || self.raft.status().hears_leader(now))
         };
-        self.raft.is_leader() || unresponsive.is_none_or(is_news)
+        unresponsive.is_none_or(is_news)
     }
 
     /// Reports the revision up to which a connection's watches are complete. The report follows
@@ -611,11 +634,16 @@ impl Replica {
     /// its index, the read is routed again like a new request.
     pub(super) fn take_read_indexes(&mut self, now: Instant) {
         for state in self.raft.take_reads() {
-            self.catch_up.on_read_state(&state);
-            self.leases.renewals.on_read_state(now, &state);
-            self.watches.leader_check.on_read_state(&state);
-            for read in self.requests.reads.on_read_state(now, state) {
-                self.serve(now, read);
+            let index = state.read_index;
+            match ReadBatch::of(&state) {
+                ReadBatch::CatchUp => self.catch_up.on_read_index(index),
+                ReadBatch::Reads(batch) => {
+                    for read in self.requests.reads.on_read_index(now, batch, index) {
+                        self.serve(now, read);
+                    }
+                }
+                ReadBatch::Renewals(batch) => self.leases.renewals.on_read_index(now, batch, index),
+                ReadBatch::LeaderCheck => self.watches.leader_check.on_read_index(index),
             }
         }
     }
@@ -762,29 +790,6 @@ impl Replica {
         work_bytes += body.payload_bytes() as u64;
         self.responses.at(Header { revision, ..self.header() }).respond(pending.waiter(), body);
         work_bytes
-    }
-
-    /// Rejects all waiting requests and ends all watches, so that their clients try other nodes.
-    /// Call this when the node is removed, is quarantined or has lost its data directory, because
-    /// it then applies no more entries.
-    pub fn dismiss_clients(&mut self, transport: &mut dyn Transport) {
-        let writes = self.requests.writes.take_overwritten(LogIndex(u64::MAX));
-        self.reject_lost(writes);
-        self.stop_keeping_leases();
-        self.reject_relayed(|_| true);
-        let parked = self.requests.parking.take_all(&mut self.timers);
-        let unproposed = parked
-            .into_iter()
-            .chain(self.pacer.reset())
-            .chain(std::mem::take(&mut self.leases.arrived));
-        for pending in unproposed.chain(self.requests.reads.take_all()) {
-            self.reject(pending.waiter(), self.not_leader());
-        }
-        self.send_responses(transport);
-        self.watches.end_all(&self.not_leader());
-        while self.watches.has_work(self.state.changes()) {
-            self.watches.deliver(self.state.changes(), self.header(), transport);
-        }
     }
 
     /// Rejects `waiters` with `LeadershipLost`, because this node can no longer determine whether

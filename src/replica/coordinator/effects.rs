@@ -7,6 +7,7 @@ use kvstore_storage::{Batch, WriteResult};
 
 use super::steps::{LONG_TURN_BYTES, MAX_APPLY_ENTRIES};
 use super::{BatchInFlight, Replica};
+use crate::replica::requests::Place;
 use crate::replica::transport::Transport;
 
 /// The values that the steps of one turn share.
@@ -100,9 +101,7 @@ impl Replica {
         transport: &mut dyn Transport,
     ) {
         transport.begin_step("apply_already_committed", clock);
-        let has_clients = self.requests.has_reads_or_writes()
-            || self.leases.has_waiters()
-            || !self.watches.is_empty();
+        let has_clients = Place::any(|place| self.awaits_entries_in(place));
         if std::mem::take(&mut self.is_scan_due) && self.has_state() {
             turn.work_bytes += self.respond_to_scan(turn.now);
         }

@@ -14,6 +14,7 @@ use kvstore_storage::WriteResult;
 use super::Replica;
 use crate::replica::membership::Removal;
 use crate::replica::reports::{JournalFile, TopRequest};
+use crate::replica::requests::Place;
 use crate::replica::time::ReplicaTimer;
 use crate::replica::transport::ClientConnection;
 
@@ -173,14 +174,8 @@ impl Replica {
     /// Drops a closed connection's reads, watches and requests that were waiting for a leader. Its
     /// writes that are already in the log are still applied.
     pub fn on_client_gone(&mut self, client: ClientConnection) {
-        self.requests.on_client_gone(client, &mut self.timers);
-        self.pacer.on_client_gone(client);
-        self.authentication.passwords.on_client_gone(client);
-        self.relay.on_client_gone(client);
-        self.leadership_transfer.on_client_gone(client);
-        self.snapshots.on_client_gone(client);
-        self.membership.reconfiguration.on_client_gone(client);
-        self.watches.on_client_gone(client);
+        self.requests.forget_accounts(client);
+        Place::for_each(|place| self.drop_client_in(place, client));
     }
 
     /// Resumes the watches of a connection for which
@@ -204,12 +199,7 @@ impl Replica {
         self.leader_choice.on_unhealthy(peer);
         self.raft.on_link(now, peer, LinkEvent::Up);
         self.snapshots.sender.on_link_up(now, peer);
-        // The new link may replace one that was carrying relayed requests, whose responses will
-        // then never arrive.
-        self.reject_relayed(|leader| leader == peer);
-        if self.leader() == Some(peer) {
-            self.serve_parked(now);
-        }
+        Place::for_each(|place| self.follow_link_in(place, now, peer, true));
         self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
     }
 
@@ -220,7 +210,7 @@ impl Replica {
         self.membership.announcements.on_link_down(peer);
         self.space.peers.on_link_down(now, peer);
         self.raft.on_link(now, peer, LinkEvent::Down);
-        self.reject_relayed(|leader| leader == peer);
+        Place::for_each(|place| self.follow_link_in(place, now, peer, false));
     }
 
     /// Handles evidence that a disconnected peer's process is dead: reconnecting was refused, or

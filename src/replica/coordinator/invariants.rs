@@ -5,6 +5,7 @@ use kvstore_protocol::client::SeenMembers;
 
 use super::Replica;
 use crate::replica::membership::seen_members;
+use crate::replica::requests::Place;
 
 impl Replica {
     /// Asserts the invariants of the replica and its parts. Call it after a successful turn. Its
@@ -28,18 +29,36 @@ impl Replica {
             );
         }
 
-        self.requests.parking.check_invariants();
-        self.requests.reads.check_invariants();
-        self.requests.writes.check_invariants(is_leader);
-        self.pacer.check_invariants(is_leader);
-        self.relay.check_invariants();
-        self.authentication.passwords.check_invariants();
         self.snapshots.sender.check_invariants();
-        self.leases.check_invariants(&self.clock, self.state.leases());
+        Place::for_each(|place| self.check_invariants_in(place, is_leader));
+    }
 
-        let [(_, watches, _), (_, key_bytes, _)] = self.watches.limits();
-        assert_eq!(watches, self.watches.count_open(), "the watches are miscounted");
-        assert!(watches > 0 || key_bytes == 0, "bytes of watched keys have leaked");
+    /// Asserts that the limits of `place` count exactly the requests that wait there.
+    fn check_invariants_in(&self, place: Place, is_leader: bool) {
+        match place {
+            Place::Read => self.requests.reads.check_invariants(),
+            Place::Renewal => self.leases.check_invariants(&self.clock, self.state.leases()),
+            Place::Write => self.requests.writes.check_invariants(is_leader),
+            Place::Relayed => self.relay.check_invariants(),
+            Place::Paced => self.pacer.check_invariants(is_leader),
+            Place::Parked => self.requests.parking.check_invariants(),
+            Place::Password => self.authentication.passwords.check_invariants(),
+            Place::Watch => {
+                let [(_, watches, _), (_, key_bytes, _)] = self.watches.limits();
+                assert_eq!(watches, self.watches.count_open(), "the watches are miscounted");
+                assert!(watches > 0 || key_bytes == 0, "bytes of watched keys have leaked");
+            }
+            // The relay checks its outbox too.
+            Place::RelayOutbox => {}
+            // These keep no count beside their requests.
+            Place::LeaseArrival
+            | Place::Transfer
+            | Place::ViewerLogin
+            | Place::Snapshot
+            | Place::Download
+            | Place::Top
+            | Place::Response => {}
+        }
     }
 
     /// Returns the version of the current configuration, which a client must include in a

@@ -6,6 +6,7 @@
 //! |---|---|
 //! | `inputs.rs` | messages, links, clients and timers |
 //! | `dispatch.rs` | routes and executes client requests |
+//! | `waiting.rs` | what each event does to each place where a request can wait |
 //! | `administration.rs` | executes the requests that change members, leadership or snapshots |
 //! | `logins.rs` | proposes logins and the renewals of tokens |
 //! | `effects.rs` | the order of a turn's effects |
@@ -25,6 +26,7 @@ mod lost_directory;
 mod quarantine;
 mod queries;
 mod steps;
+mod waiting;
 
 use kvstore_core::raft::{self, Mark, Raft};
 use kvstore_core::time::{Duration, Instant};

@@ -12,6 +12,7 @@ use kvstore_store::StateMachine;
 
 use super::Replica;
 use crate::replica::reports::Reports;
+use crate::replica::requests::Place;
 use crate::replica::users::Authorizer;
 
 impl Replica {
@@ -96,15 +97,8 @@ impl Replica {
 
     /// Returns whether `process_ready` has work that it can do immediately.
     pub fn has_work(&self, now: Instant) -> bool {
-        let has_work_on_state = self.raft.log().peek_to_apply().is_some()
-            || self.requests.reads.has_work(self.raft.log().applied())
-            || self.watches.has_work(self.state.changes());
-        (has_work_on_state && self.has_state())
-            || self.pacer.has_work(now)
-            || !self.leases.arrived.is_empty()
-            || self.leases.renewals.can_start(&self.raft)
-            || !self.responses.is_empty()
-            || self.relay.has_work()
+        (self.raft.log().peek_to_apply().is_some() && self.has_state())
+            || Place::any(|place| self.has_work_in(place, now))
             || self.has_snapshot_work(now)
             || if self.storage.is_writing() {
                 self.raft.status().has_messages(now)
@@ -135,19 +129,12 @@ impl Replica {
     /// Returns whether a process that is shutting down may exit now.
     ///
     /// A leader waits until it has transferred leadership, even if no follower is connected at the
-    /// moment, and until all waiting clients have a response or a redirect. It waits at most the
-    /// maximum election timeout plus the time of five syncs. Requests still pending then get no
-    /// response, because their outcome is unknown.
+    /// moment, and until the requests that `delays_exit_in` counts have a response or a redirect.
+    /// It waits at most the maximum election timeout plus the time of five syncs. Requests still
+    /// pending then get no response, because their outcome is unknown.
     pub fn may_exit(&self, now: Instant) -> bool {
-        self.leadership_transfer.may_exit(
-            now,
-            self.requests.is_empty()
-                && self.pacer.is_empty()
-                && self.leases.arrived.is_empty()
-                && !self.leases.has_waiters()
-                && self.responses.is_empty(),
-            &self.raft,
-        )
+        let is_idle = !Place::any(|place| self.delays_exit_in(place));
+        self.leadership_transfer.may_exit(now, is_idle, &self.raft)
     }
 
     /// Returns the shutdown deadline, at which `may_exit` becomes true, or `None` if this node is

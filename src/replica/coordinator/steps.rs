@@ -10,6 +10,7 @@ use kvstore_storage::{StorageEvent, WriteResult};
 use kvstore_store::Applied;
 
 use super::Replica;
+use crate::replica::requests::Place;
 use crate::replica::time::ReplicaTimer;
 use crate::replica::transport::{Header, Transport, Waiter};
 use crate::replica::users::audit;
@@ -268,52 +269,6 @@ impl Replica {
         }
     }
 
-    /// Reacts to a change of leader or term, or to the end of a leadership transfer: updates the
-    /// lookup table of in-flight writes, rejects writes whose entries were truncated, and retries
-    /// the requests that were waiting for a leader.
-    pub(super) fn check_leader_change(&mut self, now: Instant) {
-        // Reads whose leader was lost are parked (queued to wait for a new leader) by this call. It
-        // must come first: parked requests are retried only when a leader change is noticed below,
-        // so reads parked afterwards would miss that retry.
-        self.take_read_indexes(now);
-        let is_new = self.requests.observe_leader(&self.raft);
-        if is_new {
-            self.stop_keeping_leases();
-        }
-        if !self.raft.is_leader() {
-            let truncated = self.requests.writes.take_lost(self.raft.log());
-            self.reject_lost(truncated);
-        }
-        if is_new {
-            let current = self.leader();
-            self.reject_relayed(|leader| Some(leader) != current);
-        }
-        let expired = self.relay.take_expired(now);
-        self.reject_lost(expired);
-        let was_transferring =
-            self.leadership_transfer.note_transfer(self.raft.status().transferring_to());
-        let responder = &mut self.responses.at(self.header());
-        self.leadership_transfer.respond_to_transfers(
-            &self.raft,
-            &self.membership.members.names,
-            responder,
-        );
-        if was_transferring {
-            self.leadership_transfer.resign_again(now, &mut self.raft, &self.membership);
-        }
-        if is_new {
-            for pending in self.pacer.reset() {
-                self.serve(now, pending);
-            }
-        }
-        if (is_new || was_transferring)
-            && self.leader().is_some()
-            && !self.raft.status().is_transferring()
-        {
-            self.serve_parked(now);
-        }
-    }
-
     pub(super) fn serve_parked(&mut self, now: Instant) {
         for pending in self.requests.parking.take_all(&mut self.timers) {
             self.serve(now, pending);
@@ -449,9 +404,7 @@ impl Replica {
                 ReplicaTimer::Leases,
                 self.leases.deadline(&self.clock, &self.raft, &self.state, &self.space),
             ),
-            (ReplicaTimer::Passwords, self.authentication.passwords.deadline()),
             (ReplicaTimer::Users, self.upkeep_deadline()),
-            (ReplicaTimer::Pacing, self.pacer.deadline(now)),
             (ReplicaTimer::Defragmentation, self.defragmentation.deadline()),
             (ReplicaTimer::Announcements, self.membership.status_deadline(&self.space, &self.raft)),
             (ReplicaTimer::Integrity, Some(self.integrity.deadline())),
@@ -464,5 +417,10 @@ impl Replica {
         for (timer, deadline) in deadlines {
             self.timers.arm(timer, deadline);
         }
+        Place::for_each(|place| {
+            if let Some((timer, deadline)) = self.timer_of(place, now) {
+                self.timers.arm(timer, Some(deadline));
+            }
+        });
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use kvstore_core::raft::{Priority, Raft, ReadState};
+use kvstore_core::raft::{Priority, Raft};
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::Usage;
 use kvstore_core::types::{ClusterTime, LeaseId, LogIndex};
@@ -16,11 +16,8 @@ use kvstore_protocol::client::{
 use kvstore_store::Leases;
 
 use super::LocalDeadlines;
+use crate::replica::read_batch::ReadBatch;
 use crate::replica::transport::{Progress, Responder, Waiter, at_limit};
-
-/// The first batch number with which renewals request a read index. Reads number their batches from
-/// 1 and never get this far, so the two cannot collide.
-const FIRST_BATCH: u64 = 1 << 63;
 
 /// A renewal counts as one more waiting request for each this many leases in it. That many lease
 /// ids take about as much memory, in the log and here, as a waiting request does.
@@ -101,6 +98,7 @@ pub(crate) struct Renewals {
     asked: VecDeque<(u64, Vec<Request>)>,
     /// The requests that wait until an index is applied.
     by_index: BTreeMap<LogIndex, Vec<Request>>,
+    /// The number of batches so far, which is the key in `asked` of the next one.
     batches: u64,
     usage: Usage,
     /// The maximum number of waiting renewals. Renewals are proposed even if the uncommitted log is
@@ -178,20 +176,17 @@ impl Renewals {
             propose(ids, timestamp, raft);
         }
         if !without_entry.is_empty() {
-            let batch = FIRST_BATCH + self.batches;
+            self.asked.push_back((self.batches, without_entry));
+            ReadBatch::Renewals(self.batches).request(raft);
             self.batches += 1;
-            self.asked.push_back((batch, without_entry));
-            raft.read_index(batch);
         }
     }
 
-    /// Records the read index of a batch of renewals, and ignores other batches. A batch gets no
-    /// read index only if this node has lost leadership, and [`Self::take_all`] then removes its
-    /// requests.
-    pub(crate) fn on_read_state(&mut self, now: Instant, state: &ReadState) {
-        if let Some(index) = state.read_index
-            && let Some((_, mut requests)) =
-                self.asked.pop_front_if(|(batch, _)| *batch == state.batch)
+    /// Records the read index of a batch of renewals. A batch gets no read index only if this node
+    /// has lost leadership, and [`Self::take_all`] then removes its requests.
+    pub(crate) fn on_read_index(&mut self, now: Instant, batch: u64, index: Option<LogIndex>) {
+        if let Some(index) = index
+            && let Some((_, mut requests)) = self.asked.pop_front_if(|(first, _)| *first == batch)
         {
             requests.iter_mut().for_each(|it| it.waiter.trace.progress = Progress::Confirmed(now));
             self.by_index.entry(index).or_default().append(&mut requests);

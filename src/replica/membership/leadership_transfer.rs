@@ -89,8 +89,8 @@ impl LeadershipTransfers {
         }
     }
 
-    /// Returns whether the process may exit. `is_idle` means that no client is waiting for a
-    /// response.
+    /// Returns whether the process may exit. `is_idle` means that no request is left that the node
+    /// finishes before it exits.
     pub(crate) fn may_exit(&self, now: Instant, is_idle: bool, raft: &Raft) -> bool {
         let Some(exit_at) = self.exit_at else { return false };
         // A leader waits until it has transferred leadership, unless it is the only voter and so

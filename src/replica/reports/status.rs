@@ -6,6 +6,7 @@ use kvstore_protocol::client::{NodeStatus, ResourceUsage, SecurityStatus, Warnin
 use super::Reports;
 use super::counters::Counters;
 use crate::replica::memory::retention_limit;
+use crate::replica::requests::Place;
 use crate::replica::transport::resource_usage;
 use crate::replica::watches::WatchCounters;
 
@@ -99,7 +100,7 @@ impl<'a> Reports<'a> {
     /// Returns the current usage and maximum of each of the replica's limits.
     fn resources(&self) -> Vec<ResourceUsage> {
         let config = self.raft.config();
-        let raft = [
+        let mut limits = vec![
             (
                 "uncommitted_bytes",
                 self.raft.log().uncommitted_bytes(),
@@ -107,18 +108,28 @@ impl<'a> Reports<'a> {
             ),
             ("in_flight_bytes", self.raft.status().in_flight_bytes(), config.window_bytes),
         ];
-        let limits = raft
-            .into_iter()
-            .chain(self.requests.limits())
-            .chain(self.relay.limits())
-            .chain(self.pacer.limits())
-            .chain(self.watches.limits())
-            .chain([
-                self.leases.limit(),
-                self.snapshots.downloads.limit(),
-                retention_limit(self.state),
-            ]);
-        limits.map(resource_usage).chain(self.state.resources()).collect()
+        let order = {
+            use Place::*;
+            [Write, Read, Parked, Relayed, Paced, Watch, Renewal, Download]
+        };
+        Place::for_each_ending_with(&order, |place| match place {
+            Place::Write => limits.extend(self.requests.writes.limits()),
+            Place::Read => limits.extend(self.requests.reads.limits()),
+            Place::Parked => limits.extend(self.requests.parking.limits()),
+            Place::Relayed => limits.extend(self.relay.limits()),
+            Place::Paced => limits.extend(self.pacer.limits()),
+            Place::Watch => limits.extend(self.watches.limits()),
+            Place::Renewal => limits.push(self.leases.limit()),
+            Place::Download => limits.push(self.snapshots.downloads.limit()),
+            // The relay's limits include that of its outbox.
+            Place::RelayOutbox => {}
+            // These have limits, which the status does not show.
+            Place::Transfer | Place::Password | Place::Snapshot => {}
+            // These wait for no more than one turn, and have no limit of their own.
+            Place::LeaseArrival | Place::ViewerLogin | Place::Top | Place::Response => {}
+        });
+        limits.push(retention_limit(self.state));
+        limits.into_iter().map(resource_usage).chain(self.state.resources()).collect()
     }
 
     /// Returns the memory that this node may use, in bytes.

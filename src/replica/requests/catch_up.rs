@@ -5,12 +5,10 @@
 //! before it had synced them. So the node requests one read index, which covers every entry that
 //! was committed before it started.
 
-use kvstore_core::raft::{Raft, ReadState};
+use kvstore_core::raft::Raft;
 use kvstore_core::types::LogIndex;
 
-/// The batch number with which this module requests its read index. The batches of client reads
-/// count up from 1.
-const BATCH: u64 = 0;
+use crate::replica::read_batch::ReadBatch;
 
 /// The state of the request for a read index.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -25,7 +23,7 @@ impl CatchUp {
     pub(crate) fn request(&mut self, raft: &mut Raft) {
         if *self == Self::Due && raft.leader().is_some() {
             *self = Self::Requested;
-            raft.read_index(BATCH);
+            ReadBatch::CatchUp.request(raft);
         }
     }
 
@@ -45,10 +43,8 @@ impl CatchUp {
     }
 
     /// Records the read index that this node has requested, or requests it again if Raft could not
-    /// confirm one. Ignores the results of other batches.
-    pub(crate) fn on_read_state(&mut self, state: &ReadState) {
-        if state.batch == BATCH {
-            *self = state.read_index.map_or(Self::Due, Self::Confirmed);
-        }
+    /// confirm one.
+    pub(crate) fn on_read_index(&mut self, index: Option<LogIndex>) {
+        *self = index.map_or(Self::Due, Self::Confirmed);
     }
 }

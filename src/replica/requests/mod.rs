@@ -1,24 +1,22 @@
 //! Client requests that are waiting for a response, and the limits on them.
 //!
-//! A request waits in one of four places:
-//!
-//! - [`parking`]: until a leader is known.
-//! - [`pacing`]: until the log has space for the work of an expensive write.
-//! - [`reads`]: until the leader has confirmed a read index, and this node has applied it.
-//! - [`writes`]: until its log entry is applied.
-//!
-//! The replica's `dispatch.rs` decides where each request goes.
+//! [`place`] lists every place where a request can wait, including those in other folders and in
+//! the server. This folder holds four of them: [`parking`], [`pacing`], [`reads`] and [`writes`].
+//! [`admission`] decides whether a request is served, redirected or parked.
 
+mod admission;
 mod catch_up;
 mod fair_queue;
 mod pacing;
 mod parking;
 mod pending;
+mod place;
 mod reads;
 mod writes;
 
 use std::collections::BTreeMap;
 
+pub(super) use admission::{Admission, KnownLeader, Reachability};
 use bytes::Bytes;
 pub(super) use catch_up::CatchUp;
 use kvstore_core::raft::{Priority, ProposeError, Raft};
@@ -30,19 +28,19 @@ use kvstore_protocol::client::{Command, Request, RequestBody, RequestResult};
 pub(super) use pacing::{MAX_UNAPPLIED_BYTES, Pacer};
 use parking::Parking;
 pub(super) use pending::{PendingRequest, author_of, digest_of};
+pub(super) use place::Place;
 use reads::Reads;
 use writes::Writes;
 pub(super) use writes::command_of;
 
 use super::memory::Budget;
-use super::time::Timers;
 use super::transport::{ClientConnection, Waiter, at_limit};
 
 /// How long requests stay unread while the uncommitted log is full and nothing commits. This is
 /// well below client timeouts and well above the sync time of a healthy disk.
 const LOG_FULL_TIMEOUT: Duration = Duration::from_millis(150);
 
-/// The waiting requests of all clients.
+/// The accounts of all clients, and their parked requests, reads and writes.
 #[derive(Default)]
 pub(super) struct Requests {
     /// The account of each connection that has a certificate.
@@ -97,13 +95,10 @@ impl Requests {
         pending
     }
 
-    /// Drops a closed connection's reads and its requests that were waiting for a leader. Its
-    /// writes are already in the log, so they are kept.
-    pub(super) fn on_client_gone(&mut self, client: ClientConnection, timers: &mut Timers) {
+    /// Forgets the accounts of a closed connection.
+    pub(super) fn forget_accounts(&mut self, client: ClientConnection) {
         self.accounts.remove(&client);
         self.machines.remove(&client);
-        self.reads.on_client_gone(client);
-        self.parking.on_client_gone(client, timers);
     }
 
     /// Returns whether the leader or the term has changed since the last call.
@@ -119,15 +114,6 @@ impl Requests {
             self.writes.forget_in_flight();
         }
         true
-    }
-
-    /// Returns whether any read or write is waiting for entries to be applied.
-    pub(super) fn has_reads_or_writes(&self) -> bool {
-        self.writes.waiters() + self.reads.len() > 0
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        !self.has_reads_or_writes() && self.parking.len() == 0
     }
 
     /// Records whether the uncommitted log is full at the end of a turn. If the commit index has
@@ -150,17 +136,6 @@ impl Requests {
     /// uncommitted log is full. After [`LOG_FULL_TIMEOUT`], it reads again and replies `Busy`.
     pub(super) fn takes_requests(&self, now: Instant) -> bool {
         self.full_since.is_none_or(|(since, _)| now.since(since) >= LOG_FULL_TIMEOUT)
-    }
-
-    /// Returns the name, current usage and maximum of each limit on waiting requests.
-    pub(super) fn limits(&self) -> [(&'static str, usize, usize); 5] {
-        [
-            ("waiting_writes", self.writes.waiters(), self.writes.max_waiters),
-            ("waiting_reads", self.reads.len(), self.reads.limit.requests),
-            ("waiting_read_bytes", self.reads.backlog.bytes.total(), self.reads.limit.bytes),
-            ("parked_requests", self.parking.len(), self.parking.limit.requests),
-            ("parked_bytes", self.parking.backlog.bytes.total(), self.parking.limit.bytes),
-        ]
     }
 }
 

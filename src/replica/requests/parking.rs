@@ -1,4 +1,5 @@
-//! Parked requests: requests that wait until a leader is known.
+//! Parked requests: requests that wait for a leader that can serve them. That can be an election, a
+//! link to the leader, or the end of a leadership transfer.
 
 use std::collections::BTreeSet;
 
@@ -24,8 +25,8 @@ use crate::replica::transport::ClientConnection;
 pub(crate) struct Parking {
     parked: Slab<(PendingRequest, TimerKey)>,
     of_clients: BTreeSet<(ClientConnection, usize)>,
-    pub(super) backlog: Backlog,
-    pub(super) limit: QueueLimit,
+    backlog: Backlog,
+    limit: QueueLimit,
 }
 
 impl Parking {
@@ -33,8 +34,20 @@ impl Parking {
         Self { limit, ..Self::default() }
     }
 
-    pub(super) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.parked.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the name, current usage and maximum of each limit.
+    pub(crate) fn limits(&self) -> [(&'static str, usize, usize); 2] {
+        [
+            ("parked_requests", self.len(), self.limit.requests),
+            ("parked_bytes", self.backlog.bytes.total(), self.limit.bytes),
+        ]
     }
 
     /// Parks a request until a leader is known. Rejects it if too many are parked or its deadline
@@ -83,7 +96,7 @@ impl Parking {
     }
 
     /// Removes the requests of a closed connection, and cancels their timers.
-    pub(super) fn on_client_gone(&mut self, client: ClientConnection, timers: &mut Timers) {
+    pub(crate) fn on_client_gone(&mut self, client: ClientConnection, timers: &mut Timers) {
         let of_client = self.of_clients.range((client, 0)..=(client, usize::MAX));
         let slots: Vec<usize> = of_client.map(|(_, slot)| *slot).collect();
         for slot in slots {

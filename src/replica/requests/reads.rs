@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use kvstore_core::raft::{Raft, ReadState};
+use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_protocol::client::RequestResult;
@@ -10,6 +10,7 @@ use kvstore_protocol::client::RequestResult;
 use super::fair_queue::FairQueue;
 use super::pending::{Backlog, PendingRequest};
 use crate::replica::memory::QueueLimit;
+use crate::replica::read_batch::ReadBatch;
 use crate::replica::transport::{ClientConnection, Progress};
 
 /// Reads, keyed by their read index. No queue is empty.
@@ -43,9 +44,10 @@ pub(crate) struct Reads {
     /// The connections that closed in this turn of the event loop, whose reads still have to be
     /// dropped.
     gone: BTreeSet<ClientConnection>,
-    last_batch: u64,
-    pub(super) backlog: Backlog,
-    pub(super) limit: QueueLimit,
+    /// The number of batches so far, which is the key in `asked` of the next one.
+    batches: u64,
+    backlog: Backlog,
+    limit: QueueLimit,
 }
 
 impl Reads {
@@ -53,8 +55,20 @@ impl Reads {
         Self { limit, ..Self::default() }
     }
 
-    pub(super) fn len(&self) -> usize {
+    fn len(&self) -> usize {
         self.backlog.requests.total()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the name, current usage and maximum of each limit.
+    pub(crate) fn limits(&self) -> [(&'static str, usize, usize); 2] {
+        [
+            ("waiting_reads", self.len(), self.limit.requests),
+            ("waiting_read_bytes", self.backlog.bytes.total(), self.limit.bytes),
+        ]
     }
 
     /// Queues a linearizable read. All reads queued in one turn of the event loop share one read
@@ -85,17 +99,22 @@ impl Reads {
     /// Asks Raft for one read index that covers all reads queued in this turn of the event loop.
     pub(crate) fn request_read_index(&mut self, raft: &mut Raft) {
         if !self.turn.is_empty() {
-            self.last_batch += 1;
-            self.asked.insert(self.last_batch, std::mem::take(&mut self.turn));
-            raft.read_index(self.last_batch);
+            self.asked.insert(self.batches, std::mem::take(&mut self.turn));
+            ReadBatch::Reads(self.batches).request(raft);
+            self.batches += 1;
         }
     }
 
     /// Records the read index that Raft confirmed for a batch of reads. If Raft could not confirm
     /// one, returns the batch's reads so that they can be routed again.
-    pub(crate) fn on_read_state(&mut self, now: Instant, state: ReadState) -> Vec<PendingRequest> {
-        let batch = self.asked.remove(&state.batch).unwrap_or_default();
-        match state.read_index {
+    pub(crate) fn on_read_index(
+        &mut self,
+        now: Instant,
+        batch: u64,
+        index: Option<LogIndex>,
+    ) -> Vec<PendingRequest> {
+        let batch = self.asked.remove(&batch).unwrap_or_default();
+        match index {
             Some(index) => {
                 for mut read in batch {
                     read.trace.progress = Progress::Confirmed(now);
@@ -113,7 +132,7 @@ impl Reads {
     }
 
     /// Marks a connection as closed, so that `forget_gone` drops its reads.
-    pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
+    pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
         self.gone.insert(client);
     }
 
@@ -179,7 +198,7 @@ impl Reads {
     /// Takes the reads from all queues.
     pub(crate) fn take_all(&mut self) -> Vec<PendingRequest> {
         // Batch numbers must not repeat, because Raft may still confirm an earlier batch.
-        let empty = Self { last_batch: self.last_batch, ..Self::new(self.limit) };
+        let empty = Self { batches: self.batches, ..Self::new(self.limit) };
         let Self { turn, asked, confirmed, confirmed_scans, mut scans, .. } =
             std::mem::replace(self, empty);
         let asked = asked.into_values().flatten();

@@ -49,7 +49,7 @@ pub(crate) struct Writes {
     awaited: VecDeque<AwaitedEntry>,
     backlog: Backlog,
     /// The maximum number of waiting writes. Further writes are rejected as busy.
-    pub(super) max_waiters: usize,
+    max_waiters: usize,
     /// The last write that was rejected because its client identity had used up its share of the
     /// uncommitted log.
     throttled: Option<Waiter>,
@@ -68,8 +68,17 @@ impl Writes {
         Self { max_waiters, ..Self::default() }
     }
 
-    pub(super) fn waiters(&self) -> usize {
+    fn waiters(&self) -> usize {
         self.backlog.requests.total()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.waiters() == 0
+    }
+
+    /// Returns the name, current usage and maximum of each limit.
+    pub(crate) fn limits(&self) -> [(&'static str, usize, usize); 1] {
+        [("waiting_writes", self.waiters(), self.max_waiters)]
     }
 
     /// Rejects a write that would exceed `max_waiters`, or its account's share of that.

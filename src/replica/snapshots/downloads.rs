@@ -240,7 +240,7 @@ impl Downloads {
         }
     }
 
-    pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
+    pub(crate) fn on_client_gone(&mut self, client: ClientConnection) {
         for download in &mut self.running {
             if download.request.take_if(|(waiter, _)| waiter.client == client).is_some() {
                 download.used_at = None;

@@ -544,9 +544,9 @@ impl Snapshots {
         Ok(())
     }
 
+    /// Drops a closed connection's requests for a snapshot.
     pub(super) fn on_client_gone(&mut self, client: ClientConnection) {
         self.waiters.retain(|(waiter, _)| waiter.client != client);
-        self.downloads.on_client_gone(client);
     }
 }
 

@@ -6,13 +6,12 @@
 //! and checks that its commit index reaches it. The requests also make the leader send each commit
 //! to this node immediately.
 
-use kvstore_core::raft::{Raft, ReadState};
+use kvstore_core::raft::Raft;
 use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 
-/// The batch number of the check's read index requests. The batches of client reads count up
-/// from 1.
-const BATCH: u64 = u64::MAX;
+use crate::replica::read_batch::ReadBatch;
+
 /// How long the check may go without success, in maximum election timeouts. That is enough for the
 /// other nodes to replace an unresponsive leader, even after a split vote.
 const ELECTION_TIMEOUTS: u32 = 3;
@@ -40,11 +39,10 @@ impl LeaderCheck {
         self.trying_since = None;
     }
 
-    /// Records the result of the check's request. Ignores the results of other batches.
-    pub(crate) fn on_read_state(&mut self, state: &ReadState) {
-        if state.batch == BATCH {
-            self.stage = state.read_index.map_or(Stage::Idle, Stage::Confirmed);
-        }
+    /// Records the result of the check's request, which is `None` if Raft could not confirm a read
+    /// index.
+    pub(crate) fn on_read_index(&mut self, index: Option<LogIndex>) {
+        self.stage = index.map_or(Stage::Idle, Stage::Confirmed);
     }
 
     /// Starts the next attempt if the last one is over. Returns whether the check has failed for
@@ -55,7 +53,7 @@ impl LeaderCheck {
         }
         if self.stage == Stage::Idle {
             self.stage = Stage::Requested;
-            raft.read_index(BATCH);
+            ReadBatch::LeaderCheck.request(raft);
         }
         now.since(*self.trying_since.get_or_insert(now))
             >= raft.status().election_max() * ELECTION_TIMEOUTS
