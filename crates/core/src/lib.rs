@@ -14,6 +14,7 @@
 // exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+pub mod queue;
 pub mod raft;
 pub mod time;
 pub mod timer_wheel;

@@ -16,7 +16,6 @@ pub use kvstore_etcd_api as api;
 pub mod call;
 pub mod config;
 mod pool;
-mod queue;
 pub mod server;
 pub mod service;
 pub mod shares;

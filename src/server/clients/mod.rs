@@ -2,7 +2,7 @@
 //!
 //! [`Clients`] owns the state of each client connection and the memory limits that all clients
 //! share. `claims` limits what a request may say about its caller, and `shares` tracks which client
-//! uses most of a limit.
+//! uses most of a limit. `sampler` counts the load for `kv_client top`.
 //!
 //! A few kilobytes of pipelined gets can request more data than fits in an output buffer. Once a
 //! client's buffer is full, further responses are *withheld*: they are queued without being
@@ -28,12 +28,12 @@ mod claims;
 pub(super) mod confinement;
 mod shares;
 mod stream_window;
-mod wait_queue;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use kvstore_core::queue::Queue;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Certified};
 use kvstore_core::types::{LogIndex, Revision, Term};
@@ -51,7 +51,6 @@ use kvstore_tls::MAX_RECORD_BYTES;
 
 use self::shares::AccountShares;
 use self::stream_window::StreamWindow;
-use self::wait_queue::WaitQueue;
 use super::conn::{
     CloseCause, ConnectionKind, ConnectionMap, ConnectionSlot, ConnectionTimer, Connections,
     Limits, Priority, decode_all, malformed,
@@ -234,9 +233,9 @@ pub(super) struct Clients {
     input_turn: Option<InputTurn>,
     /// The clients that are not read until they get the `input_turn`, or the memory for input is no
     /// longer scarce.
-    waiting_frames: WaitQueue,
+    waiting_frames: Queue<ConnectionId>,
     /// The clients whose watches wait for half of the memory for output to be free.
-    paused_streams: WaitQueue,
+    paused_streams: Queue<ConnectionId>,
     /// Whether a `ConnectionTimer::WaitingClients` is pending.
     is_timer_set: bool,
     /// The memory held by responses that wait for space in an output buffer, per connection and per
@@ -326,7 +325,7 @@ impl Clients {
     /// Queues a client that may send no more input for now. It is scheduled for reading again when
     /// it gets its turn, or memory is no longer scarce.
     pub(super) fn wait_for_turn(&mut self, id: ConnectionId) {
-        self.waiting_frames.push(id);
+        self.waiting_frames.push_back(id);
     }
 
     /// Handles `ConnectionTimer::WaitingClients`.
@@ -342,7 +341,7 @@ impl Clients {
         let is_scarce = self.is_input_scarce();
         self.input_turn.take_if(|turn| !is_scarce || !turn.continues(connections));
         while self.input_turn.is_none()
-            && let Some(id) = self.waiting_frames.pop()
+            && let Some(id) = self.waiting_frames.pop_front()
         {
             connections.enlist(id);
             let earlier_bytes = self.clients.get(id).map_or(0, |client| client.input_bytes);
@@ -353,7 +352,7 @@ impl Clients {
             && self.close_stalled(connections)
         {}
         while !self.is_output_scarce()
-            && let Some(id) = self.paused_streams.pop()
+            && let Some(id) = self.paused_streams.pop_front()
         {
             inbox.push_back(Inbound::ClientDrained(ClientConnection(id.to_u64())));
         }
@@ -637,7 +636,7 @@ impl Clients {
         let Some(client) = self.clients.get(id) else { return false };
         let is_open = client.stream_window.is_open();
         if is_open && !client.is_proxy && self.is_output_scarce() {
-            self.paused_streams.push(id);
+            self.paused_streams.push_back(id);
             return false;
         }
         is_open

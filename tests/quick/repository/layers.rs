@@ -62,6 +62,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("kvstore_core::worker", ""),
     ("kvstore_core::timer_wheel", "kvstore_core::time kvstore_core::types"),
     ("kvstore_core::wire", "kvstore_core::time kvstore_core::types"),
+    ("kvstore_core::queue", ""),
     ("kvstore_core::raft", "kvstore_core::wire kvstore_core::time kvstore_core::types"),
     ("kvstore_tls", "kvstore_core::types"),
     (

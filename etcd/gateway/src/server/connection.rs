@@ -394,6 +394,19 @@ mod tests {
     use super::*;
     use crate::shares::Limits;
 
+    impl Connection {
+        /// Makes the connection speak `protocol`. Its caller counts as reading until
+        /// `reading_until`.
+        pub(in crate::server) fn open_with(
+            &mut self,
+            protocol: Box<dyn Protocol>,
+            reading_until: Instant,
+        ) {
+            self.phase = Phase::Open(protocol);
+            self.reading = (reading_until, 0);
+        }
+    }
+
     #[test]
     fn second_read_in_a_turn_keeps_the_hello_for_the_node() -> io::Result<()> {
         let directory = tempfile::tempdir()?;

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
+use kvstore_core::queue::Queue;
 use kvstore_core::time::{Duration, Instant};
 use rustc_hash::FxHashMap;
 
@@ -20,7 +21,6 @@ use super::pipe::{CallSignal, ConnectionSignal, CountedBuffer};
 use super::reply::Reply;
 use crate::api::{Code, Method, Request, Status};
 use crate::call::{CallHead, Input, STALL_TIMEOUT};
-use crate::queue::Queue;
 use crate::server::limits::{
     self, CALL_OVERHEAD_BYTES, CONNECTION_UNSENT_BYTES, PROGRESS_BYTES, READING_TIME,
 };

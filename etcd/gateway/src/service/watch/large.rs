@@ -13,11 +13,11 @@ use std::sync::{Arc, Mutex};
 
 use kvstore_client::nonblocking::{Driver, Instant, WatchId};
 use kvstore_client::{Error, Revision, WatchOptions};
+use kvstore_core::queue::Queue;
 
 use super::events::encode;
 use crate::call::{CallHead, CallKey, EncodedEvent, EventFilter, SharedEvents};
 use crate::pool::{Line, Pool, Pools, lock};
-use crate::queue::Queue;
 use crate::service::copies::{Copies, Fetch, Fetched, Scope};
 use crate::shares::{Limit, Limits};
 

@@ -2,11 +2,11 @@
 //! no capacity.
 
 use kvstore_client::{Error, StoreError};
+use kvstore_core::queue::Queue;
 
 use super::{Context, Progress, ReaderId, Source, Stream, Watch};
 use crate::api::WatchResponse;
 use crate::call::Payload;
-use crate::queue::Queue;
 use crate::service::watch::events::Batch;
 
 /// The maximum bytes of changes that one stream or one watch may leave unread before a watch is

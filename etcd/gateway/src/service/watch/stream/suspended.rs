@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use kvstore_client::Revision;
+use kvstore_core::queue::Queue;
 
 use super::{Context, Source, Stream, Watch};
 use crate::api::WatchResponse;
 use crate::call::Payload;
-use crate::queue::Queue;
 use crate::service::watch::Shared;
 use crate::service::watch::events::shared_responses;
 use crate::shares::Limit;

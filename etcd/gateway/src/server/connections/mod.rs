@@ -1,29 +1,45 @@
 //! The table of connections: which ones need a turn, their timers, and the limits that they share.
+//!
+//! [`Connections`] does the I/O, and carries out what these modules decide without any:
+//!
+//! | module | decides |
+//! |---|---|
+//! | `budget` | which responses wait for memory, and when an eviction is due |
+//! | `eviction` | which connections lose calls in an eviction |
+//! | `capacity` | which connection is closed to make space for a new one |
+//!
+//! `counters` has the metrics.
 
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
+mod budget;
+mod capacity;
+mod counters;
+mod eviction;
+
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::rc::Rc;
 
 use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
-use kvstore_core::types::account::{Account, Caller};
+use kvstore_core::types::account::Caller;
 use kvstore_net::{self as net, Readiness};
 use kvstore_process::{Exposition, RateLimitedLog};
 use mio::{Registry, Token};
 use rustc_hash::FxHashMap;
 
+use self::budget::{Budget, Holder};
+use self::capacity::{Capacity, Space};
+use self::counters::{Counters, Gauges};
+use self::eviction::{Eviction, Step};
 use super::connection::Connection;
-use super::limits::{
-    HANDSHAKE_STEPS_PER_TURN, OVER_BUDGET_GRACE, PROGRESS_BYTES, READING_TIME, max_unauthenticated,
-};
+use super::limits::{HANDSHAKE_STEPS_PER_TURN, PROGRESS_BYTES};
 use super::listener::{NewConnection, Security};
 use super::loops::Occupancy;
 use super::meter::Meter;
-use super::protocol::{Protocol, Shared, Survey, Victims};
+use super::protocol::{Protocol, Shared, Victims};
 use super::{routes, tls};
 use crate::api::{Method, Response, Status};
 use crate::call::{CallKey, Input, Output, Payload, STALL_TIMEOUT};
-use crate::pool::{Pool, Sums, lock};
 use crate::shares::{Limit, Permit, Quota};
 
 /// The most bytes that one connection reads in a turn.
@@ -35,87 +51,66 @@ struct Entry {
     is_scheduled: bool,
     /// Whether the connection is in `handshakes`.
     is_queued: bool,
-    /// The connection's share of the table's `held_bytes`.
+    /// The connection's share of the bytes that the budget counts.
     held_bytes: usize,
     /// A value of [`Connection::large_progress`], and the time by which that must have grown by
     /// [`PROGRESS_BYTES`].
     large_progress: Option<(usize, Instant)>,
     /// The connection's share of `quota`, from the start of an authorized call until the connection
-    /// is idle again. A connection without a permit is in `idle`.
+    /// is idle again. A connection without a permit is in `capacity.idle`.
     permit: Option<Permit>,
     /// Whether the connection has ever had a permit. Until then, activity does not improve its
-    /// place in `idle`, so unauthenticated callers cannot make a new connection the first to be
-    /// closed while it logs in.
+    /// place in `capacity.idle`, so unauthenticated callers cannot make a new connection the first
+    /// to be closed while it logs in.
     has_been_busy: bool,
-    /// The time with which the connection is listed in `idle`, or `None` if it is not listed.
+    /// The time with which the connection is listed in `capacity.idle`, or `None` if it is not.
     idle_since: Option<Instant>,
     /// A timer that fires at or before the connection's deadline.
     timer: Option<(Instant, TimerKey)>,
 }
 
 impl Entry {
-    /// Brings the connection's share of `total` up to date.
-    fn recount(&mut self, total: &mut usize) {
+    /// Brings the connection's share of `budget` up to date.
+    fn recount(&mut self, budget: &mut Budget) {
         let share = self.connection.held_bytes();
-        *total = *total - std::mem::replace(&mut self.held_bytes, share) + share;
+        budget.replace(std::mem::replace(&mut self.held_bytes, share), share);
     }
+}
+
+/// Describes each of `entries` for the budget.
+fn holders(entries: &FxHashMap<u64, Box<Entry>>, now: Instant) -> impl Iterator<Item = Holder> {
+    entries.iter().map(move |(id, entry)| Holder {
+        id: *id,
+        client: entry.connection.caller.client,
+        bytes: entry.held_bytes,
+        is_reading: entry.connection.is_reading(now),
+    })
 }
 
 /// The connections of one loop, by an id that is never reused. The id is also the connection's poll
 /// token.
 ///
-/// Invariants: `held_bytes` is the sum of the entries' shares. A connection with anything to do is
-/// in `scheduled`, so a turn costs nothing for the others.
+/// Invariants: `budget` counts the sum of the entries' `held_bytes`. A connection with anything to
+/// do is in `scheduled`, so a turn costs nothing for the others.
 pub(super) struct Connections {
-    /// The index of the loop.
-    index: usize,
     /// The time of the current turn. The loop sets it first in each turn.
     pub(super) now: Instant,
     shared: Rc<Shared>,
     entries: FxHashMap<u64, Box<Entry>>,
     quota: Quota,
-    /// The `held_bytes` of all loops, each rounded down to a multiple of [`READ_BYTES`]. Small
-    /// calls therefore seldom write to memory that the loops share.
-    held_pool: Pool,
-    /// The number of `entries` in all loops together.
-    open_pool: Pool,
-    /// The number of `unauthenticated` connections in all loops together.
-    unauthenticated_pool: Pool,
-    sums: Sums<6>,
+    capacity: Capacity,
     /// The connections that will read and write next. It may contain the ids of closed ones.
     scheduled: Vec<u64>,
-    /// The connections without a permit, longest idle first.
-    idle: BTreeSet<(Instant, u64)>,
     /// The connections that wait for an expensive step of their TLS handshake, in order of arrival.
     /// It may name closed ones.
     handshakes: VecDeque<u64>,
-    /// The TLS connections that the listener has not accepted, oldest first.
-    unauthenticated: BTreeSet<u64>,
     timers: TimerWheel<u64>,
-    held_bytes: usize,
-    /// When the next eviction is due, which ends calls to free memory. It is set only while the
-    /// loop is above its memory budget.
-    eviction_at: Option<Instant>,
-    /// When to publish a `Survey`, which shows the other loops which clients hold this loop's
-    /// memory. That happens before `eviction_at`.
-    survey_at: Option<Instant>,
-    /// Whether the last eviction stopped early, so that another loop could first end the calls of a
-    /// client that holds more memory.
-    has_deferred: bool,
-    /// The clients whose connections the last eviction spared because they were reading. Their
-    /// large responses wait while the loop is above its budget.
-    spared: BTreeSet<Account>,
-    /// The time since which every eviction has left at least `max_held_bytes` in use. At that
-    /// level, the large responses of all clients wait.
-    all_waiting_since: Option<Instant>,
-    /// The calls that wait for `held_bytes` to fall below the budget.
+    budget: Budget,
+    /// The calls that wait for memory to fall below the budget.
     starved: BTreeSet<CallKey>,
     /// The calls of closed connections, which have not been reported to the service yet.
     cancelled: VecDeque<CallKey>,
-    evicted: usize,
-    /// The bytes exchanged with callers, including HTTP's framing but not that of TLS.
-    received_bytes: usize,
-    sent_bytes: usize,
+    counters: Counters,
     log: RateLimitedLog,
     read_buffer: Vec<u8>,
     pub(super) meter: Meter,
@@ -123,66 +118,48 @@ pub(super) struct Connections {
 
 impl Connections {
     pub(super) fn new(now: Instant, index: usize, shared: Rc<Shared>, meter: Meter) -> Self {
-        let pools = &shared.limits.pools;
         Self {
-            index,
             now,
             quota: shared.limits.quota(Limit::Connections),
-            held_pool: pools.join("held bytes"),
-            open_pool: pools.join("open connections"),
-            unauthenticated_pool: pools.join("unauthenticated connections"),
-            sums: Sums::new(pools, "connections"),
+            budget: Budget::new(index, &shared),
+            capacity: Capacity::new(&shared),
+            counters: Counters::new(&shared),
             shared,
             entries: FxHashMap::default(),
             scheduled: Vec::new(),
-            idle: BTreeSet::new(),
             handshakes: VecDeque::new(),
-            unauthenticated: BTreeSet::new(),
             timers: TimerWheel::new(now),
-            held_bytes: 0,
-            eviction_at: None,
-            survey_at: None,
-            has_deferred: false,
-            spared: BTreeSet::new(),
-            all_waiting_since: None,
             starved: BTreeSet::new(),
             cancelled: VecDeque::new(),
-            evicted: 0,
-            received_bytes: 0,
-            sent_bytes: 0,
             log: RateLimitedLog::default(),
             read_buffer: vec![0; READ_BYTES],
             meter,
         }
     }
 
-    /// Closes a connection if a new one needs its place. If too many connections are
-    /// unauthenticated, it closes the oldest of those. If all loops together are at the limit on
-    /// connections, it closes the one that has been idle longest. Returns `false` if none is idle,
-    /// so that the new one must be closed.
+    /// Closes a connection if a new one needs its place. Returns `false` if the new one must be
+    /// closed instead.
     fn make_space(&mut self) -> bool {
-        let max_unauthenticated = max_unauthenticated(self.shared.budget_bytes(), self.quota.max);
-        if self.unauthenticated.len() >= self.unauthenticated_pool.limit(max_unauthenticated)
-            && let Some(&oldest) = self.unauthenticated.first()
-        {
-            let reason =
-                "it is the oldest of too many connections that have not completed a TLS handshake";
-            self.log_rejection(oldest, reason);
-            self.evict(oldest);
-            return true;
+        match self.capacity.find_space(self.entries.len(), &self.shared) {
+            Space::Free => true,
+            Space::Unauthenticated { oldest } => {
+                let reason = "it is the oldest of too many connections that have not completed a \
+                              TLS handshake";
+                self.log_rejection(oldest, reason);
+                self.evict(oldest);
+                true
+            }
+            Space::Full { longest_idle } => {
+                self.counters.evicted += 1;
+                let limit = self.quota.max;
+                let line = format!(
+                    "at the limit connections={limit} or the limit on open files: closing an idle \
+                     or a new one"
+                );
+                self.log.warn(self.now, line);
+                longest_idle.and_then(|id| self.remove(id)).is_some()
+            }
         }
-        if self.entries.len() + self.open_pool.others() < self.shared.max_connections() {
-            return true;
-        }
-        self.evicted += 1;
-        let limit = self.quota.max;
-        let line = format!(
-            "at the limit connections={limit} or the limit on open files: closing an idle or a new \
-             one"
-        );
-        self.log.warn(self.now, line);
-        let oldest = self.idle.first().copied();
-        oldest.and_then(|(_, id)| self.remove(id)).is_some()
     }
 
     /// Registers and adds a connection, or closes it if there is no space.
@@ -200,7 +177,7 @@ impl Connections {
         }
         let connection = Connection::new(id, stream, security == Security::Either);
         if security != Security::Plain {
-            self.unauthenticated.insert(id);
+            self.capacity.unauthenticated.insert(id);
         }
         let entry = Entry {
             connection,
@@ -214,8 +191,8 @@ impl Connections {
             timer: None,
         };
         self.entries.insert(id, Box::new(entry));
-        self.idle.insert((accepted_at, id));
-        self.publish_counts();
+        self.capacity.idle.insert((accepted_at, id));
+        self.capacity.publish(self.entries.len());
         self.schedule(id);
         Ok(())
     }
@@ -223,11 +200,6 @@ impl Connections {
     /// Returns a connection, unless it is closed.
     pub(super) fn get(&self, id: u64) -> Option<&Connection> {
         Some(&self.entries.get(&id)?.connection)
-    }
-
-    fn publish_counts(&mut self) {
-        self.open_pool.set(self.entries.len());
-        self.unauthenticated_pool.set(self.unauthenticated.len());
     }
 
     pub(super) fn on_event(&mut self, id: u64, readiness: Readiness) {
@@ -271,8 +243,8 @@ impl Connections {
     pub(super) fn occupancy(&self) -> Occupancy {
         Occupancy {
             open: self.entries.len(),
-            idle: self.idle.len(),
-            longest_idle: self.idle.first().copied(),
+            idle: self.capacity.idle.len(),
+            longest_idle: self.capacity.idle.first().copied(),
             handshakes: self.handshakes.len(),
         }
     }
@@ -327,8 +299,8 @@ impl Connections {
         self.schedule(id)?;
         let entry = self.entries.get_mut(&id)?;
         let result = action(entry.connection.protocol()?);
-        entry.recount(&mut self.held_bytes);
-        self.publish_held_bytes();
+        entry.recount(&mut self.budget);
+        self.budget.publish();
         Some(result)
     }
 
@@ -360,35 +332,17 @@ impl Connections {
         }
     }
 
-    /// Returns the bytes that the table may hold before the large responses of every client wait.
-    fn max_held_bytes(&self) -> usize {
-        self.budget(if self.spared.is_empty() { 100 } else { 150 })
-    }
-
-    /// Returns the bytes that this loop may hold, if all loops together may hold `percent` of the
-    /// memory budget.
-    fn budget(&self, percent: u128) -> usize {
-        let bytes = self.shared.budget_bytes() as u128 * percent / 100;
-        self.held_pool.limit(bytes.try_into().unwrap_or(usize::MAX))
-    }
-
-    fn publish_held_bytes(&mut self) {
-        self.held_pool.set(self.held_bytes / READ_BYTES * READ_BYTES);
-    }
-
     pub(super) fn is_over_budget(&self) -> bool {
-        self.held_bytes >= self.budget(100)
+        self.budget.is_exceeded()
     }
 
     /// Returns whether the large responses of a connection must wait for memory.
     fn must_wait(&self, id: u64) -> bool {
-        let is_spared = |connection: &Connection| self.spared.contains(&connection.caller.client);
-        self.held_bytes >= self.max_held_bytes()
-            || self.is_over_budget() && self.get(id).is_some_and(is_spared)
+        self.budget.must_wait(|| Some(self.get(id)?.caller.client))
     }
 
     fn next_to_resume(&self) -> Option<CallKey> {
-        if self.held_bytes >= self.max_held_bytes() {
+        if self.budget.all_must_wait() {
             return None;
         }
         self.starved.iter().copied().find(|call| !self.must_wait(call.connection))
@@ -417,100 +371,26 @@ impl Connections {
             // Count the bytes only for a connection that has had an authorized call. Connections
             // that only probe or scrape the gateway are not client traffic.
             if entry.has_been_busy {
-                self.received_bytes += std::mem::take(&mut entry.connection.received_bytes);
-                self.sent_bytes += std::mem::take(&mut entry.connection.sent_bytes);
+                self.counters.received_bytes +=
+                    std::mem::take(&mut entry.connection.received_bytes);
+                self.counters.sent_bytes += std::mem::take(&mut entry.connection.sent_bytes);
             }
             self.cancel(id, cancelled);
             self.close_after_error(id, result);
             self.update(id);
         }
-        if self.is_over_budget() {
-            if self.eviction_at.is_none() {
-                self.schedule_eviction();
-            }
-            if self.survey_at.take_if(|at| *at <= self.now).is_some() {
-                self.publish_survey();
-            }
-            if self.eviction_at <= Some(self.now) || self.is_far_over_budget() {
-                self.evict_largest();
-            }
-        } else {
-            self.cancel_eviction();
-            self.all_waiting_since = None;
-            self.spared.clear();
+        if self.budget.end_turn(self.now, holders(&self.entries, self.now)) {
+            self.run_eviction();
         }
-        self.publish_held_bytes();
-        self.publish_counts();
-        self.sums.publish(self.metrics());
-    }
-
-    /// Schedules an eviction after [`OVER_BUDGET_GRACE`], which gives the callers time to read. If
-    /// there are other loops, it also schedules a `Survey` of this loop's memory for them. That
-    /// visits all connections, so it is delayed briefly in case memory falls below the budget
-    /// first.
-    fn schedule_eviction(&mut self) {
-        self.eviction_at = Some(self.now + OVER_BUDGET_GRACE);
-        self.survey_at = self.shared.limits.pools.next_check(self.now);
-    }
-
-    fn cancel_eviction(&mut self) {
-        if self.eviction_at.take().is_some() {
-            (self.survey_at, self.has_deferred) = (None, false);
-            // Publish the lower total before withdrawing the survey. Otherwise another loop could
-            // see the memory as still in use, but find no client that holds it.
-            self.publish_held_bytes();
-            lock(&self.shared.surveys).remove(&self.index);
-        }
-    }
-
-    fn publish_survey(&self) {
-        let mut survey = Survey::default();
-        for Entry { connection, held_bytes, .. } in self.entries.values().map(Box::as_ref) {
-            if connection.is_reading(self.now) {
-                survey.reading += held_bytes;
-            } else {
-                *survey.stalled.entry(connection.caller.client).or_default() += held_bytes;
-            }
-        }
-        lock(&self.shared.surveys).insert(self.index, survey);
-    }
-
-    /// Returns the sum of the other loops' surveys.
-    fn survey_of_others(&self) -> Survey {
-        let mut sum = Survey::default();
-        let surveys = lock(&self.shared.surveys);
-        for (_, survey) in surveys.iter().filter(|(index, _)| **index != self.index) {
-            sum.reading += survey.reading;
-            for (client, bytes) in &survey.stalled {
-                *sum.stalled.entry(*client).or_default() += bytes;
-            }
-        }
-        sum
-    }
-
-    /// Returns all connections in the order in which an eviction ends their calls, highest rank
-    /// first. A connection's rank is the bytes that its client would hold if all of that client's
-    /// larger connections were closed. `elsewhere` has the bytes that each client holds in other
-    /// loops. They count only for a large connection, because closing a small one would gain
-    /// nothing.
-    fn rank(&self, elsewhere: &BTreeMap<Account, usize>) -> BinaryHeap<(usize, u64)> {
-        let mut holders: Vec<_> =
-            self.entries.iter().map(|(id, entry)| (entry.held_bytes, *id)).collect();
-        holders.sort_unstable();
-        let mut totals = BTreeMap::new();
-        for (bytes, id) in &mut holders {
-            let client = self.entries[id].connection.caller.client;
-            let total = totals.entry(client).or_insert(0);
-            *total += *bytes;
-            *bytes = *total + elsewhere.get(&client).filter(|_| *bytes >= READ_BYTES).unwrap_or(&0);
-        }
-        holders.into()
+        self.budget.publish();
+        self.capacity.publish(self.entries.len());
+        self.counters.publish(self.gauges(), &self.shared);
     }
 
     /// Brings the table's records of a connection up to date.
     fn update(&mut self, id: u64) {
         let Some(entry) = self.entries.get_mut(&id) else { return };
-        entry.recount(&mut self.held_bytes);
+        entry.recount(&mut self.budget);
 
         let progress = entry.connection.large_progress();
         if progress
@@ -528,18 +408,18 @@ impl Connections {
         if entry.has_been_busy
             && let Some(since) = entry.idle_since.take()
         {
-            self.idle.remove(&(since, id));
+            self.capacity.idle.remove(&(since, id));
         }
         if entry.connection.is_idle() {
             entry.permit = None;
         }
         if entry.permit.is_none() && entry.idle_since.is_none() {
             entry.idle_since = Some(self.now);
-            self.idle.insert((self.now, id));
+            self.capacity.idle.insert((self.now, id));
         }
 
         if entry.connection.is_accepted {
-            self.unauthenticated.remove(&id);
+            self.capacity.unauthenticated.remove(&id);
         }
         if entry.connection.awaits_handshake_step()
             && !std::mem::replace(&mut entry.is_queued, true)
@@ -559,79 +439,34 @@ impl Connections {
         }
     }
 
-    fn is_far_over_budget(&self) -> bool {
-        self.held_bytes >= self.budget(200)
-    }
-
-    /// Ends calls on the largest connection of the client that holds the most memory, until a
-    /// quarter of the budget is free. Freeing less would let their callers fill the budget again
-    /// immediately.
-    ///
-    /// A call whose caller is reading will free its memory by itself. So a connection that is
-    /// reading loses only its stalled calls, unless the table is far over its budget, or all
-    /// clients have waited for [`READING_TIME`]. Fast readers free their memory well before that.
-    /// If a client in another loop holds more than the next one here, this loop stops once, so that
-    /// the other loop can end that client's calls first.
-    fn evict_largest(&mut self) {
-        let (now, budget_bytes) = (self.now, self.shared.budget_bytes());
-        let elsewhere = self.survey_of_others();
-        let is_urgent = self.is_far_over_budget();
-        let may_defer = !std::mem::take(&mut self.has_deferred) && !is_urgent;
-        let rival = elsewhere.stalled.values().copied().max().filter(|_| may_defer).unwrap_or(0);
-        // Do not count the memory of connections that are reading in other loops, because it will
-        // be freed without an eviction.
-        let goal = self.held_pool.limit_after(budget_bytes / 4 * 3, elsewhere.reading);
-        let mut holders = self.rank(&elsewhere.stalled);
-        let bytes_before = self.held_bytes;
+    /// Carries out the steps of an [`Eviction`], and logs their result.
+    fn run_eviction(&mut self) {
+        let bytes_before = self.budget.held_bytes();
         let calls_before = self.shared.evicted_calls.get();
-        let connections_before = self.evicted;
-        let mut readers = Vec::new();
-        let mut reading_bytes = 0;
-        while self.held_bytes - reading_bytes > goal
-            && let Some((rank, id)) = holders.pop()
-        {
-            if rank < rival {
-                self.has_deferred = true;
-                break;
-            }
-            let held_before = self.held_bytes;
-            let excess = held_before - reading_bytes - goal;
-            let is_reading = self.entries[&id].connection.is_reading(now);
-            if is_reading {
-                self.end_calls(id, excess, Victims::Stalled);
-                reading_bytes += self.entries[&id].held_bytes;
-                readers.push(id);
-            } else if self.free_memory(id, excess) {
-                holders
-                    .push((rank.saturating_sub(held_before.saturating_sub(self.held_bytes)), id));
-            }
-        }
-        self.spared = readers.iter().map(|id| self.entries[id].connection.caller.client).collect();
-        self.all_waiting_since = (self.held_bytes >= self.max_held_bytes())
-            .then(|| self.all_waiting_since.unwrap_or(now));
-        let max_bytes = match self.all_waiting_since {
-            _ if self.has_deferred => usize::MAX,
-            Some(since) if now >= since + READING_TIME => self.budget(100),
-            _ if self.is_far_over_budget() => self.max_held_bytes(),
-            _ => usize::MAX,
-        };
-        for id in readers {
-            while self.held_bytes >= max_bytes
-                && self.free_memory(id, self.held_bytes - max_bytes + 1)
-            {}
-        }
-        if self.is_over_budget() {
-            self.schedule_eviction();
-        } else {
-            self.cancel_eviction();
+        let connections_before = self.counters.evicted;
+        let holders = holders(&self.entries, self.now).collect();
+        let mut eviction = Eviction::new(self.now, &self.budget, holders);
+        while let Some(step) = eviction.next_step(&mut self.budget) {
+            let id = match step {
+                Step::EndStalledCalls { id, bytes } => {
+                    self.end_calls(id, bytes, Victims::Stalled);
+                    id
+                }
+                Step::FreeMemory { id, bytes } => {
+                    self.free_memory(id, bytes);
+                    id
+                }
+            };
+            eviction.record(self.entries.get(&id).map(|entry| entry.held_bytes));
         }
         let calls = self.shared.evicted_calls.get() - calls_before;
-        let connections = self.evicted - connections_before;
+        let connections = self.counters.evicted - connections_before;
         if calls + connections == 0 {
             return;
         }
         self.shared.limits.record_reached(Limit::BufferBytes);
-        let mebibytes = bytes_before.saturating_sub(self.held_bytes) >> 20;
+        let mebibytes = bytes_before.saturating_sub(self.budget.held_bytes()) >> 20;
+        let budget_bytes = self.shared.budget_bytes();
         log::warn!(
             "ended {calls} calls and closed {connections} connections that held {mebibytes} MiB of \
              requests and unread responses, to stay within the limit {}={budget_bytes}",
@@ -640,16 +475,13 @@ impl Connections {
     }
 
     /// Ends large calls of a connection to free up to `bytes`. Closes the connection instead if it
-    /// has no large call, or if its caller has stopped reading. Returns whether the connection is
-    /// still open.
-    fn free_memory(&mut self, id: u64, bytes: usize) -> bool {
+    /// has no large call, or if its caller has stopped reading.
+    fn free_memory(&mut self, id: u64, bytes: usize) {
         let connection = &self.entries[&id].connection;
         let is_frozen = connection.stream.unsent() > 0 && !connection.is_reading(self.now);
-        let stays_open = !is_frozen && self.end_calls(id, bytes, Victims::Large) > 0;
-        if !stays_open {
+        if is_frozen || self.end_calls(id, bytes, Victims::Large) == 0 {
             self.evict(id);
         }
-        stays_open
     }
 
     /// Runs [`Protocol::end_calls`] on a connection.
@@ -693,7 +525,7 @@ impl Connections {
 
     /// Closes a connection to stay within a limit.
     fn evict(&mut self, id: u64) {
-        self.evicted += 1;
+        self.counters.evicted += 1;
         self.remove(id);
     }
 
@@ -706,15 +538,15 @@ impl Connections {
     fn remove(&mut self, id: u64) -> Option<Connection> {
         let mut entry = self.entries.remove(&id)?;
         self.cancel(id, entry.connection.abort(self.now));
-        self.held_bytes -= entry.held_bytes;
-        self.unauthenticated.remove(&id);
+        self.budget.replace(entry.held_bytes, 0);
+        self.capacity.unauthenticated.remove(&id);
         if let Some(since) = entry.idle_since {
-            self.idle.remove(&(since, id));
+            self.capacity.idle.remove(&(since, id));
         }
         if let Some((_, timer)) = entry.timer {
             self.timers.cancel(timer);
         }
-        self.publish_counts();
+        self.capacity.publish(self.entries.len());
         Some(entry.connection)
     }
 
@@ -743,7 +575,7 @@ impl Connections {
         // waking this one.
         let recheck_at =
             self.shared.limits.pools.next_check(self.now).filter(|_| !self.starved.is_empty());
-        let times = [self.timers.next_wake(), self.eviction_at, self.survey_at, recheck_at];
+        let times = [self.timers.next_wake(), self.budget.deadline(), recheck_at];
         times.into_iter().flatten().min().unwrap_or(Instant::MAX)
     }
 
@@ -751,27 +583,13 @@ impl Connections {
         self.entries.is_empty()
     }
 
-    /// Returns this loop's part of each metric.
-    fn metrics(&self) -> [usize; 6] {
-        let (received, sent) = (self.received_bytes, self.sent_bytes);
-        let evicted_calls = self.shared.evicted_calls.get();
-        [self.entries.len(), self.held_bytes, self.evicted, evicted_calls, received, sent]
+    fn gauges(&self) -> Gauges {
+        Gauges { open: self.entries.len(), held_bytes: self.budget.held_bytes() }
     }
 
     /// Adds the metrics of the connections of all loops to `out`.
     pub(super) fn write_metrics(&self, out: &mut Exposition) {
-        let [open, held_bytes, evicted, evicted_calls, received, sent] =
-            self.sums.with(self.metrics());
-        out.gauge("kv_gateway_connections", "Open connections from callers.", open);
-        let help = "Memory held by requests and unsent responses.";
-        out.gauge("kv_gateway_held_bytes", help, held_bytes);
-        let help = "Connections closed to stay within a limit.";
-        out.counter("kv_gateway_evicted_connections_total", help, evicted);
-        let help = "Calls ended to free the memory of their requests and unread responses.";
-        out.counter("kv_gateway_evicted_calls_total", help, evicted_calls);
-        let help = "Bytes received from callers.";
-        out.counter("etcd_network_client_grpc_received_bytes_total", help, received);
-        out.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes sent to callers.", sent);
+        self.counters.write(self.gauges(), &self.shared, out);
     }
 
     /// Responds to a connection's last request for a page, such as `/metrics`. It then enforces the
@@ -784,8 +602,8 @@ impl Connections {
     /// Ends calls immediately if the loop holds twice its memory budget. One turn can produce any
     /// number of responses, so this check cannot wait for the end of the turn.
     fn enforce_budget(&mut self) {
-        if self.is_far_over_budget() {
-            self.evict_largest();
+        if self.budget.is_far_exceeded() {
+            self.run_eviction();
         }
     }
 }
@@ -852,3 +670,6 @@ fn waits_for_memory(method: Method) -> bool {
     use Method::{Leader, Observe, Range, RangeStream, Watch};
     matches!(method, Watch | Range | RangeStream | Leader | Observe)
 }
+
+#[cfg(test)]
+mod tests;
