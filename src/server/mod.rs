@@ -41,19 +41,24 @@
 
 mod clients;
 pub mod conn;
+#[path = "conn/encryption.rs"]
 mod encryption;
 mod handle;
 mod housekeeping;
 pub mod http;
 mod inbound;
+#[path = "housekeeping/journal.rs"]
 mod journal;
 pub mod message_bus;
 mod metrics;
+#[path = "node/monitoring.rs"]
 mod monitoring;
 pub mod node;
 pub mod peers;
+#[path = "clients/sampler.rs"]
 mod sampler;
 mod startup;
+#[path = "metrics/turns.rs"]
 mod turns;
 
 use std::io;

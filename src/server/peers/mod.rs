@@ -29,26 +29,46 @@
 //! [`Peers`] is a state machine without sockets or timers: connection events go in, and [`Effect`]s
 //! come out.
 
+#[path = "trust/moved_members.rs"]
 mod address_book;
+#[path = "addresses/dns.rs"]
 mod addresses;
+#[path = "bootstrap/decision.rs"]
 mod bootstrap;
 mod claims;
+#[path = "trust/clone_check.rs"]
 mod clone_check;
+#[path = "identity/cluster_view.rs"]
 mod cluster_view;
+#[path = "addresses/dial_back_queue.rs"]
 mod dial_back;
+#[path = "addresses/dialler.rs"]
 mod dialler;
+#[path = "coordinator/dial_backs.rs"]
 mod dialling;
+#[path = "bootstrap/discovery.rs"]
 mod discovery;
+#[path = "coordinator/guests.rs"]
 mod guests;
+#[path = "coordinator/hellos.rs"]
 mod handshake;
+#[path = "trust/hello_checks.rs"]
 mod link_rules;
+#[path = "links/mod.rs"]
 mod link_table;
+#[path = "driver/mod.rs"]
 mod links;
+#[path = "addresses/peers_flag.rs"]
 mod list;
+#[path = "identity/membership.rs"]
 mod membership;
+#[path = "identity/proof.rs"]
 mod proof;
+#[path = "trust/rejections.rs"]
 mod rejections;
+#[path = "driver/round_trips.rs"]
 mod round_trips;
+#[path = "driver/timeouts.rs"]
 mod timeouts;
 
 use std::collections::BTreeSet;
@@ -587,4 +607,5 @@ impl Peers {
 }
 
 #[cfg(test)]
+#[path = "coordinator/tests.rs"]
 pub(super) mod tests;

@@ -8,11 +8,17 @@ use kvstore_protocol::hello::{Confirmation, DialBack, RejectReason};
 use super::dialler::DialFailure;
 use super::*;
 
+#[path = "tests/bootstrap.rs"]
 mod bootstrap;
+#[path = "tests/invariants.rs"]
 mod invariants;
+#[path = "tests/invited.rs"]
 mod invited;
+#[path = "tests/keys.rs"]
 mod keys;
+#[path = "tests/trust.rs"]
 mod trust;
+#[path = "tests/verification.rs"]
 mod verification;
 
 const HEARTBEAT: Duration = Duration::from_millis(30);
