@@ -21,45 +21,31 @@
 //! |---|---|
 //! | this file | the poll, the clock and the signals |
 //! | `startup` | the configuration, and everything else that precedes the loop |
-//! | `housekeeping` | DNS lookups, checks of the memory and the data directory, and the requests of other threads |
-//! | `journal` | saving the journal of events |
-//! | [`node`], `turns` | the order of the steps in a turn, and its duration |
-//! | `monitoring` | what the node shows to browsers and probes |
+//! | `housekeeping` | DNS lookups, checks of memory, disk and clock, saving the journal, and other threads' requests |
+//! | [`node`] | the order of the steps in a turn, and what the node shows to browsers and probes |
 //! | [`message_bus`] | reading within budgets, and passing input to `clients`, `peers` or `http` |
-//! | `clients` | client connections: requests, permissions and back-pressure |
+//! | `clients` | client connections: requests, permissions, back-pressure and sampling their load |
 //! | [`peers`] | the other nodes: discovery, verification, and the link to each |
-//! | `sampler` | the load by user, address and key prefix, for `kv_client top` |
 //! | `inbound` | the events that the message bus delivers to the node |
 //! | [`http`] | HTTP connections and the pages that they request |
-//! | [`conn`] | all sockets, with their queues, timers and limits |
-//! | `encryption` | which connections are encrypted |
+//! | [`conn`] | all sockets, with their queues, timers, limits and encryption |
 //! | `handle` | access to the node for other threads of the process |
-//! | `metrics` | counters, election steps, the trace of each turn, and the Prometheus text |
+//! | `metrics` | counters, election steps, the duration and trace of turns, and the Prometheus text |
 //!
 //! `node` and the modules below it receive readiness and the time as arguments, so the simulator
 //! runs the same code.
 
 mod clients;
 pub mod conn;
-#[path = "conn/encryption.rs"]
-mod encryption;
 mod handle;
 mod housekeeping;
 pub mod http;
 mod inbound;
-#[path = "housekeeping/journal.rs"]
-mod journal;
 pub mod message_bus;
 mod metrics;
-#[path = "node/monitoring.rs"]
-mod monitoring;
 pub mod node;
 pub mod peers;
-#[path = "clients/sampler.rs"]
-mod sampler;
 mod startup;
-#[path = "metrics/turns.rs"]
-mod turns;
 
 use std::io;
 
@@ -73,11 +59,12 @@ use signal_hook_mio::v1_0::Signals;
 
 pub use self::handle::NodeHandle;
 use self::housekeeping::Housekeeping;
+pub use self::housekeeping::revision_at;
 use self::metrics::Activity;
 pub use self::metrics::{NodeMetrics, PeerMetrics};
 use self::node::Node;
 pub use self::startup::{
-    Ports, RunError, StartError, config, prepare_process, revision_at, take_ports, write_restored,
+    Ports, RunError, StartError, config, prepare_process, take_ports, write_restored,
 };
 
 /// The poll token for signals. No connection or listener uses this value.

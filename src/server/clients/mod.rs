@@ -26,6 +26,7 @@
 
 mod claims;
 pub(super) mod confinement;
+mod sampler;
 mod shares;
 mod stream_window;
 
@@ -49,6 +50,7 @@ use kvstore_protocol::client::{
 use kvstore_protocol::hello::{ClientHello, ConnectionResult};
 use kvstore_tls::MAX_RECORD_BYTES;
 
+use self::sampler::Sampler;
 use self::shares::AccountShares;
 use self::stream_window::StreamWindow;
 use super::conn::{
@@ -57,7 +59,6 @@ use super::conn::{
 };
 use super::inbound::{Inbound, Inbox};
 use super::metrics::RequestCounts;
-use super::sampler::Sampler;
 use crate::replica::{Budget, ClientConnection, reached_limit};
 
 /// A client without watches that sends no request for this long is disconnected. The client library

@@ -24,8 +24,8 @@ use kvstore_protocol::client::{
     ExportStep, Operation, Request, RequestBody, RequestError, Response, ResponseBody, StoreError,
 };
 
-use super::conn::ConnectionMap;
 use crate::replica::{ClientConnection, OpenWatch, Reports, WatchId, kind_and_key};
+use crate::server::conn::ConnectionMap;
 
 /// The most bytes in one [`ReportQueue`].
 const MAX_QUEUE_BYTES: usize = 1 << 20;
@@ -173,7 +173,7 @@ struct Sampling {
 ///
 /// Invariant: every connection in `reporters` is in `clients`.
 #[derive(Debug, Default)]
-pub(super) struct Sampler {
+pub(crate) struct Sampler {
     clients: ConnectionMap<Client>,
     /// The connections on which gateways report, and whether each has been asked for a report.
     reporters: BTreeMap<ConnectionId, bool>,
@@ -185,7 +185,7 @@ pub(super) struct Sampler {
 impl Sampler {
     /// Registers a client with its `address` and the user in its certificate. `is_proxy` says
     /// whether it is the gateway of this member or of a guest.
-    pub(super) fn on_hello(
+    pub(crate) fn on_hello(
         &mut self,
         id: ConnectionId,
         address: Option<SocketAddr>,
@@ -197,7 +197,7 @@ impl Sampler {
     }
 
     /// Forgets a client, and counts the calls whose responses it has not waited for.
-    pub(super) fn on_gone(&mut self, id: ConnectionId) {
+    pub(crate) fn on_gone(&mut self, id: ConnectionId) {
         self.reporters.remove(&id);
         if let Some((client, sampling)) = self.clients.remove(id).zip(self.sampling.as_mut())
             && let Some(calls) = sampling.open_calls.remove(id)
@@ -208,7 +208,7 @@ impl Sampler {
     }
 
     /// Notes a request that claims to be from `author`.
-    pub(super) fn on_request(
+    pub(crate) fn on_request(
         &mut self,
         id: ConnectionId,
         request: &Request,
@@ -285,7 +285,7 @@ impl Sampler {
     }
 
     /// Counts the request that `response` finishes.
-    pub(super) fn on_response(&mut self, id: ConnectionId, response: &Response) {
+    pub(crate) fn on_response(&mut self, id: ConnectionId, response: &Response) {
         let Some(sampling) = &mut self.sampling else { return };
         let Some(client) = self.clients.get(id) else { return };
         let sent = Load::sent(response.body.payload_bytes());
@@ -307,7 +307,7 @@ impl Sampler {
     }
 
     /// Notes a frame of a watch, for [`end_turn`](Self::end_turn).
-    pub(super) fn on_frame(&mut self, client: ClientConnection, frame: &Response) {
+    pub(crate) fn on_frame(&mut self, client: ClientConnection, frame: &Response) {
         if let Some(sampling) = &mut self.sampling
             && matches!(&frame.body, ResponseBody::Events { events, .. } if !events.is_empty())
         {
@@ -316,7 +316,7 @@ impl Sampler {
     }
 
     /// Counts the events of this turn, and stops counting if `top` has stopped asking.
-    pub(super) fn end_turn(&mut self, now: Instant, replica: Reports) {
+    pub(crate) fn end_turn(&mut self, now: Instant, replica: Reports) {
         self.sampling.take_if(|sampling| now.since(sampling.reported_at) > SAMPLING_TIMEOUT);
         let Some(sampling) = &mut self.sampling else { return };
         for (watch, bytes) in sampling.frames.drain(..) {
@@ -330,13 +330,13 @@ impl Sampler {
     }
 
     /// Returns whether the first count of the watches needs another turn.
-    pub(super) fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.sampling.as_ref().is_some_and(|sampling| sampling.census.rows().is_none())
     }
 
     /// Serves a `Top` request, which starts or prolongs the counting. Returns the reports after the
     /// number `after`, and the connections of the gateways that must now be asked for theirs.
-    pub(super) fn on_top(
+    pub(crate) fn on_top(
         &mut self,
         now: Instant,
         after: Option<u64>,

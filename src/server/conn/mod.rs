@@ -13,6 +13,7 @@ mod connection_limits;
 mod connection_map;
 mod connections;
 mod decode;
+mod encryption;
 pub(super) mod handshakes;
 mod listener;
 
@@ -26,5 +27,6 @@ pub(super) use self::connection_map::ConnectionMap;
 pub(super) use self::connections::EVICTIONS_PER_TURN;
 pub(super) use self::connections::{ConnectionTimer, Connections, HANDSHAKE_TIMEOUT};
 pub(super) use self::decode::{decode_all, malformed};
+pub use self::encryption::Encryption;
 pub(super) use self::listener::Adopted;
 pub use self::listener::ListenerRole;

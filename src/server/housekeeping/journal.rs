@@ -14,11 +14,11 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The schedule for saving the journal.
 #[derive(Default)]
-pub(super) struct JournalUpkeep {
+pub(crate) struct JournalUpkeep {
     /// The journal's version at the last check.
     version: u64,
     /// When the next write is due, or `None` if there are no unsaved changes.
-    pub(super) save_at: Option<Instant>,
+    pub(crate) save_at: Option<Instant>,
     /// The last write, whose channel disconnects when it has ended.
     write: Option<Receiver<()>>,
 }
@@ -26,7 +26,7 @@ pub(super) struct JournalUpkeep {
 impl JournalUpkeep {
     /// Schedules a write if the journal has changed, and starts a write that is due. Call it after
     /// each turn.
-    pub(super) fn step(&mut self, now: Instant, replica: &mut Replica) {
+    pub(crate) fn step(&mut self, now: Instant, replica: &mut Replica) {
         if self.version != replica.journal().version() {
             self.version = replica.journal().version();
             self.save_at.get_or_insert(now + SAVE_DELAY);
@@ -42,7 +42,7 @@ impl JournalUpkeep {
     }
 
     /// Saves the remaining changes before the process exits.
-    pub(super) fn finish(&mut self, replica: &mut Replica) {
+    pub(crate) fn finish(&mut self, replica: &mut Replica) {
         if self.save_at.is_some() {
             self.write = Some(replica.journal().save());
         }

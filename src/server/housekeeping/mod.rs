@@ -1,6 +1,9 @@
 //! The work around each turn that needs the operating system or other threads, and that the
 //! simulator therefore does not run.
 
+mod journal;
+mod revision_clock;
+
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -9,10 +12,11 @@ use kvstore_net::{PassedConnection, Socket, Stream};
 use kvstore_process::memory_limit::MemoryLimit;
 use kvstore_protocol::client::{Warning, WarningKind};
 
+pub(super) use self::journal::JournalUpkeep;
+use self::revision_clock::lead_over_clock;
+pub use self::revision_clock::revision_at;
 use super::Server;
 use super::conn::Adopted;
-use super::journal::JournalUpkeep;
-use super::startup::lead_over_clock;
 use crate::replica::Transport;
 
 /// The minimum interval between measurements of the process's memory.

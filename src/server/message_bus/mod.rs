@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! MessageBus            reads within budgets; dispatches frames, timers and closes
-//!   Links               other nodes: dials, hellos, Raft messages
+//!   PeerDriver          other nodes: dials, hellos, Raft messages
 //!   Clients             requests, permissions, pending responses
 //!   HttpConnections     health probes, metrics collectors, viewers
 //!   Handshakes          connections that wait for an expensive TLS step
@@ -39,18 +39,18 @@ use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 use kvstore_tls::Tls;
 
 use super::clients::{Clients, confinement};
+pub use super::conn::Encryption;
 use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
 use super::conn::{
     Adopted, CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits,
     ListenerRole, Priority, malformed,
 };
-pub use super::encryption::Encryption;
 use super::handle::NodeHandle;
 use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES, Visitor};
 pub use super::inbound::Inbound;
 use super::inbound::Inbox;
 use super::metrics::{Activity, ElectionSteps, LoopState, MessageKind, NetworkMetrics, TurnTrace};
-use super::peers::{Links, MembershipView, Peers};
+use super::peers::{MembershipView, PeerDriver, Peers};
 use crate::replica::{ClientConnection, Transport, resource_usage};
 
 const HELLO_BUDGET: ReadBudget =
@@ -95,7 +95,7 @@ impl ReadBudget {
 ///   connection replaces the link or the member's address is verified.
 pub struct MessageBus {
     pub(super) connections: Connections,
-    pub(super) links: Links,
+    pub(super) links: PeerDriver,
     pub(super) clients: Clients,
     pub(super) http: HttpConnections,
     handshakes: Handshakes,
@@ -125,7 +125,7 @@ impl MessageBus {
     ) -> Self {
         let mut connections = Connections::new(driver, limits, encryption, now);
 
-        let links = Links::start(&mut connections, peers);
+        let links = PeerDriver::start(&mut connections, peers);
         let mut bus = Self {
             connections,
             links,
@@ -447,8 +447,8 @@ impl MessageBus {
         self.connections.reap();
     }
 
-    /// Closes failed connections and runs the effects queued by `Links`, until neither produces
-    /// more work.
+    /// Closes failed connections and runs the effects queued by `PeerDriver`, until neither
+    /// produces more work.
     fn settle(&mut self) {
         loop {
             while let Some((id, cause)) = self.connections.next_failed() {

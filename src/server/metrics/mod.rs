@@ -2,14 +2,16 @@
 //!
 //! `traffic` defines the counters, `election_steps` records recent elections, and `turn_trace`
 //! records recent turns. Each is owned by the part of the server that updates it. A [`NodeRef`]
-//! borrows them all, and [`prometheus`] formats the counters. `loop_state` describes the sockets and
-//! timers that the live view shows.
+//! borrows them all, and [`prometheus`] formats the counters. `loop_state` describes the sockets
+//! and timers that the live view shows. `turns` measures how long turns take, which also reveals
+//! stalls.
 
 mod election_steps;
 mod loop_state;
 pub(super) mod prometheus;
 mod traffic;
 mod turn_trace;
+mod turns;
 mod view;
 
 pub(super) use self::election_steps::{Direction, ElectionSteps, StepKind};
@@ -20,4 +22,5 @@ pub use self::prometheus::NodeMetrics;
 pub use self::traffic::PeerMetrics;
 pub(super) use self::traffic::{HandshakeCounts, PeerTraffic, RequestCounts, request_kind};
 pub(super) use self::turn_trace::{Activity, MessageKind, TurnTrace};
+pub(super) use self::turns::Turns;
 pub(super) use self::view::{NetworkMetrics, NodeRef, is_joining};

@@ -15,40 +15,40 @@ pub(crate) struct Turns {
     wake: Instant,
     /// Whether the last turn took longer than the heartbeat interval, or the poll was interrupted.
     is_stalled: bool,
-    pub(super) durations: Histogram,
+    pub(crate) durations: Histogram,
     /// How many turns took longer than the heartbeat interval.
-    pub(super) long: u64,
+    pub(crate) long: u64,
     lines: LineLimit,
 }
 
 impl Turns {
     /// Creates a tracker that counts a turn as long if it takes more than `heartbeat`.
-    pub(super) fn new(heartbeat: Duration, now: Instant) -> Self {
+    pub(crate) fn new(heartbeat: Duration, now: Instant) -> Self {
         Self { heartbeat, began: now, wake: Instant::MAX, ..Self::default() }
     }
 
     /// Records that a poll was interrupted by a signal, or because the process was stopped and
     /// resumed.
-    pub(super) fn on_interrupted(&mut self) {
+    pub(crate) fn on_interrupted(&mut self) {
         self.is_stalled = true;
     }
 
     /// Starts a turn at `now`. Returns whether the loop has stalled, in which case more input may
     /// have arrived than the poll reported.
-    pub(super) fn is_late(&mut self, now: Instant) -> bool {
+    pub(crate) fn is_late(&mut self, now: Instant) -> bool {
         self.began = now;
         std::mem::take(&mut self.is_stalled) || self.paused_since(now).is_some()
     }
 
     /// If a turn that starts at `now` has missed the last poll's deadline by more than a heartbeat
     /// interval, returns that deadline as the start of the pause.
-    pub(super) fn paused_since(&self, now: Instant) -> Option<Instant> {
+    pub(crate) fn paused_since(&self, now: Instant) -> Option<Instant> {
         (now.since(self.wake) > self.heartbeat).then_some(self.wake)
     }
 
     /// Ends the current turn, and counts and logs it if it was long. `wake` is the deadline of the
     /// next poll. Returns when the turn began, if it was long.
-    pub(super) fn end(&mut self, now: Instant, wake: Option<Instant>) -> Option<Instant> {
+    pub(crate) fn end(&mut self, now: Instant, wake: Option<Instant>) -> Option<Instant> {
         self.wake = wake.map_or(Instant::MAX, |wake| wake.max(now));
         let took = now.since(self.began);
         self.durations.record(took, 1);

@@ -6,9 +6,9 @@ use kvstore_core::wire::entry::{Configuration, Goal, Member, MemberRole};
 use kvstore_protocol::client::NodeStatus;
 use litemap::LiteMap;
 
+use super::turns::Turns;
 use super::{ElectionSteps, HandshakeCounts, LoopState, PeerTraffic, RequestCounts, TurnTrace};
 use crate::replica::{Replica, Transport};
-use crate::server::turns::Turns;
 
 /// The queries that the message bus responds to. The bus depends on this module, so using it
 /// through a trait avoids an import cycle.

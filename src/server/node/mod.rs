@@ -8,6 +8,8 @@
 //! Polling, the clock and signals are left to the caller, so that the simulator can run the same
 //! node with simulated sockets, disk and time.
 
+mod monitoring;
+
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
 use kvstore_core::types::account::Account;
@@ -18,9 +20,8 @@ use kvstore_storage::{WriteError, WriteResult};
 
 use super::http::Pages;
 use super::message_bus::{Inbound, MessageBus, ReadBudget};
-use super::metrics::Activity;
+use super::metrics::{Activity, Turns};
 use super::peers::MembershipView;
-use super::turns::Turns;
 use crate::replica::{ClientConnection, Replica, TopRequest, Transport};
 
 /// The read budget that all clients share in one turn. The last read may exceed it, and remaining

@@ -4,13 +4,12 @@ use kvstore_core::time::Instant;
 use kvstore_net::ConnectionId;
 use kvstore_protocol::client::users::AuthError;
 
-use super::handle::Report;
-use super::http::{HttpResponse, HttpRoute, Visitor, view_page};
-use super::message_bus::MessageBus;
-use super::metrics::{NodeRef, StepKind, prometheus};
-use super::node::Node;
-use super::turns::Turns;
+use super::Node;
 use crate::replica::{ClientConnection, Replica};
+use crate::server::handle::Report;
+use crate::server::http::{HttpResponse, HttpRoute, Visitor, view_page};
+use crate::server::message_bus::MessageBus;
+use crate::server::metrics::{NodeRef, StepKind, Turns, prometheus};
 
 impl Node {
     /// Responds to a request for a page. While authentication is on, the live view needs a user.
@@ -88,7 +87,7 @@ impl Node {
     }
 
     /// Returns the metrics and the health that the node reports to its handle.
-    pub(super) fn report(&self, now: Instant) -> Report {
+    pub(in crate::server) fn report(&self, now: Instant) -> Report {
         let metrics =
             Some(prometheus::collect(&view(&self.replica, &self.bus, &self.turns)).into());
         Report {

@@ -4,608 +4,68 @@
 //! proxies in between. The configuration in the log lists each member's ID, incarnation, key and
 //! address. One rule decides whether the sender of a hello is that member:
 //!
-//! 1. It must **prove the member's key** (`proof.rs`). That excludes every process without the
-//!    member's data directory.
-//! 2. It must **respond at the member's address**, to a dial or to a *dial-back* (`claims.rs`).
-//!    That excludes clones of the directory. Another address counts once the member has evidently
-//!    left its old one (`address_book.rs`).
+//! 1. It must **prove the member's key**. That excludes every process without the member's data
+//!    directory.
+//! 2. It must **respond at the member's address**, to a dial or to a *dial-back*. That excludes
+//!    clones of the directory. Another address counts once the member has evidently left its old
+//!    one.
 //!
 //! Until the configuration has a member's key, only the address identifies the member, so it cannot
-//! move by itself. A node without a cluster trusts the addresses in `--peers`.
+//! move by itself. A node trusts the addresses in `--peers` instead if it has no cluster, or if it is
+//! cut off from the members that it knows.
 //!
-//! Every node dials every other, so each pair starts with two connections. Both ends choose the
-//! same one as their **link**:
+//! # How a connection becomes a link
 //!
-//! * A connection to an older boot of the node always loses, because that process has exited.
-//! * Between the same two boots, the connection dialled by the lower ID wins. Closing the duplicate
-//!   does not count as a lost link.
-//! * If the existing link is too old for the two dials to have crossed, the new connection wins.
-//!   The remote node would dial again only if it had lost the link without this node noticing.
+//! A member's **link** is the one connection that carries its messages. Any step can end in a
+//! rejection. [`Peers::on_hello`] starts steps 2 and 3.
 //!
-//! Both ends redial a lost link immediately. If the connection is refused, or a later boot
-//! responds, the previous process is presumed **dead**. A firewall can refuse a connection too, so
-//! this may speed up an election, but nothing may rely on it for safety.
+//! | step | what happens | decided in |
+//! |---|---|---|
+//! | 1. Key | Both ends sign the handshake, which shows the key that each has. | `identity/proof.rs` |
+//! | 2. Hello | The hello must name a member of this cluster, with its key and without a rollback. | `may_link` in `trust/hello_checks.rs` |
+//! | 3. Address, outgoing | This node has dialled, and must trust the member at the dialled address. | `check_place` in `trust/moved_members.rs` |
+//! | 3. Address, incoming | The connection is a *claim*, and is not read until a dial-back confirms it. | the three steps below |
+//! | 3a. Ask | This node dials back to the addresses at which the member may be. | `standing` in `claims/where_to_ask.rs` |
+//! | 3b. Confirm | The node there confirms the dials that it has made and meant for this node. | `confirmation` in `trust/moved_members.rs` |
+//! | 3c. Judge | The response must count at that address, and confirm the claim's dial and boot number. Step 2 is then repeated. | `claims_decided_by` in `claims/`, and `decide_claim` in `coordinator/dial_backs.rs` |
+//! | 4. Link | The connection is now *verified*. If the member has two, both ends keep the same one. | `choose_link` in `links/` |
 //!
-//! [`Peers`] is a state machine without sockets or timers: connection events go in, and [`Effect`]s
-//! come out.
+//! When the membership changes, every verified connection is checked again (`may_stay` in
+//! `trust/hello_checks.rs`).
+//!
+//! # Layout
+//!
+//! Only `driver/` has sockets and timers. [`Peers`] is a state machine: connection events go in,
+//! and [`Effect`]s come out. The folders below it have its parts and its rules, whose methods take
+//! whatever else they need as arguments. A folder imports only from those below it in this table.
+//!
+//! | folder | question | owns |
+//! |---|---|---|
+//! | `driver/` | What is sent, and when does a connection time out? | the I/O: frames, timers and measured round trips |
+//! | `coordinator/` | Which rules does an event go through, and in what order? | [`Peers`], and so all parts below |
+//! | `bootstrap/` | How does a cluster first form? | what this node has announced, and why it still waits |
+//! | `claims/` | Did the member that a hello names open this incoming connection? | the unverified connections, and where to ask about each |
+//! | `links/` | Which connection is a member's link? | the verified connections, and the members whose link was lost |
+//! | `trust/` | May this hello, address or rejection be trusted? | the checks, and whether this node may itself be a clone |
+//! | `addresses/` | Where and when does this node dial? | the address book: `--peers`, DNS results, backoff and what responded |
+//! | `identity/` | Who is this node, and who are the members? | the keys, and the membership according to the log |
+//! | `effect.rs` | What must the driver do? | [`Effect`] |
 
-#[path = "trust/moved_members.rs"]
-mod address_book;
-#[path = "addresses/dns.rs"]
 mod addresses;
-#[path = "bootstrap/decision.rs"]
 mod bootstrap;
 mod claims;
-#[path = "trust/clone_check.rs"]
-mod clone_check;
-#[path = "identity/cluster_view.rs"]
-mod cluster_view;
-#[path = "addresses/dial_back_queue.rs"]
-mod dial_back;
-#[path = "addresses/dialler.rs"]
-mod dialler;
-#[path = "coordinator/dial_backs.rs"]
-mod dialling;
-#[path = "bootstrap/discovery.rs"]
-mod discovery;
-#[path = "coordinator/guests.rs"]
-mod guests;
-#[path = "coordinator/hellos.rs"]
-mod handshake;
-#[path = "trust/hello_checks.rs"]
-mod link_rules;
-#[path = "links/mod.rs"]
-mod link_table;
-#[path = "driver/mod.rs"]
+mod coordinator;
+mod driver;
+mod effect;
+mod identity;
 mod links;
-#[path = "addresses/peers_flag.rs"]
-mod list;
-#[path = "identity/membership.rs"]
-mod membership;
-#[path = "identity/proof.rs"]
-mod proof;
-#[path = "trust/rejections.rs"]
-mod rejections;
-#[path = "driver/round_trips.rs"]
-mod round_trips;
-#[path = "driver/timeouts.rs"]
-mod timeouts;
+mod trust;
 
-use std::collections::BTreeSet;
-
-use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::{BootNumber, ClusterId, LogIndex, NodeId};
-use kvstore_core::wire::cluster_version::VersionRange;
-use kvstore_core::wire::entry::{ClusterSecret, Configuration, HighWaterMark, Member, PublicKey};
-use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{DialNumber, PeerHello, Reject};
-use kvstore_protocol::peer::{JoinAccept, JoinRequest};
-use litemap::LiteMap;
-use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
-
-use self::address_book::AddressBook;
-use self::addresses::ProbeResult;
-use self::bootstrap::{Veto, WaitReason};
-use self::claims::Claim;
-use self::clone_check::CloneCheck;
-use self::cluster_view::ClusterView;
-pub use self::cluster_view::LocalIdentity;
-pub use self::cluster_view::ReplacementAdvice;
-pub(crate) use self::cluster_view::addresses_except;
-use self::dialler::Dialler;
-use self::discovery::Discovery;
-pub use self::guests::Guest;
-use self::link_table::LinkTable;
-pub(super) use self::links::Links;
-pub use self::list::{PeerEntry, warn_of_list};
-pub use self::membership::MembershipView;
-pub use self::proof::{NodeKey, SurveySigner};
-
-/// An action that [`Peers`] asks its caller to perform, or an event for the replica. Effects must
-/// be handled in order.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Effect {
-    /// Dial this address book entry now.
-    Dial(usize),
-    /// Dial this address book entry after a pause, replacing its current timer.
-    DialAfter(usize, Duration),
-    /// Start a DNS lookup for this `HOST:PORT`.
-    LookUp(String),
-    /// Send this node's hello on this connection.
-    Hello(ConnectionId),
-    /// Start a dial-back to this address book entry now, to ask its node to confirm incoming
-    /// connections.
-    DialBack(usize),
-    /// Start a dial-back to this address book entry after a pause.
-    DialBackAfter(usize, Duration),
-    /// Start reading this incoming connection as a peer connection, because a dial-back has
-    /// confirmed it.
-    Accept(ConnectionId),
-    /// Close this connection gracefully, without reporting a lost link to the replica.
-    Close(ConnectionId),
-    /// Send this rejection and close the connection.
-    Reject(ConnectionId, Reject),
-    /// Send the current configuration on this link, because the remote member does not have it.
-    SendJoinAccept(ConnectionId, JoinAccept),
-    /// Send this configuration on this link, so that a lagging member learns the addresses of the
-    /// others.
-    Introduce(ConnectionId, Configuration),
-    /// A node that the operator has invited with `member add` asks to join the cluster.
-    JoinRequest(JoinRequest),
-    /// This is the new list of keys that members have proven to hold, but that the configuration
-    /// lacks. The random secret is recorded with them if the configuration has none.
-    UnrecordedKeys(Vec<(Member, PublicKey)>, ClusterSecret),
-    /// A link (the verified connection to a member) was established or replaced. Carries the
-    /// member's boot number, its advertised address (empty unless verified), and the cluster
-    /// versions that it supports.
-    Up(Member, BootNumber, String, VersionRange),
-    /// The link to a member was lost.
-    Down(Member),
-    /// The process of a member whose link was lost is presumed to have exited.
-    Dead(Member),
-    /// Bootstrap a new cluster with this configuration.
-    Bootstrap(Configuration),
-    /// Exit with this message, because this node runs on a cloned or outdated data directory.
-    Exit(String),
-}
-
-/// The state machine that discovers and verifies the other nodes, and keeps one connection to each.
-///
-/// Each field is a component. A component's methods receive the components declared above it as
-/// arguments. `Peers` routes each event to the components in the right order: events from the
-/// replica in this file, and connection events in `handshake.rs` and `dialling.rs`.
-///
-/// # Invariants
-///
-/// These hold after every turn, whatever other nodes send, provided that the caller closes each
-/// connection whose hello was rejected. The components list further invariants. The simulator and
-/// the tests check them all; the programs do not.
-///
-/// * Once this node is a member, no verified connection names another cluster, and each has proven
-///   the key that the latest configuration records for its node, if there is one.
-/// * No claim or verified connection has this node's ID.
-/// * A claim is not a verified connection, and so cannot be a link.
-/// * Each claim has a dial number that no other claim has, so a confirmed dial verifies only one
-///   connection.
-#[derive(Debug)]
-pub struct Peers {
-    /// This node's identity and the membership in its log.
-    view: ClusterView,
-    /// The addresses of other nodes, and the dials to them.
-    book: AddressBook,
-    /// The check for whether this node runs on a clone of another node's data directory.
-    clone_check: CloneCheck,
-    /// See [`Peers::keep_following_despite_rollback`].
-    follows_despite_rollback: bool,
-    /// Whether this node may bootstrap a cluster.
-    discovery: Discovery,
-    /// The verified connections, and the link to each member.
-    links: LinkTable,
-    /// The unverified incoming connections. Each waits for a dial-back: this node connects to the
-    /// claimed sender and asks whether that sender opened the connection.
-    claims: LiteMap<ConnectionId, Claim>,
-    /// The keys in the last [`Effect::UnrecordedKeys`].
-    unrecorded_keys: Vec<(Member, PublicKey)>,
-    random: StdRng,
-    effects: Vec<Effect>,
-}
-
-impl Peers {
-    /// Creates the state machine from the `--peers` entries, the membership in the log, and the
-    /// stored high-water marks of other members. `seed` provides the randomness for jitter, dial
-    /// numbers and a new cluster's ID.
-    pub fn new(
-        identity: LocalIdentity,
-        heartbeat: Duration,
-        entries: Vec<PeerEntry>,
-        membership: MembershipView,
-        high_water_mark: &[(Member, HighWaterMark)],
-        seed: [u8; 32],
-    ) -> Self {
-        Self {
-            view: ClusterView::new(identity, membership, high_water_mark),
-            book: AddressBook::new(entries, heartbeat),
-            clone_check: CloneCheck::Clear,
-            follows_despite_rollback: false,
-            discovery: Discovery::new(),
-            links: LinkTable::default(),
-            claims: LiteMap::new(),
-            unrecorded_keys: Vec::new(),
-            random: StdRng::from_seed(seed),
-            effects: Vec::new(),
-        }
-    }
-
-    /// Dials every known address. If this node is the only voter, also starts checking that its
-    /// data directory was not cloned from a running node.
-    pub fn start(&mut self, now: Instant) {
-        self.clone_check.start(now, &self.view, &mut self.book);
-        for entry in self.book.entries() {
-            self.book.dial(now, entry, &mut self.effects);
-        }
-        // This also dials the members whose addresses are not in `--peers`.
-        self.place_members(now);
-        self.report_keys();
-        self.bootstrap_if_ready();
-    }
-
-    /// Makes this node keep its links while it has a leader, even if a member reports that the
-    /// local data directory was rolled back. The reason is that this leader may have acknowledged
-    /// writes since the rollback. The caller must then keep the reporting member away from the
-    /// cluster.
-    pub fn keep_following_despite_rollback(&mut self) {
-        self.follows_despite_rollback = true;
-    }
-
-    /// Takes the effects that were queued since the last call.
-    pub fn take_effects(&mut self) -> Vec<Effect> {
-        std::mem::take(&mut self.effects)
-    }
-}
-
-// Read-only queries.
-impl Peers {
-    /// Returns the heartbeat interval, which scales the pauses between dials.
-    pub fn heartbeat(&self) -> Duration {
-        self.book.heartbeat
-    }
-
-    /// Returns whether this node belongs to a cluster and has at least one log entry.
-    pub fn is_member(&self) -> bool {
-        self.view.is_member()
-    }
-
-    /// Returns the furthest progress that is known of each member.
-    pub fn high_water_marks(&self) -> Vec<(Member, HighWaterMark)> {
-        self.view.high_water_mark.clone().into_tuple_vec()
-    }
-
-    /// Returns the connection that is the link to `node`, if there is one.
-    pub fn link(&self, node: Member) -> Option<ConnectionId> {
-        self.links.link(node)
-    }
-
-    /// Returns the member at the remote end of `connection`, or `None` if the connection is not a
-    /// link.
-    pub fn node_behind(&self, connection: ConnectionId) -> Option<Member> {
-        self.links.node_behind(connection)
-    }
-
-    /// Returns whether `connection` is the link to a member of the latest configuration.
-    pub fn is_link_to_current_member(&self, connection: ConnectionId) -> bool {
-        self.node_behind(connection)
-            .is_some_and(|member| self.view.membership.current_record(member).is_some())
-    }
-
-    /// Returns the verified connections to other nodes, including those that are not links yet.
-    pub fn connections(&self) -> impl Iterator<Item = ConnectionId> {
-        self.links.connections()
-    }
-
-    /// Returns whether `connection` has completed its handshake and is verified.
-    pub fn is_handshaken(&self, connection: ConnectionId) -> bool {
-        self.links.get(connection).is_some()
-    }
-
-    /// Returns whether `connection` is waiting for a dial-back to verify it.
-    pub fn is_claim(&self, connection: ConnectionId) -> bool {
-        self.claims.contains_key(&connection)
-    }
-
-    /// Returns the `HOST:PORT` of an address book entry.
-    pub fn address(&self, entry: usize) -> &str {
-        self.book[entry].address()
-    }
-
-    /// Returns the name that logs and errors use for an address book entry: its address, and the
-    /// member that the log records there, if there is exactly one.
-    pub fn describe(&self, entry: usize) -> String {
-        match self.book[entry].noted() {
-            [id] => format!("node {} at {}", self.view.label(*id), self.address(entry)),
-            _ => self.address(entry).to_owned(),
-        }
-    }
-
-    /// Returns whether a `HOST:PORT` is in `--peers` or in the log.
-    pub fn is_address_of_cluster(&self, address: &str) -> bool {
-        self.book.iter().any(|dialler| dialler.address() == address && dialler.is_of_cluster())
-    }
-
-    /// Builds this node's current hello for `connection`.
-    pub fn hello(&self, connection: ConnectionId) -> PeerHello {
-        let dial = self.book.dial_on(connection).map_or(DialNumber::NONE, |dial| dial.number);
-        let met = if self.is_member() {
-            BTreeSet::new()
-        } else {
-            self.discovery.met(&self.view, &self.book)
-        };
-        self.view.hello(dial, met)
-    }
-
-    /// Returns whether this node's data directory may have been cloned from a running node. This
-    /// node must not become leader until that is ruled out.
-    pub fn may_be_clone(&mut self, now: Instant) -> bool {
-        self.clone_check.may_be_clone(now, &self.book)
-    }
-
-    /// Returns whether failed dials are expected: before this node has a cluster, and while it
-    /// checks whether it is a clone.
-    pub fn expects_failed_dials(&self) -> bool {
-        !self.is_member() || self.clone_check.is_in_doubt()
-    }
-}
-
-// Events from the replica.
-impl Peers {
-    /// Applies a new membership from the log. From now on, it decides which nodes may connect and
-    /// at which addresses they are dialled.
-    pub fn set_membership(&mut self, now: Instant, membership: MembershipView) {
-        let previous = self.view.replace_membership(membership);
-        let expected = self.place_members(now);
-        if !self.is_member() {
-            // The configuration sent to this joining node may list nodes that are already connected
-            // but were not trusted until now.
-            let nodes: BTreeSet<Member> = self.links.hellos().map(PeerHello::member).collect();
-            for node in nodes {
-                self.choose_link(node);
-            }
-            return;
-        }
-        // The log had no member at these addresses before, so their next dial may be a long time
-        // away. Dial them now.
-        for entry in expected {
-            self.on_dial_timer(now, entry);
-        }
-        let has_joined = previous.join_record.is_none();
-        if has_joined {
-            for dialler in &mut self.book.diallers {
-                dialler.on_bootstrapped();
-            }
-        }
-        self.recheck_connections(&previous);
-        if has_joined {
-            self.send_hellos();
-        }
-        if previous.since != self.view.membership.since {
-            self.links.resend_configuration(|_| true);
-        }
-        if previous.configurations.last() != self.view.membership.configurations.last() {
-            for (node, _) in self.links.by_member().clone() {
-                self.introduce(node);
-            }
-        }
-        self.check_new_addresses(now);
-        self.send_join_accepts();
-        self.report_keys();
-    }
-
-    /// Sets the index of the last log entry on disk, which this node reports in its hello.
-    pub fn set_last_index(&mut self, last_index: LogIndex) {
-        self.view.identity.last_index = last_index;
-    }
-
-    /// Sets the highest log index that this node knows to be committed.
-    pub fn set_committed(&mut self, committed: LogIndex) {
-        self.view.membership.committed = committed;
-    }
-
-    /// Sets whether this node knows of a leader. After losing the leader, searches for unresponsive
-    /// members at other addresses.
-    pub fn set_has_leader(&mut self, now: Instant, has_leader: bool) {
-        if std::mem::replace(&mut self.view.has_leader, has_leader) == has_leader {
-            return;
-        }
-        self.place_introduced(now);
-        if !has_leader {
-            let unresponsive =
-                self.book.iter().filter(|dialler| dialler.seen == ProbeResult::NoResponse);
-            let ids: Vec<NodeId> = unresponsive.flat_map(Dialler::noted).copied().collect();
-            for id in ids {
-                self.look_elsewhere(now, id);
-            }
-        }
-    }
-
-    /// Raises the highest boot number and log index observed for a member. Drops the link to the
-    /// member if its hello is now behind those values, which proves that its data directory was
-    /// rolled back.
-    pub fn on_high_water_mark(&mut self, node: Member, high_water_mark: HighWaterMark) {
-        self.view.raise_high_water_mark(node, high_water_mark);
-        if let Some((connection, hello)) = self.links.link_with_hello(node)
-            && let Err(rejection) = self.view.check_no_rollback(hello)
-        {
-            self.drop_link(connection, node, rejection);
-        }
-    }
-
-    /// Adds the members' addresses to the address book. Returns the existing entries that have just
-    /// been assigned a member and are waiting to be dialled.
-    fn place_members(&mut self, now: Instant) -> Vec<usize> {
-        self.view.set_introduced(self.links.introductions());
-        let expected = self.book.place_members(now, &self.view, &mut self.effects);
-        // An incoming connection may have arrived before its node's address was known, and can be
-        // verified now.
-        for entry in self.book.entries() {
-            self.request_dial_back(now, entry);
-        }
-        expected
-    }
-
-    /// Checks every verified connection against the current membership, and rejects those whose
-    /// node does not belong to the cluster. Chooses a link among the rest.
-    fn recheck_connections(&mut self, previous: &MembershipView) {
-        for connection in self.connections().collect::<Vec<_>>() {
-            // An earlier iteration may have closed this connection as a duplicate.
-            let Some(handshaken) = self.links.get(connection) else { continue };
-            let node = handshaken.member();
-            match link_rules::may_stay(&self.view, &self.book, previous, &handshaken.hello) {
-                Ok(()) => self.choose_link(node),
-                Err(rejection) => self.drop_link(connection, node, rejection),
-            }
-        }
-    }
-}
-
-// Keys and introductions.
-impl Peers {
-    /// Handles the latest configuration of the member whose link is `connection`.
-    pub fn on_introduction(
-        &mut self,
-        now: Instant,
-        connection: ConnectionId,
-        configuration: Configuration,
-    ) {
-        self.links.set_introduction(connection, configuration);
-        self.place_introduced(now);
-    }
-
-    /// Updates the address book after a change to the introduced members, and dials the new
-    /// addresses.
-    fn place_introduced(&mut self, now: Instant) {
-        for entry in self.place_members(now) {
-            self.on_dial_timer(now, entry);
-        }
-    }
-
-    /// Sends the latest configuration to `node`, whose log may lack members that it needs to reach.
-    /// A `JoinAccept` is not enough, because it carries only the committed configuration. After a
-    /// restart, this node does not know what is committed until an election, which may need the
-    /// vote of `node`.
-    fn introduce(&mut self, node: Member) {
-        let membership = &self.view.membership;
-        // The configuration in entry 1 need not be sent, because it is the same in every log of a
-        // cluster.
-        if membership.configured_at() > LogIndex(1)
-            && let Some(latest) = membership.configurations.last()
-            && let Some(link) = self.links.link(node)
-        {
-            self.effects.push(Effect::Introduce(link, latest.clone()));
-        }
-    }
-
-    /// Reports the keys of this node and of its linked members that the configuration lacks, so
-    /// that a leader can record them. A linked member without a recorded key was verified by its
-    /// address.
-    fn report_keys(&mut self) {
-        let linked = self.links.links().filter_map(|link| Some((link.member(), link.hello.key?)));
-        let mut keys: Vec<_> =
-            linked.chain([(self.view.local_member(), self.view.identity.key.public())]).collect();
-        keys.retain(|(member, key)| self.view.membership.lacks_key(*member, *key));
-        if keys != self.unrecorded_keys {
-            self.unrecorded_keys.clone_from(&keys);
-            self.effects.push(Effect::UnrecordedKeys(keys, ClusterSecret(self.random.random())));
-        }
-    }
-}
-
-// Bootstrap and joining.
-impl Peers {
-    /// Forbids this node to bootstrap, alone or with others (`--join`).
-    pub fn forbid_bootstrap(&mut self) {
-        self.discovery.forbid_bootstrap();
-    }
-
-    /// Makes each message that advises replacing a member end with the commands from `advice`.
-    pub fn set_replacement_advice(&mut self, advice: ReplacementAdvice) {
-        self.view.replacement_advice = Some(advice);
-    }
-
-    /// Sets the id of the cluster that this node may bootstrap. The caller must have ruled out that
-    /// the cluster exists already. The node then neither waits for a dial from an existing cluster,
-    /// nor lets such a dial prevent the bootstrap.
-    pub fn plan_bootstrap(&mut self, cluster: ClusterId) {
-        self.discovery.cluster = Some(cluster);
-        while self.discovery.advance_delay() {}
-    }
-
-    /// Advances the countdown that delays a bootstrap, and bootstraps if this node is then ready.
-    /// Call this once every `MAX_PAUSE` (the longest pause between dials).
-    pub fn on_redial_pause_elapsed(&mut self) {
-        if self.discovery.advance_delay() {
-            self.announce();
-            self.bootstrap_if_ready();
-        }
-    }
-
-    /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap
-    /// one.
-    pub fn waiting(&self) -> Option<WaitReason> {
-        self.discovery.waiting(&self.view, &self.book)
-    }
-
-    /// Returns the message for `reason`, with any commands that it calls for.
-    fn describe_wait(&self, reason: &WaitReason) -> String {
-        match reason {
-            WaitReason::Veto(Veto::Dialled(..)) => {
-                format!("{reason}{}", self.view.how_to_replace(self.view.local_id()))
-            }
-            _ => reason.to_string(),
-        }
-    }
-
-    /// Returns whether a connected node still reports that it has no cluster, although this node
-    /// has one.
-    pub fn has_unnotified_member(&self) -> bool {
-        self.is_member() && self.links.hellos().any(|hello| hello.cluster.is_none())
-    }
-
-    /// Sends the configuration again to connected members that have no cluster yet. They may have
-    /// dropped it the first time, because they did not trust this node yet.
-    pub fn resend_join_accepts(&mut self) {
-        self.links.resend_configuration(|hello| hello.cluster.is_none());
-        self.send_join_accepts();
-    }
-
-    fn send_join_accepts(&mut self) {
-        self.links.send_join_accepts(&self.view.membership, &mut self.effects);
-    }
-
-    /// Sends a new hello on every verified connection if the set of nodes that this node has
-    /// reached has changed.
-    fn announce(&mut self) {
-        if self.discovery.take_announcement(&self.view, &self.book) {
-            self.send_hellos();
-        }
-    }
-
-    fn send_hellos(&mut self) {
-        self.effects.extend(self.links.connections().map(Effect::Hello));
-    }
-
-    fn bootstrap_if_ready(&mut self) {
-        let configuration = self.discovery.try_bootstrap(&self.view, &self.book, &mut self.random);
-        self.effects.extend(configuration.map(Effect::Bootstrap));
-    }
-}
-
-impl Peers {
-    /// Asserts the invariants that are listed on the struct.
-    pub(super) fn check_invariants(&self) {
-        self.view.check_invariants();
-        self.book.check_invariants(&self.view);
-        self.links.check_invariants();
-        if let Some(ours) = self.view.membership.join_record {
-            for hello in self.links.hellos() {
-                let node = hello.member();
-                let is_foreign = hello.cluster.is_some_and(|cluster| cluster != ours.cluster);
-                assert!(!is_foreign, "node {node} is verified, but is in another cluster");
-                let key = self.view.membership.current_record(node).and_then(|record| record.key);
-                assert!(key.is_none() || hello.key == key, "node {node} has not proven its key");
-            }
-        }
-        for hello in self.links.hellos().chain(self.claimants()) {
-            assert_ne!(hello.node, self.view.local_id(), "a peer has this node's id");
-        }
-        let mut dials = vec![DialNumber::NONE];
-        for (connection, Claim { hello, .. }) in &self.claims {
-            assert!(!self.is_handshaken(*connection), "a claim counts as verified");
-            assert!(!dials.contains(&hello.dial), "a claim's dial number is missing or reused");
-            dials.push(hello.dial);
-        }
-    }
-}
-
+pub use self::addresses::{PeerEntry, warn_of_list};
 #[cfg(test)]
-#[path = "coordinator/tests.rs"]
-pub(super) mod tests;
+pub(super) use self::coordinator::tests;
+pub use self::coordinator::{Guest, Peers};
+pub(super) use self::driver::PeerDriver;
+pub use self::effect::Effect;
+pub(crate) use self::identity::addresses_except;
+pub use self::identity::{LocalIdentity, MembershipView, NodeKey, ReplacementAdvice, SurveySigner};

@@ -9,8 +9,8 @@ use kvstore_tls::Role;
 use super::config::ServerConfig;
 use super::error::StartError;
 use super::loading::LoadingResponder;
+use crate::server::conn::Encryption;
 use crate::server::conn::Limits;
-use crate::server::encryption::Encryption;
 
 /// The node's bound ports (the main port and the optional `--http` port) and the TLS settings for
 /// them.

@@ -26,8 +26,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 
 use super::config::ServerConfig;
+use crate::server::conn::Encryption;
 use crate::server::conn::{HANDSHAKE_TIMEOUT, ListenerRole};
-use crate::server::encryption::Encryption;
 use crate::server::handle::NodeHandle;
 use crate::server::http::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin, yes_or_no};
 

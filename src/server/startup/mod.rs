@@ -17,5 +17,4 @@ mod user_flags;
 pub use self::error::{RunError, StartError};
 pub use self::listen_address::{Ports, take_ports};
 pub use self::process::prepare_process;
-pub(super) use self::restored::lead_over_clock;
-pub use self::restored::{revision_at, write_restored};
+pub use self::restored::write_restored;

@@ -60,9 +60,9 @@ const LAYERS: &[(&str, &str)] = &[
     ("kvstore_core::time", ""),
     ("kvstore_core::types", "kvstore_core::time"),
     ("kvstore_core::worker", ""),
+    ("kvstore_core::queue", ""),
     ("kvstore_core::timer_wheel", "kvstore_core::time kvstore_core::types"),
     ("kvstore_core::wire", "kvstore_core::time kvstore_core::types"),
-    ("kvstore_core::queue", ""),
     ("kvstore_core::raft", "kvstore_core::wire kvstore_core::time kvstore_core::types"),
     ("kvstore_tls", "kvstore_core::types"),
     (
@@ -139,7 +139,7 @@ const IO: &[(&str, &str)] = &[
     (
         "mio",
         "crates/net/ server/mod.rs server/startup/ client/src/driver/ \
-         client/src/shared/polling.rs client/src/nonblocking.rs server/housekeeping.rs",
+         client/src/shared/polling.rs client/src/nonblocking.rs server/housekeeping/",
     ),
     ("socket2", "local-cluster/ net/src/tcp.rs"),
     ("rustls", "crates/tls/"),
@@ -427,6 +427,39 @@ fn sibling_modules_have_no_import_cycles() {
     }
     let found = cycles(&imports(&files));
     assert!(found.is_empty(), "these imports form a cycle between modules: {found:#?}");
+}
+
+/// The order comes from the table in `peers/mod.rs`, so that the table cannot become outdated.
+#[test]
+fn folders_of_peers_import_only_downwards_and_leave_io_to_the_driver() {
+    const PEERS: &str = "kvstore::server::peers";
+    let files = sources(Path::new("src/server/peers"));
+    let (_, overview) = files.iter().find(|(file, _)| module_of(file) == PEERS).expect("mod.rs");
+    let rows = overview.lines().filter_map(|line| line.strip_prefix("//! | `")?.split_once('`'));
+    let order =
+        Vec::from_iter(rows.map(|(name, _)| name.trim_end_matches('/').trim_end_matches(".rs")));
+    let row_of = |path: &str| {
+        let row = order.iter().position(|name| is_within(path, &format!("{PEERS}::{name}")));
+        row.unwrap_or_else(|| panic!("{path} is in no folder of the table in peers/mod.rs"))
+    };
+    for Import { file, target } in imports(&files) {
+        let module = module_of(&file);
+        // A path to an enclosing module is a visibility, as in `pub(in crate::server)`.
+        if module == PEERS || is_within(&module, &target) {
+            continue;
+        }
+        let row = row_of(&module);
+        if is_within(&target, PEERS) {
+            assert!(row <= row_of(&target), "{file} uses {target}, which is above it");
+        } else if order[row] != "driver" {
+            let is_io =
+                ["kvstore", "kvstore_net", "kvstore_tls"].iter().any(|it| is_within(&target, it));
+            assert!(
+                !is_io || target == "kvstore_net::ConnectionId",
+                "{file} uses {target}: move the code to driver/"
+            );
+        }
+    }
 }
 
 #[test]

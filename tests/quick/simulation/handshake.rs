@@ -41,7 +41,7 @@ impl Hello {
         self.cluster.is_some()
     }
 
-    /// Decides whether to link, as the server does in `server/peers/link_rules.rs`. `listed` holds
+    /// Decides whether to link, as the server does in `peers/trust/hello_checks.rs`. `listed` holds
     /// the nodes in `--peers`.
     pub(crate) fn judge(&self, local: &MembershipView, listed: &[usize]) -> Verdict {
         let has = |all: &Configuration| all.member(self.member.id) == Some(self.member);

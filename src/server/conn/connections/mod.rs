@@ -26,7 +26,7 @@ pub(crate) use self::lifecycle::HANDSHAKE_TIMEOUT;
 use super::connection::{CloseCause, ConnectionKind, ConnectionSlot, PROGRESS_BYTES, Priority};
 use super::connection_limits::{ConnectionLimits, Limits};
 use super::listener::ListenerRole;
-use crate::server::encryption::Encryption;
+use crate::server::conn::Encryption;
 use crate::server::metrics::HandshakeCounts;
 
 /// The size of the read buffer. All connections share it, so that an idle connection needs no

@@ -8,8 +8,8 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::hello::DialNumber;
 
-use super::addresses::{Addresses, ProbeResult};
 use super::dialler::MAX_PAUSE;
+use super::dns::{Addresses, ProbeResult};
 
 #[derive(Debug, Default)]
 enum DialBackState {
@@ -28,7 +28,7 @@ enum DialBackState {
 /// few start per heartbeat interval. There is no backoff between dial-backs. With backoff, an
 /// attacker could send forged hellos to delay the verification of the real node.
 #[derive(Debug, Default)]
-pub(super) struct DialBackQueue {
+pub(crate) struct DialBackQueue {
     state: DialBackState,
     not_before: Instant,
     /// The socket addresses tried for the connections that now await verification. The host name's
@@ -45,7 +45,7 @@ pub(super) struct DialBackQueue {
     found: (ProbeResult, Instant),
     /// A node that is invited to join and advertises this address. It is cleared once a dial-back
     /// shows whether the node is reachable there.
-    pub(super) invited: Option<Member>,
+    pub(crate) invited: Option<Member>,
 }
 
 impl DialBackQueue {
@@ -54,17 +54,17 @@ impl DialBackQueue {
         !matches!(self.state, DialBackState::Idle)
     }
 
-    pub(super) fn has_more_to_try(&self) -> bool {
+    pub(crate) fn has_more_to_try(&self) -> bool {
         self.has_more_to_try
     }
 
     /// Returns the address of the latest dial-back.
-    pub(super) fn last_tried(&self) -> Option<SocketAddr> {
+    pub(crate) fn last_tried(&self) -> Option<SocketAddr> {
         self.tried.last().copied()
     }
 
     /// Returns what the last dial-back found, unless that is older than `since`.
-    pub(super) fn found_since(&self, since: Instant) -> Option<ProbeResult> {
+    pub(crate) fn found_since(&self, since: Instant) -> Option<ProbeResult> {
         let (seen, as_of) = self.found;
         (as_of >= since).then_some(seen)
     }
@@ -72,7 +72,7 @@ impl DialBackQueue {
     /// Returns whether `member`, which has just responded to a dial-back, is the node invited to
     /// join. If not, the search for the invited node continues at the host name's remaining
     /// addresses.
-    pub(super) fn take_invited(&mut self, member: Member, addresses: &Addresses) -> bool {
+    pub(crate) fn take_invited(&mut self, member: Member, addresses: &Addresses) -> bool {
         let is_last = addresses.next(&self.tried).is_none();
         self.invited.take_if(|invited| *invited == member || is_last) == Some(member)
     }
@@ -113,7 +113,7 @@ impl DialBackQueue {
 
     /// Handles the expiry of the delay that [`Self::begin`] returned. Returns whether a dial-back
     /// was waiting and should now be requested again.
-    pub(super) fn on_timer(&mut self) -> bool {
+    pub(crate) fn on_timer(&mut self) -> bool {
         let was_waiting = matches!(self.state, DialBackState::Waiting);
         if was_waiting {
             self.state = DialBackState::Idle;
@@ -123,7 +123,7 @@ impl DialBackQueue {
 
     /// Picks the address to connect to, starting over once all have been tried. Panics if none is
     /// known.
-    pub(super) fn next_address(&mut self, addresses: &Addresses) -> SocketAddr {
+    pub(crate) fn next_address(&mut self, addresses: &Addresses) -> SocketAddr {
         let next = addresses.next(&self.tried).or_else(|| {
             self.tried.clear();
             addresses.next(&[])
@@ -134,13 +134,13 @@ impl DialBackQueue {
     }
 
     /// Records which dials the dial-back asks about.
-    pub(super) fn on_sent(&mut self, dials: Vec<DialNumber>) {
+    pub(crate) fn on_sent(&mut self, dials: Vec<DialNumber>) {
         self.state = DialBackState::Asking(dials);
     }
 
     /// Records that `member` has responded to the dial-back. Returns the dial numbers that it was
     /// asked about, or `None` if no dial-back was awaiting a response.
-    pub(super) fn on_response(&mut self, member: Member) -> Option<Vec<DialNumber>> {
+    pub(crate) fn on_response(&mut self, member: Member) -> Option<Vec<DialNumber>> {
         let DialBackState::Asking(asked) =
             std::mem::replace(&mut self.state, DialBackState::Answered)
         else {
@@ -152,7 +152,7 @@ impl DialBackQueue {
 
     /// Finishes the current dial-back. If no address responded and none is left to try, returns
     /// `ConnectionRefused` or `NoResponse`. Otherwise returns `None`.
-    pub(super) fn on_ended(
+    pub(crate) fn on_ended(
         &mut self,
         is_refused: bool,
         addresses: &Addresses,
@@ -171,7 +171,7 @@ impl DialBackQueue {
 
     /// Makes the next dial-back start at the host name's first address again. Does nothing while a
     /// dial-back is in flight or scheduled.
-    pub(super) fn rewind(&mut self) {
+    pub(crate) fn rewind(&mut self) {
         if !self.is_busy() {
             self.tried.clear();
         }

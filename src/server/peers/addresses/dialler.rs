@@ -23,14 +23,14 @@ use kvstore_protocol::hello::{DialBack, DialNumber, PeerHello};
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::PeerEntry;
-use super::addresses::{Addresses, ProbeResult};
-use super::dial_back::DialBackQueue;
+use super::dial_back_queue::DialBackQueue;
+use super::dns::{Addresses, ProbeResult};
+use super::peers_flag::PeerEntry;
 
 /// The longest pause between dials, regardless of the heartbeat interval. A node with an empty data
 /// directory waits a multiple of this pause before it bootstraps, so a longer pause would delay the
 /// first leader of every new cluster.
-pub(super) const MAX_PAUSE: Duration = Duration::from_millis(80);
+pub(crate) const MAX_PAUSE: Duration = Duration::from_millis(80);
 /// How many times an inconclusive redial (accepted, then closed) is repeated without a pause.
 const IMMEDIATE_REDIALS: u32 = 5;
 /// The pause between inconclusive redials once the immediate retries are used up.
@@ -38,7 +38,7 @@ const UNDECIDED_PAUSE: Duration = Duration::from_millis(5);
 
 /// Returns the first pause between dials, which doubles after each failure. It scales with the
 /// heartbeat interval, so that a broken link is restored well within any election timeout.
-pub(super) fn min_pause(heartbeat: Duration) -> Duration {
+pub(crate) fn min_pause(heartbeat: Duration) -> Duration {
     heartbeat / 3
 }
 
@@ -69,7 +69,7 @@ enum DialState {
 
 /// An outgoing connection that is being established or is still open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Dial {
+pub(crate) struct Dial {
     /// The connection that the dial opened.
     pub connection: ConnectionId,
     /// The socket address that was dialled.
@@ -87,30 +87,30 @@ pub(super) struct Dial {
 
 /// One address book entry: an address, the node found there, and the state of the dials to it.
 #[derive(Debug)]
-pub(super) struct Dialler {
+pub(crate) struct Dialler {
     /// The entry's address, and the node that is expected there.
     entry: PeerEntry,
     /// Whether the address is in `--peers`.
-    pub(super) is_listed: bool,
+    pub(crate) is_listed: bool,
     /// The members that the log records at this address. There can be several while the address
     /// passes from one member to another.
     noted: Vec<NodeId>,
     /// The socket addresses that the entry resolves to.
-    pub(super) addresses: Addresses,
+    pub(crate) addresses: Addresses,
 
     /// The node that last responded at this address.
     node: Option<Member>,
     /// Whether the latest link to `node` went through another entry. If so, a refused connection
     /// here does not prove that `node` has exited.
-    pub(super) is_linked_elsewhere: bool,
+    pub(crate) is_linked_elsewhere: bool,
     /// The result of the latest dial or dial-back.
-    pub(super) seen: ProbeResult,
+    pub(crate) seen: ProbeResult,
     /// The hello in which the remote node reported its bootstrap state, in response to a dial. It
     /// is kept only while that node is connected and this node has no cluster.
-    pub(super) report: Option<PeerHello>,
+    pub(crate) report: Option<PeerHello>,
     /// Why connecting to this address failed, such as a rejection or a DNS error. `None` if no
     /// specific cause is known.
-    pub(super) last_error: Option<DialError>,
+    pub(crate) last_error: Option<DialError>,
 
     state: DialState,
     /// The current outgoing connection to this address. It is kept after the handshake, for as long
@@ -122,12 +122,12 @@ pub(super) struct Dialler {
     undecided: Option<Undecided>,
 
     /// The state of the dial-backs to this address, which verify incoming connections.
-    pub(super) dial_back_queue: DialBackQueue,
+    pub(crate) dial_back_queue: DialBackQueue,
 }
 
 /// Why no link can be established through an address book entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum DialError {
+pub(crate) enum DialError {
     /// One side rejected the other. Holds the log line and the socket address that was dialled.
     Rejected(String, Option<SocketAddr>),
     /// The given node responded, but it advertises the given address, which is another entry in
@@ -152,7 +152,7 @@ struct Undecided {
 impl Dialler {
     /// Creates an entry from `--peers`. It starts in the waiting state, so the caller must dial it
     /// or set its timer.
-    pub(super) fn new(entry: PeerEntry) -> Self {
+    pub(crate) fn new(entry: PeerEntry) -> Self {
         Self {
             addresses: Addresses::of(&entry.address),
             entry,
@@ -179,32 +179,32 @@ impl Dialler {
     }
 
     /// Returns the entry's `HOST:PORT`.
-    pub(super) fn address(&self) -> &str {
+    pub(crate) fn address(&self) -> &str {
         &self.entry.address
     }
 
     /// Returns the node that must respond at this address, if one is specified.
-    pub(super) fn expected(&self) -> Option<NodeId> {
+    pub(crate) fn expected(&self) -> Option<NodeId> {
         self.entry.node
     }
 
-    pub(super) fn noted(&self) -> &[NodeId] {
+    pub(crate) fn noted(&self) -> &[NodeId] {
         &self.noted
     }
 
     /// Returns whether the log records member `id` at this address.
-    pub(super) fn is_noted(&self, id: NodeId) -> bool {
+    pub(crate) fn is_noted(&self, id: NodeId) -> bool {
         self.noted.contains(&id)
     }
 
     /// Returns whether the log records any member at this address.
-    pub(super) fn has_logged_member(&self) -> bool {
+    pub(crate) fn has_logged_member(&self) -> bool {
         !self.noted.is_empty()
     }
 
     /// Returns whether the address is in `--peers` or in the log, rather than known only from a
     /// hello.
-    pub(super) fn is_of_cluster(&self) -> bool {
+    pub(crate) fn is_of_cluster(&self) -> bool {
         self.is_listed || self.has_logged_member()
     }
 
@@ -226,7 +226,7 @@ impl Dialler {
 
     /// Stores the result of a DNS lookup. Returns whether it contains a new address, which is worth
     /// dialling.
-    pub(super) fn on_looked_up(&mut self, found: Result<Vec<SocketAddr>, String>) -> bool {
+    pub(crate) fn on_looked_up(&mut self, found: Result<Vec<SocketAddr>, String>) -> bool {
         let has_new = self.addresses.on_looked_up(found.clone().unwrap_or_default());
         if self.addresses.is_known() {
             self.last_error.take_if(|error| has_new || matches!(error, DialError::NoAddress(_)));
@@ -242,13 +242,13 @@ impl Dialler {
 
 // Tracking which node responds at this entry's address.
 impl Dialler {
-    pub(super) fn node(&self) -> Option<Member> {
+    pub(crate) fn node(&self) -> Option<Member> {
         self.node
     }
 
     /// Returns the node that last responded at the socket address of the current dial. Returns
     /// `None` if the name now resolves to a different address.
-    pub(super) fn found(&self) -> Option<Member> {
+    pub(crate) fn found(&self) -> Option<Member> {
         if self.dial.map(|dial| dial.address) == self.addresses.answered() {
             self.node
         } else {
@@ -258,7 +258,7 @@ impl Dialler {
 
     /// Records that a member responded at this address, although the log has another address for
     /// it. The address in the log takes priority, so the caller rejects this connection.
-    pub(super) fn on_member_at_other_address(&mut self, node: Member) {
+    pub(crate) fn on_member_at_other_address(&mut self, node: Member) {
         self.node = Some(node);
         self.is_linked_elsewhere = true;
         if let Some(dial) = self.dial {
@@ -272,7 +272,7 @@ impl Dialler {
     /// Connections that claim to be from the earlier node are then still verified here. `node`
     /// replaces the earlier node only if both have the same ID, or if `node` now advertises this
     /// address (`is_new`).
-    pub(super) fn on_confirmation(&mut self, node: Member, address: SocketAddr, is_new: bool) {
+    pub(crate) fn on_confirmation(&mut self, node: Member, address: SocketAddr, is_new: bool) {
         let is_successor = self.node.is_some_and(|before| before.id == node.id);
         if is_new
             || self.node.is_none()
@@ -298,7 +298,7 @@ impl Dialler {
 
     /// Discards the remote node's bootstrap report now that this node has a cluster. Marks the
     /// current dial as outdated, because the hello sent on it may name no cluster.
-    pub(super) fn on_bootstrapped(&mut self) {
+    pub(crate) fn on_bootstrapped(&mut self) {
         self.report = None;
         if let Some(dial) = &mut self.dial {
             dial.is_outdated = true;
@@ -307,13 +307,13 @@ impl Dialler {
 
     /// Returns whether the last dial ended in a rejection by either side, and the node has not
     /// connected since.
-    pub(super) fn is_rejected(&self) -> bool {
+    pub(crate) fn is_rejected(&self) -> bool {
         matches!(self.last_error, Some(DialError::Rejected(..))) && self.state != DialState::Resting
     }
 
     /// Stores `line` as the reason why the current dial was rejected. A known ID mismatch in
     /// `--peers` is more specific, so it is not overwritten.
-    pub(super) fn on_rejected(&mut self, line: String) {
+    pub(crate) fn on_rejected(&mut self, line: String) {
         if let Some(dial) = self.dial {
             self.addresses.on_rejected(dial.address);
         }
@@ -326,7 +326,7 @@ impl Dialler {
     /// dial reached. Either that node has the wrong ID, or another entry already lists it
     /// (`is_sender_listed`). The mistake is recorded here because the rejection that follows does
     /// not name it.
-    pub(super) fn note_misled_dial(&mut self, dial_back: &DialBack, is_sender_listed: bool) {
+    pub(crate) fn note_misled_dial(&mut self, dial_back: &DialBack, is_sender_listed: bool) {
         if !self.dial.is_some_and(|dial| dial_back.dials.contains(&dial.number)) {
             return;
         }
@@ -340,23 +340,23 @@ impl Dialler {
 
 // Dials, and the pauses between them.
 impl Dialler {
-    pub(super) fn dial(&self) -> Option<Dial> {
+    pub(crate) fn dial(&self) -> Option<Dial> {
         self.dial
     }
 
     /// Returns whether this entry's address leads back to this node.
-    pub(super) fn is_local(&self) -> bool {
+    pub(crate) fn is_local(&self) -> bool {
         self.state == DialState::Local
     }
 
     /// Returns whether the entry is waiting for its next dial.
-    pub(super) fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         self.state == DialState::Waiting
     }
 
     /// Returns whether this entry is waiting for a dial and is in `--peers` but not in the log. A
     /// member that has moved may be found at such an entry.
-    pub(super) fn is_waiting_fallback(&self) -> bool {
+    pub(crate) fn is_waiting_fallback(&self) -> bool {
         self.is_listed && !self.has_logged_member() && self.is_waiting()
     }
 
@@ -364,13 +364,13 @@ impl Dialler {
     ///
     /// # Panics
     /// Panics if the entry has no known address.
-    pub(super) fn next_address(&self) -> SocketAddr {
+    pub(crate) fn next_address(&self) -> SocketAddr {
         let next = self.addresses.next(&self.tried).or(self.addresses.next(&[]));
         next.expect("an entry is dialled only once it has an address")
     }
 
     /// Records that a dial has started.
-    pub(super) fn on_dial(&mut self, dial: Dial) {
+    pub(crate) fn on_dial(&mut self, dial: Dial) {
         self.tried.push(dial.address);
         self.dial = Some(dial);
         self.state = DialState::Dialling;
@@ -378,7 +378,7 @@ impl Dialler {
 
     /// Records that this node has dialled itself, if `number` is the number of this entry's current
     /// dial.
-    pub(super) fn on_loopback(&mut self, number: DialNumber) {
+    pub(crate) fn on_loopback(&mut self, number: DialNumber) {
         if let Some(dial) = &mut self.dial
             && dial.number == number
         {
@@ -387,12 +387,12 @@ impl Dialler {
     }
 
     /// Records that this entry's address leads back to this node.
-    pub(super) fn on_reached_self(&mut self) {
+    pub(crate) fn on_reached_self(&mut self) {
         self.state = DialState::Local;
     }
 
     /// Records a successful handshake with `node`, and clears the errors of earlier dials.
-    pub(super) fn on_handshake(&mut self, node: Member) {
+    pub(crate) fn on_handshake(&mut self, node: Member) {
         self.node = Some(node);
         self.is_linked_elsewhere = false;
         if let Some(dial) = self.dial {
@@ -406,7 +406,7 @@ impl Dialler {
 
     /// Records that the dial or its handshake failed, and returns the pause before the next dial.
     /// The pause is zero if the entry has an untried address.
-    pub(super) fn on_failure(
+    pub(crate) fn on_failure(
         &mut self,
         now: Instant,
         failure: DialFailure,
@@ -445,13 +445,13 @@ impl Dialler {
     }
 
     /// Forgets this entry's dial if it opened `connection`.
-    pub(super) fn end_dial(&mut self, connection: ConnectionId) {
+    pub(crate) fn end_dial(&mut self, connection: ConnectionId) {
         self.dial.take_if(|dial| dial.connection == connection);
     }
 
     /// Stops dialling, because the node at this address is already connected, whichever side
     /// dialled.
-    pub(super) fn rest(&mut self) {
+    pub(crate) fn rest(&mut self) {
         if matches!(self.state, DialState::Waiting | DialState::Dialling) {
             self.state = DialState::Resting;
         }
@@ -472,7 +472,7 @@ impl Dialler {
     ///
     /// `settled` is whether the link lasted long enough to reset the backoff. If the result is
     /// `false` and the entry is waiting, the caller must set a timer with [`Dialler::next_pause`].
-    pub(super) fn on_link_lost(&mut self, settled: bool) -> bool {
+    pub(crate) fn on_link_lost(&mut self, settled: bool) -> bool {
         self.report = None;
         self.tried.clear();
         self.undecided = Some(Undecided { attempts: 0, until: None });

@@ -18,7 +18,7 @@ const MAX_ADDRESSES: usize = 16;
 
 /// The result of the latest dial or dial-back to an address book entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum ProbeResult {
+pub(crate) enum ProbeResult {
     /// No dial or dial-back has produced a result yet.
     #[default]
     Unknown,
@@ -34,7 +34,7 @@ pub(super) enum ProbeResult {
 ///
 /// Invariants: `known` has at most [`MAX_ADDRESSES`] addresses, and contains `answered`.
 #[derive(Debug)]
-pub(super) struct Addresses {
+pub(crate) struct Addresses {
     /// The addresses in the resolver's order. A failed lookup never clears them.
     known: Vec<SocketAddr>,
     /// The address at which the node last responded, if it is still in `known`.
@@ -60,17 +60,17 @@ struct LookUp {
 impl Addresses {
     /// Creates the address list for a `HOST:PORT`. For a host name, it is empty until the first
     /// lookup succeeds.
-    pub(super) fn of(entry: &str) -> Self {
+    pub(crate) fn of(entry: &str) -> Self {
         let known: Vec<SocketAddr> = entry.parse().into_iter().collect();
         let look_up = known.is_empty().then(LookUp::default);
         Self { known, answered: None, rejected: None, look_up }
     }
 
-    pub(super) fn is_name(&self) -> bool {
+    pub(crate) fn is_name(&self) -> bool {
         self.look_up.is_some()
     }
 
-    pub(super) fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         !self.known.is_empty()
     }
 
@@ -80,7 +80,7 @@ impl Addresses {
     }
 
     /// Returns whether a DNS lookup is in flight.
-    pub(super) fn is_looked_up(&self) -> bool {
+    pub(crate) fn is_looked_up(&self) -> bool {
         self.look_up.as_ref().is_some_and(|look_up| look_up.is_in_flight)
     }
 
@@ -98,7 +98,7 @@ impl Addresses {
 
     /// Stores the result of a DNS lookup, which is empty if the lookup failed. Returns whether it
     /// contains a new address.
-    pub(super) fn on_looked_up(&mut self, mut found: Vec<SocketAddr>) -> bool {
+    pub(crate) fn on_looked_up(&mut self, mut found: Vec<SocketAddr>) -> bool {
         if let Some(look_up) = &mut self.look_up {
             look_up.is_in_flight = false;
             if !found.is_empty() {
@@ -123,19 +123,19 @@ impl Addresses {
     }
 
     /// Records that a dial to `address` ended in a rejection by either side.
-    pub(super) fn on_rejected(&mut self, address: SocketAddr) {
+    pub(crate) fn on_rejected(&mut self, address: SocketAddr) {
         self.rejected = Some(address);
     }
 
     /// Returns the address at which the node last responded, unless the name no longer resolves to
     /// it.
-    pub(super) fn answered(&self) -> Option<SocketAddr> {
+    pub(crate) fn answered(&self) -> Option<SocketAddr> {
         self.answered
     }
 
     /// Returns the next address to try that is not in `tried`: first the one that last responded,
     /// then the one that last ended in a rejection, then the rest in the resolver's order.
-    pub(super) fn next(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
+    pub(crate) fn next(&self, tried: &[SocketAddr]) -> Option<SocketAddr> {
         let preferred = [self.answered, self.rejected].into_iter().flatten();
         let preferred = preferred.filter(|address| self.known.contains(address));
         preferred.chain(self.known.iter().copied()).find(|address| !tried.contains(address))
@@ -144,7 +144,7 @@ impl Addresses {
 
 impl Addresses {
     /// Asserts the invariants that are listed on the struct.
-    pub(super) fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.known.len() <= MAX_ADDRESSES, "a name has too many addresses");
         if let Some(answered) = &self.answered {
             assert!(self.known.contains(answered), "the name no longer resolves to {answered}");

@@ -6,7 +6,7 @@ use kvstore_core::wire::entry::Configuration;
 use kvstore_protocol::client::MemberNames;
 use log::warn;
 
-use super::bootstrap::old_directory_hint;
+use crate::server::peers::identity::old_directory_hint;
 
 /// One entry of `--peers`.
 #[derive(Clone, Debug, PartialEq, Eq)]

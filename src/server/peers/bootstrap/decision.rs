@@ -27,7 +27,8 @@ use kvstore_core::types::{ClusterId, NodeId, in_words, nodes_in_words};
 use kvstore_core::wire::entry::Member;
 use thiserror::Error;
 
-use super::dialler::{DialError, Dialler};
+use crate::server::peers::addresses::{DialError, Dialler};
+use crate::server::peers::identity::old_directory_hint;
 
 /// Why a node takes no part in a bootstrap, whatever its peers report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -111,15 +112,6 @@ pub enum WaitReason {
     Bootstrapper(NodeId),
 }
 
-/// Returns the advice for an operator who wanted a new cluster, although the node with this `label`
-/// already has one.
-pub(super) fn old_directory_hint(label: &str) -> String {
-    format!(
-        "If you meant to create a new cluster, node {label} has started on an old data directory, \
-         such as ./data: stop all nodes, and move that directory aside"
-    )
-}
-
 /// Returns the members of the cluster that `local` bootstraps now, or the reason why it waits.
 /// `entries` are the addresses in `--peers`, except those that lead back to this node.
 pub(super) fn decide(
@@ -177,7 +169,7 @@ pub(super) fn decide(
 }
 
 /// Returns this node and every node that has responded to a dial.
-pub(super) fn met(local: Member, entries: &[&Dialler]) -> BTreeSet<Member> {
+pub(crate) fn met(local: Member, entries: &[&Dialler]) -> BTreeSet<Member> {
     let reports = entries.iter().flat_map(|entry| &entry.report);
     reports.map(|report| report.member()).chain([local]).collect()
 }

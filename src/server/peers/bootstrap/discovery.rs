@@ -9,10 +9,10 @@ use kvstore_protocol::hello::PeerHello;
 use rand::RngExt;
 use rand::rngs::StdRng;
 
-use super::address_book::AddressBook;
-use super::bootstrap::{self, Veto, WaitReason};
-use super::cluster_view::ClusterView;
-use super::dialler::Dialler;
+use super::decision;
+use super::decision::{Veto, WaitReason};
+use crate::server::peers::addresses::{AddressBook, Dialler};
+use crate::server::peers::identity::ClusterView;
 
 /// How long a new node waits before it may bootstrap, as a multiple of the longest redial pause.
 ///
@@ -20,12 +20,12 @@ use super::dialler::Dialler;
 /// handshake and a busy machine. The node counts the pauses one by one instead of setting a
 /// deadline. A deadline could pass while this process is stalled, and the node would then bootstrap
 /// before it reads the cluster's hello.
-pub(super) const BOOTSTRAP_DELAY_PAUSES: u32 = 3;
+pub(crate) const BOOTSTRAP_DELAY_PAUSES: u32 = 3;
 
-/// This node's progress towards bootstrapping a cluster. It applies the rules in [`bootstrap`] to
+/// This node's progress towards bootstrapping a cluster. It applies the rules in [`decision`] to
 /// what the nodes in `--peers` have reported.
 #[derive(Debug)]
-pub(super) struct Discovery {
+pub(crate) struct Discovery {
     /// The set of nodes that this node had reached when it last announced that set in a hello.
     announced: BTreeSet<Member>,
     /// Whether this node has started a bootstrap. It starts at most one.
@@ -33,11 +33,11 @@ pub(super) struct Discovery {
     veto: Option<Veto>,
     /// The id for the new cluster, if the caller has supplied one after ruling out that a cluster
     /// exists already. With `None`, the id is random.
-    pub(super) cluster: Option<ClusterId>,
+    pub(crate) cluster: Option<ClusterId>,
 }
 
 impl Discovery {
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             announced: BTreeSet::new(),
             has_bootstrapped: false,
@@ -46,13 +46,13 @@ impl Discovery {
         }
     }
 
-    pub(super) fn forbid_bootstrap(&mut self) {
+    pub(crate) fn forbid_bootstrap(&mut self) {
         self.veto = Some(Veto::Join);
     }
 
     /// Shortens the remaining wait before a bootstrap by one redial pause. Returns `false` if this
     /// node was not waiting for that delay.
-    pub(super) fn advance_delay(&mut self) -> bool {
+    pub(crate) fn advance_delay(&mut self) -> bool {
         let Some(Veto::Delay(pauses)) = self.veto else { return false };
         self.veto = (pauses > 1).then(|| Veto::Delay(pauses - 1));
         true
@@ -65,7 +65,7 @@ impl Discovery {
     /// The hello cannot be verified, since a node with an empty data directory may know no member's
     /// address. The veto is therefore kept in memory only, and the node can still join a cluster.
     /// After a forged hello, the operator at worst has to restart the node.
-    pub(super) fn veto_if_dialled_by_cluster(
+    pub(crate) fn veto_if_dialled_by_cluster(
         &mut self,
         view: &ClusterView,
         hello: &PeerHello,
@@ -91,10 +91,10 @@ impl Discovery {
     /// The set includes this node only if every address in `--peers` has responded and there is no
     /// [`Veto`]. Otherwise a node with a shorter `--peers` could bootstrap without the remaining
     /// nodes, which may already be in another cluster.
-    pub(super) fn met(&self, view: &ClusterView, book: &AddressBook) -> BTreeSet<Member> {
+    pub(crate) fn met(&self, view: &ClusterView, book: &AddressBook) -> BTreeSet<Member> {
         let local = view.local_member();
         let entries = entries(book);
-        let mut met = bootstrap::met(local, &entries);
+        let mut met = decision::met(local, &entries);
         if self.veto.is_some() || entries.iter().any(|entry| entry.report.is_none()) {
             met.remove(&local);
         }
@@ -103,7 +103,7 @@ impl Discovery {
 
     /// Returns whether the set of nodes reached ([`Self::met`]) has changed since the last call. If
     /// so, the other nodes need a new hello.
-    pub(super) fn take_announcement(&mut self, view: &ClusterView, book: &AddressBook) -> bool {
+    pub(crate) fn take_announcement(&mut self, view: &ClusterView, book: &AddressBook) -> bool {
         if view.is_member() {
             return false;
         }
@@ -114,7 +114,7 @@ impl Discovery {
     }
 
     /// Returns the first configuration of a new cluster if this node must bootstrap it now.
-    pub(super) fn try_bootstrap(
+    pub(crate) fn try_bootstrap(
         &mut self,
         view: &ClusterView,
         book: &AddressBook,
@@ -138,7 +138,7 @@ impl Discovery {
 
     /// Returns why this node has no cluster yet, or `None` if it has one or is about to bootstrap
     /// one.
-    pub(super) fn waiting(&self, view: &ClusterView, book: &AddressBook) -> Option<WaitReason> {
+    pub(crate) fn waiting(&self, view: &ClusterView, book: &AddressBook) -> Option<WaitReason> {
         if view.is_member() {
             return None;
         }
@@ -154,7 +154,7 @@ impl Discovery {
         view: &ClusterView,
         book: &AddressBook,
     ) -> Result<BTreeSet<Member>, WaitReason> {
-        let decision = bootstrap::decide(view.local_member(), view.local_address(), &entries(book));
+        let decision = decision::decide(view.local_member(), view.local_address(), &entries(book));
         match (decision, self.veto) {
             // A host name in `--peers` may point to this node by mistake, perhaps temporarily, and
             // that must not start a single-node cluster. With more nodes, their differing reports

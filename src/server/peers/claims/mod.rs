@@ -13,70 +13,46 @@
 //! replaces no link, and its boot number is not trusted. One dial-back covers many claims and
 //! dial-backs are rate-limited, so a flood of claims is cheap.
 
+mod where_to_ask;
+
 use std::net::SocketAddr;
 
 use kvstore_core::time::Instant;
 use kvstore_core::types::NodeId;
 use kvstore_core::wire::entry::Member;
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{ConnectionResult, DialNumber, PeerHello, Reject, RejectReason};
+use kvstore_protocol::hello::{DialNumber, PeerHello, Reject, RejectReason};
+use litemap::LiteMap;
 
-use super::Peers;
-use super::address_book::AlternateAddresses;
-use super::cluster_view::ClusterView;
-use super::dialler::Dialler;
+use crate::server::peers::addresses::{AddressBook, Dialler};
+use crate::server::peers::identity::ClusterView;
+use crate::server::peers::links::LinkTable;
 
 /// An incoming connection that claims to be a node and is not verified yet.
 #[derive(Debug)]
 pub(super) struct Claim {
     pub(super) hello: PeerHello,
-    since: Instant,
+    pub(super) since: Instant,
 }
 
-impl Peers {
-    /// Returns the hello of every unverified connection.
-    pub(super) fn claimants(&self) -> impl Iterator<Item = &PeerHello> {
-        self.claims.values().map(|claim| &claim.hello)
-    }
+/// A read-only view of the claims, and of the state by which they are judged.
+#[derive(Clone, Copy)]
+pub(super) struct Verifier<'a> {
+    pub(super) view: &'a ClusterView,
+    pub(super) book: &'a AddressBook,
+    pub(super) links: &'a LinkTable,
+    pub(super) claims: &'a LiteMap<ConnectionId, Claim>,
+}
 
-    /// Records an unverified incoming connection, and returns the address book entries at which to
-    /// verify it. Returns a rejection if its dial number is missing or reused, or if there is no
-    /// such entry.
-    pub(super) fn add_claim(
-        &mut self,
-        now: Instant,
-        connection: ConnectionId,
-        hello: PeerHello,
-    ) -> ConnectionResult<Vec<usize>> {
-        let is_shown =
-            self.links.hellos().chain(self.claimants()).any(|other| other.dial == hello.dial);
-        if hello.dial == DialNumber::NONE || is_shown {
-            let why = "its hello has a missing or reused dial number; run the same release on both \
-                 nodes";
-            return Err(not_confirmed(&self.view, hello.node, why));
-        }
-        if self.view.is_member() && self.book.may_follow(&self.view, &hello) {
-            self.book.entry_of_claimed(&hello);
-        }
-        let claimed = hello.member();
-        let is_of_cluster = hello.cluster.is_some();
-        self.claims.insert(connection, Claim { hello, since: now });
-        let entries: Vec<usize> =
-            self.book.entries().filter(|entry| self.may_respond(*entry, claimed)).collect();
-        if !entries.is_empty() {
-            return Ok(entries);
-        }
-        self.claims.remove(&connection);
-        if is_of_cluster && !self.view.is_member() {
-            return Err(rejection_before_join(&self.view));
-        }
-        let why = "no address is known for it; if it is a member, add its address to the peer list";
-        Err(not_confirmed(&self.view, claimed.id, why))
+impl<'a> Verifier<'a> {
+    /// Returns the hello of every unverified connection.
+    pub(super) fn claimants(self) -> impl Iterator<Item = &'a PeerHello> {
+        self.claims.values().map(|claim| &claim.hello)
     }
 
     /// Returns the dial numbers of the unverified connections that a dial-back to `entry` could
     /// confirm.
-    pub(super) fn claimed_at(&self, entry: usize) -> impl Iterator<Item = DialNumber> {
+    pub(super) fn claimed_at(self, entry: usize) -> impl Iterator<Item = DialNumber> {
         let claims = self.claimants().filter(move |hello| self.may_respond(entry, hello.member()));
         claims.map(|hello| hello.dial)
     }
@@ -90,7 +66,7 @@ impl Peers {
     /// proof: a check made after the connection arrived must show that the member has left its
     /// address in the log.
     pub(super) fn claims_decided_by(
-        &self,
+        self,
         entry: usize,
         member: Member,
         asked: &[DialNumber],
@@ -101,8 +77,9 @@ impl Peers {
             hello.member() == member
                 && asked.contains(&hello.dial)
                 && self.may_respond(entry, member)
-                && (is_noted || !self.is_member() || !self.book.has_stayed(hello))
-                && (is_expected || self.book.has_left(&self.view, entry, hello, *since))
+                // A sender that advertises its recorded address must respond there.
+                && (is_noted || !self.view.is_member() || !self.book.has_stayed(hello))
+                && (is_expected || self.book.has_left(self.view, entry, hello, *since))
         };
         self.claims
             .iter()
@@ -111,54 +88,15 @@ impl Peers {
             .collect()
     }
 
-    /// Returns whether connections that claim to be `member` should be verified at `entry`.
-    /// Normally only the node's known address qualifies. If the node has no known address or has
-    /// left it, any address at which the node could be qualifies.
-    fn may_respond(&self, entry: usize, member: Member) -> bool {
-        let node = member.id;
-        let Self { view, book, links, .. } = self;
-        let dialler = &book[entry];
-        if view.is_member() {
-            if dialler.is_noted(node) {
-                return true;
-            }
-            let says_so = |hello: &PeerHello| {
-                hello.member() == member && hello.advertise == dialler.address()
-            };
-            let is_allowed = match book.elsewhere(view, member) {
-                AlternateAddresses::No => false,
-                AlternateAddresses::Listed => {
-                    dialler.is_listed
-                        || self
-                            .claimants()
-                            .any(|hello| says_so(hello) && book.may_follow(view, hello))
-                }
-                AlternateAddresses::Anywhere => true,
-            };
-            if !is_allowed {
-                return false;
-            }
-            if self.claimants().any(says_so) && !dialler.is_local() {
-                return true;
-            }
-        }
-        let is_at = |dialler: &Dialler| {
-            dialler.expected().or(dialler.node().map(|member| member.id)) == Some(node)
-        };
-        // Skip an address if it is the only one at which another connected node was seen. If that
-        // node was seen at two addresses, one of them may lead to a different node by now, so both
-        // are still tried.
-        let is_there = |other: Member| book.iter().filter(|d| d.node() == Some(other)).count() == 1;
-        let is_another =
-            dialler.node().is_some_and(|other| links.is_linked(other) && is_there(other));
-        let may_be_at = dialler.expected().is_none() && !dialler.is_local() && !is_another;
-        let is_elsewhere = !view.is_member() && book.iter().any(is_at);
-        is_at(dialler) || may_be_at && !is_elsewhere
+    /// Returns whether a dial-back to `entry` may confirm connections that claim to be `member`.
+    /// [`Self::standing`] decides.
+    pub(super) fn may_respond(self, entry: usize, member: Member) -> bool {
+        self.standing(entry, member).may_respond()
     }
 
     /// Returns the socket addresses at which an unverified connection is being verified.
     pub(super) fn dial_back_addresses(
-        &self,
+        self,
         claim: ConnectionId,
     ) -> impl Iterator<Item = SocketAddr> {
         let member = self.claims.get(&claim).map(|claim| claim.hello.member());
@@ -166,12 +104,12 @@ impl Peers {
         self.book
             .entries()
             .filter(is_asked)
-            .filter_map(|entry| self.book[entry].addresses.next(&[]))
+            .filter_map(move |entry| self.book[entry].addresses.next(&[]))
     }
 
     /// Returns the member that an unverified connection names, if it advertises the address that
     /// the log records for that member.
-    pub(super) fn claimant_at_recorded_address(&self, claim: ConnectionId) -> Option<NodeId> {
+    pub(super) fn claimant_at_recorded_address(self, claim: ConnectionId) -> Option<NodeId> {
         let hello = &self.claims.get(&claim)?.hello;
         let record = self.view.membership.current_record(hello.member())?;
         (record.address == hello.advertise).then_some(hello.node)
@@ -179,8 +117,7 @@ impl Peers {
 
     /// Returns the rejection for an incoming connection that was not verified in time, or `None` if
     /// the connection is not awaiting verification.
-    #[must_use]
-    pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
+    pub(super) fn rejection_of_overdue(self, claim: ConnectionId) -> Option<Reject> {
         let Self { view, book, .. } = self;
         let hello = &self.claims.get(&claim)?.hello;
         let node = view.label(hello.node);
@@ -252,7 +189,7 @@ pub(super) fn denial(view: &ClusterView, dialler: &Dialler, hello: &PeerHello) -
 
 /// Returns the rejection that a node without a cluster sends to a cluster member that it cannot
 /// verify.
-fn rejection_before_join(view: &ClusterView) -> Reject {
+pub(super) fn rejection_before_join(view: &ClusterView) -> Reject {
     Reject::new(
         RejectReason::Early,
         format!("node {} has not joined the cluster yet", view.local_label()),
@@ -261,7 +198,7 @@ fn rejection_before_join(view: &ClusterView) -> Reject {
 
 /// Builds the rejection for a connection that could not be verified. Both nodes log the message, so
 /// it names both.
-fn not_confirmed(view: &ClusterView, claimed: NodeId, why: &str) -> Reject {
+pub(super) fn not_confirmed(view: &ClusterView, claimed: NodeId, why: &str) -> Reject {
     let (local, claimed) = (view.local_label(), view.label(claimed));
     let message = format!("node {local} cannot verify a connection from node {claimed}: {why}");
     Reject::new(RejectReason::NotConfirmed, message)

@@ -1,199 +1,74 @@
-//! How [`Peers`] handles the two kinds of outgoing connection. A dial connects to another node. A
-//! dial-back asks another node whether it really opened an incoming connection.
+//! How [`Peers`] runs a dial-back, which asks another node whether it really opened an incoming
+//! connection, and how it acts on the response.
 
 use std::net::SocketAddr;
 
-use kvstore_core::time::{Duration, Instant};
-use kvstore_core::types::NodeId;
+use kvstore_core::time::Instant;
 use kvstore_core::wire::entry::{Member, MemberRecord};
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{Confirmation, DialBack, DialNumber, PeerHello};
+use kvstore_protocol::hello::{
+    Confirmation, ConnectionResult, DialBack, DialNumber, PeerHello, Reject,
+};
 use kvstore_protocol::peer::JoinRequest;
-use rand::RngExt;
 
-use super::address_book::AlternateAddresses;
-use super::addresses::ProbeResult;
-use super::dialler::{Dial, DialFailure, MAX_PAUSE, min_pause};
-use super::{Effect, Peers, claims};
+use super::Peers;
+use crate::server::peers::addresses::{MAX_PAUSE, ProbeResult, min_pause};
+use crate::server::peers::claims::{Claim, Verifier, denial, not_confirmed, rejection_before_join};
+use crate::server::peers::effect::Effect;
 
-/// How often to check whether an address that needs no dial now needs one. Examples are an extra
-/// address in `--peers` while all members are connected, and a host name that points to this node.
-pub(super) const IDLE_PAUSE: Duration = Duration::from_secs(10);
-
-// Dials, which open connections to other nodes.
+// Recording claims.
 impl Peers {
-    /// Handles the redial timer of `entry`, and dials it if that is still needed.
-    pub fn on_dial_timer(&mut self, now: Instant, entry: usize) {
-        let dialler = &self.book[entry];
-        let linked = dialler.node().is_some_and(|node| self.links.is_linked(node));
-        let met = self.is_member() || dialler.report.is_some();
-        if linked && met && !(dialler.is_linked_elsewhere && self.has_unlinked_member_at(entry)) {
-            self.book[entry].rest();
-        } else if !self.is_worth_a_dial(entry) {
-            self.effects.push(Effect::DialAfter(entry, IDLE_PAUSE));
-        } else if dialler.is_waiting() {
-            self.book.dial(now, entry, &mut self.effects);
-        } else if dialler.is_local() {
-            self.book.look_up(now, entry, &mut self.effects);
-            self.effects.push(Effect::DialAfter(entry, IDLE_PAUSE));
-        }
-    }
-
-    /// Handles the result of the DNS lookup for `address`.
-    pub fn on_looked_up(
+    /// Records an unverified incoming connection, and returns the address book entries at which to
+    /// verify it. Returns a rejection if its dial number is missing or reused, or if there is no
+    /// such entry.
+    pub(super) fn add_claim(
         &mut self,
         now: Instant,
-        address: &str,
-        found: &Result<Vec<SocketAddr>, String>,
-    ) {
-        for entry in self.book.entries() {
-            let dialler = &mut self.book[entry];
-            if dialler.address() != address {
-                continue;
-            }
-            let has_new = dialler.on_looked_up(found.clone());
-            let is_waiting = dialler.is_waiting();
-            let is_known = dialler.addresses.is_known();
-            if !is_known && !dialler.addresses.is_looked_up() {
-                // The name does not resolve, so stop looking for an invited node there. If that
-                // node is still running, its next hello restarts the search.
-                dialler.dial_back_queue.invited = None;
-                self.on_seen(now, entry, ProbeResult::NoResponse);
-            }
-            if is_waiting && (has_new || !is_known) && self.is_worth_a_dial(entry) {
-                self.book.dial(now, entry, &mut self.effects);
-            }
-            self.request_dial_back(now, entry);
-        }
-    }
-
-    /// Returns whether `entry` has a socket address. It may have none despite an [`Effect::Dial`],
-    /// if the entry was reused for a host name while that effect was queued. The dial then starts
-    /// when the name's DNS lookup finishes.
-    pub fn can_dial(&self, entry: usize) -> bool {
-        self.book[entry].addresses.is_known()
-    }
-
-    /// Records that a dial of `entry` starts on `connection`. Returns the socket address to connect
-    /// to.
-    ///
-    /// # Panics
-    /// Panics unless [`Self::can_dial`] is true of `entry`.
-    pub fn on_dial(&mut self, entry: usize, connection: ConnectionId) -> SocketAddr {
-        let number = DialNumber(self.random.random_range(1..=u64::MAX));
-        let address = self.book[entry].next_address();
-        self.book[entry].on_dial(Dial {
-            connection,
-            address,
-            number,
-            is_outdated: false,
-            leads_here: false,
-        });
-        address
-    }
-
-    /// Records the log line for a rejection that ends the dial of `entry`.
-    pub fn on_rejected(&mut self, entry: usize, line: &str) {
-        self.book[entry].on_rejected(line.to_owned());
-    }
-
-    /// Handles a failed dial of `entry` and schedules the next one.
-    ///
-    /// The failure is ignored if a newer dial has started. In that case the node connected and
-    /// disconnected in the meantime, so the older failure does not prove that its process has
-    /// exited.
-    pub fn on_dial_failed(
-        &mut self,
-        now: Instant,
-        entry: usize,
         connection: ConnectionId,
-        failure: DialFailure,
-    ) {
-        let heartbeat = self.heartbeat();
-        let dialler = &mut self.book[entry];
-        if dialler.dial().is_some_and(|dial| dial.connection != connection) {
-            return;
+        hello: PeerHello,
+    ) -> ConnectionResult<Vec<usize>> {
+        let is_shown = self
+            .links
+            .hellos()
+            .chain(self.verifier().claimants())
+            .any(|other| other.dial == hello.dial);
+        if hello.dial == DialNumber::NONE || is_shown {
+            let why = "its hello has a missing or reused dial number; run the same release on both \
+                 nodes";
+            return Err(not_confirmed(&self.view, hello.node, why));
         }
-        // A refused connection is evidence that a node has exited only if that node was seen at
-        // this exact socket address.
-        if failure == DialFailure::ConnectionRefused
-            && !dialler.is_linked_elsewhere
-            && let Some(node) = dialler.found()
-        {
-            self.links.on_connection_refused(node, &mut self.effects);
+        if self.view.is_member() && self.book.may_follow(&self.view, &hello) {
+            self.book.entry_of_claimed(&hello);
         }
-        let pause = dialler.on_failure(now, failure, heartbeat, &mut self.random);
-        if !dialler.is_local() {
-            self.effects.push(Effect::DialAfter(entry, pause));
+        let claimed = hello.member();
+        let is_of_cluster = hello.cluster.is_some();
+        self.claims.insert(connection, Claim { hello, since: now });
+        let entries: Vec<usize> = self
+            .book
+            .entries()
+            .filter(|entry| self.verifier().may_respond(*entry, claimed))
+            .collect();
+        if !entries.is_empty() {
+            return Ok(entries);
         }
-        // If a retry is due immediately, record nothing yet, because another address of the entry
-        // may still respond. After a rejection, check who sent it: another node may have taken over
-        // the member's address.
-        match failure {
-            _ if pause == Duration::ZERO => {}
-            DialFailure::ConnectionRefused => {
-                self.on_seen(now, entry, ProbeResult::ConnectionRefused)
-            }
-            DialFailure::ClosedEarly | DialFailure::Other => {
-                self.on_seen(now, entry, ProbeResult::NoResponse)
-            }
-            DialFailure::Rejected => self.identify_rejecting_node(now, entry),
+        self.claims.remove(&connection);
+        if is_of_cluster && !self.view.is_member() {
+            return Err(rejection_before_join(&self.view));
         }
+        let why = "no address is known for it; if it is a member, add its address to the peer list";
+        Err(not_confirmed(&self.view, claimed.id, why))
     }
 
-    /// Returns whether `entry` should be dialled. A node without a cluster dials every entry. A
-    /// member dials the addresses in the log. A member dials the addresses in `--peers` in only two
-    /// cases: while it checks whether its data directory is a clone, and while a disconnected
-    /// member may have moved.
-    fn is_worth_a_dial(&self, entry: usize) -> bool {
-        let dialler = &self.book[entry];
-        let is_sought = |member: Member| {
-            member != self.view.local_member()
-                && !self.links.is_linked(member)
-                && self.book.elsewhere(&self.view, member) > AlternateAddresses::No
-        };
-        let needs_list = self.clone_check.is_in_doubt()
-            || self.view.membership.members().any(is_sought)
-            || self.book.is_cut_off(&self.view);
-        !self.is_member() || dialler.has_logged_member() || dialler.is_listed && needs_list
+    /// Returns the rejection for an incoming connection that was not verified in time, or `None` if
+    /// the connection is not awaiting verification.
+    #[must_use]
+    pub fn rejection_of_overdue(&self, claim: ConnectionId) -> Option<Reject> {
+        self.verifier().rejection_of_overdue(claim)
     }
 
-    /// Returns whether the log records a member at `entry`'s address that is not connected to this
-    /// node.
-    fn has_unlinked_member_at(&self, entry: usize) -> bool {
-        self.links.lacks_any(self.book[entry].noted())
-    }
-
-    /// Records the result of a dial or dial-back to `entry`. If the member that the log records
-    /// there has left, searches for it at other addresses.
-    ///
-    /// Results from before the bootstrap are ignored. A node that had simply not started yet must
-    /// not count as having moved, or a clone of it would be trusted later.
-    pub(super) fn on_seen(&mut self, now: Instant, entry: usize, seen: ProbeResult) {
-        if self.is_member() && self.book[entry].seen != seen {
-            self.book[entry].seen = seen;
-            for id in self.book[entry].noted().to_vec() {
-                self.look_elsewhere(now, id);
-            }
-        }
-    }
-
-    /// Searches for member `id` at other addresses, if it may have left its address in the log.
-    pub(super) fn look_elsewhere(&mut self, now: Instant, id: NodeId) {
-        if !self.is_member() || self.book.vacated(&self.view, id) == AlternateAddresses::No {
-            return;
-        }
-        for hello in self.claims.values().map(|claim| &claim.hello) {
-            if hello.node == id && self.book.may_follow(&self.view, hello) {
-                self.book.entry_of_claimed(hello);
-            }
-        }
-        for entry in self.book.entries() {
-            self.request_dial_back(now, entry);
-            if self.book[entry].is_waiting_fallback() {
-                self.effects.push(Effect::DialAfter(entry, min_pause(self.heartbeat())));
-            }
-        }
+    /// Returns the unverified connections, together with the state by which they are judged.
+    pub(in crate::server::peers) fn verifier(&self) -> Verifier<'_> {
+        Verifier { view: &self.view, book: &self.book, links: &self.links, claims: &self.claims }
     }
 }
 
@@ -210,7 +85,7 @@ impl Peers {
         let membership = &self.view.membership;
         let is_invited =
             dialler.dial_back_queue.invited.is_some_and(|member| membership.awaits(member));
-        let pause = if is_invited || self.claimed_at(entry).next().is_some() {
+        let pause = if is_invited || self.verifier().claimed_at(entry).next().is_some() {
             min_pause(self.heartbeat())
         } else if self
             .links
@@ -291,7 +166,8 @@ impl Peers {
 
     /// Builds the dial-back request for `entry` once its connection is established.
     pub fn dial_back(&mut self, entry: usize) -> DialBack {
-        let dials: Vec<DialNumber> = self.claimed_at(entry).take(DialBack::MAX_DIALS).collect();
+        let dials: Vec<DialNumber> =
+            self.verifier().claimed_at(entry).take(DialBack::MAX_DIALS).collect();
         self.book[entry].dial_back_queue.on_sent(dials.clone());
         DialBack {
             node: self.view.local_id(),
@@ -330,7 +206,7 @@ impl Peers {
                 address: self.address(entry).to_owned(),
             }));
         }
-        let decided = self.claims_decided_by(entry, member, &asked);
+        let decided = self.verifier().claims_decided_by(entry, member, &asked);
         if let Some(address) = tried
             && !decided.is_empty()
         {
@@ -368,7 +244,7 @@ impl Peers {
             // and abandoned it since. That is not an error, so close it without a rejection.
             self.effects.push(Effect::Close(connection));
         } else {
-            let rejection = claims::denial(&self.view, &self.book[entry], &hello);
+            let rejection = denial(&self.view, &self.book[entry], &hello);
             self.effects.push(Effect::Reject(connection, rejection));
         }
     }

@@ -19,18 +19,12 @@
 //! original can still return. A guest is not accepted while the original has a working link, and
 //! the host must have a leader.
 
-use bytes::Bytes;
 use kvstore_core::wire::entry::Configuration;
-use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{
-    ConnectionResult, DialNumber, PeerHello, Proof, Reject, RejectReason,
-};
-use kvstore_tls::Tls;
+use kvstore_protocol::hello::{ConnectionResult, DialNumber, PeerHello, Reject, RejectReason};
 
-use super::dialler::Dialler;
-use super::proof::check_guest_response;
-use super::{Links, NodeKey, Peers};
-use crate::server::conn::{Adopted, Connections, KeyExchange, decode_all, malformed};
+use super::Peers;
+use crate::server::peers::addresses::Dialler;
+use crate::server::peers::identity::NodeKey;
 
 /// What a process needs to connect to other members as a guest.
 #[derive(Clone, Debug)]
@@ -60,7 +54,7 @@ impl Peers {
 
     /// Checks that the sender of `hello` may be a guest: it is a current member, and lacks a link
     /// only because its address is not recorded.
-    fn may_host(&self, hello: &PeerHello) -> ConnectionResult {
+    pub(crate) fn may_host(&self, hello: &PeerHello) -> ConnectionResult {
         self.may_link(None, hello)?;
         let why = match self.view.membership.current_record(hello.member()) {
             // A member at its recorded address needs a link, and may not be a guest. That does not
@@ -76,49 +70,14 @@ impl Peers {
             Some(record) if record.key.is_some() && record.key == hello.key => return Ok(()),
             _ => "its key is not recorded",
         };
-        Err(not_hosted(self, hello, why))
-    }
-}
-
-impl Links {
-    /// Handles a guest's response to a challenge. If its proof is that of a member which
-    /// may be a guest, marks the connection as that guest's.
-    pub(crate) fn on_guest_proof(
-        &self,
-        connections: &mut Connections,
-        id: ConnectionId,
-        payload: Bytes,
-    ) -> ConnectionResult {
-        let proof = decode_all("proof", payload, Proof::decode)?;
-        let binding = connections.tls(id).and_then(Tls::channel_binding);
-        let state = connections.get_mut(id).and_then(|connection| connection.key_exchange.take());
-        let Some(KeyExchange::Challenged(mut hello, challenge)) = state.map(|state| *state) else {
-            return Err(malformed("unexpected proof on this connection".to_owned()));
-        };
-        check_guest_response(&hello, &challenge, &proof, binding)?;
-        hello.key = Some(proof.key);
-        self.peers.may_host(&hello)?;
-        if self.hears(connections, hello.member()) {
-            return Err(not_hosted(&self.peers, &hello, "that member has a working link"));
-        }
-        if let Some(connection) = connections.get_mut(id) {
-            connection.adopted = Some(Adopted::Guest(hello.member()));
-        }
-        Ok(())
+        Err(self.not_hosted(hello, why))
     }
 
-    /// Closes the connections of guests that are no longer members.
-    pub(super) fn close_removed_guests(&self, connections: &mut Connections) {
-        let membership = &self.peers.view.membership;
-        connections.fail_adopted("the relaying node is no longer a member", |adopted| {
-            matches!(adopted, Adopted::Guest(guest) if membership.current_record(*guest).is_none())
-        });
+    /// Returns the rejection for a node that may not be a guest.
+    pub(crate) fn not_hosted(&self, hello: &PeerHello, why: &str) -> Reject {
+        let local = self.view.local_label();
+        let (node, advertise) = (self.view.label(hello.node), &hello.advertise);
+        let message = format!("node {local} serves no calls for node {node} at {advertise}: {why}");
+        Reject::new(RejectReason::Early, message)
     }
-}
-
-fn not_hosted(peers: &Peers, hello: &PeerHello, why: &str) -> Reject {
-    let local = peers.view.local_label();
-    let (node, advertise) = (peers.view.label(hello.node), &hello.advertise);
-    let message = format!("node {local} serves no calls for node {node} at {advertise}: {why}");
-    Reject::new(RejectReason::Early, message)
 }

@@ -1,22 +1,19 @@
-//! How [`Peers`] handles the hellos on a connection to another node, and the rejection or closing
-//! of that connection.
+//! How [`Peers`] handles the hellos on a connection to another node.
 
 use std::net::SocketAddr;
 
 use kvstore_core::time::Instant;
-use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::Member;
 use kvstore_net::ConnectionId;
 use kvstore_protocol::hello::{ConnectionResult, DialNumber, PeerHello, Reject, RejectReason};
 
-use super::addresses::ProbeResult;
-use super::clone_check::CloneCheck;
-use super::dialler::min_pause;
-use super::dialling::IDLE_PAUSE;
-use super::link_table::EstablishedConnection;
-use super::{Effect, Peers, link_rules, rejections};
+use super::Peers;
+use super::dials::IDLE_PAUSE;
+use crate::server::peers::addresses::ProbeResult;
+use crate::server::peers::effect::Effect;
+use crate::server::peers::links::EstablishedConnection;
+use crate::server::peers::trust::hello_checks;
 
-// Handling hellos.
 impl Peers {
     /// Handles a peer hello. A node sends one when it connects, and again whenever its contents
     /// change. `entry` is the address book entry that this node dialled, or `None` for an incoming
@@ -95,7 +92,7 @@ impl Peers {
             !self.view.has_leader && self.view.membership.vouched.contains(&hello.member());
         if self.is_member()
             && (is_vouched_for || self.book.is_cut_off(&self.view))
-            && link_rules::belongs(&self.view, &self.book, &hello).is_ok()
+            && hello_checks::belongs(&self.view, &self.book, &hello).is_ok()
             && self.view.add_self_introduced(&hello)
         {
             self.place_introduced(now);
@@ -138,6 +135,11 @@ impl Peers {
         }
     }
 
+    /// Applies [`hello_checks::may_link`] to the sender of `hello`.
+    pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> ConnectionResult {
+        hello_checks::may_link(&self.view, &self.book, self.clone_check, entry, hello)
+    }
+
     /// Returns whether a node that has responded at `entry` has thereby shown that it is reachable
     /// at `advertise`. Before a cluster exists, it is enough that `advertise` is the socket address
     /// `answered`. In a cluster that is not enough, because the node's certificate may be valid
@@ -149,7 +151,7 @@ impl Peers {
 
     fn on_hello_again(&mut self, connection: ConnectionId, hello: &PeerHello) -> ConnectionResult {
         self.links.update_hello(connection, hello)?;
-        link_rules::belongs(&self.view, &self.book, hello)?;
+        hello_checks::belongs(&self.view, &self.book, hello)?;
         self.book.learn_again(hello);
         self.send_join_accepts();
         self.bootstrap_if_ready();
@@ -190,7 +192,7 @@ impl Peers {
         self.view.check_key(hello)?;
         // A stale DNS record can lead to this node if it has taken over another node's IP address.
         // That node may have data, so a bootstrap must still wait for it.
-        link_rules::check_listed_id(&self.view, &self.book[entry], self.view.local_id())?;
+        hello_checks::check_listed_id(&self.view, &self.book[entry], self.view.local_id())?;
         if let Some(error) = self.clone_check.twin_error(&self.view, &self.book[entry]) {
             self.effects.push(Effect::Exit(error));
         }
@@ -228,102 +230,5 @@ impl Peers {
 
     pub(super) fn choose_link(&mut self, node: Member) {
         self.links.choose_link(node, &mut self.view, &mut self.book, &mut self.effects);
-    }
-}
-
-// Rejections and closed connections.
-impl Peers {
-    /// Handles a closed connection, and schedules a redial if it was a link. Failed dials go to
-    /// [`Peers::on_dial_failed`] instead.
-    pub fn on_closed(&mut self, now: Instant, connection: ConnectionId) {
-        self.claims.remove(&connection);
-        self.book.end_dial(connection);
-        let Some((node, since)) = self.links.on_closed(connection, &mut self.effects) else {
-            return;
-        };
-        // A link that was short-lived does not reset the backoff, so that two nodes that keep
-        // closing it do not reconnect in a busy loop.
-        let settled = now.since(since) >= min_pause(self.heartbeat());
-        self.book.on_link_lost(now, node, settled, &mut self.random, &mut self.effects);
-        self.announce();
-    }
-
-    /// Rejects a verified connection whose node turns out not to be a member, or to have a
-    /// rolled-back data directory.
-    pub(super) fn drop_link(&mut self, connection: ConnectionId, node: Member, rejection: Reject) {
-        self.links.remove(connection, &mut self.effects);
-        self.book.end_dial(connection);
-        self.book.on_link_dropped(node, &mut self.random, &mut self.effects);
-        self.effects.push(Effect::Reject(connection, rejection));
-    }
-
-    /// Attaches this node's hello to a rejection that reports a removal or an outdated data
-    /// directory. The receiver acts on those only after verifying the sender.
-    pub fn with_sender(&self, connection: ConnectionId, rejection: Reject) -> Reject {
-        let sender = rejections::needs_sender(&rejection).then(|| Box::new(self.hello(connection)));
-        Reject { sender, ..rejection }
-    }
-
-    /// Handles a rejection that arrived on a link, or in response to a dial of `entry`. The caller
-    /// must have set the proven key in the hello of the rejection's sender. If the rejection proves
-    /// that this node was removed, returns the index of the configuration that removed it.
-    pub fn on_rejection(
-        &mut self,
-        now: Instant,
-        connection: ConnectionId,
-        entry: Option<usize>,
-        rejection: &Reject,
-    ) -> Option<LogIndex> {
-        let sender = rejections::sender(&self.view, rejection);
-        let is_verified = match entry {
-            Some(entry) => sender.is_some_and(|sender| {
-                rejections::is_current_member_at(&self.view, self.address(entry), sender)
-            }),
-            None => self.is_link_to_current_member(connection),
-        };
-        if rejections::is_about_stale_directory(rejection) {
-            if is_verified {
-                self.on_rejected_as_stale(rejection.line());
-            } else if let Some(entry) = entry
-                && sender.is_some()
-            {
-                self.clone_check.extend_doubt(now, &mut self.book[entry]);
-            }
-        }
-        if is_verified { rejections::removal(&self.view, rejection) } else { None }
-    }
-
-    /// Makes this node exit if `hello` proves that the local data directory is outdated. The proof
-    /// has two parts: the local log lists this node as the only voter, and a current member,
-    /// dialled at `entry`, reports different committed voters.
-    fn exit_if_proven_stale(&mut self, entry: usize, hello: &PeerHello) {
-        if let Err(rejection) = self.view.check_history(hello)
-            && self.view.is_only_voter()
-            && rejections::is_current_member_at(&self.view, self.address(entry), hello)
-        {
-            self.on_rejected_as_stale(rejection.line());
-        }
-    }
-
-    /// Handles a verified member's report that this node's data directory is outdated.
-    ///
-    /// This node drops all links and accepts no new ones, because it could otherwise form a
-    /// majority with nodes that are unaware of the problem, such as other clones. A sole voter
-    /// could lead alone, so it exits.
-    pub(super) fn on_rejected_as_stale(&mut self, line: String) {
-        if self.follows_despite_rollback && self.view.has_leader {
-            return;
-        }
-        self.clone_check = CloneCheck::Confirmed;
-        if self.view.is_only_voter() {
-            self.effects.push(Effect::Exit(line));
-        }
-        // A joining node also has connections that are not links yet, but could become links.
-        let nodes = self.links.hellos().map(PeerHello::member);
-        let mut connections: Vec<_> = nodes.zip(self.connections()).collect();
-        connections.sort_unstable();
-        for (node, connection) in connections {
-            self.drop_link(connection, node, link_rules::rejection_as_stale(&self.view));
-        }
     }
 }

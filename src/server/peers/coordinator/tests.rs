@@ -1,24 +1,22 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use kvstore_core::types::{ClusterId, Incarnation};
+use kvstore_core::types::{BootNumber, ClusterId, Incarnation};
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{JoinRecord, MemberRecord, MemberRole};
-use kvstore_protocol::hello::{Confirmation, DialBack, RejectReason};
+use kvstore_protocol::hello::{Confirmation, DialBack, Reject, RejectReason};
+use kvstore_protocol::peer::JoinRequest;
 
-use super::dialler::DialFailure;
 use super::*;
+use crate::server::peers::NodeKey;
+use crate::server::peers::addresses::DialFailure;
+use crate::server::peers::bootstrap::BOOTSTRAP_DELAY_PAUSES;
 
-#[path = "tests/bootstrap.rs"]
 mod bootstrap;
-#[path = "tests/invariants.rs"]
 mod invariants;
-#[path = "tests/invited.rs"]
 mod invited;
-#[path = "tests/keys.rs"]
 mod keys;
-#[path = "tests/trust.rs"]
 mod trust;
-#[path = "tests/verification.rs"]
 mod verification;
 
 const HEARTBEAT: Duration = Duration::from_millis(30);
@@ -108,7 +106,7 @@ fn peers_at(local: u64, others: Vec<String>, configuration: Option<Configuration
 }
 
 fn pass_bootstrap_delay(peers: &mut Peers) {
-    (0..discovery::BOOTSTRAP_DELAY_PAUSES).for_each(|_| peers.on_redial_pause_elapsed());
+    (0..BOOTSTRAP_DELAY_PAUSES).for_each(|_| peers.on_redial_pause_elapsed());
 }
 
 fn just_started(local: u64, others: Vec<String>, configuration: Option<Configuration>) -> Peers {
@@ -138,7 +136,7 @@ fn bootstrapped(local: u64) -> Peers {
     peers(local, &others, Some(cluster_of(&[1, 2, 3])))
 }
 
-pub(super) fn hello(id: u64, boot: u64) -> PeerHello {
+pub(in crate::server) fn hello(id: u64, boot: u64) -> PeerHello {
     PeerHello {
         cluster: Some(ClusterId(9)),
         node: NodeId(id),

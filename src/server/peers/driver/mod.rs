@@ -1,42 +1,42 @@
 //! The I/O for connections to other nodes. [`Peers`] holds the rules and has no sockets or timers.
-//! [`Links`] passes connection events to it and carries out its effects.
+//! [`PeerDriver`] passes connection events to it and carries out its effects.
 
-use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+mod dials;
+mod guests;
+mod handshake;
+mod round_trips;
+mod timeouts;
+
+use std::io::ErrorKind;
 
 use bytes::Bytes;
 use kvstore_core::raft::Message;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::timer_wheel::TimerKey;
 use kvstore_core::types::{NodeId, Term};
-use kvstore_core::wire::cluster_version::OLDER_BUILD_ADVICE;
 use kvstore_core::wire::entry::Member;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_core::wire::{DecodeError, DecodeResult};
 use kvstore_net::ConnectionId;
 use kvstore_protocol::client::{Warning, WarningKind};
-use kvstore_protocol::hello::{
-    Confirmation, ConnectionResult, DialBack, PeerHello, Proof, Reject, RejectReason,
-};
+use kvstore_protocol::hello::ConnectionResult;
 use kvstore_protocol::peer::PeerMessage;
-use kvstore_tls::Tls;
 use litemap::LiteMap;
 use log::{debug, info};
-use rand::RngExt;
 
-use super::bootstrap::WaitReason;
-use super::dialler::{DialFailure, MAX_PAUSE};
-use super::proof::{check_response, is_endorsed};
-use super::round_trips::RoundTrips;
-use super::timeouts::LinkTimeouts;
-use super::{Effect, MembershipView, Peers};
+use self::round_trips::RoundTrips;
+use self::timeouts::LinkTimeouts;
 use crate::replica::check_commands;
 use crate::server::conn::{
-    CloseCause, ConnectionKind, ConnectionTimer, Connections, KeyExchange, Priority, decode_all,
-    malformed,
+    CloseCause, ConnectionKind, ConnectionTimer, Connections, Priority, malformed,
 };
 use crate::server::inbound::{Inbound, Inbox};
 use crate::server::metrics::{Direction, ElectionSteps, PeerTraffic, StepKind};
+use crate::server::peers::addresses::{DialFailure, MAX_PAUSE};
+use crate::server::peers::bootstrap::WaitReason;
+use crate::server::peers::coordinator::Peers;
+use crate::server::peers::effect::Effect;
+use crate::server::peers::identity::MembershipView;
 
 /// The minimum time between two lines in which a node without a cluster logs what it is waiting
 /// for. The first line is delayed too, so that nodes that start together log none.
@@ -46,9 +46,9 @@ const BOOTSTRAP_LOG_PERIOD: Duration = Duration::from_secs(1);
 /// renews the report.
 const UNVERIFIED_HANDSHAKES: u32 = 5;
 
-/// The connections to other nodes.
+/// Drives [`Peers`] over the connections to other nodes.
 #[derive(Debug)]
-pub(crate) struct Links {
+pub(crate) struct PeerDriver {
     pub(crate) peers: Peers,
     /// Each `HOST:PORT` that is waiting for a DNS lookup to start.
     pub(crate) look_ups: Vec<String>,
@@ -68,8 +68,8 @@ pub(crate) struct Links {
     pub(crate) peer_traffic: PeerTraffic,
 }
 
-impl Links {
-    /// Creates the set of links, initially empty, and starts dialling every address in `peers`.
+impl PeerDriver {
+    /// Creates the driver, without links, and starts dialling every address in `peers`.
     pub(crate) fn start(connections: &mut Connections, peers: Peers) -> Self {
         let now = connections.now();
         let mut links = Self {
@@ -173,12 +173,12 @@ impl Links {
             Effect::Up(node, boot, address, versions) => {
                 debug!(
                     "established a link to node {}, boot {boot}",
-                    self.peers.view.label(node.id)
+                    self.peers.view().label(node.id)
                 );
                 inbox.push_back(Inbound::LinkUp(node, boot, address, versions));
             }
             Effect::Down(node) => {
-                debug!("lost the link to node {}", self.peers.view.label(node.id));
+                debug!("lost the link to node {}", self.peers.view().label(node.id));
                 steps.note(connections.now(), StepKind::LinkLost, Some(node.id), Term::ZERO);
                 inbox.push_back(Inbound::LinkDown(node));
             }
@@ -189,48 +189,6 @@ impl Links {
             Effect::Bootstrap(configuration) => inbox.push_back(Inbound::Bootstrap(configuration)),
             Effect::Exit(hint) => inbox.push_back(Inbound::Unfit(hint)),
         }
-    }
-
-    fn dial(&mut self, connections: &mut Connections, entry: usize) {
-        if !self.peers.can_dial(entry) {
-            return;
-        }
-        self.cancel_redial(connections, entry);
-        let id = connections.next_id();
-        let address = self.peers.on_dial(entry, id);
-        if let Err(error) = self.connect(connections, address, ConnectionKind::Dialled(entry)) {
-            self.on_dial_failed(connections, id, entry, &error.into());
-        }
-    }
-
-    /// Logs a failed dial, with a rate limit, and passes it to [`Peers`]. I/O errors are not logged
-    /// before the bootstrap, because the "no cluster yet" line already names the missing nodes.
-    fn on_dial_failed(
-        &mut self,
-        connections: &mut Connections,
-        id: ConnectionId,
-        entry: usize,
-        cause: &CloseCause,
-    ) {
-        let now = connections.now();
-        let (address, target) = (self.peers.address(entry), self.peers.describe(entry));
-        if let CloseCause::Rejecting(rejection) = cause {
-            let line = format!("rejected {address}: {}", rejection.message);
-            self.peers.on_rejected(entry, &line);
-            connections.log_rejection(Some(rejection.reason), line);
-        } else if let Some(error) = cause.tls_error() {
-            let line = format!("no link to {target}: {error}");
-            self.peers.on_rejected(entry, &line);
-            connections.warn(line);
-        } else if !self.peers.expects_failed_dials()
-            && let CloseCause::Io(error) = cause
-            && error.kind() != ErrorKind::UnexpectedEof
-        {
-            connections.warn(format!("no link to {target}: {error}; retrying"));
-        } else if !self.peers.expects_failed_dials() && matches!(cause, CloseCause::TimedOut) {
-            connections.warn(format!("no link to {target}: {cause}; retrying"));
-        }
-        self.peers.on_dial_failed(now, entry, id, failure(cause));
     }
 
     /// Handles the closing of a connection to another node, including a dial or a dial-back.
@@ -275,8 +233,8 @@ impl Links {
             connections.set_timer(id, until);
             return self.on_gone(connections, id, kind, &CloseCause::TimedOut);
         }
-        if let Some(member) = self.peers.claimant_at_recorded_address(id) {
-            self.unverified_at.retain(|id, _| self.peers.view.membership.record(*id).is_some());
+        if let Some(member) = self.peers.verifier().claimant_at_recorded_address(id) {
+            self.unverified_at.retain(|id, _| self.peers.view().membership.record(*id).is_some());
             self.unverified_at.insert(member, now);
         }
         let rejection = self.peers.rejection_of_overdue(id);
@@ -288,7 +246,7 @@ impl Links {
     pub(crate) fn unreachable_members(&self, now: Instant) -> impl Iterator<Item = (NodeId, &str)> {
         let memory = self.timeouts.handshake() * UNVERIFIED_HANDSHAKES;
         let recent = self.unverified_at.iter().filter(move |(_, at)| now.since(**at) < memory);
-        let records = recent.filter_map(|(id, _)| self.peers.view.membership.record(*id));
+        let records = recent.filter_map(|(id, _)| self.peers.view().membership.record(*id));
         records
             .filter(|record| record.member().is_some_and(|it| self.peers.link(it).is_none()))
             .map(|record| (record.id, record.address.as_str()))
@@ -296,7 +254,7 @@ impl Links {
 
     /// Returns a warning for each of the [unreachable members](Self::unreachable_members).
     pub(crate) fn warnings(&self, now: Instant) -> Vec<Warning> {
-        let view = &self.peers.view;
+        let view = self.peers.view();
         let warning = |(member, address): (NodeId, &str)| {
             let message = format!(
                 "node {} is running, but node {} cannot connect to it at {address}, so they have \
@@ -323,277 +281,6 @@ impl Links {
         if let Some((kind, cause)) = connections.end(id, cause) {
             self.on_gone(connections, id, kind, &cause);
         }
-    }
-
-    /// Opens a separate connection to `entry` for a dial-back.
-    fn start_dial_back(&mut self, connections: &mut Connections, entry: usize) {
-        let address = self.peers.on_dial_back_started(entry);
-        if self.connect(connections, address, ConnectionKind::DialBack(entry)).is_err() {
-            self.peers.on_dial_back_ended(connections.now(), entry, false);
-        }
-    }
-
-    /// Handles the result of the DNS lookup for `address`. A failure is logged, with a rate limit,
-    /// because the name may be mistyped.
-    pub(crate) fn on_looked_up(
-        &mut self,
-        connections: &mut Connections,
-        address: &str,
-        found: &Result<Vec<SocketAddr>, String>,
-    ) {
-        let now = connections.now();
-        if let Err(error) = found {
-            let line = format!(
-                "cannot resolve {address}: {error}; retrying (if this persists, check the host \
-                 name and DNS)"
-            );
-            if self.peers.is_address_of_cluster(address) {
-                connections.warn(line);
-            } else {
-                connections.warn_of_unauthenticated(line);
-            }
-        }
-        self.peers.on_looked_up(now, address, found);
-    }
-
-    fn cancel_redial(&mut self, connections: &mut Connections, entry: usize) {
-        if let Some(timer) = self.redials.get_mut(entry).and_then(Option::take) {
-            connections.timers.cancel(timer);
-        }
-    }
-
-    fn dial_after(&mut self, connections: &mut Connections, entry: usize, pause: Duration) {
-        self.cancel_redial(connections, entry);
-        self.redials.resize(self.redials.len().max(entry + 1), None);
-        self.redials[entry] = Some(
-            connections.timers.insert(connections.now() + pause, ConnectionTimer::Redial(entry)),
-        );
-    }
-
-    /// Handles the end of the pause before the next dial of `entry`.
-    pub(crate) fn on_redial(&mut self, connections: &mut Connections, entry: usize) {
-        self.redials[entry] = None;
-        self.peers.on_dial_timer(connections.now(), entry);
-    }
-
-    /// Checks whether a non-blocking connect has finished. If it succeeded, queues this node's
-    /// hello or its dial-back request.
-    pub(crate) fn finish_connect(
-        &mut self,
-        connections: &mut Connections,
-        id: ConnectionId,
-    ) -> io::Result<()> {
-        let Some(connection) = connections.get_mut(id) else { return Ok(()) };
-        if !connection.stream.finish_connect()? {
-            return Ok(());
-        }
-        let kind = connection.kind();
-        let round_trip = self.measure(connections, id);
-        if kind == ConnectionKind::Overdue {
-            self.end(connections, id, CloseCause::Local("the round trip has been measured"));
-            return Ok(());
-        }
-        // Start TLS only after the connect succeeds: a TLS hello is expensive to compute, and dials
-        // to a dead node fail often.
-        if let ConnectionKind::Dialled(entry) | ConnectionKind::DialBack(entry) = kind {
-            connections.start_tls(id, self.peers.address(entry))?;
-        }
-        if let ConnectionKind::DialBack(entry) = kind {
-            let dial_back = self.peers.dial_back(entry);
-            connections.queue(id, FrameKind::DialBack, |out| dial_back.encode(out));
-        } else {
-            let hello = self.peers.hello(id);
-            connections.queue(id, FrameKind::PeerHello, |out| hello.encode(out));
-            set_key_exchange(connections, id, KeyExchange::HelloSent(hello));
-        }
-        connections
-            .set_timer(id, connections.now() + self.timeouts.allowing(round_trip).handshake());
-        connections.enlist(id);
-        Ok(())
-    }
-
-    /// Handles a peer hello frame. `entry` is the address book entry that this node dialled, or
-    /// `None` for an incoming connection.
-    pub(crate) fn on_hello(
-        &mut self,
-        connections: &mut Connections,
-        id: ConnectionId,
-        entry: Option<usize>,
-        payload: Bytes,
-    ) -> ConnectionResult {
-        let hello = decode_all("peer hello", payload, PeerHello::decode)?;
-        connections.identify_node(id, Some(&hello.advertise))?;
-        match connections.get(id).and_then(|connection| connection.key_exchange.as_deref()) {
-            Some(KeyExchange::Challenged(..)) => {
-                Err(malformed("expected a proof after the hello".to_owned()))
-            }
-            // Challenge the node to prove its key, unless its build is too old: it is then rejected
-            // whatever it can prove.
-            None if !self.peers.view.is_outdated(&hello) && !self.peers.is_handshaken(id) => {
-                let nonce = self.peers.random.random();
-                let binding = connections.tls(id).and_then(Tls::channel_binding);
-                let local = self.peers.hello(id).process();
-                let key = &self.peers.view.identity.key;
-                let endorsement = self.peers.view.endorsement();
-                let challenge =
-                    Proof { endorsement, ..key.challenge(&hello, local, nonce, binding) };
-                connections.queue(id, FrameKind::Proof, |out| challenge.encode(out));
-                set_key_exchange(connections, id, KeyExchange::Challenged(hello, challenge));
-                Ok(())
-            }
-            _ => self.judge_hello(connections, id, entry, hello),
-        }
-    }
-
-    /// Handles the other node's proof of its key. `proof.rs` describes the exchange.
-    pub(crate) fn on_proof(
-        &mut self,
-        connections: &mut Connections,
-        id: ConnectionId,
-        payload: Bytes,
-    ) -> ConnectionResult {
-        let proof = decode_all("proof", payload, Proof::decode)?;
-        let key = &self.peers.view.identity.key;
-        let binding = connections.tls(id).and_then(Tls::channel_binding);
-        let state = connections.get_mut(id).and_then(|connection| connection.key_exchange.take());
-        match state.map(|state| *state) {
-            Some(KeyExchange::HelloSent(hello)) => {
-                let endorsement = self.peers.view.endorsement();
-                let response = Proof { endorsement, ..key.respond(&hello, &proof, binding)? };
-                connections.queue(id, FrameKind::Proof, |out| response.encode(out));
-                set_key_exchange(
-                    connections,
-                    id,
-                    KeyExchange::Proven(proof.acceptor.clone(), proof),
-                );
-                Ok(())
-            }
-            Some(KeyExchange::Challenged(hello, challenge)) => {
-                check_response(&hello, &challenge, &proof, binding)?;
-                set_key_exchange(connections, id, KeyExchange::Proven(hello.process(), proof));
-                self.judge_hello(connections, id, None, hello)
-            }
-            _ => Err(malformed("unexpected proof on this connection".to_owned())),
-        }
-    }
-
-    /// Adds to `hello` what its sender has proven on this connection.
-    fn add_proven(&self, connections: &Connections, id: ConnectionId, hello: &mut PeerHello) {
-        let exchange =
-            connections.get(id).and_then(|connection| connection.key_exchange.as_deref());
-        if let Some(KeyExchange::Proven(process, proof)) = exchange
-            && *process == hello.process()
-        {
-            hello.key = Some(proof.key);
-            hello.is_endorsed = self
-                .peers
-                .view
-                .membership
-                .secret()
-                .is_some_and(|secret| is_endorsed(proof, secret));
-        }
-    }
-
-    /// Passes a hello to [`Peers`], together with the key that its sender has proven.
-    fn judge_hello(
-        &mut self,
-        connections: &mut Connections,
-        id: ConnectionId,
-        entry: Option<usize>,
-        mut hello: PeerHello,
-    ) -> ConnectionResult {
-        self.add_proven(connections, id, &mut hello);
-        let result = self.peers.on_hello(connections.now(), id, entry, hello);
-        result.map_err(|rejection| self.peers.with_sender(id, rejection))?;
-        // If the connection is neither verified nor awaiting verification, it is a duplicate or
-        // leads back to this node. `Peers` has then already queued an effect that closes it.
-        if self.peers.is_handshaken(id) {
-            self.become_peer(connections, id);
-        } else if self.peers.is_claim(id) {
-            // Base the timeout only on the addresses at which this connection is verified, so that
-            // a nearby node gets its rejection before it gives up.
-            let round_trips = self.peers.dial_back_addresses(id).map(|to| self.round_trips.get(to));
-            let timeout =
-                self.timeouts.allowing(round_trips.max().unwrap_or_default()).confirmation();
-            if let Some(oldest) = connections.recognise_claimant(id, timeout) {
-                self.end(connections, oldest, CloseCause::Limit("unconfirmed_nodes"));
-            }
-        }
-        Ok(())
-    }
-
-    /// Responds to another node's dial-back with the dials that this node confirms, and closes the
-    /// connection.
-    pub(crate) fn on_dial_back(
-        &mut self,
-        connections: &mut Connections,
-        id: ConnectionId,
-        payload: Bytes,
-    ) -> ConnectionResult {
-        let dial_back = decode_all("dial-back", payload, DialBack::decode)?;
-        connections.identify_node(id, None)?;
-        let confirmation = self.peers.confirmation(&dial_back);
-        connections.queue(id, FrameKind::Confirmation, |out| confirmation.encode(out));
-        connections.dismiss(id);
-        Ok(())
-    }
-
-    /// Handles the response to a dial-back to `entry`, and closes the connection.
-    pub(crate) fn on_confirmation(
-        &mut self,
-        connections: &mut Connections,
-        id: ConnectionId,
-        entry: usize,
-        payload: Bytes,
-    ) -> ConnectionResult {
-        let confirmation = decode_all("confirmation", payload, Confirmation::decode)?;
-        self.peers.on_confirmation(connections.now(), entry, &confirmation);
-        self.end(connections, id, CloseCause::Local("the dial-back is complete"));
-        Ok(())
-    }
-
-    /// Logs a rejection by another node and closes the connection. [`Peers::on_rejection`] decides
-    /// on any further action.
-    pub(crate) fn on_reject_frame(
-        &mut self,
-        connections: &mut Connections,
-        inbox: &mut Inbox,
-        id: ConnectionId,
-        payload: Bytes,
-    ) {
-        let entry = match connections.kind(id) {
-            Some(ConnectionKind::Dialled(entry)) => Some(entry),
-            _ => None,
-        };
-        let (reason, message) = match decode_all("rejection", payload, Reject::decode) {
-            Ok(mut rejection) => {
-                if let Some(sender) = &mut rejection.sender {
-                    self.add_proven(connections, id, sender);
-                }
-                if connections.identify_node(id, None).is_ok() {
-                    let removal = self.peers.on_rejection(connections.now(), id, entry, &rejection);
-                    inbox.extend(removal.map(Inbound::Removed));
-                }
-                let mut line = rejection.line();
-                // Add our own advice, because an older build advises a rolling upgrade, which is
-                // not possible from that build.
-                if rejection.reason == RejectReason::ClusterVersion {
-                    line += &format!(". {OLDER_BUILD_ADVICE}");
-                }
-                (Some(rejection.reason), line)
-            }
-            Err(unread) => (None, format!("the reason cannot be decoded ({})", unread.message)),
-        };
-        let line = match entry {
-            Some(entry) => {
-                let line = format!("{} rejected this node: {message}", self.peers.address(entry));
-                self.peers.on_rejected(entry, &line);
-                line
-            }
-            None => format!("another node closed its link to this node: {message}"),
-        };
-        connections.log_rejection(reason, line);
-        self.end(connections, id, CloseCause::Rejected);
     }
 
     /// Decodes a message from another node and queues it for the replica.
@@ -712,44 +399,12 @@ impl Links {
         }
     }
 
-    fn connect(
-        &mut self,
-        connections: &mut Connections,
-        address: SocketAddr,
-        kind: ConnectionKind,
-    ) -> io::Result<()> {
-        let id = connections.dial(address, kind)?;
-        let now = connections.now();
-        let round_trip = self.round_trips.on_connect(now, id, address);
-        connections.set_timer(id, now + self.timeouts.allowing(round_trip).connect());
-        Ok(())
-    }
-
-    fn become_peer(&self, connections: &mut Connections, id: ConnectionId) {
-        let Some(connection) = connections.get(id) else { return };
-        if connection.kind() == ConnectionKind::Peer {
-            return;
-        }
-        let timeout = self.timeouts.acknowledgement();
-        if let Err(error) = connection.stream.socket().set_user_timeout(timeout) {
-            // This is not fatal, because the link still times out if its output makes no progress.
-            debug!("cannot set the TCP user timeout of a link: {error}");
-        }
-        connections.recognise(id, ConnectionKind::Peer, Priority::First);
-    }
-
     /// Starts the bootstrap timer, unless it is already running.
     fn drive_bootstrap(&mut self, connections: &mut Connections) {
         if !self.has_bootstrap_timer {
             self.has_bootstrap_timer = true;
             connections.timers.insert(connections.now() + MAX_PAUSE, ConnectionTimer::Bootstrap);
         }
-    }
-}
-
-fn set_key_exchange(connections: &mut Connections, id: ConnectionId, state: KeyExchange) {
-    if let Some(connection) = connections.get_mut(id) {
-        connection.key_exchange = Some(Box::new(state));
     }
 }
 

@@ -46,11 +46,11 @@ pub type ReplacementAdvice = fn(NodeId, &str) -> String;
 ///   membership decides which keys and addresses are trusted.
 /// * `self_introduced` has at most [`MAX_MEMBERS`] records.
 #[derive(Debug)]
-pub(super) struct ClusterView {
-    pub(super) identity: LocalIdentity,
-    pub(super) membership: MembershipView,
+pub(crate) struct ClusterView {
+    pub(crate) identity: LocalIdentity,
+    pub(crate) membership: MembershipView,
     /// Whether this node knows of a current leader.
-    pub(super) has_leader: bool,
+    pub(crate) has_leader: bool,
     /// The records from other members' configurations that this node relies on (see
     /// [`Self::set_introduced`]).
     introduced: Vec<MemberRecord>,
@@ -58,12 +58,12 @@ pub(super) struct ClusterView {
     /// node last had a leader.
     self_introduced: Vec<MemberRecord>,
     /// The highest boot number and log index observed for each member.
-    pub(super) high_water_mark: LiteMap<Member, HighWaterMark>,
-    pub(super) replacement_advice: Option<ReplacementAdvice>,
+    pub(crate) high_water_mark: LiteMap<Member, HighWaterMark>,
+    pub(crate) replacement_advice: Option<ReplacementAdvice>,
 }
 
 impl ClusterView {
-    pub(super) fn new(
+    pub(crate) fn new(
         identity: LocalIdentity,
         membership: MembershipView,
         high_water_mark: &[(Member, HighWaterMark)],
@@ -83,22 +83,22 @@ impl ClusterView {
         }
     }
 
-    pub(super) fn local_id(&self) -> NodeId {
+    pub(crate) fn local_id(&self) -> NodeId {
         self.identity.node
     }
 
     /// Returns the name that logs and errors use for the node `id`.
-    pub(super) fn label(&self, id: NodeId) -> String {
+    pub(crate) fn label(&self, id: NodeId) -> String {
         self.membership.names.label(id)
     }
 
     /// Returns the name that logs and errors use for this node.
-    pub(super) fn local_label(&self) -> String {
+    pub(crate) fn local_label(&self) -> String {
         self.label(self.identity.node)
     }
 
     /// Returns the commands that replace the member `id`, as a sentence to append to a message.
-    pub(super) fn how_to_replace(&self, id: NodeId) -> String {
+    pub(crate) fn how_to_replace(&self, id: NodeId) -> String {
         let latest = self.membership.configurations.last();
         let others = latest.map(|latest| addresses_except(latest, id)).unwrap_or_default();
         self.replacement_advice
@@ -106,27 +106,27 @@ impl ClusterView {
             .unwrap_or_default()
     }
 
-    pub(super) fn local_member(&self) -> Member {
+    pub(crate) fn local_member(&self) -> Member {
         Member { id: self.identity.node, incarnation: self.identity.incarnation }
     }
 
     /// Returns the `HOST:PORT` that this node advertises.
-    pub(super) fn local_address(&self) -> &str {
+    pub(crate) fn local_address(&self) -> &str {
         &self.identity.advertise
     }
 
     /// Returns whether this node belongs to a cluster and has at least one log entry.
-    pub(super) fn is_member(&self) -> bool {
+    pub(crate) fn is_member(&self) -> bool {
         self.membership.join_record.is_some()
     }
 
     /// Returns whether this node has been accepted into a cluster, even if its log is still empty.
-    pub(super) fn has_joined(&self) -> bool {
+    pub(crate) fn has_joined(&self) -> bool {
         self.is_member() || self.membership.has(self.local_member())
     }
 
     /// Returns whether this node is the only voter of the latest configuration.
-    pub(super) fn is_only_voter(&self) -> bool {
+    pub(crate) fn is_only_voter(&self) -> bool {
         self.membership.is_only_voter(self.local_member())
     }
 
@@ -136,7 +136,7 @@ impl ClusterView {
     /// A linked member may itself lag, and list members that were removed. A record therefore
     /// counts only while there is no leader to ask, and while some member reports a link to that
     /// node.
-    pub(super) fn set_introduced<'a>(
+    pub(crate) fn set_introduced<'a>(
         &mut self,
         introductions: impl Iterator<Item = &'a Configuration>,
     ) {
@@ -157,7 +157,7 @@ impl ClusterView {
     /// The hello must be *endorsed*: the sender has shown that it knows the cluster's secret, and
     /// so has the cluster's log. That log must also list the sender at its address, which excludes
     /// a clone that was started elsewhere.
-    pub(super) fn add_self_introduced(&mut self, hello: &PeerHello) -> bool {
+    pub(crate) fn add_self_introduced(&mut self, hello: &PeerHello) -> bool {
         let is_known = self.knows(hello.member()) || self.membership.has(hello.member());
         if is_known
             || !hello.is_endorsed
@@ -179,7 +179,7 @@ impl ClusterView {
     /// Only the last two configurations count, although after a restart the membership reaches back
     /// to the last snapshot. Only the last one can be uncommitted, so an address that is in neither
     /// of the two has been given up, and any process may have it now.
-    pub(super) fn trusted_records(&self) -> impl Iterator<Item = &MemberRecord> {
+    pub(crate) fn trusted_records(&self) -> impl Iterator<Item = &MemberRecord> {
         let last_two = self.membership.configurations.iter().rev().take(2);
         last_two
             .flat_map(Configuration::records)
@@ -189,24 +189,24 @@ impl ClusterView {
 
     /// Returns the endorsement of this node's key, which shows that this node knows the cluster's
     /// secret. Returns `None` if the log has no secret yet.
-    pub(super) fn endorsement(&self) -> Option<[u8; 32]> {
+    pub(crate) fn endorsement(&self) -> Option<[u8; 32]> {
         Some(self.identity.key.endorsement(self.membership.secret()?))
     }
 
     /// Returns whether a trusted record lists `member`.
-    pub(super) fn knows(&self, member: Member) -> bool {
+    pub(crate) fn knows(&self, member: Member) -> bool {
         self.trusted_records().any(|record| record.member() == Some(member))
     }
 
     /// Returns the key that `member` must prove, or `None` if no trusted record has one.
-    pub(super) fn key_of(&self, member: Member) -> Option<PublicKey> {
+    pub(crate) fn key_of(&self, member: Member) -> Option<PublicKey> {
         self.trusted_records()
             .filter(|record| record.member() == Some(member))
             .find_map(|record| record.key)
     }
 
     /// Replaces the membership and returns the previous one.
-    pub(super) fn replace_membership(&mut self, membership: MembershipView) -> MembershipView {
+    pub(crate) fn replace_membership(&mut self, membership: MembershipView) -> MembershipView {
         let previous = std::mem::replace(&mut self.membership, membership);
         // Forget the highest observed boot number and log index of nodes that are no longer
         // members.
@@ -216,13 +216,13 @@ impl ClusterView {
         previous
     }
 
-    pub(super) fn raise_high_water_mark(&mut self, member: Member, high_water_mark: HighWaterMark) {
+    pub(crate) fn raise_high_water_mark(&mut self, member: Member, high_water_mark: HighWaterMark) {
         self.high_water_mark.entry(member).or_default().raise_to(high_water_mark);
     }
 
     /// Builds the hello with which this node introduces itself to another node. `met` is the set of
     /// nodes that it has reached before a bootstrap.
-    pub(super) fn hello(&self, dial: DialNumber, met: BTreeSet<Member>) -> PeerHello {
+    pub(crate) fn hello(&self, dial: DialNumber, met: BTreeSet<Member>) -> PeerHello {
         let join_record = self.membership.join_record;
         let record = self.membership.record(self.identity.node);
         let is_noted =
@@ -247,13 +247,13 @@ impl ClusterView {
 
     /// Returns whether the sender of `hello` supports only cluster versions that this build has
     /// dropped.
-    pub(super) fn is_outdated(&self, hello: &PeerHello) -> bool {
+    pub(crate) fn is_outdated(&self, hello: &PeerHello) -> bool {
         hello.versions.highest < self.identity.versions.lowest
     }
 
     /// Rejects a node that has not proven the key that is recorded for the member that it claims to
     /// be.
-    pub(super) fn check_key(&self, hello: &PeerHello) -> ConnectionResult {
+    pub(crate) fn check_key(&self, hello: &PeerHello) -> ConnectionResult {
         if hello.key.is_none() {
             let message = format!(
                 "node {} has not proven a key; run the same release on all members",
@@ -275,7 +275,7 @@ impl ClusterView {
 
     /// Rejects a node whose boot number or log is behind what was observed earlier, which means
     /// that its data directory was rolled back.
-    pub(super) fn check_no_rollback(&self, hello: &PeerHello) -> ConnectionResult {
+    pub(crate) fn check_no_rollback(&self, hello: &PeerHello) -> ConnectionResult {
         let PeerHello { node, boot, last_index, .. } = *hello;
         let seen = self.high_water_mark.get(&hello.member()).copied().unwrap_or_default();
         let (reason, what) = match seen.forgotten_by(boot, last_index) {
@@ -306,7 +306,7 @@ impl ClusterView {
 
     /// Rejects a node of this cluster whose log has diverged from the local log, as shown by the
     /// committed set of voters in its hello.
-    pub(super) fn check_history(&self, hello: &PeerHello) -> ConnectionResult {
+    pub(crate) fn check_history(&self, hello: &PeerHello) -> ConnectionResult {
         let local = self.local_member();
         let (Some(ours), Some(theirs)) = (self.membership.join_record, &hello.committed_voters)
         else {
@@ -336,7 +336,7 @@ impl ClusterView {
     }
 
     /// Rejects a node that does not support this cluster's version.
-    pub(super) fn check_cluster_version(&self, hello: &PeerHello) -> ConnectionResult {
+    pub(crate) fn check_cluster_version(&self, hello: &PeerHello) -> ConnectionResult {
         let check = |version| {
             hello.versions.check(version).map_err(|error| {
                 let message = format!("node {} cannot take part: {error}", self.label(hello.node));
@@ -364,6 +364,15 @@ impl ClusterView {
     }
 }
 
+/// Returns the advice for an operator who wanted a new cluster, although the node with this `label`
+/// already has one.
+pub(crate) fn old_directory_hint(label: &str) -> String {
+    format!(
+        "If you meant to create a new cluster, node {label} has started on an old data directory, \
+         such as ./data: stop all nodes, and move that directory aside"
+    )
+}
+
 /// Returns the addresses of the members other than `id`, with commas between them.
 pub(crate) fn addresses_except(configuration: &Configuration, id: NodeId) -> String {
     let others = configuration.records().iter().filter(|it| it.id != id && !it.address.is_empty());
@@ -372,7 +381,7 @@ pub(crate) fn addresses_except(configuration: &Configuration, id: NodeId) -> Str
 
 impl ClusterView {
     /// Asserts the invariants that are listed on the struct.
-    pub(super) fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let has_introductions = !self.introduced.is_empty() || !self.self_introduced.is_empty();
         assert!(!(self.has_leader && has_introductions), "introductions count despite a leader");
         assert!(self.self_introduced.len() <= MAX_MEMBERS, "too many nodes introduced themselves");

@@ -36,18 +36,18 @@ pub struct MembershipView {
 }
 
 impl MembershipView {
-    pub(super) fn has(&self, member: Member) -> bool {
+    pub(crate) fn has(&self, member: Member) -> bool {
         self.configurations.iter().any(|all| all.member(member.id) == Some(member))
     }
 
     /// Returns whether `member` is in the first configuration, which is either committed or the
     /// bootstrap configuration.
-    pub(super) fn has_permanently(&self, member: Member) -> bool {
+    pub(crate) fn has_permanently(&self, member: Member) -> bool {
         self.configurations.first().is_some_and(|all| all.member(member.id) == Some(member))
     }
 
     /// Returns the record of node `id` in the latest configuration.
-    pub(super) fn record(&self, id: NodeId) -> Option<&MemberRecord> {
+    pub(crate) fn record(&self, id: NodeId) -> Option<&MemberRecord> {
         self.configurations.last()?.record(id)
     }
 
@@ -55,44 +55,44 @@ impl MembershipView {
     /// ignored, because they can list members that were removed long ago. Such old configurations
     /// reappear in `configurations` after a restart, because the commit index is not stored on
     /// disk.
-    pub(super) fn current_record(&self, member: Member) -> Option<&MemberRecord> {
+    pub(crate) fn current_record(&self, member: Member) -> Option<&MemberRecord> {
         self.record(member.id).filter(|record| record.member() == Some(member))
     }
 
     /// Returns whether the latest configuration lists `member` without `key`. All keys count as
     /// missing until the configuration has a secret, because the secret is recorded together with
     /// them.
-    pub(super) fn lacks_key(&self, member: Member, key: PublicKey) -> bool {
+    pub(crate) fn lacks_key(&self, member: Member, key: PublicKey) -> bool {
         self.current_record(member)
             .is_some_and(|record| record.key != Some(key) || self.secret().is_none())
     }
 
     /// Returns the cluster's secret, if the latest configuration has one.
-    pub(super) fn secret(&self) -> Option<ClusterSecret> {
+    pub(crate) fn secret(&self) -> Option<ClusterSecret> {
         self.configurations.last()?.secret
     }
 
     /// Returns the log index of the latest configuration in the log, or a later index if that entry
     /// was compacted.
-    pub(super) fn configured_at(&self) -> LogIndex {
+    pub(crate) fn configured_at(&self) -> LogIndex {
         self.voter_history.last().map_or(self.since, |latest| latest.index)
     }
 
     /// Returns whether `member` is the only voter in the latest configuration.
-    pub(super) fn is_only_voter(&self, member: Member) -> bool {
+    pub(crate) fn is_only_voter(&self, member: Member) -> bool {
         self.configurations.last().is_some_and(|last| last.voters().eq([member]))
     }
 
     /// Returns whether `member`'s ID is invited, so that the first data directory to connect with
     /// that ID may join.
-    pub(super) fn awaits(&self, member: Member) -> bool {
+    pub(crate) fn awaits(&self, member: Member) -> bool {
         self.record(member.id).is_some_and(MemberRecord::is_awaited) && !self.has(member)
     }
 
     /// Returns the latest set of voters that is provably committed. The commit index is not
     /// persisted, but a leader appends a configuration only once the previous one is committed, so
     /// only the last configuration can be uncommitted.
-    pub(super) fn committed_voters(&self) -> Option<&VotersAt> {
+    pub(crate) fn committed_voters(&self) -> Option<&VotersAt> {
         let mut newest_first = self.voter_history.iter().rev();
         newest_first
             .next()
@@ -108,20 +108,20 @@ impl MembershipView {
     ///
     /// A log that merely lags, or differs only in uncommitted entries, has not diverged. If `local`
     /// is the only voter, its log cannot lag, because nothing is committed without it.
-    pub(super) fn contradicts(&self, local: Member, theirs: &VotersAt) -> bool {
+    pub(crate) fn contradicts(&self, local: Member, theirs: &VotersAt) -> bool {
         let ours = self.voter_history.iter().rfind(|ours| ours.index <= theirs.index);
         let is_final = theirs.index <= self.committed || self.is_only_voter(local);
         is_final && ours.is_some_and(|ours| ours.voters != theirs.voters)
     }
 
     /// Returns the members of every configuration. A member may appear more than once.
-    pub(super) fn members(&self) -> impl Iterator<Item = Member> {
+    pub(crate) fn members(&self) -> impl Iterator<Item = Member> {
         self.configurations.iter().flat_map(Configuration::members)
     }
 
     /// Returns the log index of the configuration that removed `member`, or zero if this node has
     /// no record of a removal.
-    pub(super) fn removal_index(&self, member: Member) -> LogIndex {
+    pub(crate) fn removal_index(&self, member: Member) -> LogIndex {
         self.removed.get(&member).copied().unwrap_or(LogIndex::ZERO)
     }
 }

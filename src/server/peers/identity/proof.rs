@@ -15,8 +15,8 @@
 //! cannot pass their signatures on. Without TLS, such a process can do so, for example from an old
 //! address that a member still dials.
 //!
-//! The exchange only shows which key is at the other end. `link_rules.rs` compares that key with
-//! the configuration.
+//! The exchange only shows which key is at the other end. `trust/hello_checks.rs` compares that
+//! key with the configuration.
 //!
 //! One node may have joined after the end of the other's log, so that its key is unknown there.
 //! Each therefore adds an *endorsement* of its key, which only a node with the cluster's secret can
@@ -94,9 +94,10 @@ impl NodeKey {
         self.respond_as(DIALLING, hello, challenge, binding)
     }
 
-    /// Like [`respond`](Self::respond), but returns the proof of a [guest](super::Guest). The two
-    /// proofs must differ, because no dial-back checks a guest. Without TLS, any process that a
-    /// member dials could otherwise pass that member's proof on, and become a guest.
+    /// Like [`respond`](Self::respond), but returns the proof of a
+    /// [guest](crate::server::peers::Guest). The two proofs must differ, because no dial-back
+    /// checks a guest. Without TLS, any process that a member dials could otherwise pass that
+    /// member's proof on, and become a guest.
     ///
     /// # Errors
     /// Fails if the signature is invalid.
@@ -176,7 +177,7 @@ fn survey_transcript(request: &SurveyRequest, response: &SurveyResponse) -> Vec<
 
 /// Verifies the dialling node's response to the [challenge](NodeKey::challenge) that this node has
 /// sent.
-pub(super) fn check_response(
+pub(crate) fn check_response(
     hello: &PeerHello,
     challenge: &Proof,
     response: &Proof,
@@ -186,7 +187,7 @@ pub(super) fn check_response(
 }
 
 /// Verifies a guest's response to the [challenge](NodeKey::challenge) that this node has sent.
-pub(super) fn check_guest_response(
+pub(crate) fn check_guest_response(
     hello: &PeerHello,
     challenge: &Proof,
     response: &Proof,
@@ -196,7 +197,7 @@ pub(super) fn check_guest_response(
 }
 
 /// Returns whether a node that knows `secret` has endorsed the key in `proof`.
-pub(super) fn is_endorsed(proof: &Proof, secret: ClusterSecret) -> bool {
+pub(crate) fn is_endorsed(proof: &Proof, secret: ClusterSecret) -> bool {
     endorses(proof.endorsement, proof.key, secret)
 }
 

@@ -1,5 +1,18 @@
 //! The verified connections to other nodes, and the choice of each member's link: the one
 //! connection that carries its messages.
+//!
+//! Every node dials every other, so each pair starts with two connections. Both ends choose the
+//! same one as their **link**:
+//!
+//! * A connection to an older boot of the node always loses, because that process has exited.
+//! * Between the same two boots, the connection dialled by the lower ID wins. Closing the duplicate
+//!   does not count as a lost link.
+//! * If the existing link is older than [`CROSSED_DIAL_WINDOW`], the new connection wins.
+//!   The remote node would dial again only if it had lost the link without this node noticing.
+//!
+//! Both ends redial a lost link immediately. If the connection is refused, or a later boot
+//! responds, the previous process is presumed **dead**. A firewall can refuse a connection too, so
+//! this may speed up an election, but nothing may rely on it for safety.
 
 use std::cmp::Ordering;
 
@@ -11,10 +24,10 @@ use kvstore_protocol::hello::{ConnectionResult, PeerHello, Reject, RejectReason}
 use kvstore_protocol::peer::JoinAccept;
 use litemap::LiteMap;
 
-use super::address_book::AddressBook;
-use super::cluster_view::ClusterView;
-use super::membership::MembershipView;
-use super::{Effect, link_rules};
+use crate::server::peers::addresses::AddressBook;
+use crate::server::peers::effect::Effect;
+use crate::server::peers::identity::{ClusterView, MembershipView};
+use crate::server::peers::trust::hello_checks;
 
 /// Two connections to one node count as simultaneous dials if their handshakes finish within this
 /// time of each other.
@@ -263,7 +276,7 @@ impl LinkTable {
         handshaken: &EstablishedConnection,
     ) -> bool {
         if view.is_member() {
-            return link_rules::belongs(view, book, &handshaken.hello).is_ok();
+            return hello_checks::belongs(view, book, &handshaken.hello).is_ok();
         }
         let member = handshaken.member();
         // A node stays trusted while it has a link, so that after the node restarts, its new
@@ -274,7 +287,7 @@ impl LinkTable {
     }
 
     /// Returns which of two connections to the same node to keep. The rules are in the
-    /// documentation of the `peers` module.
+    /// documentation of this module.
     fn preferred(&self, view: &ClusterView, old: ConnectionId, new: ConnectionId) -> ConnectionId {
         let a = &self.handshaken[&old];
         let b = &self.handshaken[&new];

@@ -6,10 +6,8 @@
 
 use kvstore_core::time::{Duration, Instant};
 
-use super::address_book::AddressBook;
-use super::addresses::ProbeResult;
-use super::cluster_view::ClusterView;
-use super::dialler::Dialler;
+use crate::server::peers::addresses::{AddressBook, Dialler, ProbeResult};
+use crate::server::peers::identity::ClusterView;
 
 /// How long a cluster's only voter waits before it may lead, if its previous address or an address
 /// in `--peers` does not respond. A node with the same identity could be running there.
@@ -18,7 +16,7 @@ const CLONE_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The state of the check for whether this node runs on a clone of another node's data directory.
 /// The node must not become leader until that is ruled out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CloneCheck {
+pub(crate) enum CloneCheck {
     /// There is no sign that this node's data directory is a clone.
     Clear,
     /// This node's data directory may be a clone. The check continues until this deadline at the
@@ -31,7 +29,7 @@ pub(super) enum CloneCheck {
 impl CloneCheck {
     /// Starts the clone check if this node is the only voter. If the node has moved, adds its
     /// previous address to `book`, so that the original is found if it is still running there.
-    pub(super) fn start(&mut self, now: Instant, view: &ClusterView, book: &mut AddressBook) {
+    pub(crate) fn start(&mut self, now: Instant, view: &ClusterView, book: &mut AddressBook) {
         if !view.is_only_voter() {
             return;
         }
@@ -54,7 +52,7 @@ impl CloneCheck {
 
     /// Returns whether this node may run on a cloned data directory. Stops the check once it has
     /// timed out, or every address in `--peers` has responded or refused the connection.
-    pub(super) fn may_be_clone(&mut self, now: Instant, book: &AddressBook) -> bool {
+    pub(crate) fn may_be_clone(&mut self, now: Instant, book: &AddressBook) -> bool {
         let is_open = |dialler: &Dialler| {
             dialler.is_listed
                 && matches!(dialler.seen, ProbeResult::Unknown | ProbeResult::NoResponse)
@@ -68,7 +66,7 @@ impl CloneCheck {
     }
 
     /// Returns whether this node is still checking that its data directory is not a clone.
-    pub(super) fn is_in_doubt(&self) -> bool {
+    pub(crate) fn is_in_doubt(&self) -> bool {
         matches!(self, Self::Until(_))
     }
 
@@ -78,7 +76,7 @@ impl CloneCheck {
     /// A clone made before the cluster grew does not know the newer members, so it cannot verify
     /// their rejections. Instead of exiting, it delays its first election until
     /// [`CLONE_CHECK_TIMEOUT`] after the last rejection.
-    pub(super) fn extend_doubt(&mut self, now: Instant, dialler: &mut Dialler) {
+    pub(crate) fn extend_doubt(&mut self, now: Instant, dialler: &mut Dialler) {
         if self.is_in_doubt() && dialler.is_listed {
             dialler.seen = ProbeResult::Unknown;
             *self = Self::Until(now + CLONE_CHECK_TIMEOUT);
@@ -88,7 +86,7 @@ impl CloneCheck {
     /// Handles a dial that reached a node with this node's identity. If that node is another
     /// process and the clone check is still running, returns the error message with which this node
     /// must exit.
-    pub(super) fn twin_error(&self, view: &ClusterView, dialler: &Dialler) -> Option<String> {
+    pub(crate) fn twin_error(&self, view: &ClusterView, dialler: &Dialler) -> Option<String> {
         let is_other = dialler.dial().is_some_and(|dial| !dial.leads_here);
         let node = view.local_id();
         let address = dialler.address();

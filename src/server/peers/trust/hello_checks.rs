@@ -10,53 +10,52 @@ use kvstore_core::types::{LogIndex, NodeId};
 use kvstore_core::wire::entry::{Member, MemberRecord};
 use kvstore_protocol::hello::{ConnectionResult, PeerHello, Reject, RejectReason};
 
-use super::Peers;
-use super::address_book::AddressBook;
-use super::bootstrap::old_directory_hint;
 use super::clone_check::CloneCheck;
-use super::cluster_view::ClusterView;
-use super::dialler::Dialler;
-use super::membership::MembershipView;
+use crate::server::peers::addresses::{AddressBook, Dialler};
+use crate::server::peers::identity::{ClusterView, MembershipView, old_directory_hint};
 
-impl Peers {
-    /// Checks that the sender of `hello` may connect as a peer. `entry` is the address book entry
-    /// that this node dialled, if any.
-    pub(super) fn may_link(&self, entry: Option<usize>, hello: &PeerHello) -> ConnectionResult {
-        let Self { view, book, clone_check, .. } = self;
-        if hello.node == view.local_id() {
-            let message = format!(
-                "id {} is already used by this node; give each node a different id",
-                hello.node
-            );
-            return Err(Reject::new(RejectReason::DuplicateId, message));
-        }
-        if *clone_check == CloneCheck::Confirmed {
-            return Err(rejection_as_stale(view));
-        }
-        belongs(view, book, hello)?;
-        let member = hello.member();
-        if view.is_member() && !view.knows(member) {
-            // Accept an unknown node only as a last resort, because even one that knows the
-            // cluster's secret could be a clone or a former member. While a leader or a known
-            // member can still show who the members are, that risk is unnecessary.
-            if entry.is_none() || !book.is_cut_off(view) {
-                return Err(not_known_yet(view, member));
-            }
-            if lacks_secret(view, hello) {
-                return Err(not_endorsed(view, member));
-            }
-        }
-        view.check_no_rollback(hello)?;
-        entry.map_or(Ok(()), |entry| check_dialled(view, book, entry, member, &hello.advertise))
+/// Checks that the sender of `hello` may connect as a peer. `entry` is the address book entry
+/// that this node dialled, if any.
+pub(crate) fn may_link(
+    view: &ClusterView,
+    book: &AddressBook,
+    clone_check: CloneCheck,
+    entry: Option<usize>,
+    hello: &PeerHello,
+) -> ConnectionResult {
+    if hello.node == view.local_id() {
+        let message = format!(
+            "id {} is already used by this node; give each node a different id",
+            hello.node
+        );
+        return Err(Reject::new(RejectReason::DuplicateId, message));
     }
+    if clone_check == CloneCheck::Confirmed {
+        return Err(rejection_as_stale(view));
+    }
+    belongs(view, book, hello)?;
+    let member = hello.member();
+    if view.is_member() && !view.knows(member) {
+        // Accept an unknown node only as a last resort, because even one that knows the
+        // cluster's secret could be a clone or a former member. While a leader or a known
+        // member can still show who the members are, that risk is unnecessary.
+        if entry.is_none() || !book.is_cut_off(view) {
+            return Err(not_known_yet(view, member));
+        }
+        if lacks_secret(view, hello) {
+            return Err(not_endorsed(view, member));
+        }
+    }
+    view.check_no_rollback(hello)?;
+    entry.map_or(Ok(()), |entry| check_dialled(view, book, entry, member, &hello.advertise))
 }
 
 /// Checks that a connection may stay open after the membership has changed from `previous`.
 ///
 /// Any node can claim to have joined after the end of this node's log, and [`belongs`] cannot
 /// refute that. If that claim is all that still supports a connection, the node must connect again,
-/// and so pass [`Peers::may_link`].
-pub(super) fn may_stay(
+/// and so pass [`may_link`].
+pub(crate) fn may_stay(
     view: &ClusterView,
     book: &AddressBook,
     previous: &MembershipView,
@@ -77,7 +76,7 @@ pub(super) fn may_stay(
 }
 
 /// Returns whether the sender of `hello` has failed to show that it knows the cluster's secret. A
-/// node shows that with the endorsement of its key (see `proof.rs`).
+/// node shows that with the endorsement of its key (see `identity/proof.rs`).
 ///
 /// The secret is recorded together with the members' first keys. If the local log ends before that
 /// entry, this node cannot verify any endorsement. The result is then `false`, and the sender is
@@ -88,7 +87,7 @@ fn lacks_secret(view: &ClusterView, hello: &PeerHello) -> bool {
 
 /// Checks that the sender of `hello` may belong to this node's cluster, if there is one, supports
 /// the cluster version, and has the right key.
-pub(super) fn belongs(
+pub(crate) fn belongs(
     view: &ClusterView,
     book: &AddressBook,
     hello: &PeerHello,
@@ -149,7 +148,7 @@ fn is_sure_only_voter(view: &ClusterView) -> bool {
 
 /// Checks that `--peers` does not give another ID for the address at which node `id` has responded.
 /// In a cluster, those IDs are not enforced, because members may have moved or swapped addresses.
-pub(super) fn check_listed_id(
+pub(crate) fn check_listed_id(
     view: &ClusterView,
     dialler: &Dialler,
     id: NodeId,
@@ -296,7 +295,7 @@ fn rejection_of_newcomer(
 
 /// Returns the rejection that this node sends to all others once it knows that its data directory
 /// is outdated.
-pub(super) fn rejection_as_stale(view: &ClusterView) -> Reject {
+pub(crate) fn rejection_as_stale(view: &ClusterView) -> Reject {
     let node = view.local_label();
     let advertise = view.local_address();
     let message = format!(

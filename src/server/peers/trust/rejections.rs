@@ -9,35 +9,35 @@
 //!
 //! A member whose data directory was rolled back can pass these checks, although its log may have
 //! diverged. So a node sends "you were removed" only if it has applied that removal itself
-//! ([`MembershipView::removed`](super::MembershipView::removed)). A node's absence from the
-//! configuration proves nothing, because the data directory may predate that node.
+//! ([`MembershipView::removed`](crate::server::peers::MembershipView::removed)). A node's absence
+//! from the configuration proves nothing, because the data directory may predate that node.
 
 use kvstore_core::types::LogIndex;
 use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
 
-use super::cluster_view::ClusterView;
+use crate::server::peers::identity::ClusterView;
 
 /// Returns whether `rejection` must carry the sender's hello. That is the case if it reports a
 /// removal or an outdated data directory, because the receiver verifies the sender before acting on
 /// those.
-pub(super) fn needs_sender(rejection: &Reject) -> bool {
+pub(crate) fn needs_sender(rejection: &Reject) -> bool {
     is_about_stale_directory(rejection) || rejection.removed > Some(LogIndex::ZERO)
 }
 
-pub(super) fn is_about_stale_directory(rejection: &Reject) -> bool {
+pub(crate) fn is_about_stale_directory(rejection: &Reject) -> bool {
     matches!(rejection.reason, RejectReason::OldBoot | RejectReason::StaleDirectory)
 }
 
 /// Returns the hello attached to `rejection`, if it names this node's cluster. The caller must
 /// still verify the sender.
-pub(super) fn sender<'a>(view: &ClusterView, rejection: &'a Reject) -> Option<&'a PeerHello> {
+pub(crate) fn sender<'a>(view: &ClusterView, rejection: &'a Reject) -> Option<&'a PeerHello> {
     let cluster = view.membership.configurations.last()?.cluster;
     rejection.sender.as_deref().filter(|sender| sender.cluster == Some(cluster))
 }
 
 /// Returns whether `sender` is another current member with its key, the log records it at
 /// `address`, and its data directory was not rolled back.
-pub(super) fn is_current_member_at(view: &ClusterView, address: &str, sender: &PeerHello) -> bool {
+pub(crate) fn is_current_member_at(view: &ClusterView, address: &str, sender: &PeerHello) -> bool {
     let record = view.membership.current_record(sender.member());
     sender.node != view.local_id()
         && record.is_some_and(|record| record.addresses().any(|at| at == address))
@@ -48,7 +48,7 @@ pub(super) fn is_current_member_at(view: &ClusterView, address: &str, sender: &P
 /// Returns the log index at which `rejection` says that this node was removed. Returns `None` if it
 /// reports no removal, or if the local committed log contradicts it, because that log is more
 /// reliable than any member's report.
-pub(super) fn removal(view: &ClusterView, rejection: &Reject) -> Option<LogIndex> {
+pub(crate) fn removal(view: &ClusterView, rejection: &Reject) -> Option<LogIndex> {
     let membership = &view.membership;
     let is_contradicted =
         |index| index <= membership.committed && membership.has_permanently(view.local_member());

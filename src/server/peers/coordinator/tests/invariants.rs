@@ -1,7 +1,7 @@
 //! The check of the invariants can fail. Each test bypasses the rules to damage a valid state.
 
 use super::*;
-use crate::server::peers::link_table::EstablishedConnection;
+use crate::server::peers::links::EstablishedConnection;
 
 /// Returns node 1, whose link to node 2 is connection 1.
 fn linked() -> Peers {

@@ -4,7 +4,7 @@
 use kvstore_protocol::hello::VotersAt;
 
 use super::*;
-use crate::server::peers::address_book::AlternateAddresses;
+use crate::server::peers::trust::AlternateAddresses;
 
 #[test]
 fn unverified_claim_does_not_affect_the_existing_link() {
