@@ -255,6 +255,20 @@ fn restore_with_one_clock_five_hours_ahead_warns_at_every_start() -> Result<()> 
 }
 
 #[test]
+fn restore_with_clocks_behind_the_snapshot_warns() -> Result<()> {
+    let mut members = running(1)?;
+    for (name, offset) in [("first", "+0"), ("second", "-5h")] {
+        let snapshot = save(&members[0], name)?;
+        members[0].kill()?;
+        restore(&members[0], &members, &snapshot, &[])?;
+        let mut command = members[0].command();
+        members[0].spawn_command(command.envs(kvstore_testkit::setup::later(offset)))?;
+        members[0].wait_for_log(READY)?;
+    }
+    members[0].wait_for_log("the clocks are behind the snapshot's revision").map(drop)
+}
+
+#[test]
 fn second_restore_of_a_snapshot_repeats_no_revision() -> Result<()> {
     let mut members = running(1)?;
     let snapshot = save(&members[0], "snapshot")?;
