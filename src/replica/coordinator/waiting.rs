@@ -6,7 +6,7 @@
 //! | `timer_of` | when a later turn must begin |
 //! | `awaits_entries_in` | whether committed entries are applied before the turn's sync |
 //! | `delays_exit_in` | whether a node that is shutting down must keep running |
-//! | `follow_leader_in` | what a change of leader does |
+//! | `follow_leader_in` | what a change of leader does, and when a relayed request expires |
 //! | `follow_link_in` | what a new or lost link to another node does |
 //! | `drop_client_in` | what a closed connection does |
 //! | `dismiss_in` | what happens when the node stops applying entries |

@@ -81,7 +81,8 @@ places! {
         /// `relay.outbox`: a relayed request or its response waits to be sent in this turn or, if
         /// it is large, until its link has capacity.
         RelayOutbox,
-        /// `leadership_transfer.asked`: a `Transfer` waits until its outcome is known.
+        /// `leadership_transfer.asked`: a `Transfer` waits until its outcome is known, and so for
+        /// as long as there is no leader.
         Transfer,
         /// `pacer.queue`: an expensive write waits until earlier ones are applied, or a pause in
         /// favour of cheap writes has ended.

@@ -322,8 +322,8 @@ impl Node {
     }
 
     /// Returns the log index of the configuration that removed this node, if it was removed. In
-    /// that case the removal has been recorded in the data directory, all clients have their
-    /// responses, and the process must exit.
+    /// that case the removal has been recorded in the data directory, the requests that waited for
+    /// the log or the leader have been rejected, and the node must stop.
     ///
     /// # Errors
     /// Fails if the removal cannot be written to disk.

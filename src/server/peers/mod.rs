@@ -30,6 +30,9 @@
 //! | 3c. Judge | The response must count at that address, and confirm the claim's dial and boot number. Step 2 is then repeated. | `claims_decided_by` in `claims/`, and `decide_claim` in `coordinator/dial_backs.rs` |
 //! | 4. Link | The connection is now *verified*. If the member has two, both ends keep the same one. | `choose_link` in `links/` |
 //!
+//! The dialling node sends its hello before step 1, but it is checked afterwards. In step 2, a node
+//! that has no cluster or is cut off also accepts some nodes that its log does not list.
+//!
 //! When the membership changes, every verified connection is checked again (`may_stay` in
 //! `trust/hello_checks.rs`).
 //!

@@ -336,8 +336,8 @@ impl Connections {
         self.log.warn_of_unauthenticated(self.now, line);
     }
 
-    /// Logs a rejection that this node sends. Rejections on outgoing connections are left to the
-    /// `links` module, which knows the dialled address.
+    /// Logs a rejection that this node sends. Rejections on outgoing connections are left to
+    /// `peers/driver`, which knows the dialled address.
     fn log_rejecting(&mut self, id: ConnectionId, rejection: &Reject) {
         let line = format!("rejected a connection{}: {}", self.origin(id), rejection.message);
         match self.kind(id) {

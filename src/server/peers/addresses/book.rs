@@ -281,7 +281,10 @@ impl AddressBook {
         assert!(unlisted <= MAX_ENTRIES, "the address book has {unlisted} unlisted entries");
         for dialler in self.iter() {
             let at = dialler.address();
-            assert!(!dialler.is_noted(view.local_id()), "this node looks for itself at {at}");
+            assert!(
+                !dialler.is_recorded_for(view.local_id()),
+                "this node looks for itself at {at}"
+            );
             assert!(!view.is_member() || dialler.report.is_none(), "a member has a report of {at}");
             dialler.addresses.check_invariants();
         }

@@ -193,7 +193,7 @@ impl Dialler {
     }
 
     /// Returns whether the log records member `id` at this address.
-    pub(crate) fn is_noted(&self, id: NodeId) -> bool {
+    pub(crate) fn is_recorded_for(&self, id: NodeId) -> bool {
         self.noted.contains(&id)
     }
 

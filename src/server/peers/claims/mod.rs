@@ -9,7 +9,7 @@
 //! that sender. Otherwise an attacker who took over a failed member's address could forward a dial
 //! to another member and relay all traffic between the two.
 //!
-//! Until it is confirmed, the connection is a **claim**: it is not read, gets no response and
+//! Until it is confirmed, the connection is a **claim**: it is not read, gets no hello and
 //! replaces no link, and its boot number is not trusted. One dial-back covers many claims and
 //! dial-backs are rate-limited, so a flood of claims is cheap.
 
@@ -53,7 +53,7 @@ impl<'a> Verifier<'a> {
     /// Returns the dial numbers of the unverified connections that a dial-back to `entry` could
     /// confirm.
     pub(super) fn claimed_at(self, entry: usize) -> impl Iterator<Item = DialNumber> {
-        let claims = self.claimants().filter(move |hello| self.may_respond(entry, hello.member()));
+        let claims = self.claimants().filter(move |hello| self.should_ask(entry, hello.member()));
         claims.map(|hello| hello.dial)
     }
 
@@ -71,14 +71,14 @@ impl<'a> Verifier<'a> {
         member: Member,
         asked: &[DialNumber],
     ) -> Vec<ConnectionId> {
-        let is_noted = self.book[entry].is_noted(member.id);
-        let is_expected = is_noted || self.book[entry].is_listed;
+        let is_recorded = self.book[entry].is_recorded_for(member.id);
+        let is_expected = is_recorded || self.book[entry].is_listed;
         let is_decided = |Claim { hello, since }: &Claim| {
             hello.member() == member
                 && asked.contains(&hello.dial)
-                && self.may_respond(entry, member)
+                && self.should_ask(entry, member)
                 // A sender that advertises its recorded address must respond there.
-                && (is_noted || !self.view.is_member() || !self.book.has_stayed(hello))
+                && (is_recorded || !self.view.is_member() || !self.book.has_stayed(hello))
                 && (is_expected || self.book.has_left(self.view, entry, hello, *since))
         };
         self.claims
@@ -90,8 +90,8 @@ impl<'a> Verifier<'a> {
 
     /// Returns whether a dial-back to `entry` may confirm connections that claim to be `member`.
     /// [`Self::standing`] decides.
-    pub(super) fn may_respond(self, entry: usize, member: Member) -> bool {
-        self.standing(entry, member).may_respond()
+    pub(super) fn should_ask(self, entry: usize, member: Member) -> bool {
+        self.standing(entry, member).should_ask()
     }
 
     /// Returns the socket addresses at which an unverified connection is being verified.
@@ -100,7 +100,7 @@ impl<'a> Verifier<'a> {
         claim: ConnectionId,
     ) -> impl Iterator<Item = SocketAddr> {
         let member = self.claims.get(&claim).map(|claim| claim.hello.member());
-        let is_asked = move |entry: &usize| member.is_some_and(|it| self.may_respond(*entry, it));
+        let is_asked = move |entry: &usize| member.is_some_and(|it| self.should_ask(*entry, it));
         self.book
             .entries()
             .filter(is_asked)
@@ -127,7 +127,7 @@ impl<'a> Verifier<'a> {
             // members is not a configuration error.
             return Some(rejection_before_join(view));
         }
-        let mut asked = book.entries().filter(|entry| self.may_respond(*entry, hello.member()));
+        let mut asked = book.entries().filter(|entry| self.should_ask(*entry, hello.member()));
         let first = asked.next().map_or("any address", |entry| book[entry].address());
         let others = match asked.count() {
             0 => String::new(),

@@ -1,8 +1,8 @@
 //! Decides at which addresses this node asks a member whether it opened a connection.
 //!
-//! Normally only the member's address in the log qualifies. If the member has no known address or
-//! has left it, any address at which it could be qualifies. A response from an address that is in
-//! neither the log nor `--peers` still needs more proof: see [`Verifier::claims_decided_by`].
+//! Normally only the member's address in the log qualifies. If the member may have left it, other
+//! addresses qualify as far as `AddressBook::alternate_addresses` allows. A response from an address
+//! that is in neither the log nor `--peers` needs more proof: see [`Verifier::claims_decided_by`].
 
 use kvstore_core::wire::entry::Member;
 use kvstore_protocol::hello::PeerHello;
@@ -18,7 +18,7 @@ pub(super) enum Standing {
     Recorded,
     /// The member is trusted only at its address in the log: nothing shows that it has left, or its
     /// key is unknown. A process at another address could be a clone.
-    MemberHasNotMoved,
+    OnlyRecordedIsTrusted,
     /// The member may have moved only to where an operator or a leader has placed it, and neither
     /// has placed it here.
     MoveNotApproved,
@@ -32,7 +32,7 @@ pub(super) enum Standing {
     ThisNode,
     /// Another node has a link, and was seen only at this address.
     TakenByLinkedNode,
-    /// This node has no cluster yet, and expects or has seen the member at another address.
+    /// This node's log is still empty, and it expects or has seen the member at another address.
     KnownElsewhere,
     /// Nothing shows which node is at this address, so it may be the member.
     Unassigned,
@@ -40,10 +40,10 @@ pub(super) enum Standing {
 
 impl Standing {
     /// Returns whether this node asks the member at the address.
-    pub(super) fn may_respond(self) -> bool {
+    pub(super) fn should_ask(self) -> bool {
         match self {
             Self::Recorded | Self::Advertised | Self::ExpectedOrLastSeen | Self::Unassigned => true,
-            Self::MemberHasNotMoved
+            Self::OnlyRecordedIsTrusted
             | Self::MoveNotApproved
             | Self::AssignedToAnother
             | Self::ThisNode
@@ -61,12 +61,13 @@ impl Verifier<'_> {
         let is_at = |dialler: &Dialler| {
             dialler.expected().or(dialler.node().map(|seen| seen.id)) == Some(member.id)
         };
-        // Where the member is trusted besides its address in the log, or `None` if this node has no
-        // cluster yet.
-        let may_move_to = self.view.is_member().then(|| self.book.elsewhere(self.view, member));
+        // Where the member is trusted besides its address in the log, or `None` while this node's
+        // log is empty.
+        let may_move_to =
+            self.view.is_member().then(|| self.book.alternate_addresses(self.view, member));
         match may_move_to {
-            Some(_) if here.is_noted(member.id) => Standing::Recorded,
-            Some(No) => Standing::MemberHasNotMoved,
+            Some(_) if here.is_recorded_for(member.id) => Standing::Recorded,
+            Some(No) => Standing::OnlyRecordedIsTrusted,
             Some(Listed) if !self.is_approved(here, member) => Standing::MoveNotApproved,
             Some(_) if self.is_advertised(here, member) && !here.is_local() => Standing::Advertised,
             _ if is_at(here) => Standing::ExpectedOrLastSeen,
@@ -172,7 +173,7 @@ mod tests {
         node.claims.insert(CONNECTION, Claim { hello, since: Instant::ZERO });
         assert_eq!(
             node.standings(),
-            [Recorded, MemberHasNotMoved, MemberHasNotMoved, MemberHasNotMoved]
+            [Recorded, OnlyRecordedIsTrusted, OnlyRecordedIsTrusted, OnlyRecordedIsTrusted]
         );
         node.book[0].seen = ProbeResult::NoResponse;
         assert_eq!(node.standings(), [Recorded, AssignedToAnother, Unassigned, MoveNotApproved]);

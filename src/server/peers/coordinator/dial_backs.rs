@@ -46,7 +46,7 @@ impl Peers {
         let entries: Vec<usize> = self
             .book
             .entries()
-            .filter(|entry| self.verifier().may_respond(*entry, claimed))
+            .filter(|entry| self.verifier().should_ask(*entry, claimed))
             .collect();
         if !entries.is_empty() {
             return Ok(entries);

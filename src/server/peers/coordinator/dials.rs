@@ -147,7 +147,7 @@ impl Peers {
         let is_sought = |member: Member| {
             member != self.view.local_member()
                 && !self.links.is_linked(member)
-                && self.book.elsewhere(&self.view, member) > AlternateAddresses::No
+                && self.book.alternate_addresses(&self.view, member) > AlternateAddresses::No
         };
         let needs_list = self.clone_check.is_in_doubt()
             || self.view.membership.members().any(is_sought)

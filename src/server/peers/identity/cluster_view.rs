@@ -225,7 +225,7 @@ impl ClusterView {
     pub(crate) fn hello(&self, dial: DialNumber, met: BTreeSet<Member>) -> PeerHello {
         let join_record = self.membership.join_record;
         let record = self.membership.record(self.identity.node);
-        let is_noted =
+        let is_recorded_for =
             record.is_some_and(|record| record.addresses().any(|at| at == self.identity.advertise));
         PeerHello {
             cluster: join_record.map(|join_record| join_record.cluster),
@@ -237,7 +237,7 @@ impl ClusterView {
             advertise: self.identity.advertise.clone(),
             met: met.into_iter().collect(),
             joined: join_record.map_or(LogIndex::ZERO, |join_record| join_record.index),
-            has_moved: join_record.is_some() && !is_noted,
+            has_moved: join_record.is_some() && !is_recorded_for,
             committed_voters: self.membership.committed_voters().cloned(),
             versions: self.identity.versions,
             key: None,

@@ -53,7 +53,11 @@ pub(crate) enum AlternateAddresses {
 // Deciding at which addresses a member is trusted.
 impl AddressBook {
     /// Returns where `member` may be trusted in addition to its address in the log.
-    pub(crate) fn elsewhere(&self, view: &ClusterView, member: Member) -> AlternateAddresses {
+    pub(crate) fn alternate_addresses(
+        &self,
+        view: &ClusterView,
+        member: Member,
+    ) -> AlternateAddresses {
         let at_most = match view.key_of(member) {
             Some(_) => AlternateAddresses::Anywhere,
             None if self.is_cut_off(view) => AlternateAddresses::Listed,
@@ -110,8 +114,8 @@ impl AddressBook {
     ) -> ConnectionResult {
         let member = hello.member();
         let id = member.id;
-        let may_have_moved =
-            !self.has_stayed(hello) && self.elsewhere(view, member) != AlternateAddresses::No;
+        let may_have_moved = !self.has_stayed(hello)
+            && self.alternate_addresses(view, member) != AlternateAddresses::No;
         if is_expected(view, &self[entry], id) || may_have_moved {
             return Ok(());
         }
@@ -161,7 +165,7 @@ impl AddressBook {
         node: NodeId,
         advertise: &str,
     ) -> bool {
-        if view.has_joined() && (dialler.address() == advertise || dialler.is_noted(node)) {
+        if view.has_joined() && (dialler.address() == advertise || dialler.is_recorded_for(node)) {
             return true;
         }
         let found = dialler.found().filter(|found| view.is_member() && view.membership.has(*found));
@@ -180,7 +184,7 @@ impl AddressBook {
 
     /// Returns the entries whose address the log records for node `id`.
     fn noted_for(&self, id: NodeId) -> impl Iterator<Item = &Dialler> {
-        self.iter().filter(move |dialler| dialler.is_noted(id))
+        self.iter().filter(move |dialler| dialler.is_recorded_for(id))
     }
 }
 
@@ -225,7 +229,7 @@ impl AddressBook {
 
 /// Returns whether node `id` is trusted at `dialler`'s address without any sign that it has moved.
 fn is_expected(view: &ClusterView, dialler: &Dialler, id: NodeId) -> bool {
-    !view.is_member() || dialler.is_noted(id)
+    !view.is_member() || dialler.is_recorded_for(id)
 }
 
 /// Returns whether this node has missed a move of the sender of `hello`. That is so if the sender's

@@ -625,7 +625,10 @@ fn rejection_at_a_members_address_triggers_a_dial_back() {
     peers.on_dial_failed(at(0), 0, connection(1000), DialFailure::Rejected);
     assert_eq!(asked(&mut peers), ["10.0.0.2:9"]);
     respond_at(&mut peers, at(1), "10.0.0.2:9", Some(confirmation(7, 1, &[])));
-    assert_eq!(peers.book.elsewhere(&peers.view, member(2)), AlternateAddresses::Anywhere);
+    assert_eq!(
+        peers.book.alternate_addresses(&peers.view, member(2)),
+        AlternateAddresses::Anywhere
+    );
 }
 
 #[test]
