@@ -5,7 +5,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use kvstore::client::{Client, Deadline, Options, Put, Txn};
+use kvstore_client::{Client, Deadline, Options, Put, Txn};
 
 fn main() -> Result<(), Box<dyn Error>> {
     run(&Client::connect(Options::new(std::env::args().skip(1)))?)

@@ -5,7 +5,7 @@
 
 use std::error::Error;
 
-use kvstore::client::{Client, Compare, Options, Put, Relation, Revision, Txn};
+use kvstore_client::{Client, Compare, Options, Put, Relation, Revision, Txn};
 
 const ALICE: &str = "accounts/alice";
 const BOB: &str = "accounts/bob";

@@ -12,7 +12,7 @@
 //!
 //! let client = Client::connect(Options::new(["127.0.0.1:9001", "127.0.0.1:9002"]))?;
 //! let put = client.put("colour", "blue")?;
-//! assert_eq!(client.get("colour")?.value.as_deref(), Some(&b"blue"[..]));
+//! assert_eq!(client.get_text("colour")?.value.as_deref(), Some("blue"));
 //! println!("revision {}, after {} attempts", put.revision, put.attempts);
 //! # Ok::<(), kvstore_client::Error>(())
 //! ```
@@ -39,9 +39,11 @@
 //! |---|---|
 //! | read many keys, or the past | [`Client::range`], [`Client::scan`] |
 //! | read without a leader, possibly out of date | [`Client::with_consistency`] |
+//! | change one key by a function of its value | [`Client::update`] |
 //! | change several keys atomically | [`Client::txn`] |
 //! | have keys deleted when a process dies | [`Client::lease`] |
 //! | follow changes | [`Client::watch`] |
+//! | keep a local copy of some keys current | [`Client::mirror`] |
 //! | let one process at a time do something | [`Client::lock`] |
 //! | elect a primary, and find it | [`Client::campaign`], [`Client::leader`], [`Client::observe`] |
 //!
@@ -56,7 +58,8 @@
 //! wakes them. A future may be [dropped at any time](AsyncClient#cancellation).
 //!
 //! The repository's `examples` directory has complete programs: `lock`, `watch`, `transfer` and
-//! `tokio`.
+//! `tokio`. To run a node inside your program, use the package `kvstore-node`. To test what your
+//! program does during a failover, use `kvstore-test-cluster`.
 //!
 //! # Stability
 //!
@@ -110,11 +113,11 @@ pub use kvstore_protocol::client::{
 #[doc(inline)]
 pub use kvstore_tls::{Credential, CredentialError, CredentialFiles};
 
-pub use self::blocking::{Client, Lease, Lock, Observer, Scan, Watcher};
+pub use self::blocking::{Client, Lease, Lock, Mirror, Observer, Scan, Watcher};
 pub use self::core::{
     Changes, ConnectFailure, Error, Rejection, Reply, UnknownReason, WatchOptions, WriteId,
 };
 pub use self::operations::{
-    AsyncClient, AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher, Comparison,
-    Consistency, Deadline, Options,
+    AsyncClient, AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher,
+    Comparison, Consistency, Deadline, MirrorSnapshot, Options,
 };

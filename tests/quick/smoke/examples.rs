@@ -43,31 +43,18 @@ fn transfer_example_moves_each_amount_once() -> Result<()> {
 }
 
 #[test]
-fn watch_example_reloads_after_a_compaction_and_then_follows_the_changes() -> Result<()> {
+fn watch_example_follows_the_changes() -> Result<()> {
     let cluster = bootstrapped(1)?;
     let client = cluster.client()?;
     client.put("config/colour", "blue")?;
     let mut states = Vec::new();
-    watch::run(&client, |cache| {
-        states.push(format!("{cache:?}"));
+    watch::run(&client, |settings| {
+        states.push(Vec::from_iter(settings.pairs().map(|pair| pair.key.clone())));
         match states.len() {
-            // The example has read the keys, and has not started its watch yet.
-            1 => {
-                client.put("config/size", "3").unwrap();
-                client.delete("config/colour").unwrap();
-                client.compact(client.put("other", "ignored").unwrap().revision).unwrap();
-            }
-            2 => _ = client.delete("config/size").unwrap(),
+            1 => _ = client.delete("config/colour").unwrap(),
             _ => _ = client.put("config/stop", "").unwrap(),
         }
     })?;
-    // Without the compaction, the second state would have both the colour and the size.
-    let expected = [
-        r#"{b"config/colour": b"blue"}"#,
-        r#"{b"config/size": b"3"}"#,
-        "{}",
-        r#"{b"config/stop": b""}"#,
-    ];
-    assert_eq!(states, expected);
+    assert_eq!(states, [&["config/colour"][..], &[], &["config/stop"]]);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The blocking forms of watchers, leases, locks, observers and scans.
+//! The blocking forms of watchers, mirrors, leases, locks, observers and scans.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -9,7 +9,9 @@ use kvstore_protocol::client::{Compare, KeyValue, RangeResult};
 
 use super::Client;
 use crate::core::{Changes, Reply, Result};
-use crate::operations::{AsyncLease, AsyncLock, AsyncObserver, AsyncScan, AsyncWatcher};
+use crate::operations::{
+    AsyncLease, AsyncLock, AsyncMirror, AsyncObserver, AsyncScan, AsyncWatcher, MirrorSnapshot,
+};
 
 /// A blocking iterator over the changes to a range of keys, from [`Client::watch`]. See
 /// [`AsyncWatcher`].
@@ -47,6 +49,41 @@ impl Iterator for Watcher {
 
     fn next(&mut self) -> Option<Self::Item> {
         Arc::clone(self.0.client.shared()).block_on(self.0.next())
+    }
+}
+
+/// A local copy of the keys with one prefix, from [`Client::mirror`]. It can be stale even while it
+/// is connected. See [`AsyncMirror`].
+#[derive(Debug)]
+#[must_use = "dropping a mirror cancels its watch"]
+pub struct Mirror(pub(super) AsyncMirror);
+
+impl Mirror {
+    /// Returns the latest contents, or the error that has ended the watch. See
+    /// [`AsyncMirror::snapshot`].
+    pub fn snapshot(&self) -> Result<MirrorSnapshot> {
+        self.0.snapshot()
+    }
+
+    /// Returns whether a node is serving the watch. See [`AsyncMirror::is_connected`].
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.0.is_connected()
+    }
+
+    /// Waits until the copy has every change up to `revision`. See
+    /// [`AsyncMirror::wait_for_revision`].
+    pub fn wait_for_revision(&self, revision: Revision) -> Result<MirrorSnapshot> {
+        self.0.client().shared().block_on(self.0.wait_for_revision(revision))
+    }
+
+    /// Waits up to `timeout` for a change after `seen`. See [`AsyncMirror::wait_for_change`].
+    pub fn wait_for_change(
+        &self,
+        seen: &MirrorSnapshot,
+        timeout: Duration,
+    ) -> Result<Option<MirrorSnapshot>> {
+        self.0.client().shared().block_on(self.0.wait_for_change(seen, timeout))
     }
 }
 

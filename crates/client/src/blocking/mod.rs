@@ -13,7 +13,7 @@ use kvstore_protocol::client::{
 use kvstore_tls::Credential;
 
 pub use self::admin::{Admin, ExportChunk};
-pub use self::handles::{Lease, Lock, Observer, Scan, Watcher};
+pub use self::handles::{Lease, Lock, Mirror, Observer, Scan, Watcher};
 use super::core::{Error, Reply, Result, WatchOptions, WriteId};
 use super::operations::{AsyncClient, Comparison, Consistency, Deadline, Options};
 use super::shared::Mode;
@@ -101,6 +101,8 @@ impl Client {
         fn close_session(client: ClientId) -> bool;
         /// Returns the value of `key`.
         fn get(key: impl AsRef<[u8]>) -> Option<Bytes>;
+        /// Returns the value of `key` as text.
+        fn get_text(key: impl AsRef<[u8]>) -> Option<String>;
         /// Returns the value of `key` with its revisions, version and lease.
         fn get_pair(key: impl AsRef<[u8]>) -> Option<KeyValue>;
         /// Returns all pairs that `range` selects.
@@ -129,6 +131,21 @@ impl Client {
         fn lease_info(id: LeaseId, keys: bool) -> Option<LeaseInfo>;
         /// Lists the ids of all leases.
         fn leases() -> Vec<LeaseId>;
+    }
+
+    /// Replaces the value of `key` by the result of `change`, which may run several times. See
+    /// [`AsyncClient::update`].
+    pub fn update<V: AsRef<[u8]>>(
+        &self,
+        key: impl AsRef<[u8]>,
+        change: impl FnMut(Option<&[u8]>) -> Option<V>,
+    ) -> Result<Reply<Option<V>>> {
+        self.block_on(self.0.update(key, change))
+    }
+
+    /// Keeps a local copy of the keys that start with `prefix`. See [`AsyncClient::mirror`].
+    pub fn mirror(&self, prefix: impl AsRef<[u8]>) -> Result<Mirror> {
+        self.block_on(self.0.mirror(prefix)).map(Mirror)
     }
 
     /// Reads a range one page at a time. See [`AsyncClient::scan`].

@@ -213,8 +213,9 @@ pub(super) fn meaning_of(
     doubt: bool,
     identity: Option<&WriteId>,
 ) -> RetryDecision {
-    let unknown =
-        |reason| RetryDecision::Fail(Error::Unknown { identity: identity.cloned(), reason });
+    let unknown = |reason| {
+        RetryDecision::Fail(Error::Unknown { identity: identity.cloned(), reason, update: None })
+    };
     let definite = |error: Error| {
         if doubt {
             unknown(UnknownReason::LaterRejection(Box::new(error)))

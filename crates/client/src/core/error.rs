@@ -1,9 +1,10 @@
 //! The client's errors, each of which says whether the request may have taken effect.
 
-use std::io;
+use std::{fmt, io};
 
+use bytes::Bytes;
 use kvstore_core::types::{ClientId, ClusterId, NodeId, Revision, Sequence};
-use kvstore_protocol::client::StoreError;
+use kvstore_protocol::client::{StoreError, Txn};
 use thiserror::Error;
 
 use super::last_error::Absence;
@@ -24,8 +25,9 @@ pub struct WriteId {
 /// attempts made by this call, not those of earlier calls with the same id.
 ///
 /// Later versions may add variants, so handle the rest with [`is_definite`](Self::is_definite) and
-/// [`is_transient`](Self::is_transient). The texts are for people, and may change.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+/// [`is_transient`](Self::is_transient). The texts are for people, and may change. `{:?}`
+/// prints the same text as `{}`, so that an error that `main` returns is readable.
+#[derive(Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum Error {
     /// A node rejected the request, or the client did before sending it.
@@ -172,6 +174,13 @@ pub enum Error {
     /// The wait for a lock was [cancelled](crate::Deadline::cancel).
     #[error("the wait for the lock was cancelled")]
     Cancelled,
+    /// A value was [read as text](crate::AsyncClient::get_text), but is not UTF-8.
+    #[error("the value of \"{}\" is not UTF-8: read it as bytes", .key.escape_ascii())]
+    #[non_exhaustive]
+    NotText {
+        /// The key that has the value.
+        key: Bytes,
+    },
     /// The outcome is unknown: the request may have been applied, or may still be applied later.
     #[error("outcome unknown: {reason}{}", ask_again(.identity.as_ref()))]
     #[non_exhaustive]
@@ -183,7 +192,16 @@ pub enum Error {
         identity: Option<WriteId>,
         /// Why the outcome is unknown.
         reason: UnknownReason,
+        /// If the call was an [`update`](crate::AsyncClient::update), the transaction to retry under
+        /// that id. It has succeeded if the update's value was stored.
+        update: Option<Box<Txn>>,
     },
+}
+
+impl fmt::Debug for Error {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, formatter)
+    }
 }
 
 /// A failure to connect to one node, or to stay connected.
@@ -324,6 +342,7 @@ impl Error {
             Self::LockLost => "lock_lost",
             Self::LockTimedOut => "lock_timed_out",
             Self::Cancelled => "cancelled",
+            Self::NotText { .. } => "not_text",
             Self::Unknown { .. } => "outcome_unknown",
         }
     }
@@ -366,7 +385,7 @@ impl Error {
     /// request.
     #[must_use]
     pub fn unexpected_result() -> Self {
-        Error::Unknown { identity: None, reason: UnknownReason::UnexpectedResult }
+        Error::Unknown { identity: None, reason: UnknownReason::UnexpectedResult, update: None }
     }
 }
 
@@ -444,7 +463,11 @@ mod tests {
             client: ClientId::Named(kvstore_core::types::ClientName::new(b"billing").unwrap()),
             sequence: Sequence(7),
         };
-        let unknown = Error::Unknown { identity: Some(identity), reason: UnknownReason::Deadline };
+        let unknown = Error::Unknown {
+            identity: Some(identity),
+            reason: UnknownReason::Deadline,
+            update: None,
+        };
         assert!(unknown.to_string().ends_with("as client billing, sequence 7"), "{unknown}");
         assert!(!unknown.is_definite() && Error::NoLeader.is_definite());
     }

@@ -48,7 +48,7 @@ impl AsyncClient {
                 }
                 Error::Rejected { reason: Rejection::Members, .. } if is_open => {
                     let reason = UnknownReason::LaterRejection(Box::new(error));
-                    return Err(Error::Unknown { identity: None, reason });
+                    return Err(Error::Unknown { identity: None, reason, update: None });
                 }
                 Error::Rejected { reason: Rejection::Members, .. } => return Err(error),
                 // Prefer the earlier error: this attempt may have failed only because time ran out.

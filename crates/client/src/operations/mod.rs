@@ -16,10 +16,12 @@ mod deadline;
 mod leases;
 mod locks;
 mod members;
+mod mirror;
 mod ranges;
 mod statuses;
 mod steps;
 mod transactions;
+mod update;
 mod watches;
 
 use std::fmt;
@@ -37,6 +39,7 @@ use kvstore_tls::Credential;
 pub use self::deadline::Deadline;
 pub use self::leases::AsyncLease;
 pub use self::locks::{AsyncLock, AsyncObserver};
+pub use self::mirror::{AsyncMirror, MirrorSnapshot};
 pub use self::ranges::AsyncScan;
 pub use self::statuses::NodeView;
 pub use self::watches::AsyncWatcher;
@@ -320,6 +323,18 @@ impl AsyncClient {
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<Bytes>>> {
         let body = RequestBody::Get { key: copy(key), stale: self.is_stale() };
         self.call(body, part!(ResponseBody::Value(value) => value)).await
+    }
+
+    /// Returns the value of `key` as text, like [`get`](Self::get).
+    ///
+    /// # Errors
+    /// [`Error::NotText`] if the value is not UTF-8.
+    pub async fn get_text(&self, key: impl AsRef<[u8]>) -> Result<Reply<Option<String>>> {
+        let key = copy(key);
+        let reply = self.get(&key).await?;
+        let text = reply.value.as_deref().map(str::from_utf8).transpose();
+        let text = text.map_err(|_| Error::NotText { key })?;
+        Ok(reply.with_value(text.map(str::to_owned)))
     }
 
     /// Applies `operation` under the caller's write id, or else under one of this client's

@@ -72,7 +72,7 @@ impl AsyncClient {
 #[must_use = "dropping a watcher cancels the watch"]
 pub struct AsyncWatcher {
     pub(crate) client: AsyncClient,
-    id: WatchId,
+    pub(super) id: WatchId,
     /// Waits for the next item. It is `None` once the stream has returned an error.
     waiter: Option<Waiter>,
 }

@@ -189,6 +189,11 @@ impl State {
         Instant::ZERO + instant.saturating_duration_since(self.origin)
     }
 
+    /// Wakes the futures that [wait](Shared::wait) for `key`, once the lock is released.
+    pub(super) fn notify(&mut self, key: CallId) {
+        self.waiters.notify(key);
+    }
+
     /// Removes and returns the result of `call`, if it has finished.
     pub(super) fn take_result(&mut self, call: CallId) -> Option<CallResult> {
         self.results.remove(&call)

@@ -142,6 +142,19 @@ impl Shared {
         }
     }
 
+    /// Runs `future` like [`block_on`](Self::block_on), on a new thread called `name`.
+    pub(crate) fn spawn(
+        self: &Arc<Self>,
+        name: &str,
+        future: impl Future<Output = ()> + Send + 'static,
+    ) -> io::Result<()> {
+        let shared = Arc::clone(self);
+        thread::Builder::new()
+            .name(name.to_owned())
+            .spawn(move || shared.block_on(future))
+            .map(drop)
+    }
+
     fn wait_until_woken(self: &Arc<Self>, caller: &Caller) {
         loop {
             let mut state = self.lock();

@@ -46,6 +46,22 @@ impl KeyValue {
         with_lease(lease: LeaseId),
     }
 
+    /// Returns the key as text.
+    ///
+    /// # Errors
+    /// Fails if the key is not UTF-8.
+    pub fn key_text(&self) -> Result<&str, std::str::Utf8Error> {
+        str::from_utf8(&self.key)
+    }
+
+    /// Returns the value as text.
+    ///
+    /// # Errors
+    /// Fails if the value is not UTF-8.
+    pub fn value_text(&self) -> Result<&str, std::str::Utf8Error> {
+        str::from_utf8(&self.value)
+    }
+
     /// Returns the size of the key and value plus a fixed overhead, which is at least the encoded
     /// size.
     #[must_use]

@@ -275,7 +275,7 @@ impl Pending {
     }
 
     pub(super) fn unknown(&self, reason: UnknownReason) -> Error {
-        Error::Unknown { identity: self.identity.clone(), reason }
+        Error::Unknown { identity: self.identity.clone(), reason, update: None }
     }
 
     /// Returns the call's effective deadline. For a snapshot or backup that no node is working on,

@@ -194,7 +194,7 @@ fn timed_out_write_is_unknown_and_the_next_uses_a_new_session() {
     let (client, sequence) = script.identity(A);
     let error = script.error_at_deadline();
     let identity = Some(WriteId { client: client.clone(), sequence });
-    assert_eq!(error, Error::Unknown { identity, reason: UnknownReason::Deadline });
+    assert_eq!(error, Error::Unknown { identity, reason: UnknownReason::Deadline, update: None });
     script.put();
     script.pull();
     script.server_hello(A);

@@ -1,0 +1,272 @@
+//! A local copy of the keys with one prefix, which a thread keeps current with a watch.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use kvstore_core::types::Revision;
+use kvstore_protocol::client::{EventKind, KeyRange, KeyValue, Range, StoreError};
+
+use super::{AsyncClient, AsyncWatcher, Deadline, copy};
+use crate::core::dispatcher::CallId;
+use crate::core::{Changes, Error, Result, WatchOptions};
+
+/// How often an idle mirror updates its revision and its connection's state, which no event of a
+/// watch announces. It is also the pause between two attempts to reload.
+const IDLE_PERIOD: Duration = Duration::from_millis(100);
+
+/// Mirrors.
+impl AsyncClient {
+    /// Reads the keys that start with `prefix`, and keeps a local copy of them current until the
+    /// returned value is dropped. Reading that copy needs no request.
+    ///
+    /// ```no_run
+    /// # use kvstore_client::{AsyncClient, Options};
+    /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let client = AsyncClient::connect(Options::new(["127.0.0.1:9001"]))?;
+    /// let config = client.mirror("config/").await?;
+    /// if let Some(pair) = config.snapshot()?.get("config/colour") {
+    ///     println!("the colour is {}", pair.value_text()?);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// The same as a read, or [`Error::OutOfResources`] if the mirror's thread cannot start.
+    pub async fn mirror(&self, prefix: impl AsRef<[u8]>) -> Result<AsyncMirror> {
+        let (client, keys) = (self.for_coordination(), KeyRange::prefix(copy(prefix)));
+        let (snapshot, watcher) = load(&client, &keys).await?;
+        let state = Mutex::new(State { snapshot: Ok(snapshot), is_connected: true });
+        let local = Arc::new(LocalCopy { client, keys, id: watcher.id.into(), state });
+        let mirror = AsyncMirror { copy: Arc::clone(&local), dropped: Deadline::never() };
+        let dropped = mirror.dropped.clone();
+        let follow = async move {
+            let Err(error) = dropped.limit(&local.client, local.follow(watcher)).await;
+            local.change(|state| *state = State { snapshot: Err(error), is_connected: false });
+        };
+        let started = self.shared().spawn("kv-client-mirror", follow);
+        started.map_err(|error| Error::out_of_resources("start a thread", &error))?;
+        Ok(mirror)
+    }
+}
+
+/// A local copy of the keys with one prefix, from [`AsyncClient::mirror`]. Any number of tasks can
+/// read it by reference. Dropping it cancels its watch.
+///
+/// The copy always equals the store at one revision, so it never shows part of a transaction, and
+/// it never goes back in time. It waits through outages, and reads all keys again if the history
+/// that it needs has been compacted.
+///
+/// **The copy can be stale even while it is connected,** because changes take time to arrive and
+/// its node may lag. Do not decide by it who holds a lock. To see a write of your own, pass its
+/// revision to [`wait_for_revision`](Self::wait_for_revision).
+#[derive(Debug)]
+#[must_use = "dropping a mirror cancels its watch"]
+pub struct AsyncMirror {
+    copy: Arc<LocalCopy>,
+    /// Ends the mirror's thread.
+    dropped: Deadline,
+}
+
+/// The contents of a mirror at one revision. It never changes, and cloning it is cheap.
+///
+/// If a snapshot still exists when the next change arrives, the mirror copies its index of the keys,
+/// though not their values. Keep the snapshots of a large mirror only briefly.
+#[derive(Clone, Debug)]
+pub struct MirrorSnapshot {
+    pairs: Arc<BTreeMap<Bytes, KeyValue>>,
+    revision: Revision,
+    /// The revision of the latest change or reload.
+    changed_at: Revision,
+}
+
+/// What a mirror shares with its thread.
+#[derive(Debug)]
+struct LocalCopy {
+    client: AsyncClient,
+    keys: KeyRange,
+    /// The id under which futures wait for the mirror. It is that of the first watch.
+    id: CallId,
+    /// A future reads it under the client's lock, so never take that lock while holding this one.
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The latest contents, or the error that has ended the watch.
+    snapshot: Result<MirrorSnapshot>,
+    is_connected: bool,
+}
+
+impl AsyncMirror {
+    /// Returns the latest contents, without waiting.
+    ///
+    /// # Errors
+    /// Returns the error that has ended the watch, such as [`Error::ClusterReplaced`] or a lost
+    /// permission. The mirror does not recover from it, so create a new one.
+    pub fn snapshot(&self) -> Result<MirrorSnapshot> {
+        self.copy.lock().snapshot.clone()
+    }
+
+    /// Returns whether a node was serving the watch at most 100 ms ago. This is false during an
+    /// outage or a reload, and after an error.
+    #[must_use]
+    pub fn is_connected(&self) -> bool {
+        self.copy.lock().is_connected
+    }
+
+    /// Waits until the copy has every change up to `revision`, and returns its contents. If that
+    /// revision changed only other keys, this can take 200 ms.
+    ///
+    /// # Errors
+    /// [`Error::TimedOut`] after the client's timeout, or the error that has ended the watch.
+    pub async fn wait_for_revision(&self, revision: Revision) -> Result<MirrorSnapshot> {
+        let timeout = self.copy.client.timeout;
+        self.wait(timeout, |latest| latest.revision >= revision).await?.ok_or(Error::TimedOut)
+    }
+
+    /// Waits up to `timeout` for a change or a reload after `seen`, an earlier snapshot of this
+    /// mirror. Returns the latest contents, which may skip revisions, or `None` if the time is up.
+    ///
+    /// # Errors
+    /// Returns the error that has ended the watch.
+    pub async fn wait_for_change(
+        &self,
+        seen: &MirrorSnapshot,
+        timeout: Duration,
+    ) -> Result<Option<MirrorSnapshot>> {
+        self.wait(timeout, |latest| latest.changed_at > seen.changed_at).await
+    }
+
+    async fn wait(
+        &self,
+        timeout: Duration,
+        is_wanted: impl Fn(&MirrorSnapshot) -> bool,
+    ) -> Result<Option<MirrorSnapshot>> {
+        let LocalCopy { client, id, .. } = &*self.copy;
+        let check = |_: &mut _| match &self.copy.lock().snapshot {
+            Ok(latest) if !is_wanted(latest) => None,
+            found => Some(found.clone()),
+        };
+        client.shared().wait(&[*id], client.now() + timeout, check).await.transpose()
+    }
+
+    pub(crate) fn client(&self) -> &AsyncClient {
+        &self.copy.client
+    }
+}
+
+impl Drop for AsyncMirror {
+    fn drop(&mut self) {
+        self.dropped.cancel();
+    }
+}
+
+impl MirrorSnapshot {
+    /// Returns the revision at which the store had exactly these pairs under the prefix.
+    #[must_use]
+    pub fn revision(&self) -> Revision {
+        self.revision
+    }
+
+    /// Returns the pair with this whole `key`, which includes the prefix, or `None` if there is none.
+    pub fn get(&self, key: impl AsRef<[u8]>) -> Option<&KeyValue> {
+        self.pairs.get(key.as_ref())
+    }
+
+    /// Returns all pairs, in the order of their keys.
+    pub fn pairs(&self) -> impl ExactSizeIterator<Item = &KeyValue> + DoubleEndedIterator {
+        self.pairs.values()
+    }
+
+    fn apply(&mut self, changes: Changes) {
+        for event in changes.events {
+            match event.kind {
+                EventKind::Put => self.insert(event.pair),
+                EventKind::Delete => _ = Arc::make_mut(&mut self.pairs).remove(&event.pair.key),
+            }
+        }
+        (self.revision, self.changed_at) = (changes.revision, changes.revision);
+    }
+
+    /// Stores a copy of `pair`, whose bytes would otherwise keep a whole response in memory.
+    fn insert(&mut self, pair: KeyValue) {
+        let pair = KeyValue { key: copy(&pair.key), value: copy(&pair.value), ..pair };
+        Arc::make_mut(&mut self.pairs).insert(pair.key.clone(), pair);
+    }
+}
+
+impl LocalCopy {
+    /// Applies the changes from `watcher` and its successors, until an error that no retry can fix.
+    async fn follow(&self, mut watcher: AsyncWatcher) -> Result<std::convert::Infallible> {
+        loop {
+            let changes = match watcher.next_timeout(IDLE_PERIOD).await {
+                Err(Error::Store(StoreError::Compacted { .. })) => {
+                    watcher = self.reload().await?;
+                    continue;
+                }
+                changes => changes?,
+            };
+            let (revision, is_connected) = (watcher.revision(), watcher.is_connected());
+            self.change(|state| {
+                let snapshot = state.snapshot.as_mut().expect("an error ends this loop");
+                changes.into_iter().for_each(|changes| snapshot.apply(changes));
+                snapshot.revision = snapshot.revision.max(revision);
+                state.is_connected = is_connected;
+            });
+        }
+    }
+
+    /// Replaces the contents, and returns the watch that continues from them. Readers keep seeing
+    /// the old contents until then.
+    async fn reload(&self) -> Result<AsyncWatcher> {
+        self.change(|state| state.is_connected = false);
+        loop {
+            match load(&self.client, &self.keys).await {
+                Ok((snapshot, watcher)) => {
+                    self.change(|state| {
+                        *state = State { snapshot: Ok(snapshot), is_connected: true };
+                    });
+                    return Ok(watcher);
+                }
+                Err(error) if error.is_transient() => {}
+                Err(error) => return Err(error),
+            }
+            self.client.sleep_until(self.client.now() + IDLE_PERIOD).await;
+        }
+    }
+
+    /// Changes the state, and wakes the futures that wait for the mirror.
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        change(&mut self.lock());
+        self.client.shared().lock().notify(self.id);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Reads `keys`, and watches them from the next revision. Starts again if a compaction overtakes
+/// either step, and fails if that still happens after the client's timeout.
+async fn load(client: &AsyncClient, keys: &KeyRange) -> Result<(MirrorSnapshot, AsyncWatcher)> {
+    let give_up_at = client.now() + client.timeout;
+    loop {
+        let attempt = async {
+            let read = client.range(Range::new(keys.clone())).await?;
+            let revision = read.revision;
+            let options = WatchOptions::default().with_from(revision.next());
+            let watcher = client.watch(keys.clone(), options).await?;
+            let mut snapshot =
+                MirrorSnapshot { pairs: Arc::default(), revision, changed_at: revision };
+            read.value.pairs.into_iter().for_each(|pair| snapshot.insert(pair));
+            Ok((snapshot, watcher))
+        };
+        match attempt.await {
+            Err(Error::Store(StoreError::Compacted { .. })) if client.now() < give_up_at => {}
+            Err(Error::Store(StoreError::Compacted { .. })) => return Err(Error::TimedOut),
+            result => return result,
+        }
+    }
+}
