@@ -1,32 +1,41 @@
-//! A replicated key-value store built on Raft, and its Rust client.
+//! A replicated key-value store built on Raft, which can run inside your program.
 //!
-//! Start with [`client::Client`]. It finds the leader, retries during a failover, and applies each
-//! write at most once.
+//! [`EmbeddedNode`] starts a node on threads of your process, without an async runtime. A lone node
+//! needs only a directory:
 //!
-//! ```no_run
-//! use kvstore::client::{Client, Comparison, Options};
+//! ```
+//! use kvstore::{EmbeddedNode, NodeOptions};
 //!
-//! let mut client = Client::connect(Options::new(["127.0.0.1:9001", "127.0.0.1:9002"]))?;
-//!
+//! # let temporary = tempfile::tempdir()?;
+//! # let directory = temporary.path();
+//! let node = EmbeddedNode::start(NodeOptions::new(directory))?;
+//! let client = node.client()?;
 //! client.put("colour", "blue")?;
-//! assert_eq!(client.get("colour")?.value.as_deref(), Some(&b"blue"[..]));
-//!
-//! // Sets the key only if it does not exist yet.
-//! match client.compare_and_set("owner", None, "alice")?.value {
-//!     Comparison::Set => println!("alice is the owner"),
-//!     Comparison::Mismatch { current, .. } => println!("the owner is {current:?}"),
-//! }
-//! # Ok::<(), kvstore::client::Error>(())
+//! assert_eq!(client.get_text("colour")?.value.as_deref(), Some("blue"));
+//! node.shutdown()?;
+//! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! A program that needs only the client should depend on the crate `kvstore-client`, which
-//! [`client`] re-exports.
+//! | to | use |
+//! |---|---|
+//! | run three copies that survive the loss of one | [`NodeOptions::with_members`] |
+//! | use locks, elections, watches and transactions | [`client`], which is the crate `kvstore-client` |
+//! | test your program's failover | the crate `kvstore-test-cluster` |
+//! | read a complete service with its tests | `examples/primary` in the repository |
 //!
-//! # The node
+//! The package is called `kvstore-node`. Turn off its default features, which only build the
+//! programs `kvstore` and `kv_client`:
 //!
-//! The other modules are the node. [`server`] is its event loop, which drives a [`replica`]. The
-//! replica connects Raft and the log on disk to the state machine in [`kvstore_store`]. These
-//! modules are not a stable API. `docs/learning/architecture.md` explains how they fit together.
+//! ```toml
+//! kvstore-node = { path = "../kvstore", default-features = false }
+//! ```
+//!
+//! # Stability
+//!
+//! The stable API is the items at the root of this crate, and [`client`]. The modules [`server`] and
+//! [`replica`] are the node itself, and can change in any release. `server` is the event loop, and
+//! `replica` connects Raft and the log on disk to the state machine in [`kvstore_store`].
+//! `docs/learning/architecture.md` explains how they fit together.
 
 // The simulator needs this crate to be deterministic, so .clippy.toml disallows nondeterministic
 // APIs.
@@ -35,8 +44,13 @@
 // exited.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
+mod embed;
 pub mod replica;
 pub mod server;
 
 #[doc(inline)]
 pub use kvstore_client as client;
+
+pub use self::embed::{EmbeddedNode, NodeError, NodeErrorKind, NodeOptions, NodeTls};
+#[doc(inline)]
+pub use self::server::Ending;

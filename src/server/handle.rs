@@ -1,5 +1,4 @@
-//! Lets another thread of the process pass client connections to the node, observe the node, and
-//! stop it.
+//! Lets another thread of the process pass client connections to the node, and observe the node.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::mpsc::{self, Sender};
@@ -61,7 +60,6 @@ pub(super) struct Requests {
     /// The arguments of the latest [`NodeHandle::renew`].
     pub(super) renewal: Option<(Member, Incarnation)>,
     pub(super) should_close_pipes: bool,
-    pub(super) should_stop: bool,
 }
 
 /// A node's response to a survey, and the addresses of the members to which it has links.
@@ -118,12 +116,6 @@ impl NodeHandle {
     /// Returns whether the node's event loop has started.
     pub fn is_running(&self) -> bool {
         self.lock().report.is_some()
-    }
-
-    /// Makes the node transfer its leadership and leave its event loop.
-    pub fn stop(&self) {
-        self.lock().requests.should_stop = true;
-        self.wake();
     }
 
     /// Returns the node's metrics, which are updated once per second, or `None` until the node has

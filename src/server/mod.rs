@@ -1,4 +1,4 @@
-//! The server process: a single-threaded event loop around one poll.
+//! The server: a single-threaded event loop around one poll.
 //!
 //! [`Server::run`] is the loop, and one iteration of it is a **turn** ([`Node::turn`]). A turn
 //! reads the input that has arrived, fires timers, and then carries out the replica's effects in a
@@ -19,7 +19,7 @@
 //!
 //! | module | responsibility |
 //! |---|---|
-//! | this file | the poll, the clock and the signals |
+//! | this file | the poll and the clock |
 //! | `startup` | the configuration, and everything else that precedes the loop |
 //! | `housekeeping` | DNS lookups, checks of memory, disk and clock, saving the journal, and other threads' requests |
 //! | [`node`] | the order of the steps in a turn, and what the node shows to browsers and probes |
@@ -29,7 +29,8 @@
 //! | `inbound` | the events that the message bus delivers to the node |
 //! | [`http`] | HTTP connections and the pages that they request |
 //! | [`conn`] | all sockets, with their queues, timers, limits and encryption |
-//! | `handle` | access to the node for other threads of the process |
+//! | `control` | the requests of other threads to stop the node, or to learn when it serves |
+//! | `handle` | access to the node for a gateway in the same process |
 //! | `metrics` | counters, election steps, the duration and trace of turns, and the Prometheus text |
 //!
 //! `node` and the modules below it receive readiness and the time as arguments, so the simulator
@@ -37,6 +38,7 @@
 
 mod clients;
 pub mod conn;
+mod control;
 mod handle;
 mod housekeeping;
 pub mod http;
@@ -52,27 +54,31 @@ use std::io;
 use kvstore_core::time::{Clock, Duration, Instant};
 use kvstore_core::worker::Wake;
 use kvstore_net::{self as net, ConnectionId, ListenerKind, Resolver};
-use log::{info, warn};
+use log::warn;
 use mio::event::Event;
 use mio::{Events, Poll, Token};
-use signal_hook_mio::v1_0::Signals;
 
+pub use self::control::{Control, Stop};
 pub use self::handle::NodeHandle;
 use self::housekeeping::Housekeeping;
 pub use self::housekeeping::revision_at;
 use self::metrics::Activity;
 pub use self::metrics::{NodeMetrics, PeerMetrics};
 use self::node::Node;
-pub use self::startup::{
-    Ports, RunError, StartError, config, prepare_process, take_ports, write_restored,
-};
+use self::startup::LoadingResponder;
+#[cfg(feature = "programs")]
+pub use self::startup::prepare_process;
+pub use self::startup::{Ports, RunError, StartError, config, take_ports, write_restored};
 
-/// The poll token for signals. No connection or listener uses this value.
-const SIGNALS: Token = Token(usize::MAX - 1);
-/// The poll token with which background threads wake the event loop.
+/// The stack of a thread that runs a node, in bytes. It equals that of a main thread on Linux.
+pub const NODE_STACK_BYTES: usize = 8 << 20;
+
+/// The poll token with which background threads wake the event loop. No connection or listener uses
+/// this value.
 const WAKER: Token = Token(usize::MAX - 2);
 
-/// A node together with its real sockets, disk, clock and signal handling.
+/// A node together with its real sockets, disk and clock. Dropping it closes the sockets, and makes
+/// the background threads end after their current jobs.
 pub struct Server {
     clock: Clock,
     reactor: Reactor,
@@ -80,35 +86,45 @@ pub struct Server {
     housekeeping: Housekeeping,
     /// The path of the data directory, for messages.
     directory: String,
+    control: Control,
+    /// Whether a graceful shutdown has begun.
+    is_leaving: bool,
+    /// Still responds on the connections that arrived during the recovery.
+    _responder: LoadingResponder,
 }
 
-/// The event loop's sources of events: the poll, signals and background threads.
+/// Why a node has ended without a failure.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Ending {
+    /// Its program has stopped it.
+    Stopped,
+    /// It was removed from its cluster. Its data remains, but it cannot start on that again.
+    Removed,
+}
+
+/// The event loop's sources of events: the poll and the background threads.
 struct Reactor {
     poll: Poll,
     events: Events,
-    /// `None` until [`Server::stop_on_signals`] is called.
-    signals: Option<Signals>,
     /// Wakes the current poll or, if none is blocked, the next one.
     wake: Wake,
     names: Resolver,
-    /// Whether a shutdown has been requested.
-    is_leaving: bool,
 }
 
 impl Server {
-    /// Runs the event loop until the node is removed from the cluster, or has received a shutdown
-    /// signal and transferred its leadership.
+    /// Runs the event loop until the node is removed from the cluster, or its [`Control`] stops it.
     ///
     /// # Errors
-    /// See [`RunError`]. The process must then exit, because its state in memory may be ahead of
-    /// the disk.
-    pub fn run(mut self) -> Result<(), RunError> {
+    /// See [`RunError`]. The node's state in memory may then be ahead of the disk, so only a new
+    /// recovery can continue.
+    pub fn run(mut self) -> Result<Ending, RunError> {
         // ANCHOR: run
         loop {
             let now = self.poll()?;
             self.turn(now)?;
-            if self.should_exit(now)? {
-                return Ok(());
+            if let Some(ending) = self.should_exit(now)? {
+                return Ok(ending);
             }
         }
         // ANCHOR_END: run
@@ -128,6 +144,15 @@ impl Server {
     /// Reads the input, fires the timers and carries out the effects, and then starts any
     /// background work.
     fn turn(&mut self, now: Instant) -> Result<(), RunError> {
+        match self.control.requested_stop() {
+            Some(Stop::Gracefully) if !self.is_leaving => {
+                self.is_leaving = true;
+                self.node.begin_leadership_transfer(now);
+            }
+            Some(Stop::Gracefully) | None => {}
+            Some(Stop::Immediately) => return Err(RunError::Aborted),
+            Some(Stop::AfterPanic(message)) => return Err(RunError::Panic(message)),
+        }
         let unix_time = Clock::unix_time();
         self.node.replica.journal().set_wall_clock(now, unix_time);
         self.measure_memory(now);
@@ -137,26 +162,37 @@ impl Server {
         self.check_health(now, unix_time);
         self.start_look_ups(now);
         self.serve_handle(now);
+        self.control.report_serving(|| http::not_ready_reason(&self.node.replica, now).is_none());
         self.housekeeping.journal.step(now, &mut self.node.replica);
         Ok(())
     }
 
-    /// Returns whether the node has been removed from its cluster or has finished shutting down.
-    /// If so, saves its journal. Fails if the node has found that it must not run.
-    fn should_exit(&mut self, now: Instant) -> Result<bool, RunError> {
-        if let Some(index) = self.node.take_removal()? {
+    /// Returns why the node has ended, if it has been removed or has finished shutting down, and
+    /// then saves its journal. Fails if the node has found that it must not run.
+    fn should_exit(&mut self, now: Instant) -> Result<Option<Ending>, RunError> {
+        let ending = if let Some(index) = self.node.take_removal()? {
             let directory = &self.directory;
             warn!(
                 "this node was removed from the cluster at log index {index}; its data remains in \
                  {directory}"
             );
+            Ending::Removed
         } else if let Some(hint) = self.node.take_unfit() {
             return Err(RunError::Unfit(hint));
-        } else if !(self.reactor.is_leaving && self.node.may_exit(now)) {
-            return Ok(false);
-        }
+        } else if self.is_leaving && self.node.may_exit(now) {
+            Ending::Stopped
+        } else {
+            return Ok(None);
+        };
         self.housekeeping.journal.finish(&mut self.node.replica);
-        Ok(true)
+        Ok(Some(ending))
+    }
+}
+
+impl Drop for Server {
+    /// Releases the waker's file descriptor, because the control can outlive the node.
+    fn drop(&mut self) {
+        self.control.set_wake(None);
     }
 }
 
@@ -191,18 +227,7 @@ impl Reactor {
             match event.token() {
                 net::LISTENER => node.bus.on_listener_ready(ListenerKind::Main),
                 net::HTTP_LISTENER => node.bus.on_listener_ready(ListenerKind::Http),
-                SIGNALS => {
-                    // Take all pending signals, so that the next one raises a new event.
-                    let received = self.signals.iter_mut().flat_map(Signals::pending).count();
-                    if received > 0 && !self.is_leaving {
-                        info!(
-                            "received a signal, shutting down (send it again to exit immediately)"
-                        );
-                        self.is_leaving = true;
-                        node.begin_leadership_transfer(now);
-                    }
-                }
-                // Finished disk work needs no handling here, because every turn checks for it.
+                // Every turn checks for finished disk work, and for a request to stop.
                 WAKER => {
                     for (address, found) in self.names.take_found() {
                         node.bus.on_looked_up(now, &address, &found);
@@ -223,7 +248,6 @@ impl Reactor {
 fn describe(event: &Event) -> &'static str {
     match event.token() {
         net::LISTENER | net::HTTP_LISTENER => "a connection arrived",
-        SIGNALS => "a signal arrived",
         WAKER => "another thread woke the loop",
         _ if event.is_readable() => "a socket became readable",
         _ => "a socket became writable",

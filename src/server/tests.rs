@@ -21,26 +21,11 @@ const CLIENTS: usize = 1_100;
 fn open() -> (Server, String, TempDir) {
     let first = 15_000 + u16::try_from(std::process::id() % 10_000).unwrap();
     let flags = |port| Flags {
-        id: 1,
-        port,
-        peers: None,
-        join: false,
-        host: "127.0.0.1".to_owned(),
-        advertise: None,
-        data_dir: None,
         heartbeat_ms: 1_000,
         election_ms: "5000-6000".to_owned(),
-        snapshot_log_kib: config::DEFAULT_SNAPSHOT_LOG_KIB,
-        http: None,
-        upgrade_after_secs: config::DEFAULT_UPGRADE_AFTER_SECS,
         slow_call_ms: 0,
-        users: Default::default(),
-        max_watches: None,
-        max_memory_bytes: None,
-        max_data_bytes: None,
-        tls: kvstore_cli::ListenFlags::default(),
-        insecure: false,
         unsafe_no_fsync: true,
+        ..Flags::new(1, port)
     };
     let start = |port| {
         let config = ServerConfig::check(flags(port), 8 << 30).unwrap();

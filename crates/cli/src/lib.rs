@@ -14,6 +14,7 @@
 mod endpoints;
 mod environment;
 mod errors;
+#[cfg(feature = "programs")]
 mod generate;
 mod progress;
 pub mod status_json;
@@ -28,6 +29,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 pub use endpoints::{ENDPOINTS_VARIABLE, Nodes, find_nodes};
 pub use environment::{Invocation, VariableError, Variables};
 pub use errors::{chain_with_hint, with_hint};
+#[cfg(feature = "programs")]
 pub use generate::GenerateFlags;
 use kvstore_process::{stderr, stdout};
 pub use kvstore_protocol::address::Scheme;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Args};
-use kvstore_tls::{Credential, CredentialError, CredentialFiles, Policy, Role};
+use kvstore_tls::{Credential, CredentialError, CredentialFiles, Policy};
 
 use super::{Scheme, VariableError};
 
@@ -140,16 +140,11 @@ impl ListenFlags {
         Ok(self.cert_file.is_some())
     }
 
-    /// Reads the files, if the options enable TLS. Unless `allowed_hosts` is empty, a caller's
-    /// certificate must be valid for one of them.
+    /// Reads the files, if the options enable TLS. The options decide `policy.names_users`.
     ///
     /// # Errors
     /// Fails if a file is unusable. The error names it.
-    pub fn open(
-        &self,
-        role: Role,
-        allowed_hosts: Vec<String>,
-    ) -> Result<Option<Credential>, CredentialError> {
+    pub fn open(&self, policy: Policy) -> Result<Option<Credential>, CredentialError> {
         if self.cert_file.is_none() {
             return Ok(None);
         }
@@ -160,8 +155,7 @@ impl ListenFlags {
             crl: self.client_crl_file.clone(),
         };
         let names_users = self.client_cert_auth == Some(true);
-        Credential::open(&files, Policy { role, names_users, allowed_hosts, ..Policy::default() })
-            .map(Some)
+        Credential::open(&files, Policy { names_users, ..policy }).map(Some)
     }
 }
 

@@ -1,9 +1,8 @@
-//! The TCP proxy with which `kvstore demo --view` intercepts the frames between nodes.
+//! The TCP proxy through which `kvstore demo --view` and the test cluster see a node's frames.
 //!
 //! Each node advertises the address of its proxy. The proxy reads the first frame of a connection
-//! to learn which node dialled. It then passes each frame to the proxy's owner as a [`Packet`], and
-//! the owner decides whether and when to deliver it. The connections of clients and browsers are
-//! relayed unchanged.
+//! to learn which node dialled. It then gives each direction to its owner as a [`Flow`], and the
+//! owner decides whether and when to pass its frames on.
 //!
 //! Without TLS, frames are neither numbered nor signed, so a node does not notice a missing one.
 
@@ -17,13 +16,16 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use kvstore_core::wire::frame::{self, Frame, FrameKind};
-use kvstore_core::wire::{MAX_HELLO_BYTES, MAX_PEER_FRAME_BYTES, Reader, Writer};
+use kvstore_core::wire::{MAX_HELLO_BYTES, Reader, Writer};
 use kvstore_protocol::hello::{DialBack, PeerHello};
 
 use super::place_of;
 
 /// How long a delivery waits for a node whose socket buffer is full, such as a stopped one.
 const WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The receiver of a frame enforces its own limit, so the proxy's need only exceed all of those.
+const MAX_FRAME_BYTES: u32 = 64 << 20;
 
 /// A frame, or the end of a connection, on its way from one node to another. Dropping it loses it.
 pub struct Packet {
@@ -40,12 +42,7 @@ impl Packet {
     /// Writes the frame to the receiving node. Closes the connection if there is no frame, or if
     /// the write fails.
     pub fn deliver(&self) {
-        let is_written = self.frame.as_ref().is_some_and(|frame| {
-            let mut out = Writer::new();
-            frame::encode(frame.kind, &mut out, |out| out.put(&frame.payload));
-            (&*self.destination).write_all(&out.into_bytes()).is_ok()
-        });
-        if !is_written {
+        if self.frame.as_ref().is_none_or(|frame| write_frame(&self.destination, frame).is_err()) {
             // Ignore errors: the connection may be closed already.
             _ = self.destination.shutdown(Shutdown::Both);
         }
@@ -63,13 +60,29 @@ pub struct Proxy {
 
 impl Proxy {
     /// Accepts connections on `address` for the node with the index `node`, which listens on
-    /// `target`. Sends the traffic between that node and other nodes to `packets`.
-    pub fn open(
+    /// `target`. Sends the traffic between that node and other nodes to `packets`, and relays the
+    /// connections of clients and browsers unchanged.
+    pub fn intercepting(
         node: usize,
         address: String,
         target: String,
         packets: SyncSender<Packet>,
     ) -> io::Result<Self> {
+        Self::open(address, target, move |flow| match flow.dialler {
+            Some(dialler) if flow.is_from_dialler => flow.intercept(dialler, node, &packets),
+            Some(dialler) => flow.intercept(node, dialler, &packets),
+            None => flow.copy(),
+        })
+    }
+
+    /// Accepts connections on `address`, and connects each to `target`. Calls `pass` with each
+    /// direction of each connection, on a thread of its own.
+    pub fn open(
+        address: String,
+        target: String,
+        pass: impl Fn(Flow) + Send + Sync + 'static,
+    ) -> io::Result<Self> {
+        let pass = Arc::new(pass);
         let listener = TcpListener::bind(&address)?;
         let should_stop = Arc::new(AtomicBool::new(false));
         let is_stopped = Arc::clone(&should_stop);
@@ -77,10 +90,12 @@ impl Proxy {
             for inbound in
                 listener.incoming().take_while(|_| !is_stopped.load(Ordering::SeqCst)).flatten()
             {
-                let (target, packets) = (target.clone(), packets.clone());
+                let (target, pass) = (target.clone(), Arc::clone(&pass));
                 // If the target refuses the connection, this closes the inbound one.
-                thread::spawn(move || relay(inbound, node, &target, &packets));
+                thread::spawn(move || relay(inbound, &target, &*pass));
             }
+            // A child process that another thread is spawning may have a duplicate of the socket.
+            _ = socket2::SockRef::from(&listener).shutdown(Shutdown::Both);
         });
         Ok(Self { address, should_stop, acceptor: Some(acceptor) })
     }
@@ -97,72 +112,94 @@ impl Drop for Proxy {
 }
 
 /// Connects to `target`, and handles both directions until the connection ends.
-fn relay(
-    inbound: TcpStream,
-    node: usize,
-    target: &str,
-    packets: &SyncSender<Packet>,
-) -> io::Result<()> {
+fn relay(inbound: TcpStream, target: &str, pass: &(impl Fn(Flow) + Sync)) -> io::Result<()> {
     let (dialler, first) = identify_dialler(&inbound);
     let (inbound, outbound) = (Arc::new(inbound), Arc::new(TcpStream::connect(target)?));
     inbound.set_nodelay(true)?;
     outbound.set_nodelay(true)?;
-    let (requests, responses) = (first.chain(&*inbound), &*outbound);
-    if dialler.is_some() {
-        inbound.set_write_timeout(Some(WRITE_TIMEOUT))?;
-        outbound.set_write_timeout(Some(WRITE_TIMEOUT))?;
-    }
+    let flow = |is_from_dialler, input: &[u8], source, destination| Flow {
+        dialler,
+        is_from_dialler,
+        input: input.into(),
+        source: Arc::clone(source),
+        destination: Arc::clone(destination),
+    };
     thread::scope(|scope| {
-        if let Some(dialler) = dialler {
-            let outbound = &outbound;
-            scope.spawn(move || intercept(requests, (dialler, node), outbound, packets));
-            intercept(responses, (node, dialler), &inbound, packets);
-        } else {
-            scope.spawn(|| copy(requests, &outbound));
-            copy(responses, &inbound);
-        }
+        scope.spawn(|| pass(flow(true, &first, &inbound, &outbound)));
+        pass(flow(false, &[], &outbound, &inbound));
     });
     Ok(())
 }
 
-/// Sends a packet for each frame from `source`, and a last one when the connection ends.
-fn intercept(
-    mut source: impl Read,
-    (from, to): (usize, usize),
-    destination: &Arc<TcpStream>,
-    packets: &SyncSender<Packet>,
-) {
-    let mut input = BytesMut::new();
-    loop {
-        let frame = read_frame(&mut source, &mut input);
-        let is_last = frame.is_none();
-        let packet = Packet { from, to, frame, destination: Arc::clone(destination) };
-        if packets.send(packet).is_err() || is_last {
-            return;
+/// One direction of a connection through a [`Proxy`].
+pub struct Flow {
+    /// The index of the node that opened the connection, or `None` for a client or a browser.
+    pub dialler: Option<usize>,
+    /// Whether these bytes come from the end that opened the connection.
+    pub is_from_dialler: bool,
+    /// The bytes that have been read from `source`, but not passed on.
+    input: BytesMut,
+    source: Arc<TcpStream>,
+    destination: Arc<TcpStream>,
+}
+
+impl Flow {
+    /// Waits for the next frame. Returns `None` if the sender has closed the connection, or has sent
+    /// something other than a frame.
+    pub fn next_frame(&mut self) -> Option<Frame> {
+        let mut buffer = [0; 16 << 10];
+        loop {
+            if let Some(frame) = frame::cut(&mut self.input, MAX_FRAME_BYTES).ok()? {
+                return Some(frame);
+            }
+            match (&*self.source).read(&mut buffer) {
+                Ok(count @ 1..) => self.input.extend_from_slice(&buffer[..count]),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                _ => return None,
+            }
         }
+    }
+
+    /// Writes `frame` to the receiver, and blocks while its socket's buffer is full.
+    ///
+    /// # Errors
+    /// Fails if the receiver has closed the connection.
+    pub fn send(&self, frame: &Frame) -> io::Result<()> {
+        write_frame(&self.destination, frame)
+    }
+
+    /// Closes the connection to the receiver, which also ends the flow in the other direction.
+    pub fn close(self) {
+        // Ignore errors: the connection may be closed already.
+        _ = self.destination.shutdown(Shutdown::Both);
+    }
+
+    /// Sends a packet for each frame, and a last one when the connection ends.
+    fn intercept(mut self, from: usize, to: usize, packets: &SyncSender<Packet>) {
+        // This fails only for a timeout of zero.
+        _ = self.destination.set_write_timeout(Some(WRITE_TIMEOUT));
+        loop {
+            let frame = self.next_frame();
+            let is_last = frame.is_none();
+            let packet = Packet { from, to, frame, destination: Arc::clone(&self.destination) };
+            if packets.send(packet).is_err() || is_last {
+                return;
+            }
+        }
+    }
+
+    /// Passes on all bytes unchanged, and then closes the connection.
+    fn copy(self) {
+        // Ignore errors: the connection ends either way.
+        _ = io::copy(&mut Read::chain(&self.input[..], &*self.source), &mut &*self.destination);
+        self.close();
     }
 }
 
-/// Returns the next frame, or `None` if the connection has ended or carries an invalid frame.
-fn read_frame(source: &mut impl Read, input: &mut BytesMut) -> Option<Frame> {
-    let mut buffer = [0; 4096];
-    loop {
-        if let Some(frame) = frame::cut(input, MAX_PEER_FRAME_BYTES).ok()? {
-            return Some(frame);
-        }
-        match source.read(&mut buffer) {
-            Ok(count @ 1..) => input.extend_from_slice(&buffer[..count]),
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-            _ => return None,
-        }
-    }
-}
-
-/// Copies one direction, and then shuts down `to`, which also ends the copy in the other direction.
-fn copy(mut from: impl Read, mut to: &TcpStream) {
-    // Ignore errors: the connection ends either way.
-    _ = io::copy(&mut from, &mut to);
-    _ = to.shutdown(Shutdown::Both);
+fn write_frame(mut destination: &TcpStream, frame: &Frame) -> io::Result<()> {
+    let mut out = Writer::new();
+    frame::encode(frame.kind, &mut out, |out| out.put(&frame.payload));
+    destination.write_all(&out.into_bytes())
 }
 
 /// Reads a connection's first frame. Returns the index of the dialling node, if it is a node, and
@@ -204,7 +241,8 @@ mod tests {
                 drop(proxy.take());
                 if !refuses {
                     let (packets, _) = mpsc::sync_channel(0);
-                    proxy = Proxy::open(0, ports[0].address(), ports[1].address(), packets).ok();
+                    proxy = Proxy::intercepting(0, ports[0].address(), ports[1].address(), packets)
+                        .ok();
                 }
                 thread::sleep(Duration::from_millis(5));
                 let error = TcpStream::connect(ports[0].address()).err().map(|error| error.kind());

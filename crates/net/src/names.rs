@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
 
-use kvstore_core::worker::Worker;
+use kvstore_core::worker::{ThreadGroup, Worker};
 
 /// Resolves `HOST:PORT` to its distinct addresses, in the system's order of preference. This call
 /// blocks.
@@ -35,33 +35,43 @@ type LookupResult = Result<Vec<SocketAddr>, String>;
 
 /// The name lookups in progress. Each runs on a separate thread, so that a slow lookup does not
 /// delay the others.
-#[derive(Debug, Default)]
-pub struct Resolver(BTreeMap<String, Worker<(), LookupResult>>);
+#[derive(Debug)]
+pub struct Resolver {
+    threads: ThreadGroup,
+    running: BTreeMap<String, Worker<(), LookupResult>>,
+}
 
 impl Resolver {
+    /// Creates a resolver whose threads belong to `threads`.
+    pub fn new(threads: ThreadGroup) -> Self {
+        Self { threads, running: BTreeMap::new() }
+    }
+
     /// Starts to resolve `HOST:PORT`, unless that lookup is already running. `wake` is called when
     /// it completes.
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned. No result is reported in that case.
     pub fn look_up(&mut self, address: String, wake: impl Fn() + Send + 'static) -> io::Result<()> {
-        if self.0.contains_key(&address) {
+        if self.running.contains_key(&address) {
             return Ok(());
         }
         let name = address.clone();
         let find = move |()| resolve(&name).map_err(|error| error.to_string());
-        let worker = Worker::start("name", 1, find, wake)?;
+        let worker = Worker::start(&self.threads, "name", 1, find, wake)?;
         worker.submit(()).expect("a new worker's queue is empty");
-        self.0.insert(address, worker);
+        self.running.insert(address, worker);
         Ok(())
     }
 
     /// Removes and returns the completed lookups, each with its name.
     pub fn take_found(&mut self) -> Vec<(String, LookupResult)> {
-        let found =
-            self.0.iter().filter_map(|(name, worker)| Some((name.clone(), worker.next_done()?)));
+        let found = self
+            .running
+            .iter()
+            .filter_map(|(name, worker)| Some((name.clone(), worker.next_done()?)));
         let found: Vec<(String, LookupResult)> = found.collect();
-        self.0.retain(|name, _| found.iter().all(|(other, _)| other != name));
+        self.running.retain(|name, _| found.iter().all(|(other, _)| other != name));
         found
     }
 }
@@ -100,7 +110,7 @@ mod tests {
     #[test]
     fn each_name_is_resolved_once_in_the_background() {
         let (woken, wakes) = mpsc::sync_channel(8);
-        let mut names = Resolver::default();
+        let mut names = Resolver::new(ThreadGroup::default());
         for name in ["localhost:9002", "localhost:9002", "no-such-name.invalid:9003"] {
             let woken = woken.clone();
             names.look_up(name.to_owned(), move || woken.send(()).unwrap()).unwrap();

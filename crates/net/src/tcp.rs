@@ -118,6 +118,15 @@ impl Port {
         socket.set_tcp_nodelay(true)?;
         TcpSocket::new(TcpStream::from_std(socket.into()))
     }
+
+    /// Returns the address to which the socket is bound, with the port that the operating system
+    /// has chosen if 0 was given.
+    ///
+    /// # Errors
+    /// Fails if the operating system does not report it.
+    pub fn local_address(&self) -> io::Result<SocketAddr> {
+        self.0.local_addr()?.as_socket().ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
 }
 
 impl AsFd for Port {
@@ -183,6 +192,16 @@ impl TcpDriver {
             }
         }
         Err(io::ErrorKind::WouldBlock.into())
+    }
+}
+
+impl Drop for TcpDriver {
+    /// Stops listening. Closing is not enough, because a child process that another thread is
+    /// spawning has a duplicate of each socket until it calls `exec`.
+    fn drop(&mut self) {
+        for listener in self.listeners.iter().chain(&self.side) {
+            _ = socket2::SockRef::from(listener).shutdown(std::net::Shutdown::Both);
+        }
     }
 }
 

@@ -81,7 +81,7 @@ use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::{
     Entry, HardState, HighWaterMark, JoinRecord, Member, Snapshot, SnapshotId,
 };
-use kvstore_core::worker::Wake;
+use kvstore_core::worker::{ThreadGroup, Wake};
 use location::Location;
 pub use reading::OpenSnapshot;
 use recovery::ClassifiedFiles;
@@ -505,8 +505,8 @@ impl Storage {
     ///
     /// # Errors
     /// Fails if a thread cannot be spawned.
-    pub fn start_workers(&mut self, wake: &Wake) -> io::Result<()> {
-        self.disk.start_workers(wake)
+    pub fn start_workers(&mut self, threads: &ThreadGroup, wake: &Wake) -> io::Result<()> {
+        self.disk.start_workers(threads, wake)
     }
 
     /// Returns whether a disk job ran synchronously and its result is waiting. Such a job does not

@@ -16,7 +16,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex};
 
 use inode::Inode;
-use kvstore_core::worker::Wake;
+use kvstore_core::worker::{ThreadGroup, Wake};
 use kvstore_storage::{Disk, DiskFile, FileHandle, FinishedJob, Job, JobKind};
 use rand::rngs::Xoshiro256PlusPlus as Rng;
 use rand::{RngExt, SeedableRng};
@@ -443,7 +443,7 @@ impl Disk for SimDisk {
         format!("sim/{name}")
     }
 
-    fn start_workers(&mut self, _: &Wake) -> io::Result<()> {
+    fn start_workers(&mut self, _: &ThreadGroup, _: &Wake) -> io::Result<()> {
         self.jobs.borrow_mut().is_aside = true;
         Ok(())
     }

@@ -1,10 +1,13 @@
 //! A process's certificate, its private key, and the CAs that it trusts. Clients, gateways and
 //! members all use this one type, with different [roles](Role).
 
+use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::mpsc::Sender;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
+use kvstore_core::worker::ThreadGroup;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
 use rustls::server::{Acceptor, NoServerSessionStorage};
@@ -65,12 +68,21 @@ pub struct Policy {
     /// The certificate file and the key file for outgoing connections, if they differ from those
     /// for incoming ones.
     pub dialling_files: Option<[PathBuf; 2]>,
+    /// The group of the thread that reloads the files.
+    pub threads: ThreadGroup,
 }
 
 /// Why a credential cannot be loaded. The message names the file, if there is one.
-#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[derive(Clone, PartialEq, Eq, Error)]
 #[error("{0}")]
 pub struct CredentialError(String);
+
+/// Shows the message, because a `main` that returns this error prints this form.
+impl std::fmt::Debug for CredentialError {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
 
 /// The CAs that a process trusts, and the certificate that it presents. Clones share the same data.
 ///
@@ -87,6 +99,8 @@ pub(super) struct Shared {
     /// Why the files cannot be reloaded, or an empty string.
     pub(super) last_error: Mutex<String>,
     pub(super) sources: Mutex<Vec<Source>>,
+    /// Ends the thread that reloads the files, by being dropped.
+    pub(super) reloader: OnceLock<Sender<Infallible>>,
 }
 
 /// A part of a credential that has its own files. The parts are reloaded separately, so that a
@@ -158,6 +172,7 @@ impl Credential {
             (Part::Certificate, certificate),
             (Part::DiallingCertificate, policy.dialling_files.clone().map(Vec::from)),
         ];
+        let threads = policy.threads.clone();
         let mut loaded = Loaded::new(policy);
         let mut sources = Vec::new();
         for (part, paths) in parts {
@@ -166,7 +181,7 @@ impl Credential {
             }
         }
         let credential = Self::new(loaded, sources)?;
-        reload::start(&credential)
+        reload::start(&credential, &threads)
             .map_err(|error| CredentialError(format!("cannot start a thread: {error}")))?;
         Ok(credential)
     }
@@ -207,6 +222,7 @@ impl Credential {
             current,
             last_error: Mutex::default(),
             sources: Mutex::new(sources),
+            reloader: OnceLock::new(),
         })))
     }
 

@@ -1,13 +1,16 @@
 //! Keeps a credential up to date with its files, so that certificates can be renewed or revoked
 //! without a restart.
 
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{self, Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
-use std::{fmt, thread};
+
+use kvstore_core::worker::ThreadGroup;
 
 use super::credential::{Credential, Loaded, Part, lock};
 use super::unix_now;
@@ -99,15 +102,15 @@ impl fmt::Debug for Source {
 }
 
 /// Starts the thread that reloads the files of `credential`, until its last clone is dropped.
-#[expect(clippy::disallowed_methods, reason = "a credential that follows files is never simulated")]
-pub(super) fn start(credential: &Credential) -> io::Result<()> {
+pub(super) fn start(credential: &Credential, threads: &ThreadGroup) -> io::Result<()> {
     // Reload only regular files, because a pipe can be read only once.
     lock(&credential.0.sources).retain(|source| source.paths.iter().all(|path| path.is_file()));
     let shared = Arc::downgrade(&credential.0);
     let mut next_reminder = 0;
-    thread::Builder::new().name("tls-reload".to_owned()).spawn(move || {
-        loop {
-            thread::sleep(RELOAD_PERIOD);
+    let (reloader, dropped) = mpsc::channel();
+    credential.0.reloader.get_or_init(|| reloader);
+    threads.spawn("tls-reload", move || {
+        while dropped.recv_timeout(RELOAD_PERIOD) == Err(RecvTimeoutError::Timeout) {
             let Some(credential) = shared.upgrade().map(Credential) else { return };
             if unix_now() >= next_reminder {
                 next_reminder = unix_now() + REMINDER_SECONDS;
@@ -115,8 +118,7 @@ pub(super) fn start(credential: &Credential) -> io::Result<()> {
             }
             credential.reload();
         }
-    })?;
-    Ok(())
+    })
 }
 
 impl Credential {

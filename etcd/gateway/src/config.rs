@@ -13,7 +13,7 @@ use kvstore_net::{self as net, ListenerKind, PortOptions};
 use kvstore_process::memory_limit;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::address;
-use kvstore_tls::{Credential, CredentialError, Role};
+use kvstore_tls::{Credential, CredentialError, Policy, Role};
 use thiserror::Error;
 
 use crate::server::{Config, Endpoint, ListenAddress, MAX_LOOPS, Security};
@@ -166,7 +166,10 @@ impl Flags {
         Ok(Config {
             listen: [listen].into_iter().chain(http).collect(),
             port_options: PortOptions::default(),
-            listen_tls: self.listen_tls.open(Role::Gateway, Vec::new()).map_err(unavailable)?,
+            listen_tls: self
+                .listen_tls
+                .open(Policy { role: Role::Gateway, ..Policy::default() })
+                .map_err(unavailable)?,
             hosts,
             max_streams: None,
             service,

@@ -12,9 +12,11 @@ use kv_gateway::service::{Attributes, LocalMember, ServiceConfig};
 use kv_gateway::shares::Limits;
 use kv_gateway::url::Url;
 use kvstore::replica::Budget;
-use kvstore::server::NodeHandle;
-use kvstore::server::config::{DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig};
+use kvstore::server::config::{
+    DEFAULT_SNAPSHOT_LOG_KIB, DEFAULT_UPGRADE_AFTER_SECS, ServerConfig, Tenancy,
+};
 use kvstore::server::conn::ListenerRole;
+use kvstore::server::{Control, NodeHandle};
 use kvstore_cli::ListenFlags;
 use kvstore_core::types::NodeId;
 use kvstore_net::{ListenerKind, PortOptions};
@@ -39,6 +41,7 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
     Ok(ServerConfig {
         node: NodeId::MIN,
         listen: addresses.remove(0),
+        takes_free_port: false,
         also_listen: addresses,
         port_options: port_options(settings),
         role: ListenerRole::Peers,
@@ -57,6 +60,8 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
         users: settings.users.clone(),
         max_watches: Budget::for_memory(settings.memory_bytes).watches,
         memory: MemoryLimit::new(settings.memory_bytes),
+        tenancy: Tenancy::OwnProcess,
+        control: Control::new(String::new()),
         max_data_bytes: settings.max_data_bytes,
         tls: ListenFlags::default(),
         insecure: false,
@@ -184,9 +189,11 @@ fn port_options(settings: &Settings) -> PortOptions {
 }
 
 fn listener_tls(settings: &Settings) -> Result<Option<Credential>> {
-    if let Some(tls) =
-        settings.client_tls.open(Role::Gateway, settings.client_allowed_hostnames.clone())?
-    {
+    if let Some(tls) = settings.client_tls.open(Policy {
+        role: Role::Gateway,
+        allowed_hosts: settings.client_allowed_hostnames.clone(),
+        ..Policy::default()
+    })? {
         return Ok(Some(tls));
     }
     if !settings.auto_tls {

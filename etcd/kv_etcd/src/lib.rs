@@ -46,7 +46,7 @@ use std::{env, thread};
 
 use anyhow::{Context, Result, anyhow};
 use kvstore::server::config::ServerConfig;
-use kvstore::server::{NodeHandle, prepare_process};
+use kvstore::server::{Control, NODE_STACK_BYTES, NodeHandle, Stop, prepare_process};
 use kvstore_core::worker::Wake;
 use kvstore_process::log_writer::{self, LogWriter, write_with_timeout};
 use kvstore_process::{allocator, notify_systemd, pid_one, stderr, stdout};
@@ -56,10 +56,6 @@ use self::relay::Relay;
 use self::settings::Settings;
 pub use self::start::check_conversion;
 use kv_gateway::server::Server;
-
-/// The stack of the node's thread, in bytes. It equals that of the main thread, on which `kvstore`
-/// runs the node.
-const NODE_STACK_BYTES: usize = 8 << 20;
 
 /// What the threads of the node, the watchdog and the relay report. Each sends `Ended` last.
 enum NodeEvent {
@@ -143,7 +139,7 @@ fn serve(settings: Settings) -> Result<()> {
     let node_config = config::node(&settings, node.clone())?;
     node_config.memory.follow_system().context("cannot start a thread")?;
     allocator::start_purging(Some(node_config.memory.clone())).context("cannot start a thread")?;
-    let relay = Relay::new(node.clone(), node_config.peer_tls.clone());
+    let relay = Relay::new(node, node_config.peer_tls.clone());
     let gateway = Server::start(config::gateway(&settings, relay.clone())?)?;
     kvstore_process::exit_on_second_signal().context("cannot handle signals")?;
     pid_one::stop_exiting_on_signal();
@@ -151,8 +147,9 @@ fn serve(settings: Settings) -> Result<()> {
         log::info!("{}: listening on {}", endpoint.option, endpoint.address);
     }
     log::info!("serving etcd's API with --gateway-loops={}", settings.gateway_loops);
+    let control = node_config.control.clone();
     let events = spawn_node(settings, node_config, relay, gateway.waker())?;
-    supervise(gateway, &node, &events)
+    supervise(gateway, &control, &events)
 }
 
 /// Starts the node's thread, which later starts those of the watchdog and the relay. Each calls
@@ -169,7 +166,7 @@ fn spawn_node(
         _ = sender.send(NodeEvent::Started);
         spawn("relay", sender.clone(), wake.clone(), move || Err(relay.run()))?;
         spawn("watchdog", sender, wake, || Err(watchdog.run()))?;
-        Ok(server.run()?)
+        Ok(server.run().map(drop)?)
     })?;
     Ok(events)
 }
@@ -195,7 +192,7 @@ fn spawn(
 }
 
 /// Runs the gateway until it has shut down, and then stops the node. Returns early if either fails.
-fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent>) -> Result<()> {
+fn supervise(mut gateway: Server, node: &Control, events: &Receiver<NodeEvent>) -> Result<()> {
     let mut is_node_running = false;
     let mut is_announced = false;
     while gateway.step().context("the gateway's event loop failed")? {
@@ -220,7 +217,7 @@ fn supervise(mut gateway: Server, node: &NodeHandle, events: &Receiver<NodeEvent
             notify_systemd();
         }
     }
-    node.stop();
+    node.stop(Stop::Gracefully);
     // Wait only for a node that is running. One that is still starting may wait for other nodes
     // indefinitely, and is safe to interrupt at any point.
     if is_node_running

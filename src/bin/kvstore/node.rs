@@ -1,19 +1,25 @@
-//! Runs a node: checks its options, binds its ports, opens its data directory, and serves.
+//! Runs a node, with what only its own process may have: signals, a logger, an allocator, and
+//! measurements of its memory.
 
 use std::path::Path;
+use std::pin::pin;
 use std::process::ExitCode;
-use std::thread;
+use std::sync::Arc;
+use std::task::{self, Poll, Wake, Waker};
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use kvstore::server::config::{Flags, ServerConfig};
-use kvstore::server::{self, Ports, Server, StartError, prepare_process};
+use kvstore::server::{StartError, prepare_process};
+use kvstore::{EmbeddedNode, Ending, NodeError, NodeErrorKind};
 use kvstore_cli::Invocation;
-use kvstore_core::types::Incarnation;
 use kvstore_local_cluster::cleanup::end_with;
 use kvstore_process::{allocator, announce_ready, log_writer, memory_limit, pid_one};
 use kvstore_protocol::address;
-use kvstore_storage::{FileDisk, Storage, has_joined};
+use kvstore_storage::{FileDisk, has_joined};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::{Handle, Signals};
 
 use crate::advice::with_advice;
 use crate::{etcd_layout, exit_status, wrong_usage};
@@ -22,6 +28,12 @@ use crate::{etcd_layout, exit_status, wrong_usage};
 const WAITING_PAUSE: Duration = Duration::from_millis(200);
 /// The interval between warnings that the listen address is still unavailable.
 const WAITING_LINE_PERIOD: Duration = Duration::from_secs(5);
+
+/// How long the exit waits for the node's background threads: not at all, because it ends them, and
+/// the node's data is safe against a crash at any point.
+const THREAD_WAIT: Duration = Duration::ZERO;
+/// The exit status of a Rust program that has panicked.
+const PANIC_STATUS: u8 = 101;
 
 /// Runs a node until it stops, and returns the exit status. The node also exits when the parent
 /// process with the PID `ends_with` does.
@@ -44,7 +56,13 @@ pub(crate) fn run(flags: Flags, ends_with: Option<i32>, invocation: &Invocation)
         .and_then(|()| ends_with.map_or(Ok(()), end_with))
         .and_then(|()| serve(&config, has_memory_flag));
     log.flush();
-    exit_status(result, invocation)
+    let Err(error) = result else { return ExitCode::SUCCESS };
+    match error.downcast::<NodeError>() {
+        // The logger's hook has already reported the panic.
+        Ok(error) if error.kind() == NodeErrorKind::Panicked => ExitCode::from(PANIC_STATUS),
+        Ok(error) => exit_status(Err(anyhow!(with_advice(error.internal()))), invocation),
+        Err(error) => exit_status(Err(error), invocation),
+    }
 }
 
 /// Returns whether the node stored in `directory` has joined a cluster.
@@ -52,19 +70,19 @@ fn has_cluster(directory: &Path) -> bool {
     FileDisk::read_only(directory).is_ok_and(|mut disk| has_joined(&mut disk))
 }
 
-/// Binds the node's ports, and retries for as long as the error may be temporary.
-fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
+/// Starts the node, and retries for as long as its address may be only temporarily unavailable.
+fn start(config: &ServerConfig) -> Result<EmbeddedNode, NodeError> {
     let mut warned_at: Option<Instant> = None;
     loop {
-        match server::take_ports(config) {
-            Err(error) if error.may_pass() => {
+        match EmbeddedNode::from_config(config.clone(), THREAD_WAIT) {
+            Err(error) if error.internal().downcast_ref().is_some_and(StartError::may_pass) => {
                 if warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WAITING_LINE_PERIOD) {
-                    log::warn!("waiting: {}", with_advice(&error));
+                    log::warn!("waiting: {}", with_advice(error.internal()));
                     warned_at = Some(Instant::now());
                 }
                 thread::sleep(WAITING_PAUSE);
             }
-            taken => return taken,
+            started => return started,
         }
     }
 }
@@ -107,20 +125,44 @@ fn serve(config: &ServerConfig, has_memory_flag: bool) -> anyhow::Result<()> {
          kv_etcd instead, or choose another --data-dir",
         config.data_dir.display()
     );
-    let ports = take_ports(config)?;
-    let disk = FileDisk::for_recovery(&config.data_dir)?;
-    let options = config.storage_options();
-    let (storage, recovered) =
-        Storage::open(disk, config.node, options, Incarnation(rand::random()))?;
-    let mut server = Server::open(config, ports, storage, recovered, rand::random())?;
-    server.stop_on_signals()?;
-    // The event loop handles signals from here on, and transfers leadership before it exits.
+    let node = start(config)?;
+    let signals = shutdown_signals().context("cannot handle signals")?;
+    // From here on, a signal makes the node transfer its leadership before it exits.
     pid_one::stop_exiting_on_signal();
-    let node = config.node;
-    let listen = &config.listen;
-    let data = config.data_dir.display();
+    let (id, listen, data) = (config.node, &config.listen, config.data_dir.display());
     // Do not wait for a leader: on a first start, the operator may start the next node only after
     // this one.
-    announce_ready(&format!("kvstore: node {node} listening on {listen}, data in {data}"));
-    Ok(server.run()?)
+    announce_ready(&format!("kvstore: node {id} listening on {listen}, data in {data}"));
+    match wait_until_ended(&node, signals) {
+        Err(error) if error.kind() != NodeErrorKind::TimedOut => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+/// Registers the signals that begin a shutdown. A second one exits the process.
+fn shutdown_signals() -> io::Result<Signals> {
+    kvstore_process::exit_on_second_signal()?;
+    let hangup = kvstore_process::exits_on_hangup().then_some(SIGHUP);
+    Signals::new([SIGTERM, SIGINT].into_iter().chain(hangup))
+}
+
+/// Waits for the end of `node`, and begins its shutdown at the first of `signals`.
+fn wait_until_ended(node: &EmbeddedNode, mut signals: Signals) -> Result<Ending, NodeError> {
+    /// Ends the wait for a signal when the node has ended.
+    struct CloseSignals(Handle);
+    impl Wake for CloseSignals {
+        fn wake(self: Arc<Self>) {
+            self.0.close();
+        }
+    }
+    let waker = Waker::from(Arc::new(CloseSignals(signals.handle())));
+    let mut ended = pin!(node.ended());
+    if let Poll::Ready(result) = ended.as_mut().poll(&mut task::Context::from_waker(&waker)) {
+        return result;
+    }
+    if signals.forever().next().is_some() {
+        log::info!("received a signal, shutting down (send it again to exit immediately)");
+        node.begin_shutdown();
+    }
+    node.wait_until_ended()
 }

@@ -25,7 +25,6 @@
 //! output is free.
 
 mod claims;
-pub(super) mod confinement;
 mod sampler;
 mod shares;
 mod stream_window;

@@ -83,13 +83,26 @@ impl Limits {
         let reserved =
             u64::from(RESERVED_DESCRIPTORS) + DESCRIPTORS_PER_PEER * joining.max(peers as u64);
         let free = descriptors.saturating_sub(reserved);
+        let others = Self::beside_clients(free);
+        let used = others.unknown + others.claims + others.http + others.viewers;
+        Self { clients: (free as usize).saturating_sub(used).max(1), ..others }
+    }
+
+    /// Returns the limits of a node that serves up to `clients` client connections. The other kinds
+    /// together get up to about half as many, and at least 36, which lets a large cluster form.
+    pub fn for_clients(clients: usize) -> Self {
+        Self { clients, ..Self::beside_clients(clients.max(64) as u64) }
+    }
+
+    /// Returns limits that allow no clients, and give each other kind its share of `free`
+    /// descriptors.
+    fn beside_clients(free: u64) -> Self {
         let unknown = (free / 4).clamp(1, MAX_UNKNOWN);
         let claims = (free / 8).clamp(1, MAX_CLAIMS);
         let http = (free / 8).clamp(1, MAX_HTTP);
         let viewers = (free / 16).clamp(1, MAX_VIEWERS);
-        let clients = free.saturating_sub(unknown + claims + http + viewers).max(1);
         Self {
-            clients: clients as usize,
+            clients: 0,
             unknown: unknown as usize,
             claims: claims as usize,
             http: http as usize,

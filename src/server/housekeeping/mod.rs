@@ -29,7 +29,8 @@ const REPORT_PERIOD: Duration = Duration::from_secs(1);
 /// The schedule of the periodic work.
 pub(super) struct Housekeeping {
     pub(super) has_tls: bool,
-    pub(super) memory: MemoryLimit,
+    /// The limit of the process's memory, or `None` if the node does not measure that memory.
+    pub(super) memory: Option<MemoryLimit>,
     /// When the memory is next measured.
     pub(super) measure_at: Instant,
     /// When the data directory is next checked.
@@ -58,12 +59,12 @@ impl Housekeeping {
 impl Server {
     /// Reports the process's memory and its limit to the node, at most once per [`MEMORY_PERIOD`].
     pub(super) fn measure_memory(&mut self, now: Instant) {
-        if now >= self.housekeeping.measure_at {
+        if let Some(limit) = &self.housekeeping.memory
+            && now >= self.housekeeping.measure_at
+        {
             self.housekeeping.measure_at = now + MEMORY_PERIOD;
             if let Some(bytes) = kvstore_process::resources::anonymous_bytes() {
-                self.node
-                    .replica
-                    .on_memory_measured(bytes, self.housekeeping.memory.current_bytes());
+                self.node.replica.on_memory_measured(bytes, limit.current_bytes());
             }
         }
     }
@@ -133,10 +134,6 @@ impl Server {
         let Self { reactor, node, housekeeping, .. } = self;
         let Some(handle) = node.bus.handle.clone() else { return };
         let requests = handle.take_requests();
-        if requests.should_stop && !reactor.is_leaving {
-            reactor.is_leaving = true;
-            node.begin_leadership_transfer(now);
-        }
         if let Some((member, incarnation)) = requests.renewal {
             node.replica.renew(member, incarnation);
         }

@@ -54,9 +54,7 @@ impl Pages {
         match page {
             HttpRoute::View(_) => view_page(""),
             HttpRoute::Alive => yes_or_no(node.replica.reports().restart_reason(now)),
-            HttpRoute::Ready => yes_or_no(
-                node.replica.reports().restart_reason(now).or(Self::not_ready_reason(node.replica)),
-            ),
+            HttpRoute::Ready => yes_or_no(not_ready_reason(node.replica, now)),
             HttpRoute::Leading => {
                 // A leader that has not heard from a majority recently may already have been
                 // replaced.
@@ -130,30 +128,6 @@ impl Pages {
         std::mem::replace(&mut self.snapshot, index) != index
     }
 
-    /// Returns why this node is not ready to serve clients, or `None` if it is ready.
-    fn not_ready_reason(replica: &Replica) -> Option<&'static str> {
-        let raft = replica.raft();
-        if replica.exit_at().is_some() {
-            Some("leaving")
-        } else if raft.status().is_withdrawn() {
-            Some("data directory lost")
-        } else if replica.join_record().is_none() {
-            Some("not bootstrapped")
-        } else if raft.status().is_quarantined() {
-            Some("quarantined")
-        } else if replica.leader().is_none() {
-            Some("no leader")
-        } else if !replica.has_caught_up() || !replica.has_state() {
-            Some("catching up")
-        } else if raft.log().configurations().any(|listed| is_joining(listed, raft.member())) {
-            // Uncommitted configurations count too. Until this node's promotion to voter is
-            // committed, stopping another node could undo it.
-            Some("joining")
-        } else {
-            None
-        }
-    }
-
     fn metrics(&mut self, now: Instant, node: &NodeRef<'_>) -> Bytes {
         self.metrics.take_if(|(made, _)| now.since(*made) >= METRICS_PERIOD);
         let (_, text) = self
@@ -193,6 +167,32 @@ pub(crate) fn yes_or_no(why_not: Option<&str>) -> HttpResponse {
     match why_not {
         None => HttpResponse::line(200, "ok"),
         Some(reason) => HttpResponse::line(503, reason),
+    }
+}
+
+/// Returns why this node is not ready to serve clients, or `None` if it is ready.
+pub(crate) fn not_ready_reason(replica: &Replica, now: Instant) -> Option<&'static str> {
+    let raft = replica.raft();
+    if let Some(reason) = replica.reports().restart_reason(now) {
+        Some(reason)
+    } else if replica.exit_at().is_some() {
+        Some("leaving")
+    } else if raft.status().is_withdrawn() {
+        Some("data directory lost")
+    } else if replica.join_record().is_none() {
+        Some("not bootstrapped")
+    } else if raft.status().is_quarantined() {
+        Some("quarantined")
+    } else if replica.leader().is_none() {
+        Some("no leader")
+    } else if !replica.has_caught_up() || !replica.has_state() {
+        Some("catching up")
+    } else if raft.log().configurations().any(|listed| is_joining(listed, raft.member())) {
+        // Uncommitted configurations count too. Until this node's promotion to voter is
+        // committed, stopping another node could undo it.
+        Some("joining")
+    } else {
+        None
     }
 }
 
@@ -306,14 +306,14 @@ mod tests {
     fn node_is_ready_after_applying_its_first_read_index() {
         let directory = TempDir::new().unwrap();
         let mut replica = follower(&directory);
-        assert_eq!(Pages::not_ready_reason(&replica), Some("not bootstrapped"));
+        assert_eq!(not_ready_reason(&replica, Instant::ZERO), Some("not bootstrapped"));
         let member = |id| Member { id: NodeId(id), incarnation: Incarnation(id) };
         let voters = [(member(1), "a:1".to_owned()), (member(2), "b:2".to_owned())];
         let configuration = Configuration::bootstrap(ClusterId(1), 0, voters).unwrap();
         let join_accept = JoinAccept { index: LogIndex(1), configuration: configuration.clone() };
         replica.on_message(NOW, member(1), PeerMessage::JoinAccept(join_accept));
         turn(&mut replica);
-        assert_eq!(Pages::not_ready_reason(&replica), Some("no leader"));
+        assert_eq!(not_ready_reason(&replica, Instant::ZERO), Some("no leader"));
         let entry = |index, term, payload| {
             Entry::new(LogIndex(index), Term(term), ClusterTime::ZERO, payload)
         };
@@ -326,10 +326,10 @@ mod tests {
         for (message, missing) in [(late, Some("catching up")), (all, None)] {
             replica.on_message(NOW, member(1), message);
             turn(&mut replica);
-            assert_eq!(Pages::not_ready_reason(&replica), missing);
+            assert_eq!(not_ready_reason(&replica, Instant::ZERO), missing);
         }
         replica.begin_leadership_transfer(NOW);
-        assert_eq!(Pages::not_ready_reason(&replica), Some("leaving"));
+        assert_eq!(not_ready_reason(&replica, Instant::ZERO), Some("leaving"));
     }
 
     #[test]
@@ -375,7 +375,12 @@ mod tests {
             }));
             replica.on_message(NOW, leader, message);
             turn(&mut replica);
-            assert_eq!(Pages::not_ready_reason(&replica), expected, "after entry {}", last + 1);
+            assert_eq!(
+                not_ready_reason(&replica, Instant::ZERO),
+                expected,
+                "after entry {}",
+                last + 1
+            );
         }
         let local = replica.raft().member();
         assert!(is_joining(&configuration(Joining, false), local));

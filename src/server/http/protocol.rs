@@ -184,7 +184,11 @@ pub fn cut(input: &mut BytesMut, request_origin: RequestOrigin<'_>) -> Option<Ht
 /// for an unexpected host.
 fn check(head: &Head, request_origin: RequestOrigin<'_>) -> Result<(), Response> {
     if !["GET", "HEAD"].contains(&head.method.as_str()) {
-        return Err(Response::line(405, "only GET and HEAD are supported"));
+        return Err(Response::line(
+            405,
+            "a node serves only GET and HEAD. To read or write keys over HTTP, use the gateway's \
+             port: see docs/learning/other-languages.md",
+        ));
     }
     if head.body != Body::Complete {
         return Err(Response::line(400, "requests must not have a body"));

@@ -38,7 +38,7 @@ use kvstore_protocol::peer::PeerMessage;
 use kvstore_protocol::survey::{SurveyRequest, SurveyResponse};
 use kvstore_tls::Tls;
 
-use super::clients::{Clients, confinement};
+use super::clients::Clients;
 pub use super::conn::Encryption;
 use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
 use super::conn::{
@@ -340,7 +340,7 @@ impl MessageBus {
         while let Some(id) = self.clients.take_ungreeted() {
             let mut hello = server_hello();
             if self.is_confined(ClientConnection(id.to_u64())) {
-                confinement::hide_addresses(&mut hello.members);
+                hello.members.iter_mut().for_each(|member| member.address.clear());
             }
             // Give a guest's proxy the guest's id instead of this node's, because the proxy takes
             // the id of its member from the hello.
@@ -354,7 +354,9 @@ impl MessageBus {
         }
     }
 
-    /// Returns whether a client can reach no other member.
+    /// Returns whether a client can reach no other member, for example because they require TLS and
+    /// it has none. Their addresses are hidden from it: it would dial the leader and give up when
+    /// that failed, although this node would relay its requests.
     pub(super) fn is_confined(&self, client: ClientConnection) -> bool {
         self.connections
             .get(ConnectionId::from_u64(client.0))
@@ -737,7 +739,7 @@ impl Transport for MessageBus {
 
     fn reply(&mut self, client: ClientConnection, response: &Response) {
         let hidden =
-            if self.is_confined(client) { confinement::without_addresses(response) } else { None };
+            if self.is_confined(client) { response.with_addresses(String::clear) } else { None };
         let response = hidden.as_ref().unwrap_or(response);
         self.trace.note(|| Activity::Responded);
         self.clients.respond(&mut self.connections, ConnectionId::from_u64(client.0), response);

@@ -5,7 +5,7 @@
 //! events in memory. At the end of the turn, the replica writes its log and sends its messages
 //! through the bus. Start reading at [`Node::turn`], whose steps follow it in order.
 //!
-//! Polling, the clock and signals are left to the caller, so that the simulator can run the same
+//! Polling and the clock are left to the caller, so that the simulator can run the same
 //! node with simulated sockets, disk and time.
 
 mod monitoring;
@@ -68,7 +68,7 @@ impl Node {
     /// `clock` returns the current time, and is called after slow operations.
     ///
     /// # Errors
-    /// Fails if a disk write or the poll fails. The process must then exit.
+    /// Fails if a disk write or the poll fails. The node must then stop.
     pub fn turn<E: From<WriteError>>(
         &mut self,
         now: Instant,

@@ -1,31 +1,29 @@
 //! Assembles a node from its configuration, its ports and its recovered data.
 
-use std::io;
 use std::sync::Arc;
 
 use kvstore_core::raft;
 use kvstore_core::time::{Clock, Instant};
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::worker::Wake;
-use kvstore_net::{self as net, Resolver, TcpDriver};
+use kvstore_net::{Resolver, TcpDriver};
 use kvstore_storage::{Recovered, Storage};
 use log::{info, warn};
-use mio::{Events, Interest, Poll, Registry, Waker};
+use mio::{Events, Poll, Registry, Waker};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use super::config::ServerConfig;
+use super::config::{ServerConfig, Tenancy};
 use super::error::StartError;
-use super::listen_address::Ports;
-use super::process::leave_signals;
+use super::listen_address::{Listeners, Ports};
+use super::loading::LoadingResponder;
 use crate::replica::{self, Budget, Replica};
-use crate::server::conn::Limits;
 use crate::server::housekeeping::{Housekeeping, JournalUpkeep};
 use crate::server::message_bus::MessageBus;
 use crate::server::metrics::ElectionSteps;
 use crate::server::node::{self, Node};
 use crate::server::peers::{self, LocalIdentity, NodeKey, Peers};
-use crate::server::{Reactor, SIGNALS, Server, WAKER};
+use crate::server::{Reactor, Server, WAKER};
 
 impl Server {
     /// Creates the node, listens on its ports and starts dialling the other nodes. `seed` must be
@@ -47,13 +45,14 @@ impl Server {
         let poll = Poll::new()?;
         let waker = Waker::new(poll.registry(), WAKER)?;
         let wake: Wake = Arc::new(move || waker.wake().expect("failed to wake the event loop"));
-        storage.start_workers(&wake)?;
+        let control = config.control.clone();
+        storage.start_workers(control.threads(), &wake)?;
         if let Some(handle) = &config.handle {
             handle.set_wake(Arc::clone(&wake));
         }
         let mut housekeeping = Housekeeping {
-            has_tls: ports.encryption.credential().is_some(),
-            memory: config.memory.clone(),
+            has_tls: ports.listeners.encryption.credential().is_some(),
+            memory: (config.tenancy == Tenancy::OwnProcess).then(|| config.memory.clone()),
             measure_at: Instant::ZERO,
             check_directory_at: Instant::ZERO,
             rejected_writes: 0,
@@ -61,8 +60,9 @@ impl Server {
             report_at: config.handle.is_some().then_some(Instant::ZERO),
             journal: JournalUpkeep::default(),
         };
-        let mut node =
-            create_node(config, ports, storage, recovered, seed, &clock, poll.registry())?;
+        let Ports { listeners, mut responder } = ports;
+        let sockets = (listeners, &mut responder, poll.registry());
+        let mut node = create_node(config, sockets, storage, recovered, seed, &clock)?;
         // This schedules a save of the journal, which has just recorded the start.
         housekeeping.journal.step(clock.now(), &mut node.replica);
         let reactor = Reactor {
@@ -70,48 +70,39 @@ impl Server {
             // One poll reports every socket, so that events from thousands of clients cannot crowd
             // out a leader's event and delay its heartbeats.
             events: Events::with_capacity(node.bus.connections.limits.max.event_sources()),
-            signals: None,
             wake,
-            names: Resolver::default(),
-            is_leaving: false,
+            names: Resolver::new(control.threads().clone()),
         };
+        control.set_wake(Some(Arc::clone(&reactor.wake)));
+        // The first poll must not sleep through a request that has arrived during the recovery.
+        (reactor.wake)();
         Ok(Self {
             clock,
             reactor,
             node,
             housekeeping,
             directory: config.data_dir.display().to_string(),
+            control,
+            is_leaving: false,
+            _responder: responder,
         })
-    }
-
-    /// Makes SIGTERM and SIGINT begin a graceful shutdown, and a second one exit the process.
-    ///
-    /// # Errors
-    /// Fails if the operating system rejects a handler.
-    pub fn stop_on_signals(&mut self) -> io::Result<()> {
-        let signals = self.reactor.signals.insert(leave_signals()?);
-        self.reactor.poll.registry().register(signals, SIGNALS, Interest::READABLE)
     }
 }
 
-/// Loads the replica, and creates the message bus that takes over `ports` and registers them with
-/// `registry`.
+/// Loads the replica, and creates the message bus that takes over `ports` from `responder` and
+/// registers them with `registry`.
 fn create_node(
     config: &ServerConfig,
-    ports: Ports,
+    (ports, responder, registry): (Listeners, &mut LoadingResponder, &Registry),
     mut storage: Storage,
     recovered: Recovered,
     seed: [u8; 32],
     clock: &Clock,
-    registry: &Registry,
 ) -> Result<Node, StartError> {
     let mut random = StdRng::from_seed(seed);
     let key = NodeKey::new(storage.private_key(random.random())?);
     let high_water_mark = recovered.peers.clone();
     let Recovered { node, incarnation, boot, .. } = recovered;
-    // Raise the limit on open files before listening, because the listener needs a higher file
-    // descriptor than any connection.
-    let descriptors = net::raise_descriptor_limit();
     let state = config.restored_state.clone();
     let mut replica = Replica::new(
         replica_options(config, random.random()),
@@ -121,7 +112,8 @@ fn create_node(
         &mut || clock.now(),
     )?;
     check_key(config, &replica, &key)?;
-    drop(ports.responder);
+    check_lone_node(config, &replica)?;
+    responder.release_listeners();
     let now = clock.now();
     replica.journal().set_wall_clock(now, Clock::unix_time());
     replica.journal().open(now);
@@ -135,7 +127,9 @@ fn create_node(
     if let Some(side) = ports.side {
         driver.listen_for_http(side)?;
     }
-    let limits = Limits::for_descriptors(descriptors, entries.len())
+    let limits = config
+        .tenancy
+        .limits(entries.len())
         .within(Budget::for_memory(config.memory.initial_bytes()), config.tls.cert_file.is_some());
 
     let identity = LocalIdentity {
@@ -158,6 +152,9 @@ fn create_node(
     peers.set_replacement_advice(config.replacement_advice);
     if let Some(cluster) = config.new_cluster {
         peers.plan_bootstrap(cluster);
+    }
+    if config.takes_free_port {
+        peers.stay_alone();
     }
     if config.join {
         peers.forbid_bootstrap();
@@ -193,6 +190,16 @@ fn check_key(config: &ServerConfig, replica: &Replica, key: &NodeKey) -> Result<
     Ok(())
 }
 
+/// Fails if a node without a fixed address needs other members, which could not find it.
+fn check_lone_node(config: &ServerConfig, replica: &Replica) -> Result<(), StartError> {
+    let voters = replica.configuration().into_iter().flat_map(|latest| latest.voters());
+    let others = voters.filter(|voter| voter.id != config.node).count();
+    if config.takes_free_port && others > 0 {
+        return Err(StartError::NotAlone { directory: config.data_dir.display().to_string() });
+    }
+    Ok(())
+}
+
 fn warn_of_memory(config: &ServerConfig) {
     if config.max_data_bytes > replica::default_max_data_bytes(config.memory.initial_bytes()) {
         warn!(
@@ -202,7 +209,7 @@ fn warn_of_memory(config: &ServerConfig) {
             config.memory.initial_bytes()
         );
     }
-    if !kvstore_process::resources::has_huge_pages() {
+    if config.tenancy == Tenancy::OwnProcess && !kvstore_process::resources::has_huge_pages() {
         info!(
             "transparent huge pages are off, which slows failover with much data; see \
              docs/internals/failover.md"

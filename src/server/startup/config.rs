@@ -21,7 +21,8 @@ use kvstore_tls::Credential;
 
 pub use super::user_flags::UserFlags;
 use crate::replica::{Budget, ContactOf, UserOptions, default_max_data_bytes};
-use crate::server::conn::ListenerRole;
+use crate::server::conn::{Limits, ListenerRole};
+use crate::server::control::Control;
 use crate::server::handle::NodeHandle;
 use crate::server::peers::{PeerEntry, ReplacementAdvice};
 use kvstore_store::StateMachine;
@@ -134,6 +135,34 @@ pub struct Flags {
     pub unsafe_no_fsync: bool,
 }
 
+impl Flags {
+    /// Returns the flags of `kvstore --id ID --port PORT`.
+    pub fn new(id: u64, port: u16) -> Self {
+        Self {
+            id,
+            port,
+            peers: None,
+            join: false,
+            host: DEFAULT_HOST.to_owned(),
+            advertise: None,
+            data_dir: None,
+            heartbeat_ms: DEFAULT_HEARTBEAT_MS,
+            election_ms: DEFAULT_ELECTION_MS.to_owned(),
+            snapshot_log_kib: DEFAULT_SNAPSHOT_LOG_KIB,
+            http: None,
+            upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
+            slow_call_ms: DEFAULT_SLOW_CALL_MS,
+            users: UserFlags::default(),
+            max_watches: None,
+            max_memory_bytes: None,
+            max_data_bytes: None,
+            tls: ListenFlags::default(),
+            insecure: false,
+            unsafe_no_fsync: false,
+        }
+    }
+}
+
 /// A node's validated configuration, built from its [`Flags`].
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
@@ -141,6 +170,8 @@ pub struct ServerConfig {
     pub node: NodeId,
     /// The `HOST:PORT` to listen on.
     pub listen: String,
+    /// Whether the port in `listen` is 0, so that the node takes a free one and has no other members.
+    pub takes_free_port: bool,
     /// Further `HOST:PORT` addresses to listen on, in the same way.
     pub also_listen: Vec<String>,
     /// The socket options of all listeners.
@@ -179,8 +210,12 @@ pub struct ServerConfig {
     pub users: UserOptions,
     /// The maximum number of watches.
     pub max_watches: usize,
-    /// The memory that the process may use. The node reads this value, and never measures it.
+    /// The memory that the node may use. The node only reads this limit.
     pub memory: MemoryLimit,
+    /// Whether the process's memory and file descriptors are the node's to use.
+    pub tenancy: Tenancy,
+    /// Stops the node, and owns its background threads. After a stop, it cannot be used again.
+    pub control: Control,
     /// The most live data that the node can store, in bytes.
     pub max_data_bytes: u64,
     /// The files for TLS. The default disables it.
@@ -201,6 +236,31 @@ pub struct ServerConfig {
     /// not load it. Drop this clone once the node exists, because it keeps replaced values in
     /// memory.
     pub restored_state: Option<StateMachine>,
+}
+
+/// How a node relates to its process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tenancy {
+    /// The process exists for the node. The node may use all its file descriptors, and rejects puts
+    /// if the process is low on memory.
+    OwnProcess,
+    /// The node is a small part of another program, whose use of memory says nothing about the node.
+    Embedded {
+        /// The maximum number of client connections.
+        max_connections: usize,
+    },
+}
+
+impl Tenancy {
+    /// Returns the limits on the connections of a node with `peers` other nodes.
+    pub(super) fn limits(self, peers: usize) -> Limits {
+        match self {
+            Self::OwnProcess => {
+                Limits::for_descriptors(kvstore_net::raise_descriptor_limit(), peers)
+            }
+            Self::Embedded { max_connections } => Limits::for_clients(max_connections),
+        }
+    }
 }
 
 /// The timing settings that determine how quickly a failed leader is detected.
@@ -317,6 +377,8 @@ impl ServerConfig {
                 .max_watches
                 .map_or(Budget::for_memory(memory_bytes).watches, |count| count as usize),
             memory: MemoryLimit::new(memory_bytes),
+            tenancy: Tenancy::OwnProcess,
+            control: Control::new(format!("kv{node}-")),
             max_data_bytes: match flags.max_data_bytes {
                 Some(bytes) => check_max_data_bytes(bytes, flags.max_memory_bytes)?,
                 None => default_max_data_bytes(memory_bytes),
@@ -324,6 +386,7 @@ impl ServerConfig {
             tls: flags.tls,
             insecure: flags.insecure,
             fsync: !flags.unsafe_no_fsync,
+            takes_free_port: false,
             also_listen: Vec::new(),
             port_options: PortOptions::default(),
             role: ListenerRole::Both,
@@ -532,28 +595,7 @@ mod tests {
     }
 
     fn flags() -> Flags {
-        Flags {
-            id: 1,
-            port: 9001,
-            peers: listing("9002,9003"),
-            join: false,
-            host: "127.0.0.1".to_owned(),
-            advertise: None,
-            data_dir: None,
-            heartbeat_ms: DEFAULT_HEARTBEAT_MS,
-            election_ms: DEFAULT_ELECTION_MS.to_owned(),
-            snapshot_log_kib: DEFAULT_SNAPSHOT_LOG_KIB,
-            http: None,
-            upgrade_after_secs: DEFAULT_UPGRADE_AFTER_SECS,
-            slow_call_ms: DEFAULT_SLOW_CALL_MS,
-            users: UserFlags::default(),
-            max_watches: None,
-            max_memory_bytes: None,
-            max_data_bytes: None,
-            tls: ListenFlags::default(),
-            insecure: false,
-            unsafe_no_fsync: false,
-        }
+        Flags { peers: listing("9002,9003"), ..Flags::new(1, 9001) }
     }
 
     fn with_peers(list: &str) -> Result<Vec<PeerEntry>, String> {

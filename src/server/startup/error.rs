@@ -26,6 +26,15 @@ pub enum StartError {
         /// The program's commands that replace the member.
         advice: String,
     },
+    /// A node without a fixed address was given the data directory of a larger cluster's member.
+    #[error(
+        "the node in {directory} has other members, so it needs a fixed address: start it with the \
+         address at which they know it"
+    )]
+    NotAlone {
+        /// The path of the data directory.
+        directory: String,
+    },
     /// The data directory's key cannot be read or created.
     #[error(transparent)]
     Key(#[from] kvstore_storage::OpenError),
@@ -121,6 +130,12 @@ pub enum RunError {
     /// duplicate of this node's data directory.
     #[error("{0}")]
     Unfit(String),
+    /// One of the node's threads has panicked.
+    #[error("{0}")]
+    Panic(String),
+    /// The node's program has stopped it without a leadership transfer.
+    #[error("the node was stopped without a shutdown")]
+    Aborted,
     /// Polling for events failed.
     #[error("the event loop failed: {0}; restart the node")]
     Poll(#[from] io::Error),

@@ -1,28 +1,43 @@
 //! Loads a node's TLS credential and binds its ports, before the data directory is opened.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 
-use kvstore_net::{self as net, ListenerKind, Port, PortOptions, resolve};
-use kvstore_tls::Role;
+use kvstore_net::{ListenerKind, Port, PortOptions, resolve};
+use kvstore_tls::{Policy, Role};
 
 use super::config::ServerConfig;
 use super::error::StartError;
 use super::loading::LoadingResponder;
 use crate::server::conn::Encryption;
-use crate::server::conn::Limits;
 
 /// The node's bound ports (the main port and the optional `--http` port) and the TLS settings for
 /// them.
 #[derive(Debug)]
 pub struct Ports {
+    pub(super) listeners: Listeners,
+    /// Serves all these ports until the event loop takes over.
+    pub(super) responder: LoadingResponder,
+}
+
+/// What the event loop takes over.
+#[derive(Debug)]
+pub(super) struct Listeners {
     pub(super) main: Port,
     /// Further ports, which are served like `main`.
     pub(super) further: Vec<Port>,
     pub(super) side: Option<Port>,
     pub(super) encryption: Encryption,
-    /// Serves all these ports until the event loop takes over.
-    pub(super) responder: LoadingResponder,
+}
+
+impl Ports {
+    /// Returns the address to which the main port is bound.
+    ///
+    /// # Errors
+    /// Fails if the operating system does not report it.
+    pub fn address(&self) -> io::Result<SocketAddr> {
+        self.listeners.main.local_address()
+    }
 }
 
 /// Listens on the node's ports. Until the event loop starts, they respond to probes and reject
@@ -48,16 +63,19 @@ pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     if let Some(side) = &side {
         listeners.push((ListenerKind::Http, side.try_clone()?));
     }
-    let limits = Limits::for_descriptors(net::raise_descriptor_limit(), config.peers.len());
+    let limits = config.tenancy.limits(config.peers.len());
     let responder = LoadingResponder::start(listeners, encryption.clone(), limits.unknown, config)?;
-    Ok(Ports { main, further, side, encryption, responder })
+    Ok(Ports { listeners: Listeners { main, further, side, encryption }, responder })
 }
 
 /// Loads this node's credential, if it uses TLS.
 fn encryption(config: &ServerConfig) -> Result<Encryption, StartError> {
     let credential = match &config.peer_tls {
         Some(credential) => Some(credential.clone()),
-        None => config.tls.open(Role::Node, Vec::new())?,
+        None => {
+            let threads = config.control.threads().clone();
+            config.tls.open(Policy { role: Role::Node, threads, ..Policy::default() })?
+        }
     };
     let Some(credential) = credential else { return Ok(Encryption::default()) };
     credential.log_cas();

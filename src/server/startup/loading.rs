@@ -5,19 +5,17 @@
 //! they treat like a refused connection: a client moves on to the next node, and a follower
 //! presumes that the previous process at this address is dead.
 //!
-//! The main thread is busy loading, so a worker thread serves the ports. It shares no state with
+//! The node's thread is busy loading, so another thread serves the ports. It shares no state with
 //! the event loop.
 
 use std::collections::VecDeque;
-use std::io::{self, Read};
-use std::net::Shutdown;
+use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
 use kvstore_core::time::{Clock, Instant};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_HELLO_BYTES, Reader};
-use kvstore_core::worker::Worker;
 use kvstore_http::{MAX_HEAD_BYTES, Responder};
 use kvstore_net::{ListenerKind, Port, Readiness, Socket, Stream, TcpSocket};
 use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
@@ -31,14 +29,13 @@ use crate::server::conn::{HANDSHAKE_TIMEOUT, ListenerRole};
 use crate::server::handle::NodeHandle;
 use crate::server::http::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin, yes_or_no};
 
-/// Serves the node's ports on a worker thread while the data directory loads. Dropping this value
-/// makes the worker release its listeners, but the worker still responds on connections that it has
-/// already accepted.
+/// Serves the node's ports on a thread while the data directory loads. Dropping this value makes
+/// the thread close its listeners and connections.
 #[derive(Debug)]
 pub(crate) struct LoadingResponder {
-    /// One end of a socket pair. Shutting it down stops the worker, which confirms by closing the
-    /// other end.
-    stop: UnixStream,
+    /// One end of a socket pair. One byte asks the thread to release its listeners, and another
+    /// confirms that. Closing it ends the thread.
+    control: UnixStream,
 }
 
 impl LoadingResponder {
@@ -54,43 +51,38 @@ impl LoadingResponder {
         max_connections: usize,
         config: &ServerConfig,
     ) -> io::Result<Self> {
-        let (stop, stopped) = UnixStream::pair()?;
-        let serve = |responder: ResponderThread| {
-            if let Err(error) = responder.run() {
-                warn!("cannot respond to probes until the data directory is loaded: {error}");
-            }
-        };
+        let (control, other_end) = UnixStream::pair()?;
         let service = Service { encryption, role: config.role, handle: config.handle.clone() };
         let responder = ResponderThread {
             listeners,
-            stop_signal: Some(stopped),
+            control: other_end,
             connections: VecDeque::new(),
             max_connections,
             service,
         };
-        let submitted = Worker::start("loading", 1, serve, || ())?.submit(responder);
-        assert!(submitted.is_ok(), "a new worker accepts one job");
-        Ok(Self { stop })
+        config.control.threads().spawn("loading", || {
+            if let Err(error) = responder.run() {
+                warn!("cannot respond to probes until the data directory is loaded: {error}");
+            }
+        })?;
+        Ok(Self { control })
+    }
+
+    /// Waits until the thread has released its listeners. It still responds on the connections that
+    /// it has accepted, and then ends.
+    pub(super) fn release_listeners(&mut self) {
+        // Ignore errors: they mean that the thread has already ended.
+        _ = self.control.write_all(&[0]).and_then(|()| self.control.read_exact(&mut [0]));
     }
 }
 
-impl Drop for LoadingResponder {
-    fn drop(&mut self) {
-        // Ignore errors: they mean that the worker has already closed its end of the socket pair.
-        _ = self.stop.shutdown(Shutdown::Write);
-        _ = self.stop.read_to_end(&mut Vec::new());
-    }
-}
-
-/// The state of the worker thread that serves the ports while the data directory loads.
+/// The state of the thread that serves the ports while the data directory loads.
 ///
 /// Invariant: `connections` is ordered by deadline.
 struct ResponderThread {
     listeners: Vec<(ListenerKind, Port)>,
-    /// The worker's end of the socket pair. It becomes readable when loading is over. Closing it
-    /// signals to the main thread that the listeners are released, so it is declared, and therefore
-    /// dropped, after `listeners`.
-    stop_signal: Option<UnixStream>,
+    /// The other end of [`LoadingResponder::control`].
+    control: UnixStream,
     connections: VecDeque<EarlyConnection>,
     max_connections: usize,
     service: Service,
@@ -106,10 +98,13 @@ struct Service {
 impl ResponderThread {
     fn run(mut self) -> io::Result<()> {
         let clock = Clock::start();
-        while self.stop_signal.is_some() || !self.connections.is_empty() {
+        while !self.listeners.is_empty() || !self.connections.is_empty() {
             if self.wait(clock.now())? {
+                if self.control.read(&mut [0])? == 0 {
+                    return Ok(());
+                }
                 self.listeners.clear();
-                self.stop_signal = None;
+                self.control.write_all(&[0])?;
             }
             let now = clock.now();
             self.accept(now);
@@ -122,11 +117,11 @@ impl ResponderThread {
         Ok(())
     }
 
-    /// Blocks until a socket is ready or the oldest connection times out. Returns whether the stop
-    /// signal has arrived.
+    /// Blocks until a socket is ready or the oldest connection times out. Returns whether `control`
+    /// is readable.
     fn wait(&self, now: Instant) -> io::Result<bool> {
         let listeners = self.listeners.iter().map(|(_, port)| port.as_fd());
-        let readers = self.stop_signal.iter().map(AsFd::as_fd).chain(listeners);
+        let readers = [self.control.as_fd()].into_iter().chain(listeners);
         let mut files: Vec<_> =
             readers.map(|file| PollFd::from_borrowed_fd(file, PollFlags::IN)).collect();
         files.extend(self.connections.iter().map(|EarlyConnection { stream, .. }| {
@@ -136,9 +131,7 @@ impl ResponderThread {
         let timeout = self.connections.front().map(|oldest| oldest.deadline.since(now));
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         match poll(&mut files, timeout.as_ref()) {
-            Ok(_) | Err(Errno::INTR) => {
-                Ok(self.stop_signal.is_some() && !files[0].revents().is_empty())
-            }
+            Ok(_) | Err(Errno::INTR) => Ok(!files[0].revents().is_empty()),
             Err(error) => Err(error.into()),
         }
     }

@@ -10,11 +10,14 @@ pub mod config;
 mod error;
 mod listen_address;
 mod loading;
+#[cfg(feature = "programs")]
 mod process;
 mod restored;
 mod user_flags;
 
 pub use self::error::{RunError, StartError};
 pub use self::listen_address::{Ports, take_ports};
+pub(super) use self::loading::LoadingResponder;
+#[cfg(feature = "programs")]
 pub use self::process::prepare_process;
 pub use self::restored::write_restored;

@@ -1,12 +1,12 @@
 //! Sets up the process for a node: signal handlers and the limit on open files.
 
-use std::io::{self, IsTerminal};
+use std::io;
 use std::sync::Arc;
 
 use kvstore_net as net;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM, SIGUSR1, SIGUSR2};
+use kvstore_process::exits_on_hangup;
+use signal_hook::consts::{SIGHUP, SIGUSR1, SIGUSR2};
 use signal_hook::flag;
-use signal_hook_mio::v1_0::Signals;
 
 use super::error::StartError;
 use crate::server::conn::RESERVED_DESCRIPTORS;
@@ -43,21 +43,4 @@ fn ignore_signals() -> io::Result<()> {
         flag::register(signal, Arc::default())?;
     }
     Ok(())
-}
-
-/// Returns whether SIGHUP should shut the node down. The signal means either that the terminal was
-/// closed or that the log file was rotated. Only a node that logs to a terminal should exit with
-/// that terminal.
-fn exits_on_hangup() -> bool {
-    io::stderr().is_terminal()
-}
-
-/// Registers the shutdown signals and returns a source that the event loop can poll for them.
-pub(crate) fn leave_signals() -> io::Result<Signals> {
-    kvstore_process::exit_on_second_signal()?;
-    let signals = Signals::new([SIGTERM, SIGINT])?;
-    if exits_on_hangup() {
-        signals.add_signal(SIGHUP)?;
-    }
-    Ok(signals)
 }

@@ -35,6 +35,8 @@ const CRATES: &[(&str, &str)] = &[
     ("gateway", "core protocol tls process net http client cli etcd-api"),
     ("etcd-api", ""),
     ("etcd", "core protocol tls process net http storage store client cli etcd-api gateway node"),
+    ("test-cluster", "core protocol client local-cluster node"),
+    ("primary", "client node"),
     ("small-node", "core"),
     ("sockets", ""),
     ("testkit", "core protocol tls net storage client local-cluster"),
@@ -43,7 +45,8 @@ const CRATES: &[(&str, &str)] = &[
 ];
 
 /// The crates that every crate may have as a dev-dependency.
-const TEST_HELPERS: &[&str] = &["testkit", "etcd-testkit", "local-cluster", "same-features"];
+const TEST_HELPERS: &[&str] =
+    &["testkit", "etcd-testkit", "local-cluster", "test-cluster", "same-features"];
 
 /// The packages that [`CRATES`] does not restrict: the node, and those that only test or measure.
 const UNRESTRICTED: &[&str] = &[
@@ -64,7 +67,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("kvstore_core::timer_wheel", "kvstore_core::time kvstore_core::types"),
     ("kvstore_core::wire", "kvstore_core::time kvstore_core::types"),
     ("kvstore_core::raft", "kvstore_core::wire kvstore_core::time kvstore_core::types"),
-    ("kvstore_tls", "kvstore_core::types"),
+    ("kvstore_tls", "kvstore_core::types kvstore_core::worker"),
     (
         "kvstore_storage",
         "kvstore_protocol kvstore_core::wire kvstore_core::time kvstore_core::types \
@@ -128,12 +131,12 @@ const IO: &[(&str, &str)] = &[
     ),
     (
         "std::thread",
-        "local-cluster/ core/src/worker.rs storage/src/disk/ tls/src/reload.rs client/src/driver/ \
+        "local-cluster/ test-cluster/ core/src/worker/ storage/src/disk/ src/embed/ client/src/driver/ \
          client/src/shared/ crates/cli/ crates/process/",
     ),
     (
         "kvstore_core::time::Clock",
-        "server/mod.rs server/handle.rs server/startup/ client/src/driver/ client/src/shared/ \
+        "src/embed/ server/mod.rs server/handle.rs server/startup/ client/src/driver/ client/src/shared/ \
          client/src/nonblocking.rs",
     ),
     (

@@ -341,7 +341,7 @@ impl SimNode {
         let random = std::array::from_fn(|_| rng.u64() as u8);
         let key = start.pipes.is_some().then(|| storage.private_key(random)).transpose()?;
         let wake: Wake = Arc::new(|| {}); // the world schedules job completions itself
-        storage.start_workers(&wake).expect("threads are not simulated");
+        storage.start_workers(&Default::default(), &wake).expect("threads are not simulated");
         let options = replica_options(&start, versions);
         let heartbeat = start.timing.heartbeat;
         let local = start.clock.at(now);

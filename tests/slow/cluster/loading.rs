@@ -22,7 +22,14 @@ impl LoadingNode {
         let plain = cluster.command(node);
         let mut command = Command::new("strace");
         // With -D the node, not strace, is the child process.
-        command.args(["-D", "-e", "trace=flock", "-e", "inject=flock:delay_enter=600s:when=1"]);
+        command.args([
+            "-D",
+            "-f",
+            "-e",
+            "trace=flock",
+            "-e",
+            "inject=flock:delay_enter=600s:when=1",
+        ]);
         command.arg(plain.get_program()).args(plain.get_args()).args(options);
         let this = Self(ChildGuard(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn()?));
         eventually("a response from the loading node", || page(cluster.port(node), "/livez").ok())?;

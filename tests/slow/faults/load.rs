@@ -61,7 +61,8 @@ pub(crate) struct Shared {
 /// A group of client threads. Dropping it signals them to stop.
 pub(crate) struct Load {
     pub(crate) shared: Arc<Shared>,
-    endpoints: Vec<String>,
+    /// The endpoints of new clients, in the order of the nodes.
+    pub(crate) endpoints: Vec<String>,
     /// The certificate for new clients, if the nodes use TLS.
     pub(crate) tls: Option<Credential>,
     seed: u64,

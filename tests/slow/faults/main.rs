@@ -21,6 +21,7 @@
 mod changes;
 mod deaths;
 mod disks;
+mod embedded;
 mod encryption;
 mod load;
 mod namespaces;

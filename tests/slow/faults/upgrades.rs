@@ -107,7 +107,7 @@ fn check_previous_client(cluster: &Cluster) -> Result<()> {
     for node in 0..3 {
         for words in ["put previous client", "get previous", "status"] {
             let mut command = Command::new(kvstore_testkit::previous_release("kv_client"));
-            command.arg("--endpoints").arg(cluster.endpoint(node).to_string());
+            command.arg("--endpoints").arg(cluster.endpoint(node));
             command.args(words.split(' '));
             let output = run(command, b"")?;
             ensure!(output.status == 0, "{words} at node {}: {output:?}", node + 1);

@@ -5,10 +5,14 @@
 //! touch the loop's state. The result comes back as an event. A worker runs its jobs one at a time,
 //! in order. Each kind of work has a separate worker, so that one kind cannot delay another.
 
+mod group;
+
+use std::io;
 use std::sync::mpsc::{self, Receiver, SyncSender, TryRecvError, TrySendError};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use std::{io, thread};
+
+pub use self::group::ThreadGroup;
 
 /// A callback that wakes the event loop, so that it checks for results.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -27,12 +31,13 @@ pub struct Worker<Job, FinishedJob> {
 }
 
 impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> {
-    /// Starts a thread called `name` with a queue of up to `capacity` jobs. The thread calls `work`
-    /// for each job and then `wake`, so that the event loop collects the result.
+    /// Starts a thread called `name` in `threads`, with a queue of up to `capacity` jobs. The thread
+    /// calls `work` for each job and then `wake`, so that the event loop collects the result.
     ///
     /// # Errors
     /// If the operating system cannot create the thread.
     pub fn start(
+        threads: &ThreadGroup,
         name: &str,
         capacity: usize,
         mut work: impl FnMut(Job) -> FinishedJob + Send + 'static,
@@ -42,7 +47,7 @@ impl<Job: Send + 'static, FinishedJob: Send + 'static> Worker<Job, FinishedJob> 
         let (results, done) = mpsc::channel();
         let is_awaited = Arc::new(Mutex::new(false));
         let worker = Self { jobs, done, is_awaited: Arc::clone(&is_awaited) };
-        thread::Builder::new().name(name.to_owned()).spawn(move || {
+        threads.spawn(name, move || {
             // ANCHOR: work
             for job in waiting {
                 if results.send(work(job)).is_err() {
@@ -115,8 +120,13 @@ mod tests {
     #[test]
     fn results_arrive_in_submission_order() {
         let (woken, wakes) = mpsc::channel();
-        let worker =
-            Worker::start("doubling", 2, |job: u32| 2 * job, move || woken.send(()).unwrap());
+        let worker = Worker::start(
+            &ThreadGroup::default(),
+            "doubling",
+            2,
+            |job: u32| 2 * job,
+            move || woken.send(()).unwrap(),
+        );
         let worker = worker.unwrap();
         for job in [1, 2] {
             worker.submit(job).unwrap();
@@ -136,7 +146,7 @@ mod tests {
             begin.send(()).unwrap();
             ended.recv().unwrap();
         };
-        let worker = Worker::start("waiting", 1, work, || {}).unwrap();
+        let worker = Worker::start(&ThreadGroup::default(), "waiting", 1, work, || {}).unwrap();
         worker.submit(1).unwrap();
         begun.recv().unwrap();
         worker.submit(2).unwrap();

@@ -198,8 +198,9 @@ impl Stage {
         let address = self.address(node)?;
         ensure!(self.processes[node].is_none(), "node {} is already running", node + 1);
         let packets = self.network.sender.clone();
-        let proxy = Proxy::open(node, self.proxy_ports[node].address(), address.clone(), packets)
-            .context("cannot listen on a free port")?;
+        let proxy =
+            Proxy::intercepting(node, self.proxy_ports[node].address(), address.clone(), packets)
+                .context("cannot listen on a free port")?;
         self.cluster.start(node)?;
         let events = reports::subscribe(&address).context("cannot connect to a new node")?;
         self.processes[node] = Some(Process { _proxy: proxy, events, is_frozen: false });

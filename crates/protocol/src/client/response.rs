@@ -266,6 +266,32 @@ pub enum RequestError {
 layout! { struct Response { id, revision, index, term, body } }
 formats! { whole Response }
 
+impl Response {
+    /// Returns a copy in which `change` has rewritten each member's address, or `None` if a response
+    /// of this kind has no such address.
+    pub fn with_addresses(&self, mut change: impl FnMut(&mut String)) -> Option<Self> {
+        let body = match &self.body {
+            ResponseBody::Status(status) => {
+                let mut status = status.clone();
+                status.members.iter_mut().for_each(|member| change(&mut member.address));
+                ResponseBody::Status(status)
+            }
+            ResponseBody::Members(list) => {
+                let mut list = list.clone();
+                list.members.iter_mut().for_each(|member| change(&mut member.record.address));
+                ResponseBody::Members(list)
+            }
+            ResponseBody::Error(RequestError::NotLeader { term, leader }) => {
+                let mut leader = leader.clone();
+                leader.iter_mut().for_each(|member| change(&mut member.address));
+                ResponseBody::Error(RequestError::NotLeader { term: *term, leader })
+            }
+            _ => return None,
+        };
+        Some(Self { body, ..*self })
+    }
+}
+
 impl ResponseBody {
     /// Estimates the response's size in memory: its keys and values, plus a fixed overhead per
     /// item.

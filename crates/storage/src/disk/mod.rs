@@ -15,7 +15,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kvstore_core::worker::Wake;
+use kvstore_core::worker::{ThreadGroup, Wake};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::process::{Pid, test_kill_process};
@@ -81,9 +81,9 @@ pub trait Disk: Debug {
         Ok(())
     }
 
-    /// Switches to running jobs in the background, if this disk supports it. `wake` is called
-    /// whenever a job completes.
-    fn start_workers(&mut self, _wake: &Wake) -> io::Result<()> {
+    /// Switches to running jobs on threads of the given group, if this disk supports it. `wake` is
+    /// called whenever a job completes.
+    fn start_workers(&mut self, _threads: &ThreadGroup, _wake: &Wake) -> io::Result<()> {
         Ok(())
     }
 
@@ -188,28 +188,40 @@ const LOCK: &str = "lock";
 #[derive(Debug)]
 pub struct FileDisk {
     path: PathBuf,
-    directory: Arc<File>,
+    directory: Arc<LockHolder>,
     /// The open lock file. It is `None` for a backup's directory. It is also `None` if a data
     /// directory has no lock file yet, until `occupy` creates one.
-    lock: Option<Arc<File>>,
+    lock: Option<Arc<LockHolder>>,
     is_read_only: bool,
     workers: Option<Workers>,
+}
+
+/// A file that is unlocked when it is dropped. Closing it is not enough, because a child process
+/// that another thread is spawning has a duplicate of it until it calls `exec`.
+#[derive(Debug)]
+struct LockHolder(File);
+
+impl Drop for LockHolder {
+    fn drop(&mut self) {
+        _ = self.0.unlock();
+    }
 }
 
 impl FileDisk {
     fn of(path: &Path, directory: File, lock: Option<File>, is_read_only: bool) -> Self {
         Self {
             path: path.to_owned(),
-            directory: Arc::new(directory),
-            lock: lock.map(Arc::new),
+            directory: Arc::new(LockHolder(directory)),
+            lock: lock.map(LockHolder).map(Arc::new),
             is_read_only,
             workers: None,
         }
     }
 
-    /// Returns a second handle to this directory, for a worker thread. The directory stays locked
+    /// Returns a second handle to this directory, without the workers. The directory stays locked
     /// until all handles are dropped.
-    fn share(&self) -> Self {
+    #[must_use]
+    pub fn share(&self) -> Self {
         Self {
             path: self.path.clone(),
             directory: Arc::clone(&self.directory),
@@ -318,7 +330,7 @@ impl FileDisk {
     /// Opens the file `name` with `flags`. A new file is accessible only to its owner.
     fn open_file(&self, name: &str, flags: OFlags) -> io::Result<File> {
         let (flags, mode) = (flags | OFlags::CLOEXEC, Mode::RUSR | Mode::WUSR);
-        Ok(retry_on_intr(|| rustix::fs::openat(&self.directory, name, flags, mode))?.into())
+        Ok(retry_on_intr(|| rustix::fs::openat(&self.directory.0, name, flags, mode))?.into())
     }
 
     fn writable(&self) -> io::Result<()> {
@@ -426,8 +438,9 @@ impl Disk for FileDisk {
         self.writable().map_err(|cause| directory_error(&self.path, &cause))?;
         let lock = match &self.lock {
             Some(lock) => lock,
-            None => self.lock.insert(Arc::new(lock_file(&self.path)?)),
+            None => self.lock.insert(Arc::new(LockHolder(lock_file(&self.path)?))),
         };
+        let LockHolder(lock) = &**lock;
         make_private(&self.path);
         // The process id in the lock file is only used in error messages, so ignore write errors. A
         // node must be able to start on a full disk, because running it may free space.
@@ -503,20 +516,20 @@ impl Disk for FileDisk {
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         self.writable()?;
-        Ok(rustix::fs::renameat(&self.directory, from, &self.directory, to)?)
+        Ok(rustix::fs::renameat(&self.directory.0, from, &self.directory.0, to)?)
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
         self.writable()?;
-        Ok(rustix::fs::unlinkat(&self.directory, name, AtFlags::empty())?)
+        Ok(rustix::fs::unlinkat(&self.directory.0, name, AtFlags::empty())?)
     }
 
     fn sync_dir(&mut self) -> io::Result<()> {
-        self.directory.sync_all()
+        self.directory.0.sync_all()
     }
 
     fn free_space(&mut self) -> io::Result<u64> {
-        let file_system = rustix::fs::fstatvfs(&self.directory)?;
+        let file_system = rustix::fs::fstatvfs(&self.directory.0)?;
         if file_system.f_blocks == 0 {
             // The file system reports no size, which is common for those in memory.
             return Err(ErrorKind::Unsupported.into());
@@ -533,8 +546,8 @@ impl Disk for FileDisk {
         fs::metadata(self.path.join(name)).map(|file| (file.dev(), file.ino()))
     }
 
-    fn start_workers(&mut self, wake: &Wake) -> io::Result<()> {
-        self.workers = Some(Workers::start(self, wake)?);
+    fn start_workers(&mut self, threads: &ThreadGroup, wake: &Wake) -> io::Result<()> {
+        self.workers = Some(Workers::start(self, threads, wake)?);
         Ok(())
     }
 
@@ -608,7 +621,7 @@ mod tests {
         let (pipe, _) = io::pipe().unwrap();
         let pipe = File::from(OwnedFd::from(pipe));
         assert!(pipe.sync().is_err());
-        disk.directory = Arc::new(pipe);
+        disk.directory = Arc::new(LockHolder(pipe));
         assert!(disk.sync_dir().is_err());
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use kvstore_core::worker::{Wake, Worker};
+use kvstore_core::worker::{ThreadGroup, Wake, Worker};
 
 use super::FileDisk;
 use crate::{FinishedJob, Job, JobKind};
@@ -26,7 +26,7 @@ pub(super) struct Workers(BTreeMap<JobKind, Worker<Job, FinishedJob>>);
 
 impl Workers {
     /// Starts the worker threads. Each keeps the directory locked while it runs.
-    pub(super) fn start(disk: &FileDisk, wake: &Wake) -> io::Result<Self> {
+    pub(super) fn start(disk: &FileDisk, threads: &ThreadGroup, wake: &Wake) -> io::Result<Self> {
         let mut workers = BTreeMap::new();
         for (kind, name) in [
             (JobKind::Log, "wal"),
@@ -40,7 +40,7 @@ impl Workers {
             let mut disk = disk.share();
             let wake = Wake::clone(wake);
             let run = move |job: Job| job.run(&mut disk);
-            workers.insert(kind, Worker::start(name, MAX_JOBS, run, move || wake())?);
+            workers.insert(kind, Worker::start(threads, name, MAX_JOBS, run, move || wake())?);
         }
         Ok(Self(workers))
     }
@@ -93,7 +93,7 @@ mod tests {
         let (mut storage, _) =
             Storage::open(disk, NodeId(1), StorageOptions::default(), Incarnation(1)).unwrap();
         let wake: Wake = Arc::new(|| {});
-        storage.start_workers(&wake).unwrap();
+        storage.start_workers(&Default::default(), &wake).unwrap();
 
         let (_end_computation, computation_ended) = mpsc::channel::<()>();
         storage.run_in_background(move || computation_ended.recv());

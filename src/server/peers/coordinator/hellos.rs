@@ -34,6 +34,14 @@ impl Peers {
         if hello.member() == self.view.local_member() {
             return self.on_hello_from_self(now, connection, entry, &hello);
         }
+        if self.stays_alone {
+            let message = format!(
+                "node {} takes a free port at each start, so it can have no other members: restart \
+                 it with a fixed address",
+                self.view.local_label()
+            );
+            return Err(Reject::new(RejectReason::Contradiction, message));
+        }
         if entry.is_none() && self.discovery.veto_if_dialled_by_cluster(&self.view, &hello) {
             self.announce();
         }

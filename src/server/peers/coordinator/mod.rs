@@ -56,6 +56,8 @@ pub struct Peers {
     clone_check: CloneCheck,
     /// See [`Peers::keep_following_despite_rollback`].
     follows_despite_rollback: bool,
+    /// See [`Peers::stay_alone`].
+    stays_alone: bool,
     /// Whether this node may bootstrap a cluster.
     discovery: Discovery,
     /// The verified connections, and the link to each member.
@@ -85,6 +87,7 @@ impl Peers {
             view: ClusterView::new(identity, membership, high_water_mark),
             book: AddressBook::new(entries, heartbeat),
             clone_check: CloneCheck::Clear,
+            stays_alone: false,
             follows_despite_rollback: false,
             discovery: Discovery::new(),
             links: LinkTable::default(),
@@ -389,6 +392,13 @@ impl Peers {
 
 // Bootstrap and joining.
 impl Peers {
+    /// Rejects all other nodes, because this node's port changes at each start. It then has no
+    /// reason to wait for a dial from an existing cluster before it bootstraps.
+    pub fn stay_alone(&mut self) {
+        self.stays_alone = true;
+        while self.discovery.advance_delay() {}
+    }
+
     /// Forbids this node to bootstrap, alone or with others (`--join`).
     pub fn forbid_bootstrap(&mut self) {
         self.discovery.forbid_bootstrap();

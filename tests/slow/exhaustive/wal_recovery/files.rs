@@ -81,7 +81,7 @@ fn worker_threads_run_jobs_and_wake_the_caller() {
     let (mut storage, _) = open(directory.path()).unwrap();
     let (woken, wakes) = mpsc::channel();
     let wake: Wake = Arc::new(move || woken.send(()).unwrap());
-    storage.start_workers(&wake).unwrap();
+    storage.start_workers(&Default::default(), &wake).unwrap();
     storage.prepare_segment();
     wakes.recv().unwrap();
     assert_eq!(storage.next_event(), Ok(None));

@@ -413,7 +413,7 @@ fn exit_during_a_snapshot_keeps_the_log_and_the_previous_snapshot() {
         let disk = small_node().disk.fork(seed);
         let (mut storage, _) = open(&disk).unwrap();
         let wake: Wake = Arc::new(|| {});
-        storage.start_workers(&wake).unwrap();
+        storage.start_workers(&Default::default(), &wake).unwrap();
         begin(&mut storage, 30, Term(0));
         for index in 31..31 + seed {
             storage
@@ -622,7 +622,7 @@ fn replaced_snapshot_is_closed_in_the_background_after_its_last_reader() {
         "it is whole until then"
     );
     let wake: Wake = Arc::new(|| {});
-    storage.start_workers(&wake).unwrap();
+    storage.start_workers(&Default::default(), &wake).unwrap();
     settle(&mut storage);
     assert_eq!(disk.take_begun(), []);
     drop(readers);
@@ -666,7 +666,7 @@ fn snapshot_reserve_accounts_for_segments_and_written_parts() {
     assert!(storage.has_space_for(64 << 10));
     assert!(!storage.has_space_for((64 << 10) + 1), "one segment must fit besides");
     let wake: Wake = Arc::new(|| {});
-    storage.start_workers(&wake).unwrap();
+    storage.start_workers(&Default::default(), &wake).unwrap();
     begin(&mut storage, 1, Term(0));
     assert_eq!(
         storage.reserve_bytes(50 << 10, 2),

@@ -93,7 +93,7 @@ fn log_uses_a_small_segment_if_the_spare_is_not_ready() {
     let options = StorageOptions { segment_bytes: 4 << 20, ..SMALL };
     let (mut storage, mut model) = open(&disk, options);
     let wake: Wake = Arc::new(|| {});
-    storage.start_workers(&wake).unwrap();
+    storage.start_workers(&Default::default(), &wake).unwrap();
     for turn in [bootstrap()].into_iter().chain((2..14).map(|index| commands_of(index, 512 << 10)))
     {
         storage.persist(&turn.batch()).unwrap();

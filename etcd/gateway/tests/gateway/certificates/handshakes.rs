@@ -9,7 +9,7 @@ use bytes::BytesMut;
 use clap::{Args, Command, FromArgMatches};
 use kvstore_cli::ListenFlags;
 use kvstore_testkit::setup;
-use kvstore_tls::{Credential, Role, Tls, TlsError};
+use kvstore_tls::{Credential, Policy, Role, Tls, TlsError};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -31,7 +31,7 @@ impl Files {
         let matches =
             ListenFlags::augment_args(Command::new("test")).try_get_matches_from(words)?;
         Ok(ListenFlags::from_arg_matches(&matches)?
-            .open(Role::Gateway, Vec::new())?
+            .open(Policy { role: Role::Gateway, ..Policy::default() })?
             .expect("there is a certificate"))
     }
 

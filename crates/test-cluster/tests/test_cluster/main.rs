@@ -1,0 +1,14 @@
+//! Tests the faults of the test cluster, and with them the client's mirrors and updates.
+
+mod faults;
+mod mirror;
+mod update;
+
+use std::time::Duration;
+
+type TestResult = Result<(), Box<dyn std::error::Error>>;
+
+/// The timeout of a call that is expected to get no response.
+const SHORT: Duration = Duration::from_millis(300);
+/// The timeout of a wait that is expected to end.
+const LONG: Duration = Duration::from_secs(60);

@@ -1,0 +1,121 @@
+use std::pin::pin;
+use std::sync::{Arc, mpsc};
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread;
+
+use kvstore_client::{Client, Error, MirrorSnapshot, Put, Txn};
+use kvstore_test_cluster::TestCluster;
+use kvstore_testkit::setup::eventually;
+
+use crate::{LONG, SHORT, TestResult};
+
+fn contents(snapshot: &MirrorSnapshot) -> Vec<(&str, &str)> {
+    snapshot.pairs().map(|it| (it.key_text().unwrap(), it.value_text().unwrap())).collect()
+}
+
+#[test]
+fn mirror_shows_only_whole_revisions_through_a_failover() -> TestResult {
+    let cluster = TestCluster::start(3);
+    let client = cluster.client();
+    let set_both = |client: &Client, value: u32| {
+        let put = |key| Put::new(key, value.to_string());
+        client.txn(Txn::default().then(put("c/a")).then(put("c/b"))).unwrap();
+    };
+    set_both(&client, 0);
+    let mirror = cluster.client().mirror("c/")?;
+    let first = mirror.snapshot()?;
+    thread::scope(|scope| -> TestResult {
+        scope.spawn(|| {
+            (1..20).for_each(|value| set_both(&client, value));
+            cluster.kill(cluster.node_ids()[0]);
+            (20..=40).for_each(|value| set_both(&client, value));
+        });
+        let mut seen = first.clone();
+        while contents(&seen)[0].1 != "40" {
+            let next = mirror.wait_for_change(&seen, LONG)?.expect("a change");
+            assert!(next.revision() > seen.revision());
+            assert_eq!(contents(&next)[0].1, contents(&next)[1].1);
+            seen = next;
+        }
+        assert!(mirror.wait_for_change(&seen, SHORT)?.is_none());
+        Ok(())
+    })?;
+    assert_eq!(contents(&first), [("c/a", "0"), ("c/b", "0")]);
+    Ok(())
+}
+
+#[test]
+fn mirror_reloads_after_a_compaction_and_reports_its_connection() -> TestResult {
+    let cluster = TestCluster::start(1);
+    let (reader, writer, id) = (cluster.client(), cluster.client(), cluster.leader());
+    writer.put("c/deleted", "old")?;
+    let mirror = reader.mirror("c/")?;
+    assert!(mirror.is_connected());
+
+    // The restart closes the watch, and the cut keeps it from resuming before the compaction.
+    cluster.kill(id);
+    eventually("a lost connection", || (!mirror.is_connected()).then_some(()))?;
+    reader.cut_off();
+    cluster.restart(id);
+    writer.delete("c/deleted")?;
+    writer.put("c/added", "new")?;
+    let revision = writer.put("other", "ignored")?.revision;
+    writer.compact(revision)?;
+    assert_eq!(contents(&mirror.snapshot()?), [("c/deleted", "old")]);
+
+    reader.heal();
+    assert_eq!(contents(&mirror.wait_for_revision(revision)?), [("c/added", "new")]);
+    assert!(mirror.is_connected());
+    // The revision also rises if only other keys change.
+    let revision = writer.put("other", "ignored")?.revision;
+    assert_eq!(mirror.wait_for_revision(revision)?.revision(), revision);
+    Ok(())
+}
+
+#[test]
+fn mirror_reports_the_error_that_ends_its_watch() -> TestResult {
+    let directory = || tempfile::TempDir::new();
+    let (old, new, port) = (directory()?, directory()?, kvstore_local_cluster::free_ports(1)?);
+    let start = |directory: &tempfile::TempDir| {
+        let options = kvstore::NodeOptions::new(directory.path());
+        kvstore::EmbeddedNode::start(options.with_listen_address(port[0].address()))
+    };
+    let node = start(&old)?;
+    let mirror = node.client()?.mirror("c/")?;
+    let seen = mirror.snapshot()?;
+    drop(node);
+    let _other_cluster = start(&new)?;
+    let error = mirror.wait_for_change(&seen, LONG).unwrap_err();
+    assert!(matches!(error, Error::ClusterReplaced { .. }), "{error}");
+    assert_eq!((mirror.snapshot().unwrap_err(), mirror.is_connected()), (error, false));
+    Ok(())
+}
+
+#[test]
+fn async_mirror_wakes_its_task() -> TestResult {
+    fn block_on<T>(future: impl Future<Output = T> + Send) -> T {
+        struct Notify(mpsc::Sender<()>);
+        impl Wake for Notify {
+            fn wake(self: Arc<Self>) {
+                _ = self.0.send(());
+            }
+        }
+        let (sender, woken) = mpsc::channel();
+        let (waker, mut future) = (Waker::from(Arc::new(Notify(sender))), pin!(future));
+        loop {
+            match future.as_mut().poll(&mut Context::from_waker(&waker)) {
+                Poll::Ready(output) => return output,
+                Poll::Pending => woken.recv_timeout(LONG).expect("a wake-up"),
+            }
+        }
+    }
+    let cluster = TestCluster::start(1);
+    let client = cluster.client().async_client();
+    let snapshot = block_on(async {
+        let mirror = client.mirror("c/").await?;
+        let revision = client.update("c/key", |_| Some("value")).await?.revision;
+        mirror.wait_for_revision(revision).await
+    })?;
+    assert_eq!(contents(&snapshot), [("c/key", "value")]);
+    Ok(())
+}
