@@ -8,6 +8,7 @@
 mod etcdctl;
 mod go;
 mod kubernetes;
+mod other_languages;
 mod patroni;
 mod python;
 
