@@ -45,6 +45,8 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod embed;
+#[doc(hidden)]
+pub mod etcd_layout;
 pub mod replica;
 pub mod server;
 

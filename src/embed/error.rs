@@ -58,6 +58,18 @@ impl NodeError {
         Self::new(NodeErrorKind::TimedOut, message)
     }
 
+    /// Rewords the advice that is meant for the operator of the program `kvstore`.
+    pub(super) fn without_flags(self) -> Self {
+        let message = match self.cause.downcast_ref() {
+            Some(OpenError::Locked { path, pid }) if *pid == Some(std::process::id()) => format!(
+                "{path} is in use by a node of this process: drop that node, and wait until any \
+                 hung thread of it has ended"
+            ),
+            _ => self.to_string().replace(" (--data-dir)", "").replace("--data-dir", "directory"),
+        };
+        Self::new(self.kind, message)
+    }
+
     /// Returns the kind of this error.
     #[must_use]
     pub fn kind(&self) -> NodeErrorKind {

@@ -10,8 +10,8 @@ mod progress;
 mod run;
 
 use std::fmt;
-use std::sync::Arc;
-use std::thread::JoinHandle;
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use kvstore_client::{self as client, AsyncClient, Client, Credential, CredentialFiles, Rejection};
@@ -53,7 +53,8 @@ use crate::server::{Control, Ending, Stop};
 /// The node installs no signal handler, logger, allocator or panic hook. It raises no limit, prints
 /// nothing, and never exits the process. It logs through the crate `log`, partly from its event
 /// loop, so a logger that blocks stalls the node. The names of its threads start with `kv` and its
-/// id, as in `kv1-loop`.
+/// id, as in `kv1-loop`. Its listener gets a high file descriptor, up to 65,000 if the limit allows
+/// that, because the other nodes then notice a killed process sooner.
 ///
 /// # Failures
 ///
@@ -81,7 +82,10 @@ struct NodeThread {
     progress: Arc<Progress>,
     /// `None` once a caller has waited for the thread, whether or not it has ended.
     handle: Option<JoinHandle<()>>,
-    shutdown_timeout: Duration,
+    /// The thread that enforces the timeout of a shutdown for which no caller blocks.
+    timer: OnceLock<Option<JoinHandle<()>>>,
+    /// `None` if the process exits after the node, so that only the event loop must end.
+    shutdown_timeout: Option<Duration>,
 }
 
 impl EmbeddedNode {
@@ -94,7 +98,7 @@ impl EmbeddedNode {
     /// use or unusable. [`NodeError::kind`] says which. Nothing keeps running after an error.
     pub fn start(options: NodeOptions) -> Result<Self, NodeError> {
         let shutdown_timeout = options.shutdown_timeout;
-        Self::from_config(options.into_config()?, shutdown_timeout)
+        Self::from_config(options.into_config()?, Some(shutdown_timeout))
     }
 
     /// Starts a node like [`start`](Self::start), from the flags of the program `kvstore`. This is
@@ -102,7 +106,7 @@ impl EmbeddedNode {
     #[doc(hidden)]
     pub fn from_config(
         config: ServerConfig,
-        shutdown_timeout: Duration,
+        shutdown_timeout: Option<Duration>,
     ) -> Result<Self, NodeError> {
         let (id, control) = (config.node, config.control.clone());
         let peers = Vec::from_iter(config.peers.iter().map(|peer| peer.address.clone()));
@@ -114,7 +118,8 @@ impl EmbeddedNode {
         });
         let progress = Arc::<Progress>::default();
         let handle = Some(run::spawn(config, Arc::clone(&progress), shutdown_timeout)?);
-        let thread = NodeThread { control, progress, handle, shutdown_timeout };
+        let thread =
+            NodeThread { control, progress, handle, timer: OnceLock::new(), shutdown_timeout };
         let started = block_on(thread.progress.started(), Duration::MAX);
         let address = started.expect("the wait has no time limit")?;
         Ok(Self { id, endpoints: [vec![address], peers].concat(), tls, thread })
@@ -193,7 +198,7 @@ impl EmbeddedNode {
     ///
     /// # Errors
     /// Returns the failure that stopped the node. Without one, fails with
-    /// [`NodeErrorKind::TimedOut`] if a background thread outlasts the
+    /// [`NodeErrorKind::TimedOut`] if a thread outlasts the
     /// [shutdown timeout](NodeOptions::with_shutdown_timeout). In either case, the directory stays
     /// locked for as long as a thread hangs.
     pub async fn ended(&self) -> Result<Ending, NodeError> {
@@ -211,7 +216,15 @@ impl EmbeddedNode {
     /// Starts a [shutdown](Self::shutdown) without blocking. Async code then awaits
     /// [`ended`](Self::ended).
     pub fn begin_shutdown(&self) {
-        self.thread.control.stop(Stop::Gracefully);
+        let NodeThread { control, progress, timer, shutdown_timeout, .. } = &self.thread;
+        control.stop(Stop::Gracefully);
+        timer.get_or_init(|| {
+            let (timeout, control, progress) =
+                ((*shutdown_timeout)?, control.clone(), Arc::clone(progress));
+            let builder = thread::Builder::new().name(format!("kv{}-shutdown", self.id));
+            // Without this thread, the shutdown only lacks its time limit.
+            builder.spawn(move || _ = progress.release_within(timeout, &control)).ok()
+        });
     }
 
     /// Transfers the leadership if this node has it, finishes the waiting requests, and stops the
@@ -232,15 +245,12 @@ impl NodeThread {
     fn stop(&mut self, reason: Stop) -> Result<Ending, NodeError> {
         let handle = self.handle.take().expect("a node is stopped only once");
         self.control.stop(reason);
-        if block_on(self.progress.released(), self.shutdown_timeout).is_some() {
-            // The thread has caught any panic of the node, so there is none to pass on.
-            _ = handle.join();
-        } else {
-            self.control.stop(Stop::Immediately);
+        let timeout = self.shutdown_timeout.unwrap_or(Duration::MAX);
+        if self.progress.release_within(timeout, &self.control) {
+            // The loop's thread has caught any panic of the node, so there is none to pass on.
+            self.timer.take().flatten().into_iter().chain([handle]).for_each(|it| _ = it.join());
         }
-        self.progress
-            .result()
-            .unwrap_or_else(|| Err(NodeError::of_hung_thread(self.shutdown_timeout)))
+        self.progress.result().expect("the node is released or overdue")
     }
 }
 

@@ -245,6 +245,15 @@ impl NodeOptions {
             "invalid memory budget of {memory_bytes} bytes: it must be at least {MIN_MEMORY_BYTES}"
         );
         ensure!(max_connections > 0, "the most connections must be at least 1");
+        // The node uses these paths for as long as it runs, and its host may change its working
+        // directory.
+        let ListenFlags { trusted_ca_file, cert_file, key_file, client_crl_file, .. } =
+            &mut flags.tls;
+        let paths = [&mut flags.data_dir, trusted_ca_file, cert_file, key_file, client_crl_file];
+        for path in paths.into_iter().flatten() {
+            *path =
+                std::path::absolute(&*path).with_context(|| format!("invalid path {path:?}"))?;
+        }
         if let Some(members) = members {
             let (own, others): (Vec<_>, Vec<_>) =
                 members.into_iter().partition(|(id, _)| *id == flags.id);

@@ -10,7 +10,7 @@ use kvstore_core::time::{Clock, Instant};
 use slab::Slab;
 
 use super::error::{NodeError, NodeErrorKind};
-use crate::server::{Control, Ending};
+use crate::server::{Control, Ending, Stop};
 
 /// What a node's thread has reported, and the wakers of the futures that wait for it.
 #[derive(Default)]
@@ -18,20 +18,50 @@ pub(super) struct Progress(Mutex<(Reports, Slab<Option<Waker>>)>);
 
 /// Invariant: a field that has been set never changes, and `serving_count` only rises.
 #[derive(Default)]
-pub(super) struct Reports {
+struct Reports {
     /// The node's address, once it has loaded its data.
-    pub(super) address: Option<String>,
+    address: Option<String>,
     /// How often the node has confirmed that it serves.
     serving_count: u64,
     /// How the node has ended. It is set when the threads have ended, or are overdue.
-    pub(super) result: Option<Result<Ending, NodeError>>,
+    result: Option<Result<Ending, NodeError>>,
     /// Whether the background threads have ended, and the data directory is unlocked.
-    pub(super) is_released: bool,
+    is_released: bool,
 }
 
 impl Progress {
+    /// Reports that the node has loaded its data, and listens at `address`.
+    pub(super) fn start(&self, address: String) {
+        self.report(|reports| reports.address = Some(address));
+    }
+
+    /// Reports how the node has ended, unless that is known already.
+    pub(super) fn end(&self, result: Result<Ending, NodeError>) {
+        self.report(|reports| _ = reports.result.get_or_insert(result));
+    }
+
+    /// Reports the end like [`Self::end`], and that nothing of the node is left.
+    pub(super) fn release(&self, result: Result<Ending, NodeError>) {
+        self.report(|reports| {
+            reports.result.get_or_insert(result);
+            reports.is_released = true;
+        });
+    }
+
+    /// Waits up to `timeout` until the node of `control` is released, and returns whether it is.
+    /// Otherwise ends it with an error, and makes sure that it runs no further turn.
+    pub(super) fn release_within(&self, timeout: Duration, control: &Control) -> bool {
+        let released = self.wait(|reports| reports.is_released.then_some(()));
+        let is_released = block_on(released, timeout).is_some();
+        if !is_released {
+            control.stop(Stop::Immediately);
+            self.end(Err(NodeError::of_hung_thread(timeout)));
+        }
+        is_released
+    }
+
     /// Changes the reports, and wakes every future.
-    pub(super) fn report(&self, change: impl FnOnce(&mut Reports)) {
+    fn report(&self, change: impl FnOnce(&mut Reports)) {
         let mut guard = self.lock();
         let (reports, wakers) = &mut *guard;
         change(reports);
@@ -74,10 +104,6 @@ impl Progress {
 
     pub(super) async fn ended(&self) -> Result<Ending, NodeError> {
         self.wait(|reports| reports.result.clone()).await
-    }
-
-    pub(super) async fn released(&self) {
-        self.wait(|reports| reports.is_released.then_some(())).await;
     }
 
     /// Calls `check` after each report, until it returns a value.

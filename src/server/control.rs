@@ -66,7 +66,7 @@ impl Control {
         self.requests.lock().wake = wake;
     }
 
-    pub(super) fn requested_stop(&self) -> Option<Stop> {
+    pub(crate) fn requested_stop(&self) -> Option<Stop> {
         self.requests.lock().stop.clone()
     }
 

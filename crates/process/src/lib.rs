@@ -1,11 +1,11 @@
 //! The interface between a kvstore process and the system that runs it.
 //!
-//! - Logs: [`log_writer`] writes them without blocking. [`RateLimitedLog`], [`LineLimit`] and
+//! - Logs: `log_writer` writes them without blocking. [`RateLimitedLog`], [`LineLimit`] and
 //!   [`slow_log`] limit their volume.
 //! - Metrics: [`Exposition`] writes Prometheus's text format, and [`histogram`] records latencies.
 //! - Resources: [`resources`] measures their use, [`memory_limit`] finds out how much memory the
-//!   process may use, and [`allocator`] returns free memory.
-//! - Start and exit: [`announce_ready`] notifies systemd, and [`pid_one`] handles signals.
+//!   process may use, and `allocator` returns free memory.
+//! - Start and exit: `announce_ready` notifies systemd, and `pid_one` handles signals.
 //! - Standard streams: [`stdin`], [`stdout`] and [`stderr`] also work with non-blocking pipes.
 //!
 //! This crate is not a stable API.

@@ -38,7 +38,8 @@
 //!
 //! The nodes are [embedded](EmbeddedNode), sync to temporary directories, and use no TLS. Every
 //! connection passes through a TCP proxy on a free loopback port between 15000 and 30000. The
-//! methods that control the cluster panic if they fail, as an assertion does.
+//! methods that control the cluster panic if they fail, as an assertion does. Three nodes need about
+//! a hundred file descriptors, so a start raises the process's limit on open files to the maximum.
 
 mod faults;
 mod test_client;
@@ -101,6 +102,7 @@ impl TestCluster {
     #[track_caller]
     pub fn start_with(size: usize, configure: impl Fn(NodeOptions) -> NodeOptions) -> Self {
         assert!(size > 0, "a cluster needs at least one node");
+        kvstore_net::raise_descriptor_limit();
         let directory = expect(TempDir::with_prefix("kvstore-test-"), "create a directory");
         let mut ports = expect(free_ports(2 * size), "reserve ports");
         let proxy_ports = ports.split_off(size);

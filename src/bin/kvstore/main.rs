@@ -6,7 +6,6 @@
 
 mod advice;
 mod certs;
-mod etcd_layout;
 mod inspect;
 mod node;
 mod probe;

@@ -22,16 +22,13 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::{Handle, Signals};
 
 use crate::advice::with_advice;
-use crate::{etcd_layout, exit_status, wrong_usage};
+use crate::{exit_status, wrong_usage};
 
 /// The pause between attempts to bind a listen address that is not available yet.
 const WAITING_PAUSE: Duration = Duration::from_millis(200);
 /// The interval between warnings that the listen address is still unavailable.
 const WAITING_LINE_PERIOD: Duration = Duration::from_secs(5);
 
-/// How long the exit waits for the node's background threads: not at all, because it ends them, and
-/// the node's data is safe against a crash at any point.
-const THREAD_WAIT: Duration = Duration::ZERO;
 /// The exit status of a Rust program that has panicked.
 const PANIC_STATUS: u8 = 101;
 
@@ -74,7 +71,8 @@ fn has_cluster(directory: &Path) -> bool {
 fn start(config: &ServerConfig) -> Result<EmbeddedNode, NodeError> {
     let mut warned_at: Option<Instant> = None;
     loop {
-        match EmbeddedNode::from_config(config.clone(), THREAD_WAIT) {
+        // The exit ends any thread that hangs, so there is no need to wait for them.
+        match EmbeddedNode::from_config(config.clone(), None) {
             Err(error) if error.internal().downcast_ref().is_some_and(StartError::may_pass) => {
                 if warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WAITING_LINE_PERIOD) {
                     log::warn!("waiting: {}", with_advice(error.internal()));
@@ -119,12 +117,6 @@ fn serve(config: &ServerConfig, has_memory_flag: bool) -> anyhow::Result<()> {
     allocator::prefer_low_addresses();
     allocator::start_purging(Some(config.memory.clone())).context("cannot start a thread")?;
     log_warnings(config);
-    anyhow::ensure!(
-        !etcd_layout::is_data_dir(&config.data_dir),
-        "{} is a data directory of kv_etcd or etcd, on which this node would start empty. Start \
-         kv_etcd instead, or choose another --data-dir",
-        config.data_dir.display()
-    );
     let node = start(config)?;
     let signals = shutdown_signals().context("cannot handle signals")?;
     // From here on, a signal makes the node transfer its leadership before it exits.
@@ -133,10 +125,8 @@ fn serve(config: &ServerConfig, has_memory_flag: bool) -> anyhow::Result<()> {
     // Do not wait for a leader: on a first start, the operator may start the next node only after
     // this one.
     announce_ready(&format!("kvstore: node {id} listening on {listen}, data in {data}"));
-    match wait_until_ended(&node, signals) {
-        Err(error) if error.kind() != NodeErrorKind::TimedOut => Err(error.into()),
-        _ => Ok(()),
-    }
+    wait_until_ended(&node, signals)?;
+    Ok(())
 }
 
 /// Registers the signals that begin a shutdown. A second one exits the process.

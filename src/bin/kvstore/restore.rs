@@ -25,9 +25,9 @@ use kvstore_storage::{
 use kvstore_store::{SessionLimits, StateMachine};
 
 use crate::advice::with_advice;
-use crate::etcd_layout::{describe_missing_data, node_directory};
 use crate::inspect::{BackupFile, STDIN_PATH, rejection, watch_reading};
 use crate::{Cli, fail, wrong_usage};
+use kvstore::etcd_layout::{describe_missing_data, node_directory};
 
 /// The arguments of `kvstore restore`: the source, and the options of the new node.
 #[derive(Debug, Args)]

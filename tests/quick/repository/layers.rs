@@ -35,7 +35,7 @@ const CRATES: &[(&str, &str)] = &[
     ("gateway", "core protocol tls process net http client cli etcd-api"),
     ("etcd-api", ""),
     ("etcd", "core protocol tls process net http storage store client cli etcd-api gateway node"),
-    ("test-cluster", "core protocol client local-cluster node"),
+    ("test-cluster", "core protocol net client local-cluster node"),
     ("primary", "client node"),
     ("small-node", "core"),
     ("sockets", ""),
@@ -46,7 +46,7 @@ const CRATES: &[(&str, &str)] = &[
 
 /// The crates that every crate may have as a dev-dependency.
 const TEST_HELPERS: &[&str] =
-    &["testkit", "etcd-testkit", "local-cluster", "test-cluster", "same-features"];
+    &["testkit", "etcd-testkit", "local-cluster", "test-cluster", "node", "same-features"];
 
 /// The packages that [`CRATES`] does not restrict: the node, and those that only test or measure.
 const UNRESTRICTED: &[&str] = &[
@@ -121,7 +121,7 @@ const PROGRAMS: [&str; 3] = ["src/bin/", "crates/commands/", "crates/demo/"];
 const IO: &[(&str, &str)] = &[
     (
         "std::fs",
-        "local-cluster/ storage/src/disk/ tls/src/reload.rs server/startup/ \
+        "local-cluster/ storage/src/disk/ tls/src/reload.rs server/startup/ src/etcd_layout.rs \
          process/src/resources.rs process/src/memory_limit.rs cli/src/generate.rs",
     ),
     (

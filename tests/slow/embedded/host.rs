@@ -106,6 +106,23 @@ fn node_leaves_the_process_alone_and_names_its_threads() -> Result<()> {
 }
 
 #[test]
+fn node_keeps_its_directory_if_the_host_changes_its_working_directory() -> Result<()> {
+    let body = || {
+        let directory = TempDir::new()?;
+        env::set_current_dir(&directory)?;
+        let node = EmbeddedNode::start(NodeOptions::new("data"))?;
+        env::set_current_dir("/")?;
+        // The node looks for its directory once per second, and expires no lease without it.
+        let client = node.client()?;
+        let lease = client.grant_lease(Duration::from_secs(3))?.value;
+        eventually("an expiry", || {
+            client.lease_info(lease, false).ok()?.value.is_none().then_some(())
+        })
+    };
+    in_child(&[], body).map(drop)
+}
+
+#[test]
 fn thousand_starts_and_stops_leak_nothing() -> Result<()> {
     let body = || {
         let directory = TempDir::new()?;
@@ -198,8 +215,11 @@ fn for_hung_thread(name: &'static str) -> Result<()> {
         on_next_log_of(name, move || (0..2).for_each(|_| thread_side.send(()).unwrap()));
         provoke()?;
         test_side.recv()?;
+        node.begin_shutdown();
+        assert_eq!(node.wait_until_ended().unwrap_err().kind(), NodeErrorKind::TimedOut);
         assert_eq!(node.shutdown().unwrap_err().kind(), NodeErrorKind::TimedOut);
-        failed_start(options.clone(), NodeErrorKind::DirectoryInUse);
+        let error = failed_start(options.clone(), NodeErrorKind::DirectoryInUse);
+        assert!(error.to_string().contains("a node of this process"), "{error}");
         test_side.recv()?;
         eventually("a free directory", || EmbeddedNode::start(options.clone()).ok()).map(drop)
     };

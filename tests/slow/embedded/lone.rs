@@ -76,6 +76,15 @@ fn copy_of_a_running_node_stops_as_a_clone() -> Result<()> {
 }
 
 #[test]
+fn node_does_not_start_empty_in_a_directory_of_etcd() -> Result<()> {
+    let directory = TempDir::new()?;
+    std::fs::create_dir(directory.path().join("member"))?;
+    let error = failed_start(NodeOptions::new(directory.path()), NodeErrorKind::InvalidOptions);
+    assert!(error.to_string().ends_with("choose another directory"), "{error}");
+    Ok(())
+}
+
+#[test]
 fn directory_in_use_and_port_in_use_are_reported() -> Result<()> {
     let (directory, other) = (TempDir::new()?, TempDir::new()?);
     let node = start(&directory)?;

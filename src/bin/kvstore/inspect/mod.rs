@@ -22,8 +22,8 @@ pub(crate) use progress::watch_reading;
 use serde_json::json;
 
 use crate::advice::with_advice;
-use crate::etcd_layout::{describe_missing_data, node_directory};
 use crate::{after_printing, fail};
+use kvstore::etcd_layout::{describe_missing_data, node_directory};
 
 /// The arguments of `kvstore inspect`.
 #[derive(Debug, Args)]

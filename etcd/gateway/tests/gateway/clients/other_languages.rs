@@ -7,7 +7,8 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use kvstore_testkit::setup::{run, running};
+use kvstore_test_cluster::TestCluster;
+use kvstore_testkit::setup::run;
 use kvstore_testkit::{require_program, skip_for_missing};
 use tempfile::TempDir;
 
@@ -60,8 +61,9 @@ fn check_block(language: &str, mut interpreter: Command, file: &Path) -> Result<
     let pair = blocks.chunks(2).find(|pair| pair[0].0 == language).context("no such block")?;
     let (program, expected) = (pair[0].1, pair[1].1);
 
-    let (cluster, _) = running(3)?;
-    let gateway = Gateway::start(&cluster)?;
+    // These nodes are embedded, so this also shows that the gateway works with them.
+    let cluster = TestCluster::start(3);
+    let gateway = Gateway::start_for(&cluster.client().options().endpoints)?;
     fs::write(file, program.replace("2379", &gateway.port().to_string()))?;
     interpreter.arg(file).env("no_proxy", "127.0.0.1");
     let ended = run(interpreter, b"")?;

@@ -1,4 +1,4 @@
-//! Everything that this program knows about the `--data-dir` of `kv_etcd` and etcd. Both keep their
+//! Everything that this crate knows about the `--data-dir` of `kv_etcd` and etcd. Both keep their
 //! files in its subdirectory `member`, and the node of `kv_etcd` has its data directory in there.
 
 use std::fs;
@@ -14,20 +14,20 @@ const STORE: &str = "kvstore";
 const DATABASE: &str = "snap/db";
 
 /// Returns whether `path` is the `--data-dir` of `kv_etcd` or etcd.
-pub(crate) fn is_data_dir(path: &Path) -> bool {
+pub fn is_data_dir(path: &Path) -> bool {
     path.join(MEMBER).is_dir()
 }
 
 /// Returns the node's data directory if `path` is the `--data-dir` of `kv_etcd` or its directory
 /// `member`. Returns `path` itself if it has the files of a node, or is neither of those.
-pub(crate) fn node_directory(path: &Path) -> PathBuf {
+pub fn node_directory(path: &Path) -> PathBuf {
     let mut files = fs::read_dir(path).into_iter().flatten().flatten();
     let has_node_files = files.any(|file| is_node_file_name(&file.file_name().to_string_lossy()));
     find_in_member(path, STORE).filter(|_| !has_node_files).unwrap_or_else(|| path.to_owned())
 }
 
 /// Returns the error message for the directory `path`, in which no data of a node was found.
-pub(crate) fn describe_missing_data(path: &Path) -> String {
+pub fn describe_missing_data(path: &Path) -> String {
     let advice = match find_in_member(path, DATABASE) {
         Some(database) => format!(
             "It has etcd's database, so give {} instead, with --skip-hash-check",
