@@ -65,7 +65,11 @@ impl NodeError {
                 "{path} is in use by a node of this process: drop that node, and wait until any \
                  hung thread of it has ended"
             ),
-            _ => self.to_string().replace(" (--data-dir)", "").replace("--data-dir", "directory"),
+            _ => self
+                .to_string()
+                .replace("another process is using", "another listener has")
+                .replace(" (--data-dir)", "")
+                .replace("--data-dir", "directory"),
         };
         Self::new(self.kind, message)
     }

@@ -60,8 +60,12 @@ use crate::server::{Control, Ending, Stop};
 ///
 /// After a failed sync, or a panic on any of its threads, the node closes its sockets and
 /// acknowledges nothing more. It logs the failure, and [`ended`](Self::ended) returns it. The node
-/// never restarts itself: call [`start`](Self::start) again, which runs the whole recovery. A failed
-/// allocation ends the whole process, and so does a panic with `panic = "abort"`.
+/// never restarts itself: call [`start`](Self::start) again, which runs the whole recovery. A lone
+/// node then has another port, and needs new clients. A failed allocation
+/// ends the whole process, and so does a panic with `panic = "abort"`.
+///
+/// A node whose data directory is deleted or moved does not end, because its memory may hold the last
+/// copy of the data. It stops serving, which [`wait_until_serving`](Self::wait_until_serving) reports.
 ///
 /// Dropping the handle stops the node in the same way, without a leadership transfer. It blocks
 /// until the node's threads have ended, for at most the
@@ -184,9 +188,10 @@ impl EmbeddedNode {
     pub fn wait_until_serving(&self, timeout: Duration) -> Result<(), NodeError> {
         block_on(self.serving(), timeout).unwrap_or_else(|| {
             let message = format!(
-                "node {} does not serve after {timeout:?}: start a majority of the nodes, and read \
-                 their logs",
-                self.id
+                "node {} does not serve after {timeout:?} ({}): see its log. A new cluster needs all \
+                 its nodes, and an existing one a majority",
+                self.id,
+                self.thread.control.not_ready_reason().unwrap_or("busy")
             );
             Err(NodeError::new(NodeErrorKind::TimedOut, message))
         })

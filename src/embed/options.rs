@@ -244,7 +244,7 @@ impl NodeOptions {
             memory_bytes >= MIN_MEMORY_BYTES,
             "invalid memory budget of {memory_bytes} bytes: it must be at least {MIN_MEMORY_BYTES}"
         );
-        ensure!(max_connections > 0, "the most connections must be at least 1");
+        ensure!(max_connections > 0, "`with_max_connections` must allow at least 1 connection");
         // The node uses these paths for as long as it runs, and its host may change its working
         // directory.
         let ListenFlags { trusted_ca_file, cert_file, key_file, client_crl_file, .. } =
@@ -258,9 +258,13 @@ impl NodeOptions {
             let (own, others): (Vec<_>, Vec<_>) =
                 members.into_iter().partition(|(id, _)| *id == flags.id);
             let [(_, own_address)] = &own[..] else {
-                anyhow::bail!("the list of members must have this node's id {} once", flags.id);
+                anyhow::bail!(
+                    "the list of members must contain this node's id {} exactly once",
+                    flags.id
+                );
             };
             flags.advertise = Some(own_address.clone());
+            others.iter().try_for_each(|(_, address)| split(address).map(drop))?;
             let others = Vec::from_iter(others.iter().map(|(id, at)| format!("{id}={at}")));
             flags.peers = (!others.is_empty()).then(|| others.join(","));
         }
@@ -324,9 +328,9 @@ mod tests {
             (lone().with_listen_address("0.0.0.0:9001").with_insecure(), "add `with_members`"),
             (lone().with_members(1, [(1, "0.0.0.0:9001")]).with_insecure(), "is a wildcard"),
             (lone().with_members(0, [(0, "127.0.0.1:1")]), "node ids start at 1"),
-            (lone().with_members(3, [(1, "127.0.0.1:1")]), "this node's id 3 once"),
+            (lone().with_members(3, [(1, "127.0.0.1:1")]), "this node's id 3 exactly once"),
             (lone().with_members(1, [(1, "127.0.0.1:1"), (2, "127.0.0.1:1")]), "two members"),
-            (lone().with_members(1, [(1, "127.0.0.1:1"), (2, "a:b")]), "invalid entry"),
+            (lone().with_members(1, [(1, "127.0.0.1:1"), (2, "a:b")]), "invalid address"),
             (lone().with_listen_address("127.0.0.1:0"), "a port above 0"),
             (lone().with_join(), "`with_join` needs"),
             (lone().with_timing(ms(100), ms(150)..ms(250)), "3 heartbeats must fit"),

@@ -35,6 +35,8 @@ struct Requests {
     stop: Option<Stop>,
     /// The function to call after the next turn that leaves the node serving.
     on_serving: Option<Wake>,
+    /// Why the node did not serve after the latest turn during which `on_serving` was set.
+    not_ready_reason: Option<&'static str>,
 }
 
 impl Control {
@@ -70,10 +72,24 @@ impl Control {
         self.requests.lock().stop.clone()
     }
 
-    /// Notifies a thread that waits until the node serves. Calls `is_serving` only if there is one.
-    pub(super) fn report_serving(&self, is_serving: impl FnOnce() -> bool) {
-        let on_serving = self.requests.lock().on_serving.take_if(|_| is_serving());
-        if let Some(on_serving) = on_serving {
+    /// Returns why the node has kept a caller of [`Self::notify_when_serving`] waiting, in the words
+    /// of `/readyz`.
+    pub(crate) fn not_ready_reason(&self) -> Option<&'static str> {
+        self.requests.lock().not_ready_reason
+    }
+
+    /// Notifies a thread that waits until the node serves. Calls `not_ready_reason` only if there is
+    /// one.
+    pub(super) fn report_serving(&self, not_ready_reason: impl FnOnce() -> Option<&'static str>) {
+        let mut requests = self.requests.lock();
+        if requests.on_serving.is_none() {
+            return;
+        }
+        requests.not_ready_reason = not_ready_reason();
+        if requests.not_ready_reason.is_none()
+            && let Some(on_serving) = requests.on_serving.take()
+        {
+            drop(requests);
             on_serving();
         }
     }

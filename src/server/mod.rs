@@ -162,7 +162,7 @@ impl Server {
         self.check_health(now, unix_time);
         self.start_look_ups(now);
         self.serve_handle(now);
-        self.control.report_serving(|| http::not_ready_reason(&self.node.replica, now).is_none());
+        self.control.report_serving(|| http::not_ready_reason(&self.node.replica, now));
         self.housekeeping.journal.step(now, &mut self.node.replica);
         Ok(())
     }

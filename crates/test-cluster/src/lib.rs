@@ -204,7 +204,8 @@ impl TestCluster {
     }
 
     /// Holds back all bytes to and from a node, which keeps running. Nothing reports an error, so
-    /// the other nodes and the clients notice it only by their timeouts.
+    /// the other nodes and the clients notice it only by their timeouts. A node that is not running
+    /// is silent once it is restarted.
     ///
     /// # Panics
     /// If there is no such node.

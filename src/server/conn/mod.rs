@@ -21,6 +21,7 @@ pub(super) use self::connection::{
     CloseCause, ConnectionKind, ConnectionSlot, KeyExchange, Priority,
 };
 pub use self::connection_limits::Limits;
+#[cfg(feature = "programs")]
 pub(crate) use self::connection_limits::RESERVED_DESCRIPTORS;
 pub(super) use self::connection_map::ConnectionMap;
 #[cfg(test)]

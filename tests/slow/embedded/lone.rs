@@ -193,6 +193,8 @@ fn waits_end_with_the_node_even_if_it_never_serves() -> Result<()> {
     let node = EmbeddedNode::start(NodeOptions::new(directory.path()).with_members(1, members))?;
     let error = node.wait_until_serving(Duration::from_millis(50)).unwrap_err();
     assert_eq!(error.kind(), NodeErrorKind::TimedOut);
+    let reason = || node.wait_until_serving(Duration::ZERO).unwrap_err().to_string();
+    eventually("the reason", || reason().contains("(not bootstrapped)").then_some(()))?;
 
     let context = &mut Context::from_waker(Waker::noop());
     let (mut serving, mut ended) = (pin!(node.serving()), pin!(node.ended()));
