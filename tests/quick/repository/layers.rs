@@ -38,7 +38,7 @@ const CRATES: &[(&str, &str)] = &[
     ("test-cluster", "core protocol net client local-cluster node"),
     ("primary", "client node"),
     ("small-node", "core"),
-    ("sockets", ""),
+    ("course", ""),
     ("testkit", "core protocol tls net storage client local-cluster"),
     ("etcd-testkit", "core protocol tls net client local-cluster testkit etcd-api"),
     ("same-features", ""),

@@ -1,4 +1,4 @@
-"""Follows the course in docs/learning/sockets as a student would, who solves each exercise in turn."""
+"""Follows the course in docs/learning/course as a student would, who solves each exercise in turn."""
 
 import contextlib
 import re
@@ -6,7 +6,7 @@ import re
 from outputs import wait_for_calls, without_numbers
 from page import Page
 
-FOLDER = "docs/learning/sockets"
+FOLDER = "docs/learning/course"
 
 
 def set_programs(user):
@@ -31,8 +31,8 @@ def follow(user):
 def step(user, page, number, solved):
     """Runs the blocks of a page in order. After the section "Exercise", puts the solution in place
     until the exit stack `solved` closes."""
-    path = f"examples/sockets/exercises/step{number}.rs"
-    check = f"cargo run -qp sockets -- check {number}"
+    path = f"examples/course/exercises/step{number}.rs"
+    check = f"cargo run -qp course -- check {number}"
     has_failed = False
     for heading in re.findall(r"^#+ (.*)", page.prose, re.M):
         if heading == "Watch the system calls":
