@@ -1,0 +1,184 @@
+//! Starts the student's program as `docs/learning/course/contract.md` describes.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::{Arc, Mutex, mpsc};
+use std::time::{Duration, Instant};
+use std::{env, thread};
+
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use socket2::{Domain, Socket, Type};
+
+use crate::Result;
+
+/// How long a program may take until it listens. A wrapper may have to compile it first.
+const START_TIMEOUT: Duration = Duration::from_secs(300);
+/// How many lines of a process's output are kept for the report of a failure.
+const KEPT_LINES: usize = 20;
+
+/// The command that starts the program under test.
+#[derive(Clone)]
+pub(crate) struct Program {
+    pub(crate) command: Vec<OsString>,
+}
+
+/// A running program. Dropping it kills the program and its wrapper.
+pub(crate) struct Process {
+    /// The command, which leads a process group of its own.
+    child: Child,
+    /// The process that serves, which is a descendant of `child` if that is a wrapper.
+    pub(crate) pid: Pid,
+    output: Arc<Mutex<Vec<String>>>,
+}
+
+impl Program {
+    /// Starts the program with these environment variables, and waits until it listens.
+    pub(crate) fn start(&self, variables: &[(&str, String)]) -> Result<Process> {
+        let (reader, writer) = io::pipe()?;
+        let mut command = Command::new("sh");
+        // With SIGXFSZ ignored, a write beyond a limit on the file's size fails like one on a full disk.
+        command.args(["-c", r#"trap '' XFSZ; exec "$@""#, "sh"]).args(&self.command);
+        for (name, _) in env::vars_os().filter(|it| it.0.as_encoded_bytes().starts_with(b"COURSE_"))
+        {
+            command.env_remove(name);
+        }
+        command.envs(variables.iter().cloned()).process_group(0);
+        let child =
+            command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
+        drop(command);
+        let mut process = Process { pid: Pid::from_child(&child), child, output: Arc::default() };
+        let (sender, pids) = mpsc::channel();
+        let output = Arc::clone(&process.output);
+        thread::spawn(move || {
+            for line in BufReader::new(reader).split(b'\n').map_while(io::Result::ok) {
+                let line = String::from_utf8_lossy(&line).into_owned();
+                let pid =
+                    line.strip_prefix("listening, pid ").and_then(|it| it.trim().parse().ok());
+                _ = pid.filter(|pid| *pid > 1).and_then(Pid::from_raw).map(|pid| sender.send(pid));
+                let mut lines = output.lock().expect("no thread panics with this lock");
+                lines.push(line);
+                let excess = lines.len().saturating_sub(KEPT_LINES);
+                lines.drain(..excess);
+            }
+        });
+        process.pid = pids.recv_timeout(START_TIMEOUT).map_err(|_| {
+            format!(
+                "The program did not print `listening, pid N`. It printed:\n{}",
+                process.output()
+            )
+        })?;
+        Ok(process)
+    }
+}
+
+impl Process {
+    pub(crate) fn signal(&self, signal: Signal) -> Result {
+        Ok(kill_process(self.pid, signal).map_err(|_| "The program has exited.")?)
+    }
+
+    /// Stops the program until it gets SIGCONT. On Linux, waits until it has stopped.
+    pub(crate) fn freeze(&self) -> Result {
+        self.signal(Signal::STOP)?;
+        wait_until("the program had not stopped", || {
+            Ok(!cfg!(target_os = "linux") || self.proc_file("status")?.contains("(stopped)"))
+        })
+    }
+
+    /// Returns the exit status of the command, or `None` if it is still running.
+    pub(crate) fn exit_status(&mut self) -> Result<Option<ExitStatus>> {
+        Ok(self.child.try_wait()?)
+    }
+
+    /// Returns a file from the program's directory in `/proc`, which only Linux has.
+    pub(crate) fn proc_file(&self, name: &str) -> Result<String> {
+        let path = format!("/proc/{}/{name}", self.pid.as_raw_nonzero());
+        Ok(fs::read_to_string(path).map_err(|_| "The program has exited.")?)
+    }
+
+    /// Returns the last lines that the program has printed.
+    pub(crate) fn output(&self) -> String {
+        self.output.lock().expect("no thread panics with this lock").join("\n")
+    }
+}
+
+impl Drop for Process {
+    /// Returns once the program has released its ports and its files.
+    fn drop(&mut self) {
+        _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
+        _ = self.child.wait();
+        // Behind a wrapper, the program is no child of this process, and cannot be waited for.
+        let is_running = || self.proc_file("status").is_ok_and(|it| !it.contains("(zombie)"));
+        _ = wait_until("the program had not exited", || Ok(!is_running()));
+    }
+}
+
+/// A TCP port on loopback that no other run of the checks takes while this value exists. The
+/// reservation is the UDP port with the same number.
+pub(crate) struct Port {
+    pub(crate) address: SocketAddr,
+    _claim: UdpSocket,
+}
+
+impl Port {
+    /// Reserves a port below the range that outgoing connections use.
+    pub(crate) fn reserve() -> Result<Self> {
+        let claim = |number| -> io::Result<Self> {
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, number));
+            let claim = UdpSocket::bind(address)?;
+            let probe = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+            probe.set_reuse_address(true)?;
+            probe.bind(&address.into())?;
+            Ok(Self { address, _claim: claim })
+        };
+        let first = 15_000 + (std::process::id() % 14_000) as u16;
+        let port = (first..30_000).chain(15_000..first).find_map(|number| claim(number).ok());
+        Ok(port.ok_or("No port between 15000 and 30000 is free.")?)
+    }
+}
+
+/// The file `COURSE_LOG` of one server, in a temporary directory that is deleted with this value.
+pub(crate) struct LogFile {
+    directory: tempfile::TempDir,
+}
+
+impl LogFile {
+    pub(crate) fn create() -> Result<Self> {
+        let log = Self { directory: tempfile::TempDir::with_prefix("course-")? };
+        File::create_new(log.path())?;
+        Ok(log)
+    }
+
+    pub(crate) fn path(&self) -> PathBuf {
+        self.directory.path().join("course.log")
+    }
+
+    /// Makes the server's writes block until the returned file is dropped.
+    pub(crate) fn stall(&self) -> Result<File> {
+        let file = File::open(self.path())?;
+        wait_until("the server still held the lock on its file", || Ok(file.try_lock().is_ok()))?;
+        Ok(file)
+    }
+}
+
+/// Returns how long a check waits for something that a correct server does immediately.
+pub(crate) fn check_timeout() -> Duration {
+    let seconds = env::var("COURSE_WAIT_SECONDS").ok().and_then(|text| text.parse().ok());
+    Duration::from_secs(seconds.unwrap_or(5))
+}
+
+/// Waits for a condition that no event reports. Fails with `problem` if it does not come true.
+pub(crate) fn wait_until(problem: &str, mut condition: impl FnMut() -> Result<bool>) -> Result {
+    let (began, timeout) = (Instant::now(), check_timeout());
+    while !condition()? {
+        if began.elapsed() > timeout {
+            return Err(format!("After {timeout:?}, {problem}.").into());
+        }
+        thread::sleep(Duration::from_millis(2));
+    }
+    Ok(())
+}
