@@ -102,6 +102,9 @@ impl Playground {
     fn play(&self, buttons: &[&str], caption: &str) -> Result<()> {
         buttons.iter().try_for_each(|label| self.press(label))?;
         self.wait_for(&format!("textOf('caption').includes({caption:?})"))?;
+        // Each caption has a turn, and the panel shows none of the housekeeping in it.
+        self.wait_for("!findSubject || textOf('turn').includes('which the caption is about')")?;
+        self.wait_for("!textOf('loop').includes('DigestReport')")?;
         let hidden = self.browser.run("return hiddenPixels()")?;
         ensure!(hidden == 0, "{hidden} pixels are off the screen at {caption:?}");
         Ok(())
@@ -117,10 +120,12 @@ fn every_scene_about_replication_reaches_its_outcome() -> Result<()> {
 
     page.play(&["1. Replicate", "Write a key", "Repeat the write"], "cached result, revision 2")?;
     page.wait_for("equalLogs() === 3 && count('#logs .match') === 2")?;
+    page.wait_for("count('.client') === 1 && count('.call:not(.waiting)') === 1")?;
     page.wait_for("commandsOf(1).startsWith('config no-op') && commandsOf(3).endsWith('x=1')")?;
 
     page.play(&["2. Kill", "Kill the leader"], "has won term")?;
     page.wait_for("roles() === 'dead follower leader' && equalLogs() === 2")?;
+    page.wait_for("textOf('turn').includes('sent RequestVoteResponse (granted)')")?;
     // The event-loop panel follows the selected node, and goes back with the history.
     let voter = page.wait_for("present.nodes.find((node) => roleOf(node) === 'follower').id")?;
     page.point_at(&format!("node {voter}"))?;
@@ -168,6 +173,23 @@ fn every_scene_about_replication_reaches_its_outcome() -> Result<()> {
     page.play(&["Let them retry"], "The split vote only cost time")?;
     page.wait_for("roles() === 'dead follower follower follower leader' && equalLogs() === 4")?;
     Ok(())
+}
+
+#[test]
+fn caption_explains_a_split_vote_after_a_freeze() -> Result<()> {
+    let page = Playground::open()?;
+    page.play(&["4. Freeze"], "resets the followers' election timers")?;
+    // While the requests for votes are held, both followers campaign in the same term.
+    let hold = |kind| json!({ "fate": "hold", "where": { "kind": kind } });
+    let set_rules =
+        |rules| page.demo.act(&json!({ "action": "rules", "rules": rules }).to_string());
+    set_rules(json!([hold("RequestVote"), hold("PreVoteResponse")]))?;
+    page.press("Freeze the leader")?;
+    page.wait_for("roles() === 'frozen pre-candidate pre-candidate'")?;
+    set_rules(json!([hold("RequestVote")]))?;
+    page.play(&[], "a split vote")?;
+    set_rules(json!([]))?;
+    page.play(&[], "does not know that yet")
 }
 
 #[test]

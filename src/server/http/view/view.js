@@ -165,13 +165,16 @@ function drawTimer(share, radius) {
   return svg("circle", { r: radius, ...style });
 }
 
+// Returns the style that gives an element and its children the colour of a term, as `--term`.
+const colourOf = (term) => `--term:var(${term === undefined ? "--soft" : `--t${term % 6}`})`;
+
 function drawNode(node, { x, y }, radius) {
   const { name, state, absence, timer } = node, role = roleOf(node);
   const look = absence ? "gone" : role.endsWith("candidate") ? "candidate" : state.role;
   const term = state ? `term ${state.term}` : "";
   // The role is on the outer side of the node, where no link crosses it.
   const roleY = y < 145 ? -radius - 13 : radius + 22;
-  return svg("g", { class: look, transform: `translate(${x} ${y})` },
+  return svg("g", { class: look, style: colourOf(state?.term), transform: `translate(${x} ${y})` },
     svg("circle", { r: radius, class: "node" }),
     timer ? drawTimer(timer, radius + 5) : [],
     svg("text", { y: -1, class: "id", ...fit(name, 14, radius * 1.6) }, name),
@@ -208,7 +211,7 @@ function drawEntry(state, index, isMatch, commandOf) {
   const term = termAt(state, index);
   if (term === undefined) return html("i");
   const look = `entry${index <= state.commit ? " committed" : ""}${isMatch ? " match" : ""}`;
-  const style = `--term:var(--t${term % 6})`, title = `entry ${index}, term ${term}`;
+  const style = colourOf(term), title = `entry ${index}, term ${term}`;
   return html("i", { class: look, style, title }, abbreviate(term), commandOf ? html("small", {}, commandOf(index, term)) : []);
 }
 
@@ -366,10 +369,11 @@ function drawLoop() {
   drawTurns(node, feeds.get(node)?.turns);
 }
 
-function drawTurns(node, all = []) {
+// The playground passes the turn that its caption is about as `subject`, or null until that has run.
+function drawTurns(node, all = [], subject = undefined) {
   drawLoopChoice(node);
   const listed = loop.held?.listed ?? all.filter(({ routine }) => loop.showsRoutine || !routine).slice(-TURN_ROWS).reverse();
-  const shown = loop.held?.turn ?? all.findLast(hasWritten) ?? listed[0] ?? all.at(-1);
+  const shown = loop.held?.turn ?? (subject !== undefined ? subject : all.findLast(hasWritten) ?? listed[0] ?? all.at(-1));
   turnRows.forEach((row, place) => {
     const turn = listed[place];
     row.hidden = !turn;
@@ -378,8 +382,8 @@ function drawTurns(node, all = []) {
     row.onclick = () => { loop.held = turn === loop.held?.turn ? null : { node, listed, turn }; isDirty = true; };
     fill(row, html("time", {}, formatInteger(turn.number)), html("span", {}, turn.summary), html("time", {}, `${millis(busyMicros(turn) / 1000)} ms`));
   });
-  if (!shown) return fill(byId("turn"), html("p", {}, "This node has not reported a turn yet."));
-  const note = loop.held ? " (click it again to resume)" : hasWritten(shown) ? ", the last that wrote the log" : "";
+  if (!shown) return fill(byId("turn"), html("p", {}, subject === null ? "The turn that the caption is about has not run yet." : "This node has not reported a turn yet."));
+  const note = loop.held ? " (click it again to resume)" : subject ? ", which the caption is about" : hasWritten(shown) ? ", the last that wrote the log" : "";
   fill(byId("turn"), html("h3", {}, `Turn ${formatInteger(shown.number)}${note}`), shown.steps.map(([name, micros, activities], place) => html("div", { class: activities.length ? "phase" : "phase idle" },
     html("code", {}, name), html("time", {}, `${millis(micros / 1000)} ms`),
     html("i", { style: `width:${place ? 100 * micros / Math.max(1, busyMicros(shown)) : 0}%` }),

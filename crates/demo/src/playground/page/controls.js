@@ -9,6 +9,8 @@ let isReplaying = false;
 let selected = "node 1";
 // The node whose event loop is shown: the one that was selected last.
 let inspected = 1;
+// Finds the turn that the caption is about (see `turnOf`), or is null once the class selects a node.
+let findSubject = null;
 
 const shownMoment = () => cursor === null ? present : moments[Math.floor(cursor)];
 
@@ -30,6 +32,7 @@ function send(action, fields = {}) {
 // Sends an action that the class has chosen. A scene could wait forever for the state that it
 // expects, or act at a surprising moment, so it ends.
 function intervene(action, fields) {
+  findSubject = null;
   if (Scene.current) leaveScene("You have changed the cluster, so the scene has ended.");
   send(action, fields);
 }
@@ -140,7 +143,8 @@ function drawTime(moment) {
 }
 
 function drawPlayground() {
-  const moment = shownMoment();
+  const moment = shownMoment(), subject = findSubject?.();
+  if (subject && subject.node !== inspected) inspect(subject.node);
   drawSelection(moment);
   drawMoment(moment, selected);
   drawTime(moment);
@@ -149,13 +153,15 @@ function drawPlayground() {
   if ([INVITATION, RULES_REMAIN].includes(byId("caption").textContent)) {
     narrate(present.network.has_rules ? RULES_REMAIN : INVITATION, null);
   }
-  drawEventLoop(moment.nodes[inspected - 1] ?? moment.nodes[0]);
+  drawEventLoop(moment.nodes[inspected - 1] ?? moment.nodes[0], subject?.turn);
 }
 
-function drawEventLoop({ id, absence, sample, now_us, turns }) {
+function drawEventLoop({ id, absence, sample, now_us, turns }, subject) {
   byId("loop-title").textContent = `Event loop of node ${id}${absence ? ` (${absence})` : ""}`;
   drawSample(sample, now_us);
-  if (isDirty || cursor !== drawnCursor) drawTurns(id, turns);
+  // The past shows each moment's own turn, so that stepping back follows the node's work.
+  const shown = findSubject && cursor === null ? subject ?? null : undefined;
+  if (isDirty || cursor !== drawnCursor) drawTurns(id, turns, shown);
   drawnCursor = cursor;
   isDirty = false;
 }
@@ -200,8 +206,10 @@ function inspect(node) {
 // A message would arrive before its fields could be read, so selecting it pauses the cluster.
 function select(target) {
   if (target?.startsWith("message") && !present.is_paused) send("pause");
-  const [kind, id] = (target ?? selected).split(" ");
-  if (kind === "node") inspect(Number(id));
+  if (target?.startsWith("node")) {
+    findSubject = null;
+    inspect(Number(target.split(" ")[1]));
+  }
   selected = target ?? selected;
   drawPlayground();
 }
@@ -214,6 +222,7 @@ function submit(action) {
 
 function markScene(title) {
   returnToPresent();
+  findSubject = null;
   inspect(1);
   for (const button of byId("scene-buttons").children) {
     button.setAttribute("aria-pressed", button.textContent === title);
@@ -235,6 +244,7 @@ function connectControls() {
     next: () => {
       if (present.is_paused) togglePause();
       byId("next").hidden = true;
+      recentTurns.length = 0;
       Scene.current.proceed();
     },
     leave: () => leaveScene(),

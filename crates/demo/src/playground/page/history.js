@@ -12,6 +12,32 @@ let present = null;
 const commands = new Map();
 const commandOf = (index, term) => index === 1 ? "config" : commands.get(`${index} ${term}`) ?? "?";
 
+// The turns of all nodes since the scene's last step began, among which a caption finds its own.
+const MAX_RECENT_TURNS = 5000;
+const recentTurns = [];
+
+// The messages and timers that are no part of Raft, such as those that compare checksums.
+const HOUSEKEEPING = / (DigestReport|PeerStatus|Introduction|LinkProbe) |^the (?!Raft ).* timer fired/;
+
+// Returns a list with `turn`, less its housekeeping. The list is empty if the turn did nothing else.
+function withoutHousekeeping(turn) {
+  const steps = turn.steps.map(([name, micros, activities]) =>
+    [name, micros, activities.filter((activity) => !HOUSEKEEPING.test(activity))]);
+  // The first step is the poll, which only says why the loop woke up.
+  const first = steps.slice(1).flatMap(([, , activities]) => activities)[0];
+  const summary = HOUSEKEEPING.test(turn.summary) ? first : turn.summary;
+  return first ? [{ ...turn, steps, summary }] : [];
+}
+
+// Returns a function that finds the first recent turn of the nodes `ids` with an activity for each
+// of the `patterns`. It returns that turn with its node, or nothing if there is none yet.
+function turnOf(ids, patterns) {
+  const matches = ({ node, turn }) => ids.includes(node) && patterns.every((pattern) =>
+    turn.steps.some(([, , activities]) => activities.some((text) => pattern.test(text))));
+  let found;
+  return () => found ??= recentTurns.find(matches);
+}
+
 // The demo relays the events of all nodes, so this feed opens no connection.
 class RelayedFeed extends Feed {
   isDead = false;
@@ -20,7 +46,12 @@ class RelayedFeed extends Feed {
   get isFresh() { return Boolean(this.state) && !this.isDead; }
   onReport({ name, id, data }) {
     this.isDead = false;
-    if (name === "state") this.onState(JSON.parse(data));
+    if (name === "state") {
+      const report = JSON.parse(data), turns = (report.turns ?? []).flatMap(withoutHousekeeping);
+      this.onState({ ...report, turns });
+      recentTurns.push(...turns.map((turn) => ({ node: this.state.node, turn })));
+      recentTurns.splice(0, recentTurns.length - MAX_RECENT_TURNS);
+    }
     if (name === "step") this.steps.set(id, JSON.parse(data));
   }
 }
@@ -31,6 +62,7 @@ function updateFeeds({ cluster, conditions, reports }) {
     members = [];
     moments.length = 0;
     commands.clear();
+    recentTurns.length = 0;
     returnToPresent();
     loop.held = null;
   }

@@ -1,15 +1,11 @@
 
 // Draws a moment: the live view's nodes and logs, and over them the cuts, votes and messages.
 //
+// A colour always stands for a term. Shapes, letters and words show everything else.
+//
 // Everything that can be selected has a target, such as "node 1", "link 1 2" or "message 17".
 
-const MESSAGE_KINDS = [
-  { request: "Heartbeat", look: "heartbeat", letter: "H" },
-  { request: "AppendEntries", look: "append", letter: "A" },
-  { request: "PreVote", look: "pre-vote", letter: "P" },
-  { request: "RequestVote", look: "vote", letter: "V" },
-  { request: "ReadIndex", look: "read", letter: "R" },
-];
+const MESSAGE_LETTERS = { Heartbeat: "H", AppendEntries: "A", PreVote: "P", RequestVote: "V", ReadIndex: "R" };
 // Messages keep this far to their right, so that opposite directions do not overlap.
 const LANE_OFFSET = 7;
 const SHOWN_ENTRIES = 7, SHOWN_TERMS = 3;
@@ -51,31 +47,49 @@ function pointBetween(from, to, radius, position, offset) {
 }
 
 function drawMessage({ id, position, is_held, fields }, centres, selected) {
-  const kind = MESSAGE_KINDS.find(({ request }) => fields.kind.startsWith(request));
+  const request = fields.kind.replace(/Response$/, "");
   const isResponse = fields.kind.endsWith("Response");
   const verdict = fields.vote_granted ?? fields.success;
-  const letter = verdict === undefined ? kind?.letter ?? "?" : verdict ? "✓" : "✗";
-  const look = ["message", kind?.look ?? "heartbeat", isResponse && "response", is_held && "held"];
+  const letter = verdict === undefined ? MESSAGE_LETTERS[request] ?? "?" : verdict ? "✓" : "✗";
+  const look = ["message", isResponse && "response", is_held && "held"];
   const [from, to] = [centres[fields.from - 1], centres[fields.to - 1]];
   const transform = pointBetween(from, to, nodeRadius(centres.length), position, LANE_OFFSET);
-  return svg("g", { class: look.filter(Boolean).join(" "), transform },
-    svg("circle", { r: kind?.look === "heartbeat" ? 6.5 : 8.5, class: "body" }),
+  return svg("g", { class: look.filter(Boolean).join(" "), style: colourOf(fields.term), transform },
+    svg("circle", { r: request === "Heartbeat" ? 6.5 : 8.5, class: "body" }),
     svg("text", { y: 3.5 }, letter),
     drawTarget("circle", { r: 12 }, `message ${id}`, selected));
 }
 
-const colourOf = (candidate) => `--candidate:var(--t${candidate})`;
+// The client is in the middle of the ring, from where its line to a node crosses no other node.
+function drawClient({ requests, downloader }, centres, radius) {
+  const middle = (axis) => centres.reduce((sum, centre) => sum + centre[axis], 0) / centres.length;
+  const client = { x: middle("x"), y: middle("y") }, request = requests.at(-1);
+  const box = svg("g", { class: "client", transform: `translate(${client.x} ${client.y})` },
+    svg("rect", { x: -21, y: -10, width: 42, height: 20, rx: 3 }), svg("text", { y: 3.5 }, "client"));
+  const node = centres[((request ?? downloader)?.node ?? 0) - 1];
+  if (!node) return [box];
+  // The arrow points at the node while the client waits, and back once it has a response.
+  const isWaiting = !request?.result, start = 24;
+  const end = Math.hypot(node.x - client.x, node.y - client.y) - radius - 11;
+  const degrees = Math.atan2(node.y - client.y, node.x - client.x) * 180 / Math.PI;
+  const head = isWaiting ? `M${end} 0l-9 -4v8z` : request.has_succeeded ? `M${start} 0l9 -4v8z`
+    : `M${(start + end) / 2 - 4} -4l8 8m0 -8l-8 8`;
+  const transform = `translate(${client.x} ${client.y}) rotate(${degrees})`;
+  return [svg("g", { class: isWaiting ? "call waiting" : "call", transform },
+    svg("line", { x1: start, x2: end }), svg("path", { d: head })), box];
+}
 
 // Draws a badge with the vote that a node has cast in its current term.
 function drawBallot({ state }, { x, y }, radius) {
   if (!state?.voted_for) return [];
   const transform = `translate(${x} ${y + radius - 2})`;
-  return svg("g", { class: "ballot", style: colourOf(state.voted_for), transform },
+  return svg("g", { class: "ballot", style: colourOf(state.term), transform },
     svg("rect", { x: -26, y: -8, width: 52, height: 16, rx: 8 }),
     svg("text", { y: 4 }, `vote: ${state.voted_for}`));
 }
 
-function drawOverlay({ nodes, network }, selected) {
+function drawOverlay(moment, selected) {
+  const { nodes, network } = moment;
   const centres = ringCentres(nodes.length), radius = nodeRadius(nodes.length);
   const links = pairsOf(nodes.map(({ id }) => id)).map(([one, other]) => {
     const [{ x: x1, y: y1 }, { x: x2, y: y2 }] = [centres[one - 1], centres[other - 1]];
@@ -94,7 +108,7 @@ function drawOverlay({ nodes, network }, selected) {
   // Heartbeats come first, so that they do not hide a message that was sent at the same time.
   const isRoutine = ({ fields }) => fields.kind.startsWith("Heartbeat");
   const messages = network.messages.toSorted((a, b) => isRoutine(b) - isRoutine(a));
-  fill(byId("overlay"), links, crosses, ballots, circles,
+  fill(byId("overlay"), links, crosses, drawClient(moment, centres, radius), ballots, circles,
     messages.map((message) => drawMessage(message, centres, selected)));
 }
 
@@ -112,9 +126,9 @@ function drawVotes(moment) {
   const drawTally = (candidate, term) => {
     const voters = votersOf(moment, candidate, term);
     const text = `${voters.join(", ")} for node ${candidate}`;
-    return voters.length ? [" · ", html("span", { style: colourOf(candidate) }, text)] : [];
+    return voters.length ? [" · ", html("span", {}, text)] : [];
   };
-  fill(byId("votes"), terms.slice(0, SHOWN_TERMS).map((term) => html("p", {},
+  fill(byId("votes"), terms.slice(0, SHOWN_TERMS).map((term) => html("p", { style: colourOf(term) },
     html("b", {}, `Term ${term}`), moment.nodes.flatMap(({ id }) => drawTally(id, term)))));
 }
 
@@ -147,8 +161,8 @@ function drawMoment(moment, selected) {
 
 function addOverlay() {
   const ring = byId("ring"), stage = html("div", { id: "stage" });
-  const names = MESSAGE_KINDS.flatMap(({ request, look }) =>
-    [html("b", { class: look }, `● ${request}`), " "]);
-  ring.replaceWith(stage, html("p", { id: "legend" }, names, html("b", {}, "○ response")));
+  const names = Object.entries(MESSAGE_LETTERS).map(([request, letter]) => `${letter} ${request}`);
+  const legend = [...names, "○ response", "colour: term"].flatMap((text) => [html("b", {}, text), " "]);
+  ring.replaceWith(stage, html("p", { id: "legend" }, legend));
   stage.append(ring, svg("svg", { id: "overlay", viewBox: ring.getAttribute("viewBox") }));
 }

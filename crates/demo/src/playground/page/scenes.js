@@ -7,6 +7,9 @@
 const allIds = () => present.nodes.map(({ id }) => id);
 const othersThan = (id) => allIds().filter((other) => other !== id);
 const stateNow = (id) => present.nodes[id - 1].state;
+// Activities by which `showTurn` finds a turn.
+const REQUEST = /^read a client's/, PRE_VOTE = /send PreVote |^sent PreVote /;
+const VOTE = /^sent RequestVoteResponse \(granted/, ENTRIES = /^passed \d+ entr/;
 const rule = (fate, where) => ({ fate, where });
 
 // Returns the leader's id if the nodes `ids` all follow it and have committed its whole log.
@@ -46,12 +49,37 @@ class Scene {
 
   explain(text) { narrate(text, null); }
 
+  // Makes the event-loop panel show the first turn of the nodes `ids`, since the last press of a
+  // button, that has an activity for each of the `patterns`.
+  showTurn(ids, ...patterns) {
+    findSubject = turnOf(ids, patterns);
+    inspect(ids[0]);
+  }
+
   ask(text, button) {
     narrate(text, button);
     return new Promise((resolve) => { this.proceed = resolve; });
   }
 
   settle(ids = allIds()) { return this.until(() => agreedLeader(ids)); }
+
+  // Waits like `settle` for the nodes `ids` to elect a leader, and explains any split vote meanwhile.
+  async elect(ids) {
+    const before = Math.max(...present.votes.map(({ term }) => term));
+    const votesForItself = (id, term) => votersOf(present, id, term).includes(id);
+    const isSplit = (term) => term > before && ids.every((id) => votesForItself(id, term));
+    const leader = await this.until(() => {
+      const term = present.votes.map((vote) => vote.term).findLast(isSplit);
+      if (term) {
+        this.explain(`Both timers ran out at almost the same time, so each node voted for itself in term `
+          + `${term}: a split vote. Each retries after a new random timeout. A winner needs both `
+          + "votes and messages are slow here, so this can happen several times.");
+      }
+      return agreedLeader(ids);
+    });
+    this.showTurn(ids, VOTE);
+    return leader;
+  }
 
   // Sends a request for the key x, and waits until the snapshots include it.
   async submit(action, node) {
@@ -83,6 +111,7 @@ class Scene {
   // Lets the leader append a write, but holds back the entry until the rules change.
   async appendAlone(leader) {
     const { last } = stateNow(leader);
+    this.showTurn([leader], ENTRIES);
     await this.act("rules", { rules: [rule("hold", { kind: "AppendEntries", from: leader })] });
     await this.submit("write", leader);
     await this.until(() => stateNow(leader).last > last);
@@ -96,10 +125,12 @@ class Scene {
 
 async function replicate(scene) {
   await scene.ask("The leader sends heartbeats, and all three logs are equal.", "Write a key");
+  scene.showTurn([await scene.settle()], ENTRIES);
   scene.explain("The leader appends the entry, and commits it once a majority has stored it.");
   const first = await scene.write(allIds());
   await scene.ask(`The response is "${first}". Suppose that it never reached the client.`,
     "Repeat the write");
+  scene.showTurn([await scene.settle()], REQUEST);
   scene.explain("The client sends the same write again, with the same id.");
   const second = await scene.write(allIds(), "repeat");
   return `The response is "${second}". The write was applied only once.`;
@@ -109,21 +140,23 @@ async function killLeader(scene) {
   await scene.ask("The followers are connected to the leader.", "Kill the leader");
   const old = await scene.settle();
   await scene.act("kill", { node: old });
-  inspect(othersThan(old)[0]);
+  scene.showTurn(othersThan(old), PRE_VOTE);
   scene.explain("New connections to the leader are refused, so the followers presume that it is dead "
     + "and do not wait for their timers. One asks for a pre-vote, and then for a vote.");
-  const leader = await scene.settle(othersThan(old));
+  const leader = await scene.elect(othersThan(old));
   return `Node ${leader} has won term ${stateNow(leader).term} and committed an empty entry. `
     + "Press ◀ to go back through the election.";
 }
 
 async function restartLeader(scene) {
   const old = await scene.settle();
+  scene.showTurn(othersThan(old), REQUEST);
   scene.explain("Setting up: the leader is killed, and its successor accepts a write.");
   await scene.act("kill", { node: old });
   await scene.write(othersThan(old));
   await scene.ask(`Node ${old} has missed an election and a write.`, "Restart it");
   scene.explain(`Node ${old} reads its log from disk, and the leader sends it the missing entries.`);
+  scene.showTurn([old], ENTRIES);
   await scene.act("restart", { node: old });
   const leader = await scene.settle();
   return `Node ${old} has caught up, and follows node ${leader}.`;
@@ -133,12 +166,12 @@ async function freezeLeader(scene) {
   await scene.ask("Each heartbeat resets the followers' election timers.", "Freeze the leader");
   const old = await scene.settle();
   await scene.act("freeze", { node: old });
-  inspect(othersThan(old)[0]);
+  scene.showTurn(othersThan(old), PRE_VOTE);
   scene.explain("The leader's connections stay open, so the followers must wait for their timers.");
-  const leader = await scene.settle(othersThan(old));
+  const leader = await scene.elect(othersThan(old));
   await scene.ask(`Node ${leader} has won. Node ${old} does not know that yet.`, "Unfreeze it");
   scene.explain(`Node ${old} reads the messages that have waited in its sockets.`);
-  inspect(old);
+  scene.showTurn([old], /^read (RequestVote|AppendEntries|Heartbeat) from/);
   await scene.act("thaw", { node: old });
   await scene.settle();
   return `Node ${old} has seen the higher term and stepped down.`;
@@ -148,12 +181,13 @@ async function cutFollower(scene) {
   await scene.ask("All three nodes are in the same term.", "Cut off a follower");
   const [follower] = othersThan(await scene.settle());
   await scene.setLinks("cut", follower);
-  inspect(follower);
+  scene.showTurn([follower], PRE_VOTE);
   scene.explain(`No heartbeat reaches node ${follower}, so its election timer runs down.`);
   await scene.until(() => stateNow(follower).role === "pre-candidate");
   await scene.ask(`Node ${follower} asks for pre-votes in vain, and stays in term `
     + `${stateNow(follower).term}.`, "Heal its links");
   scene.explain("The other nodes still have a leader, so they would reject its pre-votes.");
+  scene.showTurn([follower], /^read Heartbeat from/);
   await scene.setLinks("heal", follower);
   const leader = await scene.settle();
   return `Node ${follower} follows node ${leader} again, in term ${stateNow(leader).term}.`;
@@ -171,6 +205,7 @@ async function loseMajority(scene) {
   await scene.ask(`Node ${survivor} has stepped down, because no majority responds to it.`,
     "Restart a follower");
   scene.explain("Two nodes can elect a leader again. The client then repeats its write.");
+  scene.showTurn([survivor, first], /^responded to a client/);
   await scene.act("restart", { node: first });
   await scene.write([survivor, first], "repeat");
   return "Two of three nodes are a majority, so the write is committed.";
@@ -188,6 +223,7 @@ async function overwriteEntry(scene) {
   await scene.ask(`Entry ${index} has term ${term} on node ${old}, where it is not committed, but `
     + `term ${termAt(stateNow(leader), index)} on the other nodes.`, "Heal the links");
   scene.explain(`Node ${leader} finds the last entry on which the two logs agree.`);
+  scene.showTurn([old], ENTRIES);
   await scene.setLinks("heal", old);
   await scene.settle();
   return `Entry ${index} on node ${old} has been overwritten. It was never committed, `
@@ -218,7 +254,7 @@ async function splitVote(scene) {
     voters.map((to) => rule("deliver", { kind: "PreVote", from, to, term })));
   await scene.act("rules", { rules: [...preVotes, noPreVotes, holdVotes] });
   await scene.act("kill", { node: old });
-  inspect(one);
+  scene.showTurn(candidates, /^sent RequestVote to/);
   await scene.until(() => allTerm(candidates));
 
   const firstRequests = candidates.map((from, place) =>
@@ -228,8 +264,10 @@ async function splitVote(scene) {
   await scene.act("rules", { rules: [noPreVotes] });
   await scene.until(() => candidates.every((id) => responsesTo(id, term).length === 3));
 
+  scene.showTurn(voters, /^sent RequestVoteResponse \(rejected/);
   await scene.ask(`Nodes ${describeVotes(one, term)}. Nodes ${describeVotes(other, term)}. `
     + `Term ${term} has no leader. The scene still drops all new pre-votes.`, "Let them retry");
+  scene.showTurn(othersThan(old), VOTE);
   scene.explain("Each node retries after a random time, so one is likely to be first.");
   await scene.act("rules", { rules: [] });
   const leader = await scene.settle(othersThan(old));
@@ -239,19 +277,23 @@ async function splitVote(scene) {
 // A leader that is only cut off steps down at about the time at which its successor is elected. One
 // that was also frozen wakes up afterwards, and still acts as the leader.
 async function staleRead(scene) {
+  scene.showTurn([await scene.settle()], ENTRIES);
   scene.explain("Setting up: the client writes x=1.");
   await scene.write(allIds());
   await scene.ask("All three nodes have x=1.", "Freeze and cut off the leader");
   const old = await scene.settle();
   await scene.act("freeze", { node: old });
   await scene.setLinks("cut", old);
+  scene.showTurn(othersThan(old), REQUEST);
   scene.explain("The other two nodes elect a leader, and the client writes x=2 there.");
   await scene.write(othersThan(old));
   await scene.ask(`The write of x=2 is acknowledged. Node ${old} knows nothing of it.`,
     "Unfreeze it, and read x");
-  inspect(old);
+  scene.showTurn([old], REQUEST);
   await scene.act("thaw", { node: old });
   const local = await scene.read(old, "read locally");
+  // The ordinary read is the one that makes the node send heartbeats.
+  scene.showTurn([old], REQUEST, /^sent Heartbeat to/);
   await scene.submit("read", old);
   scene.explain(`In the local copy of node ${old}, ${local}. Before it responds to an ordinary `
     + "read, a majority must confirm that it still leads. Its heartbeats are lost, so the "
@@ -259,6 +301,7 @@ async function staleRead(scene) {
   await scene.until(() => stateNow(old).role !== "leader");
   await scene.ask(`No majority has confirmed node ${old}, so it has stepped down without returning `
     + `a value. Its local copy is stale: there, ${local}.`, "Heal the links");
+  scene.showTurn([old], ENTRIES);
   scene.explain(`Node ${old} finds the new leader, and catches up.`);
   await scene.setLinks("heal", old);
   await scene.settle();
@@ -276,7 +319,7 @@ async function slowClient(scene) {
   const isClosed = () => !present.downloader.is_connected;
   const closed = "The socket took no output for 10 s, so the node has closed it and freed the "
     + "buffer. To see the client recover instead, play the scene again.";
-  inspect(node);
+  scene.showTurn([node], /^read a client's get/);
   scene.explain("Setting up: a client writes a large value.");
   await scene.act("download", { node });
   await scene.until(() => present.downloader && stateNow(node).last > last);
@@ -290,11 +333,13 @@ async function slowClient(scene) {
   if (isClosed()) return closed;
   scene.explain(`The buffer has passed 1 MiB, so node ${node} stops reading from socket #${slot}. `
     + "Another client now sends a write.");
+  scene.showTurn([node], ENTRIES);
   await scene.write(allIds());
   const pressed = scene.ask(`Reading from socket #${slot} is paused, but the other client was `
     + "served. After 10 s without progress, the node will close the socket.", "Read again");
   await Promise.race([pressed, scene.until(isClosed)]);
   scene.explain("The client reads, so the buffer drains and the node reads the waiting requests.");
+  scene.showTurn([node], REQUEST);
   await scene.act("resume reading");
   const { requests } = present.downloader;
   await scene.until(() => isClosed() || present.downloader.responses > requests && !paused());
@@ -331,6 +376,7 @@ function endScene(text = INVITATION) {
 
 // Ends the scene early. Its rules would otherwise go on dropping messages.
 function leaveScene(text) {
+  findSubject = null;
   endScene(text);
   return send("rules", { rules: [] });
 }
@@ -341,7 +387,9 @@ async function playScene({ nodes, play }) {
   try {
     scene.cluster = await send("reset", { nodes });
     await scene.until(() => present.cluster === scene.cluster);
-    await scene.settle();
+    scene.showTurn([await scene.settle()], /^sent Heartbeat to/);
+    // The cluster's first election is no part of the scene.
+    recentTurns.length = 0;
     endScene(await play(scene));
   } catch (error) {
     if (scene === Scene.current) leaveScene(`The scene has stopped: ${error.message}`);
