@@ -1,14 +1,18 @@
 //! A blocking client whose errors say what it saw.
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 
-use crate::process::Server;
-use crate::{Result, settings};
+use crate::Result;
+use crate::program::check_timeout;
+
+/// The longest payload of a request.
+pub(crate) const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 
 /// Returns `payload` as a frame.
-pub(crate) fn frame(payload: &str) -> Vec<u8> {
-    [&(payload.len() as u32).to_le_bytes(), payload.as_bytes()].concat()
+pub(crate) fn frame(payload: impl AsRef<[u8]>) -> Vec<u8> {
+    let payload = payload.as_ref();
+    [&(payload.len() as u32).to_le_bytes(), payload].concat()
 }
 
 pub(crate) struct Client {
@@ -16,18 +20,18 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn connect(server: &Server) -> Result<Self> {
-        let stream = TcpStream::connect_timeout(&server.address, settings::check_timeout())
+    pub(crate) fn connect(address: SocketAddr) -> Result<Self> {
+        let stream = TcpStream::connect_timeout(&address, check_timeout())
             .map_err(|error| format!("The client could not connect: {}.", error.kind()))?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(settings::check_timeout()))?;
-        stream.set_write_timeout(Some(settings::check_timeout()))?;
+        stream.set_read_timeout(Some(check_timeout()))?;
+        stream.set_write_timeout(Some(check_timeout()))?;
         Ok(Self { stream })
     }
 
     pub(crate) fn send(&mut self, bytes: &[u8]) -> Result {
         let sent = self.stream.write_all(bytes);
-        Ok(sent.map_err(|error| format!("The client was sending when {}.", describe(&error)))?)
+        Ok(sent.map_err(|error| format!("The client was sending when {}.", self.describe(&error)))?)
     }
 
     /// Receives exactly the bytes in `expected`.
@@ -38,22 +42,48 @@ impl Client {
             let (received, total) = (expected.len() - rest.len(), expected.len());
             let limit = rest.len().min(buffer.len());
             let count = self.read(&mut buffer[..limit]).map_err(|error| {
-                format!(
-                    "The client received {received} of {total} bytes, and then {}.",
-                    describe(&error)
-                )
+                let seen = self.describe(&error);
+                format!("The client received {received} of {total} bytes, and then {seen}.")
             })?;
             if buffer[..count] != rest[..count] {
-                let same =
-                    buffer.iter().zip(rest).take_while(|(got, wanted)| got == wanted).count();
+                let same = buffer.iter().zip(rest).take_while(|(a, b)| a == b).count();
                 let (wanted, got) = (excerpt(&rest[same..]), excerpt(&buffer[same..count]));
-                let received = received + same;
-                return Err(format!(
-                    "At byte {received}, the client expected {wanted} but received {got}."
-                )
-                .into());
+                let at = received + same;
+                let seen = format!("At byte {at}, the client expected {wanted} but received {got}.");
+                return Err(seen.into());
             }
             rest = &rest[count..];
+        }
+        Ok(())
+    }
+
+    /// Receives one frame, and returns its payload.
+    pub(crate) fn receive(&mut self) -> Result<Vec<u8>> {
+        let (mut header, mut payload) = ([0; 4], Vec::new());
+        self.stream.read_exact(&mut header).map_err(|error| {
+            format!("The client was waiting for a response, but {}.", self.describe(&error))
+        })?;
+        let length = u32::from_le_bytes(header) as usize;
+        // An error may quote the whole request.
+        if length > 2 * MAX_PAYLOAD_BYTES {
+            let header = excerpt(&header);
+            return Err(format!("The response began with {header}, which is no length.").into());
+        }
+        payload.resize(length, 0);
+        self.stream.read_exact(&mut payload).map_err(|error| {
+            let seen = self.describe(&error);
+            format!("The client received a part of a response of {length} bytes, and then {seen}.")
+        })?;
+        Ok(payload)
+    }
+
+    /// Receives the response to `request`, which must be `expected`.
+    pub(crate) fn expect_response(&mut self, request: &str, expected: &str) -> Result {
+        let request = excerpt(request.as_bytes());
+        let response = self.receive().map_err(|seen| format!("The request was {request}. {seen}"))?;
+        if response != expected.as_bytes() {
+            let (got, wanted) = (excerpt(&response), excerpt(expected.as_bytes()));
+            return Err(format!("The response to {request} was {got}, and not {wanted}.").into());
         }
         Ok(())
     }
@@ -61,26 +91,46 @@ impl Client {
     /// Sends `request` as a frame, and expects `response` as a frame.
     pub(crate) fn call(&mut self, request: &str, response: &str) -> Result {
         self.send(&frame(request))?;
-        self.expect(&frame(response))
+        self.expect_response(request, response)
     }
 
-    /// Waits until the server closes or resets the connection, without having sent more.
+    /// Waits until the server closes or resets the connection. It may send errors before that.
     pub(crate) fn expect_end(&mut self) -> Result {
-        let mut buffer = [0; 64];
-        let seen = match self.read(&mut buffer) {
-            Ok(count) => format!("it received {}", excerpt(&buffer[..count])),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => describe(&error),
-            Err(_) => return Ok(()),
+        let seen = loop {
+            match self.stream.peek(&mut [0]) {
+                Ok(1..) => match self.receive()? {
+                    response if response.starts_with(b"error") => {}
+                    response => break format!("it received {}", excerpt(&response)),
+                },
+                Err(error) if error.kind() == ErrorKind::Interrupted => {}
+                Err(error) if error.kind() == ErrorKind::WouldBlock => break self.describe(&error),
+                Ok(0) | Err(_) => return Ok(()),
+            }
         };
         Err(format!("The client expected the connection to end, but {seen}.").into())
     }
 
-    /// Returns whether bytes have arrived, without waiting for any.
+    /// Returns whether bytes or the end of the connection have arrived, without waiting.
     pub(crate) fn has_input(&self) -> Result<bool> {
         self.stream.set_nonblocking(true)?;
-        let has_input = self.stream.peek(&mut [0]).is_ok_and(|count| count > 0);
+        let peeked = self.stream.peek(&mut [0]);
         self.stream.set_nonblocking(false)?;
-        Ok(has_input)
+        Ok(!peeked.is_err_and(|error| error.kind() == ErrorKind::WouldBlock))
+    }
+
+    /// Returns a clause that says what `error` means for this client.
+    pub(crate) fn describe(&self, error: &io::Error) -> String {
+        match error.kind() {
+            // A blocking socket reports its timeout in this way.
+            ErrorKind::WouldBlock => {
+                let timeout = self.stream.read_timeout().ok().flatten().unwrap_or_default();
+                format!("nothing happened for {timeout:.0?}")
+            }
+            ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
+                "the server closed the connection".to_owned()
+            }
+            _ => format!("the connection failed ({error})"),
+        }
     }
 
     /// Reads at least one byte.
@@ -93,19 +143,9 @@ impl Client {
     }
 }
 
-/// Returns a clause that says what `error` means for a client.
-pub(crate) fn describe(error: &io::Error) -> String {
-    match error.kind() {
-        // A blocking socket reports its timeout in this way.
-        ErrorKind::WouldBlock => format!("nothing happened for {:?}", settings::check_timeout()),
-        ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe => {
-            "the server closed the connection".to_owned()
-        }
-        _ => format!("the connection failed ({error})"),
-    }
-}
-
-fn excerpt(bytes: &[u8]) -> String {
-    let more = if bytes.len() > 16 { "..." } else { "" };
-    format!("\"{}{more}\"", bytes[..bytes.len().min(16)].escape_ascii())
+/// Returns the beginning of `bytes` in quotes, for a message.
+pub(crate) fn excerpt(bytes: &[u8]) -> String {
+    const SHOWN_BYTES: usize = 24;
+    let more = if bytes.len() > SHOWN_BYTES { "..." } else { "" };
+    format!("\"{}{more}\"", bytes[..bytes.len().min(SHOWN_BYTES)].escape_ascii())
 }

@@ -3,7 +3,7 @@
 use std::hint::black_box;
 use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
-use std::thread;
+use std::{env, thread};
 use std::time::{Duration, Instant};
 
 use mio::unix::SourceFd;
@@ -11,31 +11,45 @@ use mio::{Events, Interest, Poll, Token};
 use rustix::event::{PollFd, PollFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::Result;
 use crate::client::{Client, frame};
 use crate::plot::Plot;
-use crate::process::{Limits, Program, Server};
+use crate::program::Program;
+use crate::server::Server;
 use crate::timers::{Heap, Wheel};
-use crate::{Result, USAGE};
 
-/// Runs the measurement called `name`, prints its table, and saves its plot.
-pub(crate) fn run(name: &str) -> Result {
-    let measure = match name {
-        "threads" => threads,
-        "busy" => busy,
-        "poll" => poll,
-        "timers" => timers,
-        "slow-disk" => slow_disk,
-        "nagle" => nagle,
-        _ => return Err(USAGE.into()),
+pub(crate) struct Measurement {
+    name: String,
+    measure: Box<dyn FnOnce() -> Result<Plot>>,
+}
+
+/// Returns the measurement called `name`. Only `slow-disk` measures the student's `program`.
+pub(crate) fn find(name: &str, program: Option<Program>) -> Option<Measurement> {
+    let measure: Box<dyn FnOnce() -> _> = match (name, program) {
+        ("threads", None) => Box::new(threads),
+        ("busy", None) => Box::new(busy),
+        ("poll", None) => Box::new(poll),
+        ("timers", None) => Box::new(timers),
+        ("slow-disk", Some(program)) => Box::new(move || slow_disk(&program)),
+        ("nagle", None) => Box::new(nagle),
+        _ => return None,
     };
-    if cfg!(debug_assertions) {
-        eprintln!("This build is not optimised. Use `cargo run --release` for meaningful times.");
+    Some(Measurement { name: name.to_owned(), measure })
+}
+
+impl Measurement {
+    /// Prints the table, and saves the plot.
+    pub(crate) fn run(self) -> Result {
+        if cfg!(debug_assertions) {
+            eprintln!("This build is not optimised. Use `cargo install` for meaningful times.");
+        }
+        (self.measure)()?.save(&self.name)
     }
-    measure()?.save(name)
 }
 
 fn solution(step: usize) -> Result<Server> {
-    Server::start(Program { step, is_solution: true }, Limits::WIDE)
+    let command = vec![env::current_exe()?.into(), "serve".into(), step.to_string().into()];
+    Server::start(&Program { command }, step, None)
 }
 
 /// Returns the numbers of sockets to measure with: up to 10,000, if the open-file limit allows it.
@@ -79,7 +93,7 @@ fn threads() -> Result<Plot> {
             let server = solution(index + 1)?;
             let began = Instant::now();
             for open in 0..count {
-                let mut client = Client::connect(&server)?;
+                let mut client = server.connect()?;
                 let served = client.call("hello", "hello");
                 served.map_err(|seen| {
                     format!("The server managed only {open} connections. {seen}")
@@ -105,7 +119,7 @@ fn busy() -> Result<Plot> {
         const ECHOES: usize = 8_000;
         let server = solution(step)?;
         let mut clients =
-            (0..count).map(|_| Client::connect(&server)).collect::<Result<Vec<_>>>()?;
+            (0..count).map(|_| server.connect()).collect::<Result<Vec<_>>>()?;
         let echo = |client: &mut Client| {
             (0..ECHOES / count).all(|_| client.call("hello", "hello").is_ok())
         };
@@ -190,18 +204,15 @@ fn timers() -> Result<Plot> {
     Ok(plot)
 }
 
-fn slow_disk() -> Result<Plot> {
+fn slow_disk(program: &Program) -> Result<Plot> {
     let mut plot = Plot::new(
         "99th percentile of a get's latency, in ms",
         "ms per disk write",
         ["your step 6", "with a worker"],
     );
     for millis in [2, 5, 20, 50] {
-        let p99 = |is_solution| {
-            let server = Server::start(Program { step: 6, is_solution }, Limits::WIDE)?;
-            p99_beside_puts(&server, Duration::from_millis(millis))
-        };
-        plot.add(millis as usize, [p99(false)?, p99(true)?]);
+        let p99 = |server| p99_beside_puts(&server, Duration::from_millis(millis));
+        plot.add(millis as usize, [p99(Server::start(program, 6, None)?)?, p99(solution(6)?)?]);
     }
     Ok(plot)
 }
@@ -209,10 +220,10 @@ fn slow_disk() -> Result<Plot> {
 /// Sends a get each millisecond for two seconds, while another client sends 20 puts that each take
 /// `delay`. Returns the gets' 99th percentile in milliseconds.
 fn p99_beside_puts(server: &Server, delay: Duration) -> Result<f64> {
-    let (mut writer, mut reader) = (Client::connect(server)?, Client::connect(server)?);
+    let (mut writer, mut reader) = (server.connect()?, server.connect()?);
     let mut put = || -> Result {
         thread::sleep(Duration::from_millis(100) - delay);
-        let stall = server.stall_disk()?;
+        let stall = server.log.stall()?;
         writer.send(&frame("put colour blue"))?;
         thread::sleep(delay);
         drop(stall);
@@ -244,7 +255,7 @@ fn nagle() -> Result<Plot> {
     for kib in [1, 2, 4, 8, 16] {
         let time = |step| -> Result<f64> {
             let server = solution(step)?;
-            let mut client = Client::connect(&server)?;
+            let mut client = server.connect()?;
             let seconds = seconds_per_call(5, || {
                 client.send(&request.repeat(kib))?;
                 client.expect(&frame("none").repeat(kib))

@@ -7,11 +7,13 @@ use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
 use socket2::{Domain, Socket, Type};
 
 use crate::Result;
@@ -20,6 +22,34 @@ use crate::Result;
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// How many lines of a process's output are kept for the report of a failure.
 const KEPT_LINES: usize = 20;
+
+/// What a signal to the checker must remove. Ctrl-C does not reach the programs, because each has
+/// a process group of its own.
+static LEFTOVERS: Mutex<Leftovers> =
+    Mutex::new(Leftovers { groups: Vec::new(), directories: Vec::new() });
+
+struct Leftovers {
+    groups: Vec<Pid>,
+    directories: Vec<PathBuf>,
+}
+
+fn leftovers() -> MutexGuard<'static, Leftovers> {
+    LEFTOVERS.lock().expect("no thread panics with this lock")
+}
+
+/// Makes Ctrl-C, SIGTERM and SIGHUP kill the programs and delete their files, and then take effect.
+pub(crate) fn clean_up_on_signals() -> Result {
+    let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP])?;
+    thread::spawn(move || {
+        let Some(signal) = signals.forever().next() else { return };
+        // The lock is held until the exit, so that no further program starts.
+        let leftovers = leftovers();
+        leftovers.groups.iter().for_each(|group| _ = kill_process_group(*group, Signal::KILL));
+        leftovers.directories.iter().for_each(|directory| _ = fs::remove_dir_all(directory));
+        _ = signal_hook::low_level::emulate_default_handler(signal);
+    });
+    Ok(())
+}
 
 /// The command that starts the program under test.
 #[derive(Clone)]
@@ -48,9 +78,11 @@ impl Program {
             command.env_remove(name);
         }
         command.envs(variables.iter().cloned()).process_group(0);
+        let mut leftovers = leftovers();
         let child =
             command.stdin(Stdio::null()).stdout(writer.try_clone()?).stderr(writer).spawn()?;
-        drop(command);
+        leftovers.groups.push(Pid::from_child(&child));
+        drop((command, leftovers));
         let mut process = Process { pid: Pid::from_child(&child), child, output: Arc::default() };
         let (sender, pids) = mpsc::channel();
         let output = Arc::clone(&process.output);
@@ -104,16 +136,26 @@ impl Process {
     pub(crate) fn output(&self) -> String {
         self.output.lock().expect("no thread panics with this lock").join("\n")
     }
+
+    /// Kills the program and its wrapper, and waits until its ports and its files are released.
+    pub(crate) fn kill(&mut self) {
+        let group = Pid::from_child(&self.child);
+        // After the first call, the number may belong to another process.
+        if leftovers().groups.extract_if(.., |it| *it == group).count() == 0 {
+            return;
+        }
+        _ = kill_process_group(group, Signal::KILL);
+        _ = self.child.wait();
+        // Behind a wrapper, the program is no child of this process, and cannot be waited for.
+        // Its main thread can be a zombie while other threads still keep its files open.
+        let has_exited = |status: String| status.contains("(zombie)") && status.contains("Threads:\t1\n");
+        _ = wait_until("the program had not exited", || Ok(self.proc_file("status").map_or(true, has_exited)));
+    }
 }
 
 impl Drop for Process {
-    /// Returns once the program has released its ports and its files.
     fn drop(&mut self) {
-        _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
-        _ = self.child.wait();
-        // Behind a wrapper, the program is no child of this process, and cannot be waited for.
-        let is_running = || self.proc_file("status").is_ok_and(|it| !it.contains("(zombie)"));
-        _ = wait_until("the program had not exited", || Ok(!is_running()));
+        self.kill();
     }
 }
 
@@ -149,6 +191,7 @@ pub(crate) struct LogFile {
 impl LogFile {
     pub(crate) fn create() -> Result<Self> {
         let log = Self { directory: tempfile::TempDir::with_prefix("course-")? };
+        leftovers().directories.push(log.directory.path().to_owned());
         File::create_new(log.path())?;
         Ok(log)
     }
@@ -162,6 +205,12 @@ impl LogFile {
         let file = File::open(self.path())?;
         wait_until("the server still held the lock on its file", || Ok(file.try_lock().is_ok()))?;
         Ok(file)
+    }
+}
+
+impl Drop for LogFile {
+    fn drop(&mut self) {
+        leftovers().directories.retain(|directory| directory != self.directory.path());
     }
 }
 
