@@ -1,16 +1,36 @@
-//! The finished servers. Each differs from its exercise only between the `EXERCISE` marks.
+//! One program at each step of the course. A step's folder has only the files that are new or
+//! changed, and its `main.rs` names the others with `#[path]`.
 
+#![expect(clippy::duplicate_mod, reason = "each step is a whole program")]
+
+#[path = "step0/main.rs"]
+mod step0;
+#[path = "step1/main.rs"]
 mod step1;
+#[path = "step2/main.rs"]
 mod step2;
+#[path = "step3/main.rs"]
 mod step3;
+#[path = "step4/main.rs"]
 mod step4;
+#[path = "step5/main.rs"]
 mod step5;
+#[path = "step6/main.rs"]
 mod step6;
+#[path = "step7/main.rs"]
 mod step7;
+#[path = "step8/main.rs"]
 mod step8;
 
-/// The `main` function of each step.
-pub(crate) const STEPS: [fn() -> std::io::Result<()>; 8] = [
+// `course measure timers` compares these two.
+#[path = "tests/heap.rs"]
+pub(crate) mod heap;
+#[path = "step5/wheel.rs"]
+pub(crate) mod wheel;
+
+/// The `main` function of each step. The index is the step's number.
+pub(crate) const STEPS: &[fn() -> std::io::Result<()>] = &[
+    step0::main,
     step1::main,
     step2::main,
     step3::main,

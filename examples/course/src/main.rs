@@ -2,16 +2,12 @@
 
 mod checks;
 mod client;
-#[path = "../exercises/mod.rs"]
-mod exercises;
-mod log_file;
 mod measure;
 mod plot;
 mod process;
 mod settings;
 #[path = "../solutions/mod.rs"]
 mod solutions;
-mod timers;
 
 use std::env;
 use std::error::Error;
@@ -49,8 +45,8 @@ fn run(mut arguments: Vec<&str>) -> Result {
     let program = |text| step(text).map(|step| Program { step, is_solution });
     match arguments[..] {
         ["serve", number] => {
-            let steps = if is_solution { solutions::STEPS } else { exercises::STEPS };
-            steps[step(number)? - 1]().map_err(|error| format!("the server failed: {error}").into())
+            let main = solutions::STEPS.get(number.parse::<usize>()?).ok_or(USAGE)?;
+            main().map_err(|error| format!("the server failed: {error}").into())
         }
         ["check", number] => checks::run(step(number)?, program(number)?),
         ["check", number, "--server", other] => checks::run(step(number)?, program(other)?),

@@ -14,7 +14,8 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::client::{Client, frame};
 use crate::plot::Plot;
 use crate::process::{Limits, Program, Server};
-use crate::timers::{Heap, Wheel};
+use crate::solutions::heap::Heap;
+use crate::solutions::wheel::Wheel;
 use crate::{Result, USAGE};
 
 /// Runs the measurement called `name`, prints its table, and saves its plot.

@@ -64,7 +64,7 @@ impl Server {
             .env("COURSE_LOG", &log)
             .stdout(Stdio::piped())
             .spawn()?;
-        let mut server = Self { child, log, address: settings::address() };
+        let mut server = Self { child, log, address: ([127, 0, 0, 1], 7878).into() };
         let output = BufReader::new(server.child.stdout.take().expect("it is piped"));
         let mut lines = output.lines().map_while(std::result::Result::ok);
         let address = lines.find_map(|line| line.strip_prefix("listening on ")?.parse().ok());

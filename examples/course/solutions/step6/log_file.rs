@@ -1,4 +1,4 @@
-//! The file in which the servers of steps 6 to 8 keep their puts.
+//! The file in which the server keeps its puts.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -58,22 +58,4 @@ impl LogFile {
 fn field(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk()?;
     rest.split_at_checked(u32::from_le_bytes(*length) as usize)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn put_that_was_cut_short_is_dropped_and_later_puts_survive() {
-        let path = std::env::temp_dir().join(format!("sockets-test-{}", std::process::id()));
-        let (mut log, _) = LogFile::open(&path).unwrap();
-        log.append(b"a", b"1").unwrap();
-        log.append(b"a", b"2").unwrap();
-        log.file.set_len(19).unwrap();
-        LogFile::open(&path).unwrap().0.append(b"b", b"3").unwrap();
-        let (_, values) = LogFile::open(&path).unwrap();
-        std::fs::remove_file(path).unwrap();
-        assert_eq!(values, Values::from([(b"a".into(), b"1".into()), (b"b".into(), b"3".into())]));
-    }
 }

@@ -1,14 +1,24 @@
 //! Step 8: a key-value server that survives running out of descriptors, and stops gracefully.
 //!
-//! docs/learning/course/8-running-out.md explains it.
+//! The course's page 8-running-out.md explains it.
+
+mod connection;
+#[path = "../step6/disk.rs"]
+mod disk;
+#[path = "../step4/frame.rs"]
+mod frame;
+#[path = "../step6/log_file.rs"]
+mod log_file;
+#[path = "../step0/settings.rs"]
+mod settings;
+#[path = "../step5/wheel.rs"]
+mod wheel;
 
 use std::collections::{BTreeSet, HashMap};
-use std::io::{self, ErrorKind, Read, Write};
-use std::mem;
-use std::net::Shutdown;
-use std::sync::mpsc::{self, Receiver, Sender};
-use std::thread;
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use std::{mem, process};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token, Waker};
@@ -17,21 +27,17 @@ use signal_hook_mio::v1_0::Signals;
 use slab::Slab;
 use socket2::{SockRef, TcpKeepalive};
 
-use crate::log_file::LogFile;
-use crate::settings;
-use crate::timers::Wheel as Timers;
+use connection::Connection;
+use disk::Disk;
+use frame::push_frame;
+use log_file::LogFile;
+use wheel::Wheel;
 
 /// The token of a connection is its key in the slab, which never gets this high.
 const LISTENER: Token = Token(usize::MAX);
 const WAKER: Token = Token(usize::MAX - 1);
 const SIGNALS: Token = Token(usize::MAX - 2);
 
-/// The most that one turn reads from one connection, so that no client can keep the thread.
-const READ_BYTES: usize = 4 << 10;
-/// A connection with this much unsent output is paused.
-const MAX_UNSENT_BYTES: usize = 64 << 10;
-/// The longest payload of a request.
-const MAX_PAYLOAD_BYTES: usize = 1 << 20;
 /// The time before and between keep-alive probes. It is this short so that you can watch it work.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait after a failed `accept`.
@@ -46,9 +52,10 @@ pub(crate) fn main() -> io::Result<()> {
     poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
     let mut signals = Signals::new([SIGINT, SIGTERM])?;
     poll.registry().register(&mut signals, SIGNALS, Interest::READABLE)?;
-    let (log, values) = LogFile::open(&settings::log_path())?;
+    let path = settings::variable("COURSE_LOG", PathBuf::from("course.log"));
+    let (log, values) = LogFile::open(&path)?;
     let disk = Disk::start(log, Waker::new(poll.registry(), WAKER)?);
-    println!("listening on {}", listener.local_addr()?);
+    println!("listening, pid {}", process::id());
 
     let mut server = Server {
         poll,
@@ -57,8 +64,8 @@ pub(crate) fn main() -> io::Result<()> {
         ready: BTreeSet::new(),
         values,
         disk,
-        timers: Timers::new(),
-        idle_timeout: settings::idle_timeout(),
+        timers: Wheel::new(),
+        idle_timeout: Duration::from_millis(settings::variable("COURSE_IDLE_MS", 60_000)),
         signals,
         accept_at: None,
         stop_at: None,
@@ -81,7 +88,7 @@ struct Server {
     values: HashMap<Vec<u8>, Vec<u8>>,
     disk: Disk,
     /// The time at which each connection counts as idle.
-    timers: Timers,
+    timers: Wheel,
     idle_timeout: Duration,
     signals: Signals,
     /// When to call `accept` again after a failure.
@@ -140,11 +147,11 @@ impl Server {
                 // If this fails, the stream is dropped, which closes only that connection.
                 Ok((stream, _)) => _ = self.add(stream),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-                // EXERCISE: Survive the error, and try again later.
-                Err(error) => {
-                    eprintln!("accept failed: {error}");
-                    std::process::exit(1);
-                } // END OF EXERCISE
+                // Connections may still be waiting, and no new event will report them.
+                Err(_) => {
+                    self.accept_at = Some(now + ACCEPT_RETRY);
+                    return;
+                }
             }
         }
     }
@@ -234,189 +241,13 @@ impl Server {
     /// Begins to stop at the first signal, and ends the grace period at the second.
     fn on_signals(&mut self, now: Instant) {
         for _ in self.signals.pending() {
-            // EXERCISE: Close the listener, set `stop_at`, and make all connections ready.
-            self.stop_at = Some(now);
-            // END OF EXERCISE
+            self.listener = None;
+            self.stop_at = Some(if self.stop_at.is_none() { now + GRACE_PERIOD } else { now });
+            self.ready.extend(self.connections.iter().map(|(key, _)| key));
         }
     }
 
     fn has_stopped(&self) -> bool {
         self.stop_at.is_some_and(|at| self.connections.is_empty() || at <= Instant::now())
-    }
-}
-
-/// A connection stays in the slab while it `is_waiting`, even if it has failed. Otherwise a new
-/// connection could get its key, and with it the response to its put.
-struct Connection {
-    stream: TcpStream,
-    /// The bytes that have been read but not handled.
-    input: Vec<u8>,
-    /// The bytes that the kernel has not accepted yet.
-    output: Vec<u8>,
-    /// An event sets this, and only a `read` that finds nothing more clears it.
-    is_readable: bool,
-    /// Whether a pause has left input unhandled.
-    has_backlog: bool,
-    /// Whether a put of this connection is on its way to the disk.
-    is_waiting: bool,
-    /// Whether the client has said that it will send nothing more.
-    input_ended: bool,
-    /// Whether the server has said that it will send nothing more.
-    output_ended: bool,
-    must_close: bool,
-}
-
-impl Connection {
-    fn new(stream: TcpStream) -> Self {
-        Self {
-            stream,
-            input: Vec::new(),
-            output: Vec::new(),
-            is_readable: false,
-            has_backlog: false,
-            is_waiting: false,
-            input_ended: false,
-            output_ended: false,
-            must_close: false,
-        }
-    }
-
-    fn wants_to_read(&self) -> bool {
-        self.is_readable && !self.has_backlog && !self.input_ended
-    }
-
-    /// Returns whether the next turn can make progress without a new event.
-    fn has_work(&self) -> bool {
-        !self.must_close && (self.wants_to_read() || (self.has_backlog && !self.is_paused()))
-    }
-
-    /// Returns whether the client's further input must wait.
-    fn is_paused(&self) -> bool {
-        self.is_waiting || self.output.len() >= MAX_UNSENT_BYTES
-    }
-
-    /// Returns whether the connection can be closed now.
-    fn is_done(&self) -> bool {
-        let is_served = self.input_ended && !self.has_backlog && self.output.is_empty();
-        (self.must_close || is_served) && !self.is_waiting
-    }
-
-    /// Reads at most `READ_BYTES` into `input`. An error means that the connection must close.
-    fn read(&mut self) -> io::Result<()> {
-        let mut buffer = [0; READ_BYTES];
-        match self.stream.read(&mut buffer) {
-            Ok(0) => self.input_ended = true,
-            Ok(count) => self.input.extend_from_slice(&buffer[..count]),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => self.is_readable = false,
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-        Ok(())
-    }
-
-    /// Handles the complete requests in `input`, until the connection is paused.
-    fn handle(
-        &mut self,
-        connection: usize,
-        values: &HashMap<Vec<u8>, Vec<u8>>,
-        disk: &mut Disk,
-    ) -> io::Result<()> {
-        while !self.is_paused()
-            && let Some(request) = cut_frame(&mut self.input)?
-        {
-            let words: Vec<&[u8]> = request.splitn(3, |byte| *byte == b' ').collect();
-            match words[..] {
-                [b"get", key] => match values.get(key) {
-                    Some(value) => push_frame(&mut self.output, &[b"value ", &value[..]].concat()),
-                    None => push_frame(&mut self.output, b"none"),
-                },
-                [b"put", key, value] => {
-                    disk.submit(Put { connection, key: key.to_vec(), value: value.to_vec() });
-                    self.is_waiting = true;
-                }
-                _ => push_frame(&mut self.output, b"error: send `get KEY` or `put KEY VALUE`"),
-            }
-        }
-        self.has_backlog = self.is_paused() && !self.input.is_empty();
-        Ok(())
-    }
-
-    /// Writes as much of `output` as the kernel accepts, and keeps the rest.
-    fn flush(&mut self) -> io::Result<()> {
-        while !self.output.is_empty() {
-            match self.stream.write(&self.output) {
-                Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(count) => _ = self.output.drain(..count),
-                // A writable event makes the connection ready again.
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
-    }
-
-    /// Ends the connection of a stopping server without losing a response.
-    fn wind_down(&mut self) -> io::Result<()> {
-        // EXERCISE: Discard the input. After the last response, shut down the sending direction.
-        // END OF EXERCISE
-        Ok(())
-    }
-}
-
-/// Removes the first frame from `input` and returns its payload, or `None` if it is incomplete.
-fn cut_frame(input: &mut Vec<u8>) -> io::Result<Option<Vec<u8>>> {
-    let Some((header, rest)) = input.split_first_chunk() else { return Ok(None) };
-    let length = u32::from_le_bytes(*header) as usize;
-    if length > MAX_PAYLOAD_BYTES {
-        return Err(io::Error::new(ErrorKind::InvalidData, "the frame is too long"));
-    }
-    let Some(payload) = rest.get(..length).map(<[u8]>::to_vec) else { return Ok(None) };
-    input.drain(..4 + length);
-    Ok(Some(payload))
-}
-
-/// Appends a frame to `output`: the length of `payload` in four bytes, and then `payload`.
-fn push_frame(output: &mut Vec<u8>, payload: &[u8]) {
-    output.extend_from_slice(&(payload.len() as u32).to_le_bytes());
-    output.extend_from_slice(payload);
-}
-
-struct Put {
-    /// The slab key of the connection that waits for this put.
-    connection: usize,
-    key: Vec<u8>,
-    value: Vec<u8>,
-}
-
-/// The loop's side of the worker thread. The channels need no limit, because each connection has at
-/// most one put in them.
-struct Disk {
-    puts: Sender<Put>,
-    done: Receiver<io::Result<Put>>,
-}
-
-impl Disk {
-    fn start(mut log: LogFile, waker: Waker) -> Self {
-        let (puts, waiting) = mpsc::channel::<Put>();
-        let (results, done) = mpsc::channel();
-        thread::spawn(move || {
-            for put in waiting {
-                // Send first, or the loop could wake up, find nothing, and sleep again.
-                _ = results.send(log.append(&put.key, &put.value).map(|()| put));
-                waker.wake().expect("the poll can be woken");
-            }
-        });
-        Self { puts, done }
-    }
-
-    /// Starts to write `put`. The waker reports when it is on disk.
-    fn submit(&mut self, put: Put) {
-        self.puts.send(put).expect("the worker thread is running");
-    }
-
-    /// Returns the oldest finished put, without waiting.
-    fn next_done(&mut self) -> Option<io::Result<Put>> {
-        self.done.try_recv().ok()
     }
 }

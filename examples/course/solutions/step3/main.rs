@@ -1,32 +1,31 @@
 //! Step 3: an echo server that copes with a client that reads slowly.
 //!
-//! docs/learning/course/3-partial-writes.md explains it.
+//! The course's page 3-partial-writes.md explains it.
+
+mod connection;
+#[path = "../step0/settings.rs"]
+mod settings;
 
 use std::collections::BTreeSet;
-use std::io::{self, ErrorKind, Read, Write};
-use std::mem;
+use std::io::{self, ErrorKind};
 use std::time::Duration;
+use std::{mem, process};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 
-use crate::settings;
+use connection::Connection;
 
 /// The token of a connection is its key in the slab, which never gets this high.
 const LISTENER: Token = Token(usize::MAX);
-
-/// The most that one turn reads from one connection, so that no client can keep the thread.
-const READ_BYTES: usize = 4 << 10;
-/// A connection with this much unsent output is paused.
-const MAX_UNSENT_BYTES: usize = 64 << 10;
 
 /// Serves clients until an error occurs that is not the fault of one connection.
 pub(crate) fn main() -> io::Result<()> {
     let poll = Poll::new()?;
     let mut listener = TcpListener::bind(settings::address())?;
     poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
-    println!("listening on {}", listener.local_addr()?);
+    println!("listening, pid {}", process::id());
 
     let mut server = Server { poll, listener, connections: Slab::new(), ready: BTreeSet::new() };
     let mut events = Events::with_capacity(1024);
@@ -120,74 +119,5 @@ impl Server {
                 self.ready.insert(key);
             }
         }
-    }
-}
-
-struct Connection {
-    stream: TcpStream,
-    /// The bytes that have been read but not handled.
-    input: Vec<u8>,
-    /// The bytes that the kernel has not accepted yet.
-    output: Vec<u8>,
-    /// An event sets this, and only a `read` that finds nothing more clears it.
-    is_readable: bool,
-    must_close: bool,
-}
-
-impl Connection {
-    fn new(stream: TcpStream) -> Self {
-        Self {
-            stream,
-            input: Vec::new(),
-            output: Vec::new(),
-            is_readable: false,
-            must_close: false,
-        }
-    }
-
-    fn wants_to_read(&self) -> bool {
-        self.is_readable && !self.is_paused()
-    }
-
-    /// Returns whether the next turn can make progress without a new event.
-    fn has_work(&self) -> bool {
-        self.wants_to_read()
-    }
-
-    /// Returns whether the client's further input must wait.
-    fn is_paused(&self) -> bool {
-        // EXERCISE: Pause a connection that has too much unsent output.
-        self.output.len() >= MAX_UNSENT_BYTES
-        // END OF EXERCISE
-    }
-
-    /// Reads at most `READ_BYTES` into `input`. An error means that the connection must close.
-    fn read(&mut self) -> io::Result<()> {
-        let mut buffer = [0; READ_BYTES];
-        match self.stream.read(&mut buffer) {
-            Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
-            Ok(count) => self.input.extend_from_slice(&buffer[..count]),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => self.is_readable = false,
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-        Ok(())
-    }
-
-    /// Writes as much of `output` as the kernel accepts, and keeps the rest.
-    fn flush(&mut self) -> io::Result<()> {
-        // EXERCISE: Write until `output` is empty or the socket would block.
-        while !self.output.is_empty() {
-            match self.stream.write(&self.output) {
-                Ok(0) => return Err(ErrorKind::WriteZero.into()),
-                Ok(count) => _ = self.output.drain(..count),
-                // A writable event makes the connection ready again.
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
-        // END OF EXERCISE
     }
 }

@@ -1,30 +1,31 @@
 //! Step 2: an echo server that serves all connections on one thread.
 //!
-//! docs/learning/course/2-poll.md explains it.
+//! The course's page 2-poll.md explains it.
+
+mod connection;
+#[path = "../step0/settings.rs"]
+mod settings;
 
 use std::collections::BTreeSet;
-use std::io::{self, ErrorKind, Read, Write};
-use std::mem;
+use std::io::{self, ErrorKind};
 use std::time::Duration;
+use std::{mem, process};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 
-use crate::settings;
+use connection::Connection;
 
 /// The token of a connection is its key in the slab, which never gets this high.
 const LISTENER: Token = Token(usize::MAX);
-
-/// The most that one turn reads from one connection, so that no client can keep the thread.
-const READ_BYTES: usize = 4 << 10;
 
 /// Serves clients until an error occurs that is not the fault of one connection.
 pub(crate) fn main() -> io::Result<()> {
     let poll = Poll::new()?;
     let mut listener = TcpListener::bind(settings::address())?;
     poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
-    println!("listening on {}", listener.local_addr()?);
+    println!("listening, pid {}", process::id());
 
     let mut server = Server { poll, listener, connections: Slab::new(), ready: BTreeSet::new() };
     let mut events = Events::with_capacity(1024);
@@ -69,9 +70,8 @@ impl Server {
 
     /// Returns how long `poll` may sleep. `None` means until the next event.
     fn timeout(&self) -> Option<Duration> {
-        // EXERCISE: Do not sleep while a connection has work left over.
-        None
-        // END OF EXERCISE
+        // The kernel does not report the same input twice, so sleeping now could be for ever.
+        if self.ready.is_empty() { None } else { Some(Duration::ZERO) }
     }
 
     /// Accepts all waiting connections, because one event can stand for many of them.
@@ -118,42 +118,5 @@ impl Server {
                 self.ready.insert(key);
             }
         }
-    }
-}
-
-struct Connection {
-    stream: TcpStream,
-    /// The bytes that have been read but not handled.
-    input: Vec<u8>,
-    /// An event sets this, and only a `read` that finds nothing more clears it.
-    is_readable: bool,
-    must_close: bool,
-}
-
-impl Connection {
-    fn new(stream: TcpStream) -> Self {
-        Self { stream, input: Vec::new(), is_readable: false, must_close: false }
-    }
-
-    fn wants_to_read(&self) -> bool {
-        self.is_readable
-    }
-
-    /// Returns whether the next turn can make progress without a new event.
-    fn has_work(&self) -> bool {
-        self.wants_to_read()
-    }
-
-    /// Reads at most `READ_BYTES` into `input`. An error means that the connection must close.
-    fn read(&mut self) -> io::Result<()> {
-        // EXERCISE: Call `read` once, and handle each of its results.
-        self.is_readable = false;
-        // END OF EXERCISE
-        Ok(())
-    }
-
-    /// Sends the input back. This fails if the kernel's send buffer is full, which step 3 repairs.
-    fn echo(&mut self) -> io::Result<()> {
-        self.stream.write_all(&mem::take(&mut self.input))
     }
 }

@@ -1,11 +1,11 @@
-//! Timers in a wheel with one level.
+//! Timers in a wheel with one level. A timer is named by a small number, such as a slab key.
 
 use std::time::{Duration, Instant};
 
 /// The time that one slot spans. A timer fires up to this much late.
-pub(super) const TICK: Duration = Duration::from_millis(100);
-/// One revolution takes 102.4 s. A later timer shares its slot with those of earlier revolutions.
-const SLOTS: usize = 1024;
+pub(crate) const TICK: Duration = Duration::from_millis(10);
+/// One revolution takes 82 s. A later timer shares its slot with those of earlier revolutions.
+const SLOTS: usize = 8192;
 
 /// A timer that is due at a tick is in the slot `tick % SLOTS`. No timer is due before `cursor`.
 pub(crate) struct Wheel {

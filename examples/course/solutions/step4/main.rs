@@ -1,32 +1,40 @@
-//! Step 2: an echo server that serves all connections on one thread.
+//! Step 4: a key-value server whose requests and responses are frames.
 //!
-//! docs/learning/course/2-poll.md explains it.
+//! The course's page 4-frames.md explains it.
 
-use std::collections::BTreeSet;
-use std::io::{self, ErrorKind, Read, Write};
-use std::mem;
+mod connection;
+mod frame;
+#[path = "../step0/settings.rs"]
+mod settings;
+
+use std::collections::{BTreeSet, HashMap};
+use std::io::{self, ErrorKind};
 use std::time::Duration;
+use std::{mem, process};
 
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
 use slab::Slab;
 
-use crate::settings;
+use connection::Connection;
 
 /// The token of a connection is its key in the slab, which never gets this high.
 const LISTENER: Token = Token(usize::MAX);
-
-/// The most that one turn reads from one connection, so that no client can keep the thread.
-const READ_BYTES: usize = 4 << 10;
 
 /// Serves clients until an error occurs that is not the fault of one connection.
 pub(crate) fn main() -> io::Result<()> {
     let poll = Poll::new()?;
     let mut listener = TcpListener::bind(settings::address())?;
     poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
-    println!("listening on {}", listener.local_addr()?);
+    println!("listening, pid {}", process::id());
 
-    let mut server = Server { poll, listener, connections: Slab::new(), ready: BTreeSet::new() };
+    let mut server = Server {
+        poll,
+        listener,
+        connections: Slab::new(),
+        ready: BTreeSet::new(),
+        values: HashMap::new(),
+    };
     let mut events = Events::with_capacity(1024);
     loop {
         server.turn(&mut events)?;
@@ -40,10 +48,10 @@ struct Server {
     connections: Slab<Connection>,
     /// The connections that a turn visits: those with an event, and those with work left over.
     ready: BTreeSet<usize>,
+    values: HashMap<Vec<u8>, Vec<u8>>,
 }
 
 impl Server {
-    // ANCHOR: turn
     /// Runs one iteration of the event loop.
     fn turn(&mut self, events: &mut Events) -> io::Result<()> {
         match self.poll.poll(events, self.timeout()) {
@@ -62,17 +70,14 @@ impl Server {
             }
         }
         self.read_and_handle();
-        self.close_or_keep();
+        self.flush_and_close();
         Ok(())
     }
-    // ANCHOR_END: turn
 
     /// Returns how long `poll` may sleep. `None` means until the next event.
     fn timeout(&self) -> Option<Duration> {
-        // EXERCISE: Do not sleep while a connection has work left over.
         // The kernel does not report the same input twice, so sleeping now could be for ever.
         if self.ready.is_empty() { None } else { Some(Duration::ZERO) }
-        // END OF EXERCISE
     }
 
     /// Accepts all waiting connections, because one event can stand for many of them.
@@ -90,7 +95,7 @@ impl Server {
     /// Registers a new connection with the poll.
     fn add(&mut self, mut stream: TcpStream) -> io::Result<()> {
         let entry = self.connections.vacant_entry();
-        let interest = Interest::READABLE;
+        let interest = Interest::READABLE | Interest::WRITABLE;
         self.poll.registry().register(&mut stream, Token(entry.key()), interest)?;
         self.ready.insert(entry.key());
         entry.insert(Connection::new(stream));
@@ -104,14 +109,17 @@ impl Server {
             if connection.wants_to_read() {
                 connection.must_close |= connection.read().is_err();
             }
-            connection.must_close |= connection.echo().is_err();
+            connection.must_close |= connection.handle(&mut self.values).is_err();
         }
     }
 
-    /// Closes the connections that are done. Those with work left over stay ready.
-    fn close_or_keep(&mut self) {
+    /// Writes the output, and closes finished connections. Those with work left stay ready.
+    fn flush_and_close(&mut self) {
         for key in mem::take(&mut self.ready) {
-            let connection = &self.connections[key];
+            let connection = &mut self.connections[key];
+            if !connection.must_close {
+                connection.must_close = connection.flush().is_err();
+            }
             if connection.must_close {
                 // Dropping the stream closes the socket, which also removes it from the poll.
                 self.connections.remove(key);
@@ -119,49 +127,5 @@ impl Server {
                 self.ready.insert(key);
             }
         }
-    }
-}
-
-struct Connection {
-    stream: TcpStream,
-    /// The bytes that have been read but not handled.
-    input: Vec<u8>,
-    /// An event sets this, and only a `read` that finds nothing more clears it.
-    is_readable: bool,
-    must_close: bool,
-}
-
-impl Connection {
-    fn new(stream: TcpStream) -> Self {
-        Self { stream, input: Vec::new(), is_readable: false, must_close: false }
-    }
-
-    fn wants_to_read(&self) -> bool {
-        self.is_readable
-    }
-
-    /// Returns whether the next turn can make progress without a new event.
-    fn has_work(&self) -> bool {
-        self.wants_to_read()
-    }
-
-    /// Reads at most `READ_BYTES` into `input`. An error means that the connection must close.
-    fn read(&mut self) -> io::Result<()> {
-        // EXERCISE: Call `read` once, and handle each of its results.
-        let mut buffer = [0; READ_BYTES];
-        match self.stream.read(&mut buffer) {
-            Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
-            Ok(count) => self.input.extend_from_slice(&buffer[..count]),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => self.is_readable = false,
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-        // END OF EXERCISE
-        Ok(())
-    }
-
-    /// Sends the input back. This fails if the kernel's send buffer is full, which step 3 repairs.
-    fn echo(&mut self) -> io::Result<()> {
-        self.stream.write_all(&mem::take(&mut self.input))
     }
 }

@@ -1,29 +1,22 @@
-//! Step 1: an echo server with a thread for each connection.
-//!
-//! docs/learning/course/1-threads.md explains it.
+//! The server to start from. It echoes, and serves one client at a time.
+
+mod settings;
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::thread;
-
-use crate::settings;
+use std::process;
 
 /// Serves clients until an error of the listener occurs.
 pub(crate) fn main() -> io::Result<()> {
     let listener = TcpListener::bind(settings::address())?;
-    println!("listening on {}", listener.local_addr()?);
+    println!("listening, pid {}", process::id());
     loop {
         let (stream, _) = listener.accept()?;
-        // EXERCISE: Serve the connection on a new thread.
         // An error of one connection ends only that connection.
-        if let Err(error) = thread::Builder::new().spawn(move || echo(stream)) {
-            eprintln!("cannot start a thread, so the connection is closed: {error}");
-        }
-        // END OF EXERCISE
+        _ = echo(stream);
     }
 }
 
-// ANCHOR: echo
 /// Sends back all that the client sends, until it closes the connection.
 fn echo(mut stream: TcpStream) -> io::Result<()> {
     let mut buffer = [0; 4096];
@@ -34,4 +27,3 @@ fn echo(mut stream: TcpStream) -> io::Result<()> {
         }
     }
 }
-// ANCHOR_END: echo

@@ -1,34 +1,57 @@
-//! Step 3: an echo server that copes with a client that reads slowly.
+//! Step 6: a key-value server that writes to disk without stopping its loop.
 //!
-//! docs/learning/course/3-partial-writes.md explains it.
+//! The course's page 6-fairness.md explains it.
 
-use std::collections::BTreeSet;
-use std::io::{self, ErrorKind, Read, Write};
-use std::mem;
-use std::time::Duration;
+mod connection;
+mod disk;
+#[path = "../step4/frame.rs"]
+mod frame;
+mod log_file;
+#[path = "../step0/settings.rs"]
+mod settings;
+#[path = "../step5/wheel.rs"]
+mod wheel;
+
+use std::collections::{BTreeSet, HashMap};
+use std::io::{self, ErrorKind};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+use std::{mem, process};
 
 use mio::net::{TcpListener, TcpStream};
-use mio::{Events, Interest, Poll, Token};
+use mio::{Events, Interest, Poll, Token, Waker};
 use slab::Slab;
 
-use crate::settings;
+use connection::Connection;
+use disk::Disk;
+use frame::push_frame;
+use log_file::LogFile;
+use wheel::Wheel;
 
 /// The token of a connection is its key in the slab, which never gets this high.
 const LISTENER: Token = Token(usize::MAX);
-
-/// The most that one turn reads from one connection, so that no client can keep the thread.
-const READ_BYTES: usize = 4 << 10;
-/// A connection with this much unsent output is paused.
-const MAX_UNSENT_BYTES: usize = 64 << 10;
+const WAKER: Token = Token(usize::MAX - 1);
 
 /// Serves clients until an error occurs that is not the fault of one connection.
 pub(crate) fn main() -> io::Result<()> {
     let poll = Poll::new()?;
     let mut listener = TcpListener::bind(settings::address())?;
     poll.registry().register(&mut listener, LISTENER, Interest::READABLE)?;
-    println!("listening on {}", listener.local_addr()?);
+    let path = settings::variable("COURSE_LOG", PathBuf::from("course.log"));
+    let (log, values) = LogFile::open(&path)?;
+    let disk = Disk::start(log, Waker::new(poll.registry(), WAKER)?);
+    println!("listening, pid {}", process::id());
 
-    let mut server = Server { poll, listener, connections: Slab::new(), ready: BTreeSet::new() };
+    let mut server = Server {
+        poll,
+        listener,
+        connections: Slab::new(),
+        ready: BTreeSet::new(),
+        values,
+        disk,
+        timers: Wheel::new(),
+        idle_timeout: Duration::from_millis(settings::variable("COURSE_IDLE_MS", 60_000)),
+    };
     let mut events = Events::with_capacity(1024);
     loop {
         server.turn(&mut events)?;
@@ -42,6 +65,11 @@ struct Server {
     connections: Slab<Connection>,
     /// The connections that a turn visits: those with an event, and those with work left over.
     ready: BTreeSet<usize>,
+    values: HashMap<Vec<u8>, Vec<u8>>,
+    disk: Disk,
+    /// The time at which each connection counts as idle.
+    timers: Wheel,
+    idle_timeout: Duration,
 }
 
 impl Server {
@@ -51,9 +79,11 @@ impl Server {
             Err(error) if error.kind() == ErrorKind::Interrupted => return Ok(()),
             result => result?,
         }
+        let now = Instant::now();
         for event in events.iter() {
             match event.token() {
                 LISTENER => self.accept()?,
+                WAKER => self.finish_puts()?,
                 Token(key) => {
                     // The next `read` reports the end of the input or an error, too.
                     self.connections[key].is_readable |=
@@ -63,6 +93,7 @@ impl Server {
             }
         }
         self.read_and_handle();
+        self.run_timers(now);
         self.flush_and_close();
         Ok(())
     }
@@ -70,7 +101,11 @@ impl Server {
     /// Returns how long `poll` may sleep. `None` means until the next event.
     fn timeout(&self) -> Option<Duration> {
         // The kernel does not report the same input twice, so sleeping now could be for ever.
-        if self.ready.is_empty() { None } else { Some(Duration::ZERO) }
+        if !self.ready.is_empty() {
+            return Some(Duration::ZERO);
+        }
+        let wake = self.timers.next_wake()?;
+        Some(wake.saturating_duration_since(Instant::now()))
     }
 
     /// Accepts all waiting connections, because one event can stand for many of them.
@@ -102,7 +137,35 @@ impl Server {
             if connection.wants_to_read() {
                 connection.must_close |= connection.read().is_err();
             }
-            connection.output.append(&mut connection.input);
+            connection.must_close |= connection.handle(key, &self.values, &mut self.disk).is_err();
+        }
+    }
+
+    /// Applies the puts that have reached the disk, and responds to them.
+    fn finish_puts(&mut self) -> io::Result<()> {
+        while let Some(result) = self.disk.next_done() {
+            // After a failed write or sync, the file's content is unknown, so the server exits.
+            let put = result?;
+            self.values.insert(put.key, put.value);
+            let connection = &mut self.connections[put.connection];
+            connection.is_waiting = false;
+            push_frame(&mut connection.output, b"ok");
+            self.ready.insert(put.connection);
+        }
+        Ok(())
+    }
+
+    /// Restarts the timers of active connections, and marks idle connections for closing.
+    fn run_timers(&mut self, now: Instant) {
+        // This comes first, so that a client whose request has just arrived does not count as idle.
+        for &key in &self.ready {
+            self.timers.set(key, now + self.idle_timeout);
+        }
+        while let Some(key) = self.timers.pop_due(now) {
+            // A client that waits for the disk is not idle.
+            let connection = &mut self.connections[key];
+            connection.must_close |= !connection.is_waiting;
+            self.ready.insert(key);
         }
     }
 
@@ -113,71 +176,13 @@ impl Server {
             if !connection.must_close {
                 connection.must_close = connection.flush().is_err();
             }
-            if connection.must_close {
+            if connection.is_done() {
                 // Dropping the stream closes the socket, which also removes it from the poll.
                 self.connections.remove(key);
+                self.timers.cancel(key);
             } else if connection.has_work() {
                 self.ready.insert(key);
             }
         }
-    }
-}
-
-struct Connection {
-    stream: TcpStream,
-    /// The bytes that have been read but not handled.
-    input: Vec<u8>,
-    /// The bytes that the kernel has not accepted yet.
-    output: Vec<u8>,
-    /// An event sets this, and only a `read` that finds nothing more clears it.
-    is_readable: bool,
-    must_close: bool,
-}
-
-impl Connection {
-    fn new(stream: TcpStream) -> Self {
-        Self {
-            stream,
-            input: Vec::new(),
-            output: Vec::new(),
-            is_readable: false,
-            must_close: false,
-        }
-    }
-
-    fn wants_to_read(&self) -> bool {
-        self.is_readable && !self.is_paused()
-    }
-
-    /// Returns whether the next turn can make progress without a new event.
-    fn has_work(&self) -> bool {
-        self.wants_to_read()
-    }
-
-    /// Returns whether the client's further input must wait.
-    fn is_paused(&self) -> bool {
-        // EXERCISE: Pause a connection that has too much unsent output.
-        false
-        // END OF EXERCISE
-    }
-
-    /// Reads at most `READ_BYTES` into `input`. An error means that the connection must close.
-    fn read(&mut self) -> io::Result<()> {
-        let mut buffer = [0; READ_BYTES];
-        match self.stream.read(&mut buffer) {
-            Ok(0) => return Err(ErrorKind::UnexpectedEof.into()),
-            Ok(count) => self.input.extend_from_slice(&buffer[..count]),
-            Err(error) if error.kind() == ErrorKind::WouldBlock => self.is_readable = false,
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => return Err(error),
-        }
-        Ok(())
-    }
-
-    /// Writes as much of `output` as the kernel accepts, and keeps the rest.
-    fn flush(&mut self) -> io::Result<()> {
-        // EXERCISE: Write until `output` is empty or the socket would block.
-        self.stream.write_all(&mem::take(&mut self.output))
-        // END OF EXERCISE
     }
 }

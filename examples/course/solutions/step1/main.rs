@@ -1,22 +1,24 @@
 //! Step 1: an echo server with a thread for each connection.
 //!
-//! docs/learning/course/1-threads.md explains it.
+//! The course's page 1-threads.md explains it.
+
+#[path = "../step0/settings.rs"]
+mod settings;
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::thread;
-
-use crate::settings;
+use std::{process, thread};
 
 /// Serves clients until an error of the listener occurs.
 pub(crate) fn main() -> io::Result<()> {
     let listener = TcpListener::bind(settings::address())?;
-    println!("listening on {}", listener.local_addr()?);
+    println!("listening, pid {}", process::id());
     loop {
         let (stream, _) = listener.accept()?;
-        // EXERCISE: Serve the connection on a new thread.
-        _ = echo(stream);
-        // END OF EXERCISE
+        // An error of one connection ends only that connection.
+        if let Err(error) = thread::Builder::new().spawn(move || echo(stream)) {
+            eprintln!("cannot start a thread, so the connection is closed: {error}");
+        }
     }
 }
 
