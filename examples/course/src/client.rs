@@ -31,7 +31,8 @@ impl Client {
 
     pub(crate) fn send(&mut self, bytes: &[u8]) -> Result {
         let sent = self.stream.write_all(bytes);
-        Ok(sent.map_err(|error| format!("The client was sending when {}.", self.describe(&error)))?)
+        Ok(sent
+            .map_err(|error| format!("The client was sending when {}.", self.describe(&error)))?)
     }
 
     /// Receives exactly the bytes in `expected`.
@@ -49,7 +50,8 @@ impl Client {
                 let same = buffer.iter().zip(rest).take_while(|(a, b)| a == b).count();
                 let (wanted, got) = (excerpt(&rest[same..]), excerpt(&buffer[same..count]));
                 let at = received + same;
-                let seen = format!("At byte {at}, the client expected {wanted} but received {got}.");
+                let seen =
+                    format!("At byte {at}, the client expected {wanted} but received {got}.");
                 return Err(seen.into());
             }
             rest = &rest[count..];
@@ -80,7 +82,8 @@ impl Client {
     /// Receives the response to `request`, which must be `expected`.
     pub(crate) fn expect_response(&mut self, request: &str, expected: &str) -> Result {
         let request = excerpt(request.as_bytes());
-        let response = self.receive().map_err(|seen| format!("The request was {request}. {seen}"))?;
+        let response =
+            self.receive().map_err(|seen| format!("The request was {request}. {seen}"))?;
         if response != expected.as_bytes() {
             let (got, wanted) = (excerpt(&response), excerpt(expected.as_bytes()));
             return Err(format!("The response to {request} was {got}, and not {wanted}.").into());

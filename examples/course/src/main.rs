@@ -4,16 +4,13 @@ mod check;
 mod checks;
 mod client;
 mod console;
-mod log_file;
 mod measure;
 mod plot;
 mod program;
 mod report;
 mod server;
-mod settings;
 #[path = "../solutions/mod.rs"]
 mod solutions;
-mod timers;
 
 use std::env;
 use std::error::Error;
@@ -146,7 +143,8 @@ fn run(action: Action) -> Result<ExitCode> {
             return report::run(&context, &checks, format);
         }
         Action::Serve { step } => {
-            solutions::STEPS[step - 1]().map_err(|error| format!("The server failed: {error}"))?;
+            let main = solutions::STEPS.get(step).ok_or("That step has no solution.")?;
+            main().map_err(|error| format!("The server failed: {error}"))?;
         }
         Action::Client { ports, request } => console::run(&ports, request)?,
         Action::Measure(measurement) => {

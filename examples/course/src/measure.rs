@@ -3,8 +3,8 @@
 use std::hint::black_box;
 use std::net::UdpSocket;
 use std::os::fd::AsRawFd;
-use std::{env, thread};
 use std::time::{Duration, Instant};
+use std::{env, thread};
 
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
@@ -16,7 +16,8 @@ use crate::client::{Client, frame};
 use crate::plot::Plot;
 use crate::program::Program;
 use crate::server::Server;
-use crate::timers::{Heap, Wheel};
+use crate::solutions::heap::Heap;
+use crate::solutions::wheel::Wheel;
 
 pub(crate) struct Measurement {
     name: String,
@@ -118,8 +119,7 @@ fn busy() -> Result<Plot> {
     let rate = |step, count| -> Result<f64> {
         const ECHOES: usize = 8_000;
         let server = solution(step)?;
-        let mut clients =
-            (0..count).map(|_| server.connect()).collect::<Result<Vec<_>>>()?;
+        let mut clients = (0..count).map(|_| server.connect()).collect::<Result<Vec<_>>>()?;
         let echo = |client: &mut Client| {
             (0..ECHOES / count).all(|_| client.call("hello", "hello").is_ok())
         };

@@ -148,8 +148,11 @@ impl Process {
         _ = self.child.wait();
         // Behind a wrapper, the program is no child of this process, and cannot be waited for.
         // Its main thread can be a zombie while other threads still keep its files open.
-        let has_exited = |status: String| status.contains("(zombie)") && status.contains("Threads:\t1\n");
-        _ = wait_until("the program had not exited", || Ok(self.proc_file("status").map_or(true, has_exited)));
+        let has_exited =
+            |status: String| status.contains("(zombie)") && status.contains("Threads:\t1\n");
+        _ = wait_until("the program had not exited", || {
+            Ok(self.proc_file("status").map_or(true, has_exited))
+        });
     }
 }
 
