@@ -7,6 +7,12 @@
 mod step0;
 #[path = "step1/main.rs"]
 mod step1;
+#[path = "step10/main.rs"]
+mod step10;
+#[path = "step11/main.rs"]
+mod step11;
+#[path = "step12/main.rs"]
+mod step12;
 #[path = "step2/main.rs"]
 mod step2;
 #[path = "step3/main.rs"]
@@ -21,6 +27,8 @@ mod step6;
 mod step7;
 #[path = "step8/main.rs"]
 mod step8;
+#[path = "step9/main.rs"]
+mod step9;
 
 // `course measure timers` compares these two.
 #[path = "tests/heap.rs"]
@@ -39,4 +47,8 @@ pub(crate) const STEPS: &[fn() -> std::io::Result<()>] = &[
     step6::main,
     step7::main,
     step8::main,
+    step9::main,
+    step10::main,
+    step11::main,
+    step12::main,
 ];
