@@ -62,9 +62,9 @@ impl Client {
     /// Receives one frame, and returns its payload.
     pub(crate) fn receive(&mut self) -> Result<Vec<u8>> {
         let (mut header, mut payload) = ([0; 4], Vec::new());
-        self.stream.read_exact(&mut header).map_err(|error| {
-            format!("The client was waiting for a response, but {}.", self.describe(&error))
-        })?;
+        self.stream
+            .read_exact(&mut header)
+            .map_err(|error| format!("No response came: {}.", self.describe(&error)))?;
         let length = u32::from_le_bytes(header) as usize;
         // An error may quote the whole request.
         if length > 2 * MAX_PAYLOAD_BYTES {
@@ -79,38 +79,58 @@ impl Client {
         Ok(payload)
     }
 
-    /// Receives the response to `request`, which must be `expected`.
-    pub(crate) fn expect_response(&mut self, request: &str, expected: &str) -> Result {
-        let request = excerpt(request.as_bytes());
-        let response =
-            self.receive().map_err(|seen| format!("The request was {request}. {seen}"))?;
-        if response != expected.as_bytes() {
-            let (got, wanted) = (excerpt(&response), excerpt(expected.as_bytes()));
-            return Err(format!("The response to {request} was {got}, and not {wanted}.").into());
+    /// Receives one frame, or returns `None` if the server closes or resets the connection instead.
+    pub(crate) fn receive_unless_ended(&mut self) -> Result<Option<Vec<u8>>> {
+        match self.stream.peek(&mut [0]) {
+            Ok(1..) => self.receive().map(Some),
+            Err(error) if error.kind() == ErrorKind::Interrupted => self.receive_unless_ended(),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                Err(format!("The connection stayed open, and {}.", self.describe(&error)).into())
+            }
+            Ok(0) | Err(_) => Ok(None),
         }
-        Ok(())
     }
 
     /// Sends `request` as a frame, and expects `response` as a frame.
-    pub(crate) fn call(&mut self, request: &str, response: &str) -> Result {
-        self.send(&frame(request))?;
+    pub(crate) fn call(&mut self, request: impl AsRef<[u8]>, response: impl AsRef<[u8]>) -> Result {
+        self.send(&frame(&request))?;
         self.expect_response(request, response)
     }
 
-    /// Waits until the server closes or resets the connection. It may send errors before that.
+    /// Receives the response to `request`, which must be `expected`.
+    pub(crate) fn expect_response(
+        &mut self,
+        request: impl AsRef<[u8]>,
+        expected: impl AsRef<[u8]>,
+    ) -> Result {
+        let (request, expected) = (request.as_ref(), expected.as_ref());
+        match self.response_to(request)? {
+            response if response == expected => Ok(()),
+            response => Err(mismatch(request, &response, &excerpt(expected)).into()),
+        }
+    }
+
+    /// Receives the response to `request`, which must be an error.
+    pub(crate) fn expect_error(&mut self, request: impl AsRef<[u8]>) -> Result {
+        match self.response_to(request.as_ref())? {
+            response if response.starts_with(b"error") => Ok(()),
+            response => Err(mismatch(request.as_ref(), &response, "an error").into()),
+        }
+    }
+
+    fn response_to(&mut self, request: &[u8]) -> Result<Vec<u8>> {
+        self.receive().map_err(|seen| format!("A client sent {}. {seen}", excerpt(request)).into())
+    }
+
+    /// Waits until the server closes or resets the connection. It may send an error before that.
     pub(crate) fn expect_end(&mut self) -> Result {
-        let seen = loop {
-            match self.stream.peek(&mut [0]) {
-                Ok(1..) => match self.receive()? {
-                    response if response.starts_with(b"error") => {}
-                    response => break format!("it received {}", excerpt(&response)),
-                },
-                Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break self.describe(&error),
-                Ok(0) | Err(_) => return Ok(()),
-            }
-        };
-        Err(format!("The client expected the connection to end, but {seen}.").into())
+        let mut next = self.receive_unless_ended()?;
+        if next.as_ref().is_some_and(|response| response.starts_with(b"error")) {
+            next = self.receive_unless_ended()?;
+        }
+        let Some(response) = next else { return Ok(()) };
+        let response = excerpt(&response);
+        Err(format!("The client expected the connection to end, but received {response}.").into())
     }
 
     /// Returns whether bytes or the end of the connection have arrived, without waiting.
@@ -144,6 +164,10 @@ impl Client {
             result => result,
         }
     }
+}
+
+fn mismatch(request: &[u8], response: &[u8], expected: &str) -> String {
+    format!("The response to {} was {}, and not {expected}.", excerpt(request), excerpt(response))
 }
 
 /// Returns the beginning of `bytes` in quotes, for a message.

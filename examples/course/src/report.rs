@@ -59,7 +59,7 @@ pub(crate) fn run(context: &Context, checks: &[&Check], format: Format) -> Resul
 fn print_name(check: &Check, format: Format) -> io::Result<()> {
     let mut out = io::stdout();
     if format != Format::Json {
-        write!(out, "{:>2}  {:<18}{:<61}", check.steps.start(), check.id, check.name)?;
+        write!(out, "{:>2}  {:<17} {:<60} ", check.steps.start(), check.id, check.name)?;
     }
     out.flush()
 }

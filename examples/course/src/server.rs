@@ -1,6 +1,7 @@
 //! One server, or a cluster of one, and what the checks can observe of it from outside.
 
 use std::fs;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::process::Resource;
@@ -12,23 +13,35 @@ use crate::program::{LogFile, Port, Process, Program, wait_until};
 
 /// The first step whose server speaks in frames. Earlier ones echo.
 const FRAMES_STEP: usize = 4;
+/// The last step before the cluster. Later servers may wait for the disk, wake up for their timers,
+/// and exit immediately at a signal.
+pub(crate) const LAST_SINGLE_STEP: usize = 8;
 /// An idle timeout that no check reaches.
 const NEVER_IDLE: Duration = Duration::from_secs(3600);
 
 /// Whether this system has `/proc` and `prlimit`.
 pub(crate) const IS_LINUX: bool = cfg!(target_os = "linux");
 /// The outcome of a check that needs them on any other system.
-pub(crate) const NEEDS_LINUX: Outcome = Outcome::Skipped("it needs Linux's /proc or prlimit");
+pub(crate) const NEEDS_LINUX: Outcome = Outcome::Skipped("only Linux has /proc and prlimit");
 
 /// A running server with a port and a file of its own.
 pub(crate) struct Server {
     // This is dropped first, while the port and the file are still reserved.
     pub(crate) process: Process,
     pub(crate) log: LogFile,
-    pub(crate) port: Port,
-    pub(crate) has_frames: bool,
+    port: Port,
+    step: usize,
     program: Program,
     variables: [(&'static str, String); 3],
+}
+
+/// The state of a server's threads.
+#[derive(PartialEq)]
+pub(crate) struct Sleeps {
+    /// How often they have gone to sleep, in total.
+    pub(crate) count: usize,
+    /// Whether all of them are asleep now. A thread in a sync is not.
+    pub(crate) is_asleep: bool,
 }
 
 impl Server {
@@ -40,14 +53,22 @@ impl Server {
             ("COURSE_IDLE_MS", idle.unwrap_or(NEVER_IDLE).as_millis().to_string()),
             ("COURSE_LOG", log.path().display().to_string()),
         ];
-        let (process, has_frames) = (program.start(&variables)?, step >= FRAMES_STEP);
-        Ok(Self { process, log, port, has_frames, program: program.clone(), variables })
+        let process = program.start(&variables)?;
+        Ok(Self { process, log, port, step, program: program.clone(), variables })
     }
 
     /// Runs `clients` against a fresh server.
     pub(crate) fn check(context: &Context, clients: fn(&mut Self) -> Result) -> Result<Outcome> {
         Self::start(&context.program, context.step, None)?.run(clients)?;
         Ok(Outcome::Passed)
+    }
+
+    /// Runs `clients` against a fresh server, if this system has `/proc` and `prlimit`.
+    pub(crate) fn check_on_linux(
+        context: &Context,
+        clients: fn(&mut Self) -> Result,
+    ) -> Result<Outcome> {
+        if IS_LINUX { Self::check(context, clients) } else { Ok(NEEDS_LINUX) }
     }
 
     /// Runs `clients`, and adds the program's last output to their error.
@@ -66,6 +87,15 @@ impl Server {
             }
             report.into()
         })
+    }
+
+    pub(crate) fn has_frames(&self) -> bool {
+        self.step >= FRAMES_STEP
+    }
+
+    /// Returns whether the server must go on serving while its disk is stalled.
+    pub(crate) fn has_worker(&self) -> bool {
+        self.step <= LAST_SINGLE_STEP
     }
 
     /// Kills the server, and starts it again with the same file.
@@ -89,22 +119,31 @@ impl Server {
 
     /// Makes one request, and checks its response.
     pub(crate) fn ping(&self, client: &mut Client) -> Result {
-        if self.has_frames {
+        if self.has_frames() {
             return client.call("get nothing", "none");
         }
         client.send(b"hello")?;
         client.expect(b"hello")
     }
 
+    /// Like `ping`, but with an invalid request, which costs no sync even in a cluster.
+    pub(crate) fn probe(&self, client: &mut Client) -> Result {
+        if !self.has_frames() {
+            return self.ping(client);
+        }
+        client.send(&frame("hello"))?;
+        client.expect_error("hello")
+    }
+
     /// Lets the server run a few turns, so that it sees what other clients have sent.
     pub(crate) fn let_turns_pass(&self, client: &mut Client) -> Result {
-        (0..3).try_for_each(|_| self.ping(client))
+        (0..3).try_for_each(|_| self.probe(client))
     }
 
     /// Stores a value of `length` bytes under `key`, and returns the response to a get.
     pub(crate) fn store(&self, key: &str, length: usize) -> Result<Vec<u8>> {
         let value: String = ('a'..='z').cycle().take(length).collect();
-        self.connect()?.call(&format!("put {key} {value}"), "ok")?;
+        self.connect()?.call(format!("put {key} {value}"), "ok")?;
         Ok(frame(format!("value {value}")))
     }
 
@@ -114,39 +153,47 @@ impl Server {
         Ok(field(&status, name).ok_or(format!("The program's status lacks {name}."))?)
     }
 
-    /// Returns the sum over all threads of how often each has gone to sleep, and whether all are
-    /// asleep now.
-    pub(crate) fn sleeps(&self) -> Result<(usize, bool)> {
+    /// Returns the state of all threads. This works only on Linux.
+    pub(crate) fn sleeps(&self) -> Result<Sleeps> {
         let (mut count, mut is_asleep) = (0, true);
         for thread in self.proc_directory("task")? {
             // The thread may have exited meanwhile.
             let Ok(status) = fs::read_to_string(thread?.path().join("status")) else { continue };
             count += field(&status, "voluntary_ctxt_switches").unwrap_or(0);
-            is_asleep &= !status.contains("(running)");
+            is_asleep &= status.contains("(sleeping)");
         }
-        Ok((count, is_asleep))
+        Ok(Sleeps { count, is_asleep })
     }
 
     /// Waits until all threads sleep. Only Linux shows that, so elsewhere it returns immediately.
     pub(crate) fn expect_sleep(&self) -> Result {
         wait_until("the server was still running, although it had nothing to do", || {
-            Ok(!IS_LINUX || self.sleeps()?.1)
+            Ok(!IS_LINUX || self.sleeps()?.is_asleep)
         })
     }
 
-    /// Returns the number of open file descriptors. This works only on Linux.
-    pub(crate) fn open_files(&self) -> Result<usize> {
-        Ok(self.proc_directory("fd")?.count())
+    /// Returns what each open file descriptor refers to. This works only on Linux.
+    pub(crate) fn open_files(&self) -> Result<Vec<PathBuf>> {
+        let links = self.proc_directory("fd")?.flatten();
+        Ok(links.filter_map(|link| fs::read_link(link.path()).ok()).collect())
     }
 
-    /// Lowers one of the running server's limits. This works only on Linux.
-    pub(crate) fn limit(&self, resource: Resource, limit: u64) -> Result {
+    /// Returns the number of open sockets. This works only on Linux.
+    pub(crate) fn open_sockets(&self) -> Result<usize> {
+        let is_socket = |file: &PathBuf| file.to_string_lossy().starts_with("socket:");
+        Ok(self.open_files()?.into_iter().filter(is_socket).count())
+    }
+
+    /// Sets a soft limit of the running server, or lifts it with `None`. This works only on Linux.
+    pub(crate) fn limit(&self, resource: Resource, limit: Option<u64>) -> Result {
         cfg_select! {
             target_os = "linux" => {
-                let limit = rustix::process::Rlimit { current: Some(limit), maximum: Some(limit) };
-                Ok(rustix::process::prlimit(Some(self.process.pid), resource, limit).map(drop)?)
+                use rustix::process::{Rlimit, getrlimit, prlimit};
+                let maximum = getrlimit(resource).maximum;
+                let limit = Rlimit { current: limit.or(maximum), maximum };
+                Ok(prlimit(Some(self.process.pid), resource, limit).map(drop)?)
             }
-            _ => Err(format!("Only Linux can set {resource:?} to {limit}.").into()),
+            _ => Err(format!("Only Linux can set {resource:?} to {limit:?}.").into()),
         }
     }
 
