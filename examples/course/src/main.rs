@@ -37,6 +37,7 @@ usage: course new DIRECTORY [--from STEP]
   measure  Measures a cost, prints a table and draws a plot.
 
 options of check:
+  --new             Run only the checks that STEP introduces.
   --only ID         Run only this check.
   --all             Run every check, even after a failure, and count the results.
   --json            Like --all, but print one JSON object for each check.
@@ -117,6 +118,7 @@ fn parse_check(step: usize, options: &[&str], program: Program) -> Result<Action
                     return Err(format!("Step {step} has no check `{id}`. It has: {ids}.").into());
                 }
             }
+            "--new" => checks.retain(|check| *check.steps.start() == step),
             "--all" => format = format.max(Format::All),
             "--json" => format = Format::Json,
             "--allow-wake-ups" => context.allows_wake_ups = true,

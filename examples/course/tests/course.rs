@@ -1,58 +1,79 @@
-//! Checks each solution, and that it is its exercise with the gaps filled. The long suite checks
-//! that each unfinished exercise fails, so that these tests still pass once a student has solved
-//! it.
+//! Runs the command line against the solutions. `mistakes/run` shows that wrong servers fail.
 
-use std::fs;
-use std::process::Command;
+use std::process::{Command, Output};
 
-/// Returns the lines of a step's file that are outside its exercises.
-fn given_lines(folder: &str, step: usize) -> Vec<String> {
-    let path = format!("{}/{folder}/step{step}.rs", env!("CARGO_MANIFEST_DIR"));
-    let source = fs::read_to_string(&path).expect("readable");
-    let mut parts = source.split("// EXERCISE: ");
-    let mut given = parts.next().expect("split gives a part").to_owned();
-    for part in parts {
-        given += part.split_once("// END OF EXERCISE").expect("the exercise ends").1;
-    }
-    assert_ne!(given, source, "{path} has no exercise");
-    given.lines().map(str::to_owned).collect()
+const COURSE: &str = env!("CARGO_BIN_EXE_course");
+
+fn course(arguments: &[&str]) -> Output {
+    let mut command = Command::new(COURSE);
+    command.args(arguments).env("COURSE_WAIT_SECONDS", "120").output().expect("it runs")
 }
 
-#[test]
-fn exercise_and_solution_differ_only_between_the_marks() {
-    for step in 1..=8 {
-        let (exercise, solution) = (given_lines("exercises", step), given_lines("solutions", step));
-        for (exercise, solution) in exercise.iter().zip(&solution) {
-            assert_eq!(exercise, solution, "in step {step}");
+/// Checks the solution of `step`, and returns the report.
+fn assert_passes(step: usize, options: &[&str]) -> String {
+    let step = step.to_string();
+    let output = course(&[&["check", &step], options, &["--", COURSE, "serve", &step]].concat());
+    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "step {step}:\n{report}");
+    report
+}
+
+/// Runs the checks that each of `steps` introduces. They mostly wait, so the steps run in parallel.
+fn assert_new_checks_pass(steps: std::ops::RangeInclusive<usize>) {
+    std::thread::scope(|scope| {
+        for step in steps {
+            scope.spawn(move || assert_passes(step, &["--new"]));
         }
-        assert_eq!(exercise.len(), solution.len(), "in step {step}");
+    });
+}
+
+#[test]
+fn single_servers_pass_the_checks_of_their_steps() {
+    assert_new_checks_pass(1..=7);
+}
+
+#[test]
+fn last_single_server_passes_all_checks() {
+    assert!(assert_passes(8, &[]).ends_with("Step 8 is done.\n"));
+}
+
+#[test]
+fn clusters_pass_the_checks_of_their_steps() {
+    assert_new_checks_pass(9..=11);
+}
+
+#[test]
+fn last_cluster_passes_all_checks() {
+    assert_passes(12, &[]);
+}
+
+#[test]
+fn program_may_run_behind_a_wrapper() {
+    let wrapper = r#""$0" serve 6; exit"#;
+    let output = course(&["check", "6", "--only", "torn-write", "--", "sh", "-c", wrapper, COURSE]);
+    assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn json_has_a_line_for_the_failed_check() {
+    let output = course(&["check", "4", "--only", "put-get", "--json", "--", COURSE, "serve", "3"]);
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert_eq!((output.status.code(), report.lines().count()), (Some(1), 1));
+    assert!(report.starts_with(r#"{"step":4,"id":"put-get","#), "{report}");
+    assert!(report.contains(r#""result":"failed""#), "{report}");
+}
+
+#[test]
+fn program_that_does_not_start_is_reported_once() {
+    let output = course(&["check", "8", "--all", "--", "echo", "a syntax error"]);
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert_eq!((output.status.code(), report.matches("a syntax error").count()), (Some(1), 1));
+}
+
+#[test]
+fn wrong_usage_has_its_own_exit_code() {
+    for line in ["", "check 1", "check 13 -- true", "check 1 --only burst -- true", "client x"] {
+        let output = course(&line.split_whitespace().collect::<Vec<_>>());
+        assert_eq!(output.status.code(), Some(2), "{line}");
     }
-}
-
-fn assert_solution_passes(step: &str) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_course"));
-    command.args(["check", step, "--solution"]).env("COURSE_WAIT_SECONDS", "120");
-    let output = command.output().expect("the checks run");
-    let printed = [output.stdout, output.stderr].concat();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&printed));
-}
-
-#[test]
-fn echo_servers_pass_their_checks() {
-    ["1", "2", "3"].into_iter().for_each(assert_solution_passes);
-}
-
-#[test]
-fn servers_with_frames_timers_and_a_worker_pass_their_checks() {
-    ["4", "5", "6"].into_iter().for_each(assert_solution_passes);
-}
-
-#[test]
-fn server_that_handles_the_ends_of_connections_passes_its_checks() {
-    assert_solution_passes("7");
-}
-
-#[test]
-fn last_server_passes_all_checks() {
-    assert_solution_passes("8");
 }
