@@ -29,6 +29,8 @@ mod step7;
 mod step8;
 #[path = "step9/main.rs"]
 mod step9;
+#[cfg(test)]
+mod tests;
 
 // `course measure timers` compares these two.
 #[path = "tests/heap.rs"]

@@ -7,6 +7,7 @@ mod console;
 mod measure;
 mod plot;
 mod program;
+mod project;
 mod report;
 mod server;
 #[path = "../solutions/mod.rs"]
@@ -137,7 +138,7 @@ fn checks_of(step: usize) -> Vec<&'static Check> {
 fn run(action: Action) -> Result<ExitCode> {
     match action {
         Action::Help => println!("{USAGE}"),
-        Action::New { directory, step } => _ = (directory, step),
+        Action::New { directory, step } => project::create(directory, step.unwrap_or(0))?,
         Action::Check { context, checks, format } => {
             program::clean_up_on_signals()?;
             return report::run(&context, &checks, format);
