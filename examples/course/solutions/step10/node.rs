@@ -17,7 +17,7 @@ pub(crate) struct Node {
     members: Members,
     network: Network,
     raft: Raft,
-    /// Each record holds the changes of one turn, as frames. Each is a put or one of Raft's records.
+    /// Each record holds the changes of one turn as frames: puts, and then any term and vote.
     log_file: LogFile,
     store: Store,
     /// The record that this turn will append.

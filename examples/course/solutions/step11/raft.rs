@@ -371,8 +371,8 @@ impl Raft {
         }
     }
 
-    /// Commits the last entry that a majority has synced, if it is of the leader's term. An entry of
-    /// an earlier term can still be overwritten even though a majority has it (Figure 8).
+    /// Commits the last entry that a majority has synced, if it is of the leader's term. An entry
+    /// of an earlier term can still be overwritten even though a majority has it (Figure 8).
     fn advance_commit_index(&mut self) {
         let State::Leader { followers } = &self.state else { return };
         let mut synced: Vec<_> = followers.values().map(|progress| progress.match_index).collect();
@@ -389,7 +389,7 @@ impl Raft {
         followers.get_mut(&follower)
     }
 
-    /// Returns the term and the index of the last entry. The higher pair is the more up-to-date log.
+    /// Returns the last entry's term and index. The log with the higher pair is more up to date.
     fn last_log(&self) -> (Term, Index) {
         (last_term(&self.log), self.log.len())
     }

@@ -24,7 +24,7 @@ const MAX_ACCEPTS: usize = 64;
 /// How long to wait after a failed `accept`.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// This is shorter than an election timeout, so that a restarted node hears from its leader in time.
+/// This is shorter than an election timeout, so a restarted node hears from its leader in time.
 const REDIAL_DELAY: Duration = Duration::from_millis(50);
 /// Messages for a peer are dropped while its link has this much unsent output.
 const MAX_LINK_BYTES: usize = 4 << 20;
@@ -117,8 +117,8 @@ impl Network {
         Ok(network)
     }
 
-    /// Writes the queued output, sleeps until about `deadline` at the latest, and returns the frames
-    /// that have arrived. Nothing that is queued leaves the process before this call.
+    /// Writes the queued output, sleeps until about `deadline` at the latest, and returns the
+    /// frames that have arrived. Nothing that is queued leaves the process before this call.
     pub(crate) fn wait(&mut self, deadline: Instant) -> io::Result<Vec<Event>> {
         self.flush_and_close(Instant::now());
         self.timers.set(Timer::Deadline.key(), deadline);

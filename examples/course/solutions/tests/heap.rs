@@ -1,5 +1,5 @@
-//! Timers in a binary heap, with the same methods as the wheel. It is exact, so the tests compare the
-//! wheel with it.
+//! Timers in a binary heap, with the same methods as the wheel. It is exact, so the tests compare
+//! the wheel with it.
 
 use std::time::Instant;
 

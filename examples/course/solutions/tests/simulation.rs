@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 
 use super::codec::{decode_message, decode_record, encode_message, encode_record};
 use super::members::NodeId;
-use super::raft::{Body, Config, Entry, Message, Raft, Term};
+use super::raft::{AppendEntries, Body, Config, Entry, Message, Raft, Term};
 
 /// A command of this size ends its batch.
 const LARGE_BYTES: usize = 256 << 10;
@@ -246,12 +246,39 @@ fn entry_of_an_earlier_term_is_not_committed_by_counting_its_replicas() {
     assert_eq!(terms, [2, 4]);
 }
 
+/// Random runs rarely crash a node whose vote was the only change in its turn.
+#[test]
+fn vote_in_a_term_that_is_already_saved_survives_a_crash() {
+    let mut cluster = Cluster::new(3, 0);
+    let request = Body::RequestVote { last_log_index: 0, last_log_term: 0 };
+    for (from, body) in
+        [(1, Body::Vote { vote_granted: false }), (1, request.clone()), (3, request)]
+    {
+        cluster.deliver(2, &Message { from, term: 1, body });
+        cluster.end_turn(2);
+        cluster.restart(2);
+    }
+    assert_eq!(cluster.votes[&(2, 1)], 1);
+}
+
+#[test]
+fn forged_request_does_not_remove_a_committed_entry() {
+    let mut cluster = Cluster::new(3, 0);
+    for term in [1, 2] {
+        let entries = vec![Entry { term, command: Vec::new() }];
+        let request =
+            AppendEntries { prev_log_index: 0, prev_log_term: 0, entries, leader_commit: 1 };
+        cluster.deliver(2, &Message { from: 1, term, body: Body::AppendEntries(request) });
+    }
+    assert_eq!(cluster.node(2).next_committed().unwrap().1.term, 1);
+}
+
 /// A forged message may break Raft's guarantees, but must not stop the process.
 #[test]
 fn damaged_messages_cause_no_panic() {
-    for seed in 0..50 {
+    for seed in 0..200 {
         let mut cluster = Cluster::new(3, seed);
-        (0..200).for_each(|_| cluster.random_turn(&[], 0.0));
+        (0..100).for_each(|_| cluster.random_turn(&[], 0.0));
         for _ in 0..200 {
             let Some((to, message)) = cluster.in_flight.pop() else { break };
             let mut bytes = encode_message(&message);
