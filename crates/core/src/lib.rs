@@ -2,8 +2,7 @@
 //! framing and encodings in [`wire`]. The crate `kvstore-protocol` has all messages except Raft's.
 //!
 //! Each is a state machine that takes its input and the current [`time`] as arguments, so a test
-//! can run it deterministically. The repository's `examples/small-node` builds a whole
-//! replicated store from them.
+//! can run it deterministically.
 //!
 //! Only the types that `kvstore-client` re-exports are a stable API.
 

@@ -13,7 +13,6 @@
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod cleanup;
-#[cfg(feature = "client")]
 mod clients;
 pub mod proxy;
 pub mod stall_detector;

@@ -37,7 +37,6 @@ const CRATES: &[(&str, &str)] = &[
     ("etcd", "core protocol tls process net http storage store client cli etcd-api gateway node"),
     ("test-cluster", "core protocol net client local-cluster node"),
     ("primary", "client node"),
-    ("small-node", "core"),
     ("course", ""),
     ("testkit", "core protocol tls net storage client local-cluster"),
     ("etcd-testkit", "core protocol tls net client local-cluster testkit etcd-api"),
