@@ -3,6 +3,7 @@
 mod check;
 mod checks;
 mod client;
+mod cluster;
 mod console;
 mod measure;
 mod plot;
@@ -131,7 +132,7 @@ fn parse_check(step: usize, options: &[&str], program: Program) -> Result<Action
 
 /// Returns the checks that apply to `step`: those that it introduces, and then the earlier ones.
 fn checks_of(step: usize) -> Vec<&'static Check> {
-    let all = checks::CHECKS.into_iter().flatten();
+    let all = checks::CHECKS.into_iter().flatten().chain(cluster::CHECKS);
     let mut checks: Vec<_> = all.filter(|check| check.steps.contains(&step)).collect();
     checks.sort_by_key(|check| step - check.steps.start());
     checks

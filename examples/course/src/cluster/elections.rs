@@ -1,0 +1,134 @@
+//! The scenes of step 10.
+
+use std::thread;
+
+use super::harness::{ALL, Cluster, Id, PAUSE, Timeouts, others};
+use super::status::{Role, Status, violation};
+use crate::Result;
+
+pub(super) fn first(cluster: &mut Cluster) -> Result {
+    cluster.start_all()?;
+    cluster.leader().map(drop)
+}
+
+pub(super) fn heartbeats(cluster: &mut Cluster) -> Result {
+    cluster.start_all()?;
+    cluster.wait_for_links()?;
+    let leader = cluster.leader()?;
+    let term = cluster.status(leader)?.term;
+    let has_changed = |cluster: &mut Cluster| {
+        Ok(cluster.statuses()?.values().any(|it| (it.leader, it.term) != (Some(leader), term)))
+    };
+    if cluster.watch(2 * cluster.election_timeout(), has_changed)? {
+        cluster.is_disturbed = true;
+        return Err(
+            format!("Node {leader} did not stay the leader, although nothing failed.").into()
+        );
+    }
+    Ok(())
+}
+
+pub(super) fn killed(cluster: &mut Cluster) -> Result {
+    cluster.start_all()?;
+    // The second election needs the vote of the node that has returned.
+    for _ in 0..2 {
+        let old = cluster.leader()?;
+        cluster.kill(old)?;
+        cluster.leader()?;
+        cluster.start(old, Timeouts::Usual)?;
+    }
+    cluster.leader().map(drop)
+}
+
+pub(super) fn frozen(cluster: &mut Cluster) -> Result {
+    cluster.start_all()?;
+    let old = cluster.leader()?;
+    cluster.freeze(old)?;
+    cluster.leader()?;
+    cluster.resume(old)?;
+    cluster.leader().map(drop)
+}
+
+pub(super) fn no_majority(cluster: &mut Cluster) -> Result {
+    cluster.cut(1, 2)?;
+    cluster.isolate(3)?;
+    cluster.start_all()?;
+    cluster.watch(2 * cluster.election_timeout(), |cluster| {
+        for id in ALL {
+            if cluster.status(id)?.leads() {
+                return violation(format!(
+                    "Node {id} leads, although no other node can have voted."
+                ));
+            }
+        }
+        Ok(false)
+    })?;
+    cluster.heal()?;
+    cluster.leader().map(drop)
+}
+
+pub(super) fn saved_term(cluster: &mut Cluster) -> Result {
+    for (id, term, status) in restart_after_election(cluster)? {
+        if status.term < term {
+            return violation(format!(
+                "The term of node {id} fell from {term} to {}.",
+                status.term
+            ));
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn saved_vote(cluster: &mut Cluster) -> Result {
+    for (id, term, status) in restart_after_election(cluster)? {
+        if status.term <= term && status.vote != Some(1) {
+            return violation(format!(
+                "Node {id} has forgotten its vote for node 1 in term {term}."
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Lets node 1 win an election that needs the vote of node 2, and restarts each of them alone.
+/// Returns their ids, each with the term of the election and the status after the restart.
+fn restart_after_election(cluster: &mut Cluster) -> Result<Vec<(Id, u64, Status)>> {
+    cluster.elect(1, &[2])?;
+    let term = cluster.wait_for("node 1 did not lead", |cluster| {
+        Ok(Some(cluster.status(1)?).filter(|it| it.leads()).map(|it| it.term))
+    })?;
+    cluster.kill_all()?;
+    cluster.cut(1, 2)?;
+    let restart = |id| {
+        cluster.start(id, Timeouts::Never)?;
+        Ok((id, term, cluster.status(id)?))
+    };
+    [1, 2].into_iter().map(restart).collect()
+}
+
+/// Node 2 gets two requests for its vote in one term. It must get both before it gets an entry from
+/// the winner, or else it would reject the second candidate for its log.
+pub(super) fn one_vote(cluster: &mut Cluster) -> Result {
+    let timeout = cluster.election_timeout();
+    let millis = timeout.as_millis() as u64;
+    cluster.cut(1, 3)?;
+    cluster.start(2, Timeouts::Never)?;
+    for id in others(2) {
+        cluster.start(id, Timeouts::Between(millis, millis + 10))?;
+        cluster.wait_for_links()?;
+        cluster.statuses()?;
+        cluster.freeze(id)?;
+    }
+    cluster.freeze(2)?;
+    // Both timers expire during this sleep, so that both nodes campaign at the same time.
+    thread::sleep(timeout);
+    others(2).into_iter().try_for_each(|id| cluster.resume(id))?;
+    // With pre-votes, neither becomes a candidate yet, and the scene proves less.
+    cluster.watch(timeout, |cluster| {
+        let (one, three) = (cluster.status(1)?, cluster.status(3)?);
+        Ok([one.role, three.role] == [Role::Candidate; 2] && one.term == three.term)
+    })?;
+    cluster.resume(2)?;
+    // Each status is checked for a changed vote, and for a second leader of its term.
+    cluster.watch(PAUSE, |cluster| cluster.statuses().map(|_| false)).map(drop)
+}

@@ -1,0 +1,108 @@
+//! The checks of steps 9 to 12, which run three nodes of the program.
+//!
+//! A check sees a node only through its client port, because the protocol between the nodes is the
+//! student's own. It steers the cluster with signals, the links, the disks and the timeouts.
+//!
+//! A slow machine must not make a correct program fail. A pause that is too short can only let a
+//! wrong program pass, and a scene that an unplanned election has spoiled is played again.
+
+mod elections;
+mod failover;
+mod harness;
+mod links;
+mod proxy;
+mod replication;
+mod requests;
+mod retries;
+mod status;
+mod timeline;
+
+use crate::check::{Check, LAST_STEP};
+use harness::Cluster;
+
+/// Lists checks as `STEP ID NAME => SCENE, HINT;`.
+macro_rules! checks {
+    ($($step:literal $id:literal $name:literal => $scene:path, $hint:literal;)*) => {
+        &[$(Check {
+            steps: $step..=LAST_STEP,
+            id: $id,
+            name: $name,
+            run: |context| Cluster::play(context, $scene),
+            hint: $hint,
+        }),*]
+    };
+}
+
+pub(crate) const CHECKS: &[Check] = checks! {
+    9 "dial" "each node dials each peer, and accepts its peers" => links::dial,
+        "Dial each address in `COURSE_PEERS`. Accept on `COURSE_PEER_PORT`, and close at the end of the input.";
+    9 "dial-refused" "a node dials again after a refused connection" => links::refused,
+        "A failed `connect` shows as an event, and then in `SO_ERROR`. Set a timer to dial again.";
+    9 "redial" "a node dials again after its link was cut" => links::cut,
+        "Read from a dialled connection too, to notice its end. Then set a timer to dial again.";
+    9 "dead-peers" "a node does not spin while its peers are dead" => links::dead_peers,
+        "Close the socket of a failed link, and dial again from a timer, not immediately.";
+    9 "slow-connect" "a node serves its clients while a dial hangs" => links::slow_connect,
+        "Make the socket non-blocking before `connect`, and wait for it in the poll.";
+    9 "peer-garbage" "a node survives garbage on its peer port" => links::garbage,
+        "A message that cannot be decoded must close its connection, and nothing else.";
+
+    10 "election" "three nodes elect a leader, and all name it" => elections::first,
+        "Campaign after a random timeout. The winner sends heartbeats, from which the others learn its id.";
+    10 "heartbeats" "a leader stays in office while nothing fails" => elections::heartbeats,
+        "Send a heartbeat every 50 ms. It restarts a follower's election timer, and a leader has no such timer.";
+    10 "leader-killed" "a killed leader is replaced" => elections::killed,
+        "Two votes of three are enough, including the candidate's. A new term clears the vote.";
+    10 "leader-frozen" "a frozen leader is replaced, and then steps down" => elections::frozen,
+        "Only the timer reveals a frozen leader. A node that sees a higher term becomes a follower in it.";
+    10 "no-majority" "no node is elected without a majority" => elections::no_majority,
+        "A candidate needs two votes, however many links are up. Without them, it campaigns again.";
+    10 "saved-term" "a term survives a restart" => elections::saved_term,
+        "Save the term before you send any message in it, and load it when the node starts.";
+    10 "saved-vote" "a vote survives a restart" => elections::saved_vote,
+        "Save the vote with the term before you send it, and load it when the node starts.";
+    10 "one-vote" "a node votes for only one candidate in a term" => elections::one_vote,
+        "Grant a vote only if this term has none yet, or if it is for the same candidate.";
+
+    11 "replication" "each node can lead, and has every write" => replication::every_node,
+        "Send each follower the entries that it lacks. Apply an entry once a majority has it.";
+    11 "redirect" "a node that does not lead redirects its clients" => replication::redirect,
+        "Respond to a `put` and to a `get` with `redirect ID`, or with `redirect none` if no leader is known.";
+    11 "many-writers" "concurrent clients each get their own responses" => replication::many_writers,
+        "Remember which connection waits for which index, and keep each connection's responses in order.";
+    11 "new-leader" "a new leader serves what its predecessor committed" => replication::new_leader,
+        "A new leader does not know what is committed. It must commit an entry of its term before it serves a read.";
+    11 "crash-of-all" "writes survive a crash of all nodes" => replication::crash_of_all,
+        "Save each entry before you acknowledge it. After a restart, apply the entries again as they commit.";
+    11 "far-behind" "a follower that is far behind catches up" => replication::far_behind,
+        "After a rejection, go back in the log and try again. Keep each message within the limit of a frame.";
+    11 "large-entry" "a request of 1 MiB is replicated" => replication::large_entry,
+        "A message is longer than the request in it, so frames between nodes need a higher limit.";
+    11 "lone-write" "a leader that is cut off acknowledges no write" => replication::lone_write,
+        "Respond to a put when its entry is committed, which needs a follower's acknowledgement.";
+    11 "follower-disks" "a follower acknowledges only what it has written" => replication::follower_disks,
+        "A follower must write and sync its entries, holding the lock, before it sends its response.";
+    11 "leader-disk" "a leader counts only what it has written" => replication::leader_disk,
+        "The leader is part of a majority only after its own write and sync.";
+    11 "shorter-log" "a candidate with a shorter log gets no vote" => replication::shorter_log,
+        "If both logs end in the same term, grant a vote only if the candidate's is at least as long.";
+    11 "older-log" "a candidate with an older last term gets no vote" => replication::older_log,
+        "Compare the terms of the last entries first. The lengths count only if those terms are equal.";
+    11 "overwritten" "an entry that was not committed is overwritten" => replication::overwritten,
+        "Delete a conflicting entry and all after it, on disk too. Its client must not get the new entry's result.";
+    11 "stale-read" "a deposed leader serves no read" => replication::stale_read,
+        "A leader cannot know that it still leads. Send a `get` through the log, like a `put`.";
+
+    12 "retry" "a retried write is applied once" => retries::same_leader,
+        "Keep each client's highest sequence number, and skip a write that does not exceed it.";
+    12 "late-attempt" "a late attempt of an older write has no effect" => retries::late_attempt,
+        "Skip a lower sequence number as well as an equal one, and compare them as numbers.";
+    12 "retry-in-log" "a write that is in the log twice is applied once" => retries::both_in_log,
+        "Look at the session when you apply an entry. When the retry arrives, the first attempt may not be applied yet.";
+    12 "retry-failover" "a new leader recognises a retry" => retries::after_failover,
+        "Sessions are part of the replicated state. Every node updates them as it applies entries.";
+    12 "retry-restart" "a retry is recognised after a crash of all nodes" => retries::after_restart,
+        "Keep the client and the sequence number in the entry, so that applying the log rebuilds the sessions.";
+    12 "failover" "the cluster meets the eight requirements of a failover" => failover::eight_requirements,
+        "If the election was late, draw each timeout from `COURSE_ELECTION_MS`, and send each message immediately.";
+};

@@ -1,0 +1,86 @@
+//! The scenes of step 12, in which a client sends a write again.
+
+use std::thread;
+
+use super::harness::{Cluster, others};
+use super::replication::HEARTBEAT;
+use super::requests::{is_result, quote};
+use super::status::violation;
+use crate::Result;
+
+const WRITE: &str = "once alice 1 put colour red";
+
+/// Writes red and then green, so that a retry of the first write would be visible.
+pub(super) fn write_and_overwrite(cluster: &mut Cluster) -> Result {
+    cluster.expect(WRITE, "ok")?;
+    cluster.expect_value("colour", "red")?;
+    cluster.put("colour", "green")
+}
+
+/// Retries the first write of [`write_and_overwrite`].
+pub(super) fn expect_cached_retry(cluster: &mut Cluster) -> Result {
+    cluster.expect(WRITE, "ok cached")?;
+    cluster.expect_value("colour", "green")
+}
+
+pub(super) fn same_leader(cluster: &mut Cluster) -> Result {
+    cluster.start_all()?;
+    write_and_overwrite(cluster)?;
+    expect_cached_retry(cluster)?;
+    cluster.expect("once bob 1 put colour blue", "ok")?;
+    cluster.expect_value("colour", "blue")?;
+    cluster.expect("once alice 2 put colour dark red", "ok")?;
+    cluster.expect("once bob 1 put colour blue", "ok cached")?;
+    cluster.expect_value("colour", "dark red")
+}
+
+pub(super) fn late_attempt(cluster: &mut Cluster) -> Result {
+    cluster.start_all()?;
+    cluster.expect("once alice 9 put colour red", "ok")?;
+    cluster.expect("once alice 10 put colour green", "ok")?;
+    cluster.expect("once alice 9 put colour red", "ok cached")?;
+    // The late attempt must not have lowered the session's number.
+    cluster.expect("once alice 10 put colour green", "ok cached")?;
+    cluster.expect_value("colour", "green")
+}
+
+pub(super) fn both_in_log(cluster: &mut Cluster) -> Result {
+    cluster.elect(1, &[2, 3])?;
+    cluster.put("colour", "white")?;
+    others(1).into_iter().try_for_each(|id| cluster.freeze(id))?;
+    // A real retry has the same value. These differ, to show which attempt was applied.
+    let attempts = [cluster.send(1, WRITE)?, cluster.send(1, "once alice 1 put colour green")?];
+    thread::sleep(HEARTBEAT);
+    cluster.status(1)?;
+    others(1).into_iter().try_for_each(|id| cluster.resume(id))?;
+    let mut results = Vec::new();
+    for attempt in attempts {
+        let response = cluster.receive(attempt, cluster.timeout)?;
+        results
+            .push(response.filter(|it| is_result(it)).ok_or("Node 1 did not serve an attempt.")?);
+    }
+    match [results[0].as_str(), results[1].as_str()] {
+        ["ok", "ok cached"] => cluster.expect_value("colour", "red"),
+        ["ok cached", "ok"] => cluster.expect_value("colour", "green"),
+        results => violation(format!(
+            "The attempts got {}. Exactly one must get \"ok\", and the other \"ok cached\".",
+            results.map(quote).join(" and ")
+        )),
+    }
+}
+
+pub(super) fn after_failover(cluster: &mut Cluster) -> Result {
+    cluster.start_all()?;
+    write_and_overwrite(cluster)?;
+    let old = cluster.leader()?;
+    cluster.kill(old)?;
+    expect_cached_retry(cluster)
+}
+
+pub(super) fn after_restart(cluster: &mut Cluster) -> Result {
+    cluster.start_all()?;
+    write_and_overwrite(cluster)?;
+    cluster.kill_all()?;
+    cluster.start_all()?;
+    expect_cached_retry(cluster)
+}
