@@ -251,7 +251,7 @@ fn nagle() -> Result<Plot> {
         "KiB per batch",
         ["Nagle (step 6)", "no delay (step 7)"],
     );
-    let request = frame(&format!("get {}", "k".repeat(1016)));
+    let request = frame(format!("get {}", "k".repeat(1016)));
     for kib in [1, 2, 4, 8, 16] {
         let time = |step| -> Result<f64> {
             let server = solution(step)?;
