@@ -61,10 +61,19 @@ impl Client {
 
     /// Receives one frame, and returns its payload.
     pub(crate) fn receive(&mut self) -> Result<Vec<u8>> {
+        self.receive_as("a response")
+    }
+
+    fn response_to(&mut self, request: &[u8]) -> Result<Vec<u8>> {
+        self.receive_as(&format!("a response to {}", excerpt(request)))
+    }
+
+    /// Receives one frame. An error calls it `name`.
+    fn receive_as(&mut self, name: &str) -> Result<Vec<u8>> {
         let (mut header, mut payload) = ([0; 4], Vec::new());
         self.stream
             .read_exact(&mut header)
-            .map_err(|error| format!("No response came: {}.", self.describe(&error)))?;
+            .map_err(|error| format!("Instead of {name}, {}.", self.describe(&error)))?;
         let length = u32::from_le_bytes(header) as usize;
         // An error may quote the whole request.
         if length > 2 * MAX_PAYLOAD_BYTES {
@@ -74,7 +83,7 @@ impl Client {
         payload.resize(length, 0);
         self.stream.read_exact(&mut payload).map_err(|error| {
             let seen = self.describe(&error);
-            format!("The client received a part of a response of {length} bytes, and then {seen}.")
+            format!("The client received a part of {name}, and then {seen}.")
         })?;
         Ok(payload)
     }
@@ -116,10 +125,6 @@ impl Client {
             response if response.starts_with(b"error") => Ok(()),
             response => Err(mismatch(request.as_ref(), &response, "an error").into()),
         }
-    }
-
-    fn response_to(&mut self, request: &[u8]) -> Result<Vec<u8>> {
-        self.receive().map_err(|seen| format!("A client sent {}. {seen}", excerpt(request)).into())
     }
 
     /// Waits until the server closes or resets the connection. It may send an error before that.

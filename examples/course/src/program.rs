@@ -91,8 +91,13 @@ impl Program {
                 let line = String::from_utf8_lossy(&line).into_owned();
                 let pid =
                     line.strip_prefix("listening, pid ").and_then(|it| it.trim().parse().ok());
-                _ = pid.filter(|pid| *pid > 1).and_then(Pid::from_raw).map(|pid| sender.send(pid));
                 let mut lines = output.lock().expect("no thread panics with this lock");
+                if let Some(pid) = pid.filter(|pid| *pid > 1).and_then(Pid::from_raw) {
+                    // A compiler's warnings would bury the report of a failure.
+                    lines.clear();
+                    _ = sender.send(pid);
+                    continue;
+                }
                 lines.push(line);
                 let excess = lines.len().saturating_sub(KEPT_LINES);
                 lines.drain(..excess);
@@ -117,7 +122,9 @@ impl Process {
     pub(crate) fn freeze(&self) -> Result {
         self.signal(Signal::STOP)?;
         wait_until("the program had not stopped", || {
-            Ok(!cfg!(target_os = "linux") || self.proc_file("status")?.contains("(stopped)"))
+            let is_stopped =
+                |status: String| status.contains("(stopped)") || status.contains("(tracing stop)");
+            Ok(!cfg!(target_os = "linux") || is_stopped(self.proc_file("status")?))
         })
     }
 
@@ -132,7 +139,7 @@ impl Process {
         Ok(fs::read_to_string(path).map_err(|_| "The program has exited.")?)
     }
 
-    /// Returns the last lines that the program has printed.
+    /// Returns the last lines that the program has printed since it began to listen.
     pub(crate) fn output(&self) -> String {
         self.output.lock().expect("no thread panics with this lock").join("\n")
     }

@@ -1,8 +1,8 @@
 //! One server, or a cluster of one, and what the checks can observe of it from outside.
 
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
+use std::{fs, thread};
 
 use rustix::process::Resource;
 
@@ -75,15 +75,15 @@ impl Server {
     pub(crate) fn run<T>(mut self, clients: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         clients(&mut self).map_err(|seen| {
             let mut report = seen.to_string();
+            // A program that crashes closes its sockets before it has printed why, and exited.
+            thread::sleep(Duration::from_millis(200));
             if let Ok(Some(status)) = self.process.exit_status() {
                 report += &format!("\nThe program has ended with {status}.");
             }
-            self.process.kill();
             let output = self.process.output();
-            let mut lines = output.lines().filter(|it| !it.starts_with("listening, ")).peekable();
-            if lines.peek().is_some() {
+            if !output.is_empty() {
                 report += "\nThe program's last output:";
-                report.extend(lines.map(|line| format!("\n    {line}")));
+                report.extend(output.lines().map(|line| format!("\n    {line}")));
             }
             report.into()
         })
@@ -170,6 +170,12 @@ impl Server {
         wait_until("the server was still running, although it had nothing to do", || {
             Ok(!IS_LINUX || self.sleeps()?.is_asleep)
         })
+    }
+
+    /// Stops the server between two turns, until it gets SIGCONT.
+    pub(crate) fn freeze_in_poll(&self) -> Result {
+        self.expect_sleep()?;
+        self.process.freeze()
     }
 
     /// Returns what each open file descriptor refers to. This works only on Linux.

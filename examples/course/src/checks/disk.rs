@@ -102,7 +102,10 @@ fn slow_disk(server: &mut Server) -> Result {
     let stall = server.log.stall()?;
     for (index, writer) in writers.iter_mut().enumerate() {
         writer.send(&[format!("put {index} new"), format!("get {index}")].map(frame).concat())?;
-        let earlier = format!("The disk was stalled during put number {}.", index + 1);
+        let earlier = format!(
+            "Put number {} waited for the disk, and another client sent requests.",
+            index + 1
+        );
         server.let_turns_pass(&mut reader).after(&earlier)?;
         reader.call(format!("get {index}"), "none").after(&earlier)?;
     }

@@ -35,9 +35,3 @@ impl<T> After for Result<T> {
         self.map_err(|seen| format!("{earlier}\n{seen}").into())
     }
 }
-
-/// Runs `attempt` until it succeeds, at most three times. This is for a check that a wrong server
-/// always fails, and a correct one only if the scheduler stops it at one particular instruction.
-fn best_of_three<T>(mut attempt: impl FnMut() -> Result<T>) -> Result<T> {
-    attempt().or_else(|_| attempt()).or_else(|_| attempt())
-}

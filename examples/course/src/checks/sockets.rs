@@ -8,7 +8,7 @@ use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use rustix::process::Signal;
 
-use super::{After, best_of_three};
+use super::After;
 use crate::Result;
 use crate::check::{Check, Context, LAST_STEP, Outcome};
 use crate::client::{Client, frame};
@@ -32,6 +32,13 @@ pub(super) const CHECKS: &[Check] = &[
     },
     Check {
         steps: 2..=LAST_STEP,
+        id: "sleep",
+        name: "the server closes finished sockets, and sleeps",
+        run: |context| Server::check_on_linux(context, sleep),
+        hint: "Close a socket when `read` returns 0, and let `poll` sleep when no work is left over.",
+    },
+    Check {
+        steps: 2..=LAST_STEP,
         id: "crowd",
         name: "clients that connect together are all accepted",
         run: |context| Server::check(context, crowd),
@@ -50,13 +57,6 @@ pub(super) const CHECKS: &[Check] = &[
         name: "a client that keeps sending does not starve others",
         run: greedy_client,
         hint: "Do not read one socket until `WouldBlock`. Read once, and come back in the next turn.",
-    },
-    Check {
-        steps: 2..=LAST_STEP,
-        id: "sleep",
-        name: "the server closes finished sockets, and sleeps",
-        run: |context| Server::check_on_linux(context, sleep),
-        hint: "Close a socket when `read` returns 0, and let `poll` sleep when no work is left over.",
     },
     Check {
         steps: 2..=LAST_SINGLE_STEP,
@@ -109,8 +109,18 @@ fn few_threads(server: &mut Server) -> Result {
     }
 }
 
+fn sleep(server: &mut Server) -> Result {
+    let _stays = server.client()?;
+    server.expect_sleep()?;
+    let before = server.open_sockets()?;
+    drop([server.client()?, server.client()?]);
+    let problem = "the server still had the socket of a client that had disconnected";
+    wait_until(problem, || Ok(server.open_sockets()? <= before))?;
+    server.expect_sleep().after("A client disconnected.")
+}
+
 fn crowd(server: &mut Server) -> Result {
-    server.process.freeze()?;
+    server.freeze_in_poll()?;
     let mut clients = (0..4).map(|_| server.connect()).collect::<Result<Vec<_>>>()?;
     server.process.signal(Signal::CONT)?;
     let served = clients.iter_mut().try_for_each(|client| server.ping(client));
@@ -141,7 +151,7 @@ fn greedy_client(context: &Context) -> Result<Outcome> {
     if !IS_LINUX {
         return Ok(NEEDS_LINUX);
     }
-    best_of_three(|| Server::start(&context.program, context.step, None)?.run(race_with_greedy))
+    Server::start(&context.program, context.step, None)?.run(race_with_greedy)
 }
 
 /// While the server is stopped, one client queues 2 MiB and two others a few bytes each. Those two
@@ -151,11 +161,12 @@ fn greedy_client(context: &Context) -> Result<Outcome> {
 /// is the same however late this process looks.
 fn race_with_greedy(server: &mut Server) -> Result<Outcome> {
     const GREEDY: Token = Token(1);
-    // One polite client precedes the greedy one in any order in which the server may visit them.
+    // A polite client follows the greedy one in the order of the keys, its reverse, and the events.
     let mut clients = [server.client()?, server.client()?, server.client()?];
-    server.process.freeze()?;
+    server.freeze_in_poll()?;
     let (mut poll, mut events) = (Poll::new()?, Events::with_capacity(clients.len()));
-    for (index, client) in clients.iter_mut().enumerate() {
+    for index in [GREEDY.0, 0, 2] {
+        let client = &mut clients[index];
         let mut interest = Interest::READABLE;
         if Token(index) == GREEDY {
             interest = Interest::WRITABLE;
@@ -193,21 +204,14 @@ fn race_with_greedy(server: &mut Server) -> Result<Outcome> {
 /// Puts `bytes` into the kernel's buffers, and makes the socket writable only once all have left
 /// it. Returns whether they fit.
 fn queue(client: &mut Client, bytes: &[u8]) -> Result<bool> {
+    // Some algorithms pace their packets, which would let a greedy server see `WouldBlock`.
+    #[cfg(target_os = "linux")]
+    let _ = socket2::SockRef::from(&client.stream).set_tcp_congestion(b"reno");
     client.stream.set_nonblocking(true)?;
     let has_fit = client.stream.write_all(bytes).is_ok();
     #[cfg(target_os = "linux")]
     socket2::SockRef::from(&client.stream).set_tcp_notsent_lowat(1)?;
     Ok(has_fit)
-}
-
-fn sleep(server: &mut Server) -> Result {
-    let _stays = server.client()?;
-    server.expect_sleep()?;
-    let before = server.open_sockets()?;
-    drop([server.client()?, server.client()?]);
-    let problem = "the server still had the socket of a client that had disconnected";
-    wait_until(problem, || Ok(server.open_sockets()? <= before))?;
-    server.expect_sleep().after("A client disconnected.")
 }
 
 fn wake_ups(server: &mut Server) -> Result {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::{After, best_of_three};
+use super::After;
 use crate::Result;
 use crate::check::{Check, Context, LAST_STEP, Outcome};
 use crate::client::{Client, frame};
@@ -36,7 +36,11 @@ pub(super) const CHECKS: &[Check] = &[
         steps: 5..=LAST_STEP,
         id: "stalled-server",
         name: "a stall of the server does not make a client idle",
-        run: |context| best_of_three(|| check_with_timeout(context, stalled_server)),
+        // SIGSTOP can catch a correct server between its poll and its clock, but hardly twice.
+        run: |context| {
+            let attempt = || check_with_timeout(context, stalled_server);
+            attempt().or_else(|_| attempt())
+        },
         hint: "Read the sockets before you fire timers. An interrupted poll reports no events, so poll again first.",
     },
 ];
@@ -82,7 +86,7 @@ fn idle_timeout(server: &mut Server) -> Result {
         sent = [sent[1], now];
         thread::sleep(IDLE_TIMEOUT / 5);
     }
-    client.expect_end()?;
+    client.expect_end().after("A client sent a few requests, and then became idle.")?;
     if sent[0].elapsed() < IDLE_TIMEOUT {
         let seen =
             format!("The server closed a connection that had not been idle for {IDLE_TIMEOUT:?}.");
@@ -109,8 +113,7 @@ fn stalled_server(server: &mut Server) -> Result {
         server.process.signal(Signal::CONT)?;
         let mut client = server.connect()?;
         server.probe(&mut client)?;
-        server.expect_sleep()?;
-        server.process.freeze()?;
+        server.freeze_in_poll()?;
         Ok(client)
     })?;
     client.send(&frame("get nothing"))?;
