@@ -151,7 +151,9 @@ fn greedy_client(context: &Context) -> Result<Outcome> {
     if !IS_LINUX {
         return Ok(NEEDS_LINUX);
     }
-    Server::start(&context.program, context.step, None)?.run(race_with_greedy)
+    // A wrong server is lucky if it empties its receive buffer before the kernel has refilled it.
+    let race = || Server::start(&context.program, context.step, None)?.run(race_with_greedy);
+    race().and_then(|_| race()).and_then(|_| race())
 }
 
 /// While the server is stopped, one client queues 2 MiB and two others a few bytes each. Those two
