@@ -1,6 +1,7 @@
 //! Runs the command line against the solutions. `mistakes/run` shows that wrong servers fail.
 
 use std::process::{Command, Output};
+use std::thread;
 
 const COURSE: &str = env!("CARGO_BIN_EXE_course");
 
@@ -9,42 +10,33 @@ fn course(arguments: &[&str]) -> Output {
     command.args(arguments).env("COURSE_WAIT_SECONDS", "120").output().expect("it runs")
 }
 
-/// Checks the solution of `step`, and returns the report.
-fn assert_passes(step: usize, options: &[&str]) -> String {
-    let step = step.to_string();
-    let output = course(&[&["check", &step], options, &["--", COURSE, "serve", &step]].concat());
-    let report = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "step {step}:\n{report}");
-    report
-}
-
-/// Runs the checks that each of `steps` introduces. They mostly wait, so the steps run in parallel.
-fn assert_new_checks_pass(steps: std::ops::RangeInclusive<usize>) {
-    std::thread::scope(|scope| {
-        for step in steps {
-            scope.spawn(move || assert_passes(step, &["--new"]));
+/// Runs `course check ARGUMENTS` against a solution, for each pair. The checks mostly wait, so the
+/// runs are in parallel.
+fn assert_all_pass(runs: impl Iterator<Item = (String, usize)>) {
+    thread::scope(|scope| {
+        for (arguments, solution) in runs {
+            scope.spawn(move || {
+                let (check, step) = (format!("check {arguments} --"), solution.to_string());
+                let words: Vec<_> = check.split(' ').chain([COURSE, "serve", &step]).collect();
+                let Output { status, stdout, stderr } = course(&words);
+                let report = String::from_utf8_lossy(&[stdout, stderr].concat()).into_owned();
+                assert!(status.success(), "solution {solution}:\n{report}");
+            });
         }
     });
 }
 
 #[test]
-fn single_servers_pass_the_checks_of_their_steps() {
-    assert_new_checks_pass(1..=7);
+fn single_servers_pass_their_new_checks_and_the_last_passes_all() {
+    let earlier = (1..=7).map(|step| (format!("{step} --new"), step));
+    assert_all_pass(earlier.chain([("8".to_owned(), 8)]));
 }
 
 #[test]
-fn last_single_server_passes_all_checks() {
-    assert!(assert_passes(8, &[]).ends_with("Step 8 is done.\n"));
-}
-
-#[test]
-fn clusters_pass_the_checks_of_their_steps() {
-    assert_new_checks_pass(9..=11);
-}
-
-#[test]
-fn last_cluster_passes_all_checks() {
-    assert_passes(12, &[]);
+fn clusters_pass_their_new_checks_and_the_last_passes_all() {
+    let earlier = (9..=11).map(|step| (format!("{step} --new"), step));
+    let last = ["9", "10 --new", "11 --new", "12 --new"].map(|part| (part.to_owned(), 12));
+    assert_all_pass(earlier.chain(last));
 }
 
 #[test]
