@@ -35,7 +35,7 @@ pub(super) const CHECKS: &[Check] = &[
         name: "puts that wait for the disk delay no other client",
         run: |context| Server::check(context, slow_disk),
         hint: "The loop must never wait for the disk or the worker, even if that is busy.\n\
-               Apply a put only when it is on disk, and collect all results at each wake-up.",
+               Apply a put, and handle its client's next request, only when it is on disk.",
     },
     Check {
         steps: 6..=LAST_SINGLE_STEP,
