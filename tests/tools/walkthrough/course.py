@@ -1,9 +1,10 @@
-"""Follows the first eight steps of the course in docs/learning/course as a student would.
+"""Follows the course in docs/learning/course as a student would.
 
 A comment before a block says which program the student has at that point. `<!-- program: 3 -->` is
 the solution of step 3, 0 is a new project, and a name is one of examples/course/mistakes.
 """
 
+import contextlib
 import re
 import shutil
 
@@ -33,6 +34,11 @@ def follow(user):
         for section in re.split(r"^#+ ", path.read_text(), flags=re.M)[1:]:
             follow_section(user, page, section)
         page.ensure_all_taken()
+    # Of the cluster's pages, this takes the failed check that opens each, and the last experiment.
+    for step in range(9, 13):
+        [path] = folder.glob(f"{step}-*.md")
+        follow_section(user, Page(path), re.split(r"^#+ ", path.read_text(), flags=re.M)[1])
+    failover(user, Page(folder / "9-links.md").take("Run it", "sh"), Page(folder / "12-retries.md"))
 
 
 def follow_section(user, page, section):
@@ -73,7 +79,9 @@ def set_program(user, program):
 def compare(user, session):
     for command, shown in session:
         output = user.run(in_project(command), status=1 if "FAILED" in shown else 0)
-        is_same = without_numbers(output) == without_numbers(shown)
+        # A line of three dots stands for the lines that the page leaves out.
+        pattern = r"(?:.*\n)*".join(map(re.escape, without_numbers(shown).split("...\n")))
+        is_same = re.fullmatch(pattern, without_numbers(output))
         assert is_same, f"`{command}` printed\n{output}but the page shows\n{shown}"
 
 
@@ -88,6 +96,20 @@ def talk(user, page, heading):
     with user.start(in_project("; ".join(page.commands(heading)))) as server:
         server.wait_for("listening, pid")
         replay(user, page.session(heading))
+
+
+def failover(user, function, page):
+    """Kills the leader of three nodes, which the shell `function` starts, between two sessions of a client."""
+    heading = "The failover by hand"
+    set_program(user, "12")
+    with contextlib.ExitStack() as terminals:
+        nodes = {id: terminals.enter_context(user.start(in_project(f"{function}node {id}"))) for id in "123"}
+        for node in nodes.values():
+            node.wait_for("listening, pid")
+        compare(user, page.session(heading))
+        leader = re.match(r"node (\d)", user.run("course client 7001,7002,7003 get colour"))[1]
+        nodes[leader].close()
+        compare(user, page.session(heading))
 
 
 WITH_TWO_TERMINALS = {"Watch the system calls": trace, "Talk to your store": talk}
