@@ -167,7 +167,7 @@ impl Server {
 
     /// Waits until all threads sleep. Only Linux shows that, so elsewhere it returns immediately.
     pub(crate) fn expect_sleep(&self) -> Result {
-        wait_until("the server was still running, although it had nothing to do", || {
+        wait_until("the server was still using the CPU, although it had nothing to do", || {
             Ok(!IS_LINUX || self.sleeps()?.is_asleep)
         })
     }

@@ -28,7 +28,8 @@ pub(super) const CHECKS: &[Check] = &[
         id: "reset",
         name: "a reset ends only its own connection",
         run: |context| Server::check(context, reset),
-        hint: "An error of `read` or `write` closes only that connection. Its `ok` must not reach a later client.",
+        hint: "An error of `read` or `write` closes only that connection. Its `ok` must not reach a later client.\n\
+               A level-triggered poll reports a reset again and again, even for a socket without any interest.",
     },
     Check {
         steps: 7..=LAST_STEP,
