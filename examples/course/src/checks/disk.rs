@@ -56,7 +56,8 @@ pub(super) const CHECKS: &[Check] = &[
         id: "torn-write",
         name: "a half-written put does not damage others",
         run: |context| Server::check_on_linux(context, torn_write),
-        hint: "The file may end in the middle of a put. Cut that part off before you append to it.",
+        hint: "The file may end in the middle of a put. Cut that part off before you append to it.\n\
+               If the failed put got no response, its error has not reached the loop. Was the waker dropped?",
     },
 ];
 
