@@ -109,22 +109,22 @@ fn parse_step(text: &str) -> Result<usize> {
 fn parse_check(step: usize, options: &[&str], program: Program) -> Result<Action<'static>> {
     let mut context = Context { program, step, allows_wake_ups: false };
     let (mut checks, mut format) = (checks_of(step), Format::FirstFailure);
-    let mut options = options.iter();
+    let (mut options, mut only) = (options.iter(), None);
     while let Some(&option) = options.next() {
         match option {
-            "--only" => {
-                let id = *options.next().ok_or(USAGE)?;
-                let ids = checks.iter().map(|check| check.id).collect::<Vec<_>>().join(", ");
-                checks.retain(|check| check.id == id);
-                if checks.is_empty() {
-                    return Err(format!("Step {step} has no check `{id}`. It has: {ids}.").into());
-                }
-            }
+            "--only" => only = Some(*options.next().ok_or(USAGE)?),
             "--new" => checks.retain(|check| *check.steps.start() == step),
             "--all" => format = format.max(Format::All),
             "--json" => format = Format::Json,
             "--allow-wake-ups" => context.allows_wake_ups = true,
             _ => return Err(USAGE.into()),
+        }
+    }
+    if let Some(id) = only {
+        let ids = checks.iter().map(|check| check.id).collect::<Vec<_>>().join(", ");
+        checks.retain(|check| check.id == id);
+        if checks.is_empty() {
+            return Err(format!("Step {step} has no check `{id}`. It has: {ids}.").into());
         }
     }
     Ok(Action::Check { context, checks, format })

@@ -2,26 +2,33 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, PipeReader, Read};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, mpsc};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::process::{Pid, Signal, getpgid, kill_process, kill_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use socket2::{Domain, Socket, Type};
 
 use crate::Result;
 
+/// The words before the pid, in the line with which a program says that it listens.
+const LISTENING: &str = "listening, pid ";
+/// After this time without that line, the student is told what the check waits for.
+const SLOW_START: Duration = Duration::from_secs(5);
 /// How long a program may take until it listens. A wrapper may have to compile it first.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// How many lines of a process's output are kept for the report of a failure.
 const KEPT_LINES: usize = 20;
+/// A longer line of output is split, so that a program cannot exhaust this process's memory.
+const MAX_LINE_BYTES: u64 = 4096;
 
 /// What a signal to the checker must remove. Ctrl-C does not reach the programs, because each has
 /// a process group of its own.
@@ -86,30 +93,58 @@ impl Program {
         let mut process = Process { pid: Pid::from_child(&child), child, output: Arc::default() };
         let (sender, pids) = mpsc::channel();
         let output = Arc::clone(&process.output);
-        thread::spawn(move || {
-            for line in BufReader::new(reader).split(b'\n').map_while(io::Result::ok) {
-                let line = String::from_utf8_lossy(&line).into_owned();
-                let pid =
-                    line.strip_prefix("listening, pid ").and_then(|it| it.trim().parse().ok());
-                let mut lines = output.lock().expect("no thread panics with this lock");
-                if let Some(pid) = pid.filter(|pid| *pid > 1).and_then(Pid::from_raw) {
-                    // A compiler's warnings would bury the report of a failure.
-                    lines.clear();
-                    _ = sender.send(pid);
-                    continue;
-                }
-                lines.push(line);
-                let excess = lines.len().saturating_sub(KEPT_LINES);
-                lines.drain(..excess);
+        thread::spawn(move || read_output(reader, &output, &sender));
+        let pid = pids.recv_timeout(SLOW_START).or_else(|error| {
+            if error == RecvTimeoutError::Timeout {
+                eprintln!("Waiting for `{LISTENING}N`. Does the program print it, and flush it?");
             }
+            pids.recv_timeout(START_TIMEOUT)
         });
-        process.pid = pids.recv_timeout(START_TIMEOUT).map_err(|_| {
-            format!(
-                "The program did not print `listening, pid N`. It printed:\n{}",
-                process.output()
-            )
+        let pid = pid.map_err(|_| {
+            format!("The program did not print `{LISTENING}N`. It printed:\n{}", process.output())
         })?;
+        // The checks send signals to this process and lower its limits, so it must not be another
+        // program. And `kill` reaches only the process group.
+        let is_in_group = |pid: &Pid| group_of(*pid) == Some(process.pid);
+        process.pid = Pid::from_raw(pid.max(0)).filter(is_in_group).ok_or(format!(
+            "The program printed the pid {pid}, but the command's process group has no such process.\n\
+             If a wrapper starts the program in a container or through a daemon, leave the wrapper out."
+        ))?;
         Ok(process)
+    }
+}
+
+/// Returns the process group of `pid`, or `None` if there is no such process or it has no group.
+fn group_of(pid: Pid) -> Option<Pid> {
+    if !cfg!(target_os = "linux") {
+        return getpgid(Some(pid)).ok();
+    }
+    // A thread of Linux's kernel has the group 0, at which `getpgid` panics.
+    let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
+    let (_, after_name) = stat.rsplit_once(')')?;
+    Pid::from_raw(after_name.split_whitespace().nth(2)?.parse().ok().filter(|group| *group > 0)?)
+}
+
+/// Keeps the last lines from `pipe` in `output`, and sends the number in each line with a pid.
+fn read_output(pipe: PipeReader, output: &Mutex<Vec<String>>, pids: &Sender<i32>) {
+    let mut pipe = BufReader::new(pipe);
+    loop {
+        let mut line = Vec::new();
+        let Ok(1..) = pipe.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line) else {
+            return;
+        };
+        let line = String::from_utf8_lossy(line.trim_ascii_end()).into_owned();
+        let mut lines = output.lock().expect("no thread panics with this lock");
+        // Standard error shares the pipe, and may have left a line unfinished.
+        if let Some(pid) = line.split_once(LISTENING).and_then(|(_, pid)| pid.parse().ok()) {
+            // A compiler's warnings would bury the report of a failure.
+            lines.clear();
+            _ = pids.send(pid);
+            continue;
+        }
+        lines.push(line);
+        let excess = lines.len().saturating_sub(KEPT_LINES);
+        lines.drain(..excess);
     }
 }
 

@@ -61,7 +61,11 @@ test = false
 pub(crate) fn create(directory: &Path, step: usize) -> Result {
     let shown = directory.display();
     let files = files(step).ok_or(format!("Step {step} has no solution."))?;
-    if fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some()) {
+    // A path such as `missing/..` can be listed only once its directories exist.
+    let mut entries = fs::create_dir_all(directory)
+        .and_then(|()| fs::read_dir(directory))
+        .map_err(|error| format!("Cannot create the directory `{shown}`: {error}."))?;
+    if entries.next().is_some() {
         return Err(format!("{shown} is not empty. Choose a new directory.").into());
     }
     for (path, text) in files {
@@ -128,7 +132,9 @@ mod tests {
             create(directory.path(), step).unwrap();
             let main = fs::read_to_string(directory.path().join("src/main.rs")).unwrap();
             assert!(!main.contains("#[path") && directory.path().join("src/wheel.rs").exists());
-            assert!(create(directory.path(), 0).unwrap_err().to_string().contains("not empty"));
+            for path in [directory.path(), &directory.path().join("missing/..")] {
+                assert!(create(path, 0).unwrap_err().to_string().contains("not empty"));
+            }
         }
     }
 }

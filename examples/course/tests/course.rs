@@ -1,6 +1,6 @@
 //! Runs the command line against the solutions. `mistakes/run` shows that wrong servers fail.
 
-use std::process::{Command, Output};
+use std::process::{Command, Output, Stdio};
 use std::thread;
 
 const COURSE: &str = env!("CARGO_BIN_EXE_course");
@@ -62,9 +62,30 @@ fn program_that_does_not_start_is_reported_once() {
     assert_eq!((output.status.code(), report.matches("a syntax error").count()), (Some(1), 1));
 }
 
+/// The checks would otherwise stop, limit or kill that process.
+#[test]
+fn pid_of_another_process_is_rejected() {
+    let mut other = Command::new("cat").stdin(Stdio::piped()).spawn().expect("it runs");
+    for pid in [other.id().to_string().as_str(), "2", "1", "0", "-1"] {
+        let script = format!("printf 'starting... ' >&2; echo listening, pid {pid}");
+        let output = course(&["check", "1", "--", "sh", "-c", &script]);
+        let report = String::from_utf8_lossy(&output.stdout);
+        assert!(report.contains(&format!("printed the pid {pid}, but")), "{report}");
+    }
+    assert!(other.wait().expect("it exits at the end of its input").success());
+}
+
+#[test]
+fn new_rejects_an_empty_name() {
+    let directory = tempfile::tempdir().unwrap();
+    let output = Command::new(COURSE).args(["new", ""]).current_dir(&directory).output().unwrap();
+    assert_eq!((output.status.code(), directory.path().read_dir().unwrap().count()), (Some(1), 0));
+}
+
 #[test]
 fn wrong_usage_has_its_own_exit_code() {
-    for line in ["", "check 1", "check 13 -- true", "check 1 --only burst -- true", "client x"] {
+    let no_checks = ["check 1 --only burst -- true", "check 3 --only burst --new -- true"];
+    for line in ["", "check 1", "check 13 -- true", "client x"].into_iter().chain(no_checks) {
         let output = course(&line.split_whitespace().collect::<Vec<_>>());
         assert_eq!(output.status.code(), Some(2), "{line}");
     }
