@@ -184,6 +184,10 @@ fn race_with_greedy(server: &mut Server) -> Result<Outcome> {
             interest,
         )?;
     }
+    poll.poll(&mut events, Some(Duration::ZERO))?;
+    if events.iter().any(|event| event.token() == GREEDY) {
+        return Ok(Outcome::Skipped("the server's receive buffer takes all 2 MiB"));
+    }
     server.process.signal(Signal::CONT)?;
     let mut order = Vec::new();
     wait_until("two clients beside a greedy one had no response", || {
