@@ -104,5 +104,6 @@ pub(crate) const CHECKS: &[Check] = checks! {
     12 "retry-restart" "a retry is recognised after a crash of all nodes" => retries::after_restart,
         "Keep the client and the sequence number in the entry, so that applying the log rebuilds the sessions.";
     12 "failover" "the cluster meets the eight requirements of a failover" => failover::eight_requirements,
-        "If the election was late, draw each timeout from `COURSE_ELECTION_MS`, and send each message immediately.";
+        "If the election was late, draw each timeout from `COURSE_ELECTION_MS`, and send each message immediately.\n\
+         The limit also needs a disk that syncs within 50 ms. `TMPDIR=/dev/shm` puts the files in memory.";
 };
