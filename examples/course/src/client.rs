@@ -2,6 +2,9 @@
 
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use socket2::SockRef;
 
 use crate::Result;
 use crate::program::check_timeout;
@@ -33,6 +36,11 @@ impl Client {
         let sent = self.stream.write_all(bytes);
         Ok(sent
             .map_err(|error| format!("The client was sending when {}.", self.describe(&error)))?)
+    }
+
+    /// Ends the connection with a reset, which closing sends if the linger time is zero.
+    pub(crate) fn reset(self) -> Result {
+        Ok(SockRef::from(&self.stream).set_linger(Some(Duration::ZERO))?)
     }
 
     /// Receives exactly the bytes in `expected`.

@@ -16,6 +16,8 @@ const FRAMES_STEP: usize = 4;
 /// The last step before the cluster. Later servers may wait for the disk, wake up for their timers,
 /// and exit immediately at a signal.
 pub(crate) const LAST_SINGLE_STEP: usize = 8;
+/// The contract's limit. Some runtimes have dozens of threads of their own.
+pub(crate) const MAX_THREADS: usize = 50;
 /// An idle timeout that no check reaches.
 const NEVER_IDLE: Duration = Duration::from_secs(3600);
 

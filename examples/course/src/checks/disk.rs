@@ -2,8 +2,8 @@
 //!
 //! No check can see a missing sync, because only a power cut loses what the kernel has accepted.
 
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use rustix::process::Resource;
 
@@ -11,8 +11,8 @@ use super::After;
 use super::timers::{IDLE_TIMEOUT, check_with_timeout, in_time};
 use crate::Result;
 use crate::check::{Check, LAST_STEP};
-use crate::client::frame;
-use crate::server::{LAST_SINGLE_STEP, Server};
+use crate::client::{MAX_PAYLOAD_BYTES, frame};
+use crate::server::{IS_LINUX, LAST_SINGLE_STEP, MAX_THREADS, Server};
 
 pub(super) const CHECKS: &[Check] = &[
     Check {
@@ -27,7 +27,7 @@ pub(super) const CHECKS: &[Check] = &[
         id: "restart",
         name: "puts survive restarts",
         run: |context| Server::check(context, restart),
-        hint: "Read the file before you listen, and append to it. A value may contain any byte, even a newline.",
+        hint: "Read the whole file before you listen, and append to it. A value may be empty, long, or contain a newline.",
     },
     Check {
         steps: 6..=LAST_SINGLE_STEP,
@@ -56,7 +56,7 @@ pub(super) const CHECKS: &[Check] = &[
         id: "torn-write",
         name: "a half-written put does not damage others",
         run: |context| Server::check_on_linux(context, torn_write),
-        hint: "The file may end in the middle of a put. Cut that part off before you append to it.\n\
+        hint: "The file may end at any byte of a put, even in its length. Cut that part off before you append to it.\n\
                If the failed put got no response, its error has not reached the loop. Was the waker dropped?",
     },
 ];
@@ -87,6 +87,9 @@ fn restart(server: &mut Server) -> Result {
     let mut client = server.client()?;
     client.call("put colour blue", "ok")?;
     client.call([b"put binary ", &binary[..]].concat(), "ok")?;
+    client.call("put empty ", "ok")?;
+    let large = "x".repeat(MAX_PAYLOAD_BYTES - "put large ".len());
+    client.call(format!("put large {large}"), "ok")?;
     client.call("put colour green", "ok")?;
     server.restart()?;
     server.connect()?.call("get colour", "value green").after(RESTARTED)?;
@@ -94,12 +97,14 @@ fn restart(server: &mut Server) -> Result {
     server.restart()?;
     let mut client = server.connect()?;
     client.call("get shape", "value round").after(RESTARTED)?;
+    client.call("get empty", "value ").after(RESTARTED)?;
+    client.call("get large", format!("value {large}")).after(RESTARTED)?;
     client.call("get binary", [b"value ", &binary[..]].concat()).after(RESTARTED)
 }
 
 fn slow_disk(server: &mut Server) -> Result {
     let mut reader = server.client()?;
-    let mut writers = (0..20).map(|_| server.client()).collect::<Result<Vec<_>>>()?;
+    let mut writers = (0..MAX_THREADS + 10).map(|_| server.client()).collect::<Result<Vec<_>>>()?;
     let stall = server.log.stall()?;
     for (index, writer) in writers.iter_mut().enumerate() {
         writer.send(&[format!("put {index} new"), format!("get {index}")].map(frame).concat())?;
@@ -111,6 +116,10 @@ fn slow_disk(server: &mut Server) -> Result {
         reader.call(format!("get {index}"), "none").after(&earlier)?;
     }
     server.expect_sleep().after("Puts were waiting for the disk.")?;
+    if IS_LINUX && server.status("Threads")? > MAX_THREADS {
+        let seen = format!("The server has more than {MAX_THREADS} threads.");
+        return Err(format!("{seen} One worker is enough for all waiting puts.").into());
+    }
     drop(stall);
     for (index, writer) in writers.iter_mut().enumerate() {
         let earlier = "Each client had sent a put and a get, and the disk worked again.";
@@ -155,6 +164,13 @@ fn torn_write(server: &mut Server) -> Result {
     let is_promised = server.connect().and_then(|mut it| it.call("put between 2", "ok")).is_ok();
     server.restart().after(TORN)?;
     server.connect()?.call("put after 3", "ok").after(TORN)?;
+    // This write fails after two bytes, which is in the header of most formats.
+    server.limit(Resource::Fsize, Some(fs::metadata(server.log.path())?.len() + 2))?;
+    let mut client = server.connect()?;
+    client.send(&frame("put short 4"))?;
+    client.receive_unless_ended().after("The disk was full after two bytes of a put.")?;
+    server.restart().after(TORN)?;
+    server.connect()?.call("put last 5", "ok").after(TORN)?;
     server.restart().after(TORN)?;
     let mut client = server.connect()?;
     client.call("get before", "value 1").after(TORN)?;
@@ -162,5 +178,6 @@ fn torn_write(server: &mut Server) -> Result {
         client.call("get between", "value 2").after(TORN)?;
     }
     client.call("get after", "value 3").after(TORN)?;
+    client.call("get last", "value 5").after(TORN)?;
     client.call("get large", "none").after(TORN)
 }

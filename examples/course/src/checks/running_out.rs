@@ -43,7 +43,7 @@ pub(super) const CHECKS: &[Check] = &[
         id: "second-signal",
         name: "a second signal ends the grace period",
         run: |context| Server::check(context, second_signal),
-        hint: "Treat SIGINT like SIGTERM. If the server is already stopping, exit.",
+        hint: "Treat SIGINT like SIGTERM. If the server is already stopping, exit with the code 0.",
     },
 ];
 
@@ -138,7 +138,12 @@ fn second_signal(server: &mut Server) -> Result {
     client.expect_end().after("SIGINT came while a client was idle.")?;
     // A server that knows that this client has all its responses may have exited already.
     _ = server.process.signal(Signal::TERM);
-    wait_for_exit(server).map(drop).after("A client stayed connected, and a second signal came.")
+    let earlier = "A client stayed connected, and a second signal came.";
+    // The signal may kill a server that is already exiting. A shell reports that as 128 or more.
+    match wait_for_exit(server).after(earlier)?.code() {
+        Some(1..128) => Err(earlier.into()),
+        _ => Ok(()),
+    }
 }
 
 fn wait_for_exit(server: &mut Server) -> Result<ExitStatus> {

@@ -13,7 +13,7 @@ use crate::Result;
 use crate::check::{Check, Context, LAST_STEP, Outcome};
 use crate::client::{Client, frame};
 use crate::program::{check_timeout, wait_until};
-use crate::server::{IS_LINUX, LAST_SINGLE_STEP, NEEDS_LINUX, Server};
+use crate::server::{IS_LINUX, LAST_SINGLE_STEP, MAX_THREADS, NEEDS_LINUX, Server};
 
 pub(super) const CHECKS: &[Check] = &[
     Check {
@@ -101,9 +101,10 @@ fn few_threads(server: &mut Server) -> Result {
         clients.push(client);
     }
     clients.iter_mut().try_for_each(|client| server.probe(client))?;
-    // Some runtimes have dozens of threads of their own.
     match (server.status("Threads")?, server.open_sockets()?) {
-        (threads @ 51.., _) => Err(format!("The server has {threads} threads.").into()),
+        (threads, _) if threads > MAX_THREADS => {
+            Err(format!("The server has {threads} threads.").into())
+        }
         (_, ..CLIENTS) => Err("The sockets are not in the process that printed its pid.".into()),
         _ => Ok(()),
     }

@@ -6,7 +6,6 @@ use std::thread;
 use std::time::Duration;
 
 use rustix::process::Signal;
-use socket2::SockRef;
 
 use super::After;
 use crate::Result;
@@ -21,7 +20,8 @@ pub(super) const CHECKS: &[Check] = &[
         id: "half-close",
         name: "a client that has finished sending gets its responses",
         run: |context| Server::check(context, half_close),
-        hint: "A `read` of 0 bytes ends only the input. Stop reading, and close once all responses are written.",
+        hint: "A `read` of 0 bytes ends only the input. Stop reading, and close once all responses are written.\n\
+               One event can report both data and the end, so read again even after a short read.",
     },
     Check {
         steps: 7..=LAST_STEP,
@@ -54,8 +54,11 @@ fn half_close(server: &mut Server) -> Result {
         "A client sent two puts and half of a header, and shut down its sending side.";
     let (mut client, mut other) = (server.client()?, server.client()?);
     let stall = server.log.stall()?;
+    // One event then reports both the requests and the end of the input.
+    server.freeze_in_poll()?;
     client.send(&[frame("put a 1"), frame("put b 2"), vec![9, 0]].concat())?;
     client.stream.shutdown(Shutdown::Write)?;
+    server.process.signal(Signal::CONT)?;
     settle(server, &mut other).after(ENDED)?;
     drop(stall);
     client.expect_response("put a 1", "ok").after(ENDED)?;
@@ -74,15 +77,10 @@ fn half_close(server: &mut Server) -> Result {
     Ok(())
 }
 
-fn send_reset(client: Client) -> Result {
-    // With a linger time of zero, closing sends a reset.
-    Ok(SockRef::from(&client.stream).set_linger(Some(Duration::ZERO))?)
-}
-
 fn reset(server: &mut Server) -> Result {
     let mut other = server.client()?;
     server.process.freeze()?;
-    send_reset(server.connect()?)?;
+    server.connect()?.reset()?;
     server.process.signal(Signal::CONT)?;
     server.let_turns_pass(&mut other).after("A client sent a reset before it was accepted.")?;
 
@@ -91,7 +89,7 @@ fn reset(server: &mut Server) -> Result {
     client.send(&frame("get large").repeat(8))?;
     server.let_turns_pass(&mut other)?;
     server.expect_sleep()?;
-    send_reset(client)?;
+    client.reset()?;
     server.let_turns_pass(&mut other).after("A client with unread responses sent a reset.")?;
 
     const DURING_PUT: &str = "A client sent a reset during its put, and a new client connected.";
@@ -99,7 +97,7 @@ fn reset(server: &mut Server) -> Result {
     let stall = server.log.stall()?;
     client.send(&frame("put colour blue"))?;
     settle(server, &mut other)?;
-    send_reset(client)?;
+    client.reset()?;
     settle(server, &mut other).after(DURING_PUT)?;
     // This client must not get the response to the put, even if it has the same token.
     let mut next = server.connect()?;
@@ -138,7 +136,8 @@ fn drop_incoming_packets(client: &Client) -> io::Result<()> {
     cfg_select! {
         target_os = "linux" => {
             // A filter returns how many bytes to keep. This one is the instruction "return 0".
-            SockRef::from(&client.stream).attach_filter(&[socket2::SockFilter::new(0x06, 0, 0, 0)])
+            let filter = [socket2::SockFilter::new(0x06, 0, 0, 0)];
+            socket2::SockRef::from(&client.stream).attach_filter(&filter)
         }
         _ => {
             _ = client;

@@ -23,7 +23,8 @@ pub(super) const CHECKS: &[Check] = &[
         id: "idle-timeout",
         name: "a connection is closed when it is idle, and no sooner",
         run: |context| check_with_timeout(context, idle_timeout),
-        hint: "Set a timer at `accept`, restart it on activity, and cancel it on closing. `poll` must wake up for it.",
+        hint: "Set a timer at `accept`, restart it on activity, and cancel it on closing. `poll` must wake up for it.\n\
+               A part of a request is activity too, but only when it arrives.",
     },
     Check {
         steps: 5..=LAST_STEP,
@@ -70,7 +71,9 @@ pub(super) fn in_time(mut prepare: impl FnMut() -> Result<Client>) -> Result<Cli
 }
 
 fn idle_timeout(server: &mut Server) -> Result {
-    let mut never_sends = server.connect()?;
+    let (mut never_sends, mut never_finishes) = (server.connect()?, server.connect()?);
+    // After a stall of this process, the server may have closed the connection already.
+    _ = never_finishes.send(&frame("hello")[..6]);
     // The timers of these two must fire neither for a vacant place nor for the next client.
     drop([server.connect()?, server.connect()?]);
     thread::sleep(IDLE_TIMEOUT / 5);
@@ -93,7 +96,20 @@ fn idle_timeout(server: &mut Server) -> Result {
         return Err(seen.into());
     }
     never_sends.expect_end().after("A client connected and never sent anything.")?;
-    wait_until("the server served no new client", || Ok(server.client().is_ok()))
+    never_finishes.expect_end().after("A client sent a part of a request, and then nothing.")?;
+    wait_until("the server served no new client", || Ok(server.client().is_ok()))?;
+    let problem = "the server had served no client that kept sending one byte at a time";
+    wait_until(problem, || Ok(send_slowly(server).is_ok()))
+}
+
+/// Makes a request that takes longer than the idle timeout to arrive, with only short pauses.
+fn send_slowly(server: &Server) -> Result {
+    let mut client = server.connect()?;
+    for byte in frame("slow") {
+        thread::sleep(IDLE_TIMEOUT / 5);
+        client.send(&[byte])?;
+    }
+    client.expect_error("slow")
 }
 
 fn busy_neighbour(server: &mut Server) -> Result {
