@@ -49,6 +49,35 @@ pub(super) fn frozen(cluster: &mut Cluster) -> Result {
     cluster.leader().map(drop)
 }
 
+/// Node 1 still leads an old term when it reaches node 3. The newer leader is dead and node 3 does
+/// not campaign, so only a rejected heartbeat can make node 1 step down. It must then campaign.
+pub(super) fn old_term(cluster: &mut Cluster) -> Result {
+    cluster.elect(1, &[2])?;
+    cluster.isolate(1)?;
+    cluster.elect(2, &[3])?;
+    let term = term_of_leader(cluster, 2)?;
+    cluster.kill(2)?;
+    cluster.heal()?;
+    cluster.wait_for("node 1 had not stepped down and campaigned in a later term", |cluster| {
+        let statuses = cluster.statuses()?;
+        if let Some((id, _)) =
+            statuses.iter().find(|(_, it)| (it.term, it.leader) == (term, Some(1)))
+        {
+            return violation(format!(
+                "Node {id} names node 1 as the leader of term {term}, which node 2 has led."
+            ));
+        }
+        Ok((statuses[&1].term > term).then_some(()))
+    })
+}
+
+/// Waits until node `id` leads, and returns its term.
+fn term_of_leader(cluster: &mut Cluster, id: Id) -> Result<u64> {
+    cluster.wait_for(&format!("node {id} did not lead"), |cluster| {
+        Ok(Some(cluster.status(id)?).filter(|it| it.leads()).map(|it| it.term))
+    })
+}
+
 pub(super) fn no_majority(cluster: &mut Cluster) -> Result {
     cluster.cut(1, 2)?;
     cluster.isolate(3)?;
@@ -94,9 +123,7 @@ pub(super) fn saved_vote(cluster: &mut Cluster) -> Result {
 /// Returns their ids, each with the term of the election and the status after the restart.
 fn restart_after_election(cluster: &mut Cluster) -> Result<Vec<(Id, u64, Status)>> {
     cluster.elect(1, &[2])?;
-    let term = cluster.wait_for("node 1 did not lead", |cluster| {
-        Ok(Some(cluster.status(1)?).filter(|it| it.leads()).map(|it| it.term))
-    })?;
+    let term = term_of_leader(cluster, 1)?;
     cluster.kill_all()?;
     cluster.cut(1, 2)?;
     let restart = |id| {
@@ -104,6 +131,20 @@ fn restart_after_election(cluster: &mut Cluster) -> Result<Vec<(Id, u64, Status)
         Ok((id, term, cluster.status(id)?))
     };
     [1, 2].into_iter().map(restart).collect()
+}
+
+pub(super) fn voter_disk(cluster: &mut Cluster) -> Result {
+    cluster.start(2, Timeouts::Never)?;
+    let _lock = cluster.stall_disk(2)?;
+    cluster.start(1, Timeouts::Usual)?;
+    // A second campaign shows that the first has had no vote.
+    let has_lost = |cluster: &mut Cluster| match cluster.status(1)? {
+        status if status.leads() => {
+            violation("Node 1 leads, although node 2 cannot have written its vote.")
+        }
+        status => Ok(status.term >= 2),
+    };
+    cluster.watch(3 * cluster.election_timeout(), has_lost).map(drop)
 }
 
 /// Node 2 gets two requests for its vote in one term. It must get both before it gets an entry from

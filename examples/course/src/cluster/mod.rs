@@ -55,21 +55,28 @@ pub(crate) const CHECKS: &[Check] = checks! {
         "Two votes of three are enough, including the candidate's. A new term clears the vote.";
     10 "leader-frozen" "a frozen leader is replaced, and then steps down" => elections::frozen,
         "Only the timer reveals a frozen leader. A node that sees a higher term becomes a follower in it.";
+    10 "old-term" "a heartbeat of an old term is rejected" => elections::old_term,
+        "Respond to a heartbeat of a lower term with your term, and do not follow its sender.\n\
+         A leader that steps down names no leader, and starts its election timer.";
     10 "no-majority" "no node is elected without a majority" => elections::no_majority,
-        "A candidate needs two votes, however many links are up. Without them, it campaigns again.";
+        "A candidate needs two votes, however many links are up. Without them, it campaigns again.\n\
+         A candidate that gets a heartbeat of its own term becomes a follower.";
     10 "saved-term" "a term survives a restart" => elections::saved_term,
         "Save the term before you send any message in it, and load it when the node starts.";
     10 "saved-vote" "a vote survives a restart" => elections::saved_vote,
         "Save the vote with the term before you send it, and load it when the node starts.";
+    10 "voter-disk" "a node sends its vote only when it is on disk" => elections::voter_disk,
+        "Write and sync the term and the vote, holding the lock, before you send the vote.";
     10 "one-vote" "a node votes for only one candidate in a term" => elections::one_vote,
-        "Grant a vote only if this term has none yet, or if it is for the same candidate.";
+        "Grant a vote only if this term has none yet, or if it is for the same candidate. Count only granted votes.";
 
     11 "replication" "each node can lead, and has every write" => replication::every_node,
         "Send each follower the entries that it lacks. Apply an entry once a majority has it.";
     11 "redirect" "a node that does not lead redirects its clients" => replication::redirect,
         "Respond to a `put` and to a `get` with `redirect ID`, or with `redirect none` if no leader is known.";
     11 "many-writers" "concurrent clients each get their own responses" => replication::many_writers,
-        "Remember which connection waits for which index, and keep each connection's responses in order.";
+        "Remember which connection waits for which index, and keep each connection's responses in order.\n\
+         A new connection can get the key or the descriptor of one that has closed while it waited.";
     11 "new-leader" "a new leader serves what its predecessor committed" => replication::new_leader,
         "A new leader does not know what is committed. It must commit an entry of its term before it serves a read.";
     11 "crash-of-all" "writes survive a crash of all nodes" => replication::crash_of_all,
@@ -85,9 +92,11 @@ pub(crate) const CHECKS: &[Check] = checks! {
     11 "leader-disk" "a leader counts only what it has written" => replication::leader_disk,
         "The leader is part of a majority only after its own write and sync.";
     11 "shorter-log" "a candidate with a shorter log gets no vote" => replication::shorter_log,
-        "If both logs end in the same term, grant a vote only if the candidate's is at least as long.";
+        "If both logs end in the same term, grant a vote only if the candidate's is at least as long.\n\
+         A vote that you reject must not restart your election timer.";
     11 "older-log" "a candidate with an older last term gets no vote" => replication::older_log,
-        "Compare the terms of the last entries first. The lengths count only if those terms are equal.";
+        "Compare the terms of the last entries first. The lengths count only if those terms are equal.\n\
+         After a restart, no entry counts as committed until a leader says so.";
     11 "overwritten" "an entry that was not committed is overwritten" => replication::overwritten,
         "Delete a conflicting entry and all after it, on disk too. Its client must not get the new entry's result.";
     11 "stale-read" "a deposed leader serves no read" => replication::stale_read,
@@ -95,8 +104,11 @@ pub(crate) const CHECKS: &[Check] = checks! {
 
     12 "retry" "a retried write is applied once" => retries::same_leader,
         "Keep each client's highest sequence number, and skip a write that does not exceed it.";
+    12 "once-request" "`once` is redirected, and an invalid one gets an error" => retries::request,
+        "Parse the whole request before you append it to the log. Then treat it like a `put`.";
     12 "late-attempt" "a late attempt of an older write has no effect" => retries::late_attempt,
-        "Skip a lower sequence number as well as an equal one, and compare them as numbers.";
+        "Skip a lower sequence number as well as an equal one, and compare them as numbers.\n\
+         A client has one session for all keys. Its numbers may start at 0, and may have gaps.";
     12 "retry-in-log" "a write that is in the log twice is applied once" => retries::both_in_log,
         "Look at the session when you apply an entry. When the retry arrives, the first attempt may not be applied yet.";
     12 "retry-failover" "a new leader recognises a retry" => retries::after_failover,

@@ -4,7 +4,7 @@ use std::thread;
 use std::time::Duration;
 
 use super::harness::{Cluster, Id, PAUSE, Timeouts, others, third};
-use super::requests::{is_result, quote};
+use super::requests::is_result;
 use super::status::violation;
 use crate::Result;
 use crate::client::{MAX_PAYLOAD_BYTES, frame};
@@ -33,16 +33,9 @@ pub(super) fn redirect(cluster: &mut Cluster) -> Result {
 }
 
 fn expect_redirects(cluster: &mut Cluster, id: Id, expected: &str) -> Result {
-    for request in ["put colour red", "get colour"] {
-        let response = cluster.ask(id, request)?;
-        if response != expected {
-            let response = quote(&response);
-            return Err(
-                format!("Node {id} responded with {response}, and not {expected:?}.").into()
-            );
-        }
-    }
-    Ok(())
+    ["put colour red", "get colour"]
+        .into_iter()
+        .try_for_each(|it| cluster.expect_from(id, it, expected))
 }
 
 pub(super) fn many_writers(cluster: &mut Cluster) -> Result {
@@ -65,7 +58,26 @@ pub(super) fn many_writers(cluster: &mut Cluster) -> Result {
         calls(number)
             .try_for_each(|(request, response)| client.expect_response(&request, &response))?;
     }
-    Ok(())
+    replace_waiting_client(cluster)
+}
+
+/// A client leaves while its put waits for the followers. The next client must not get its `ok`,
+/// even if it has the same token.
+fn replace_waiting_client(cluster: &mut Cluster) -> Result {
+    let let_turns_pass =
+        |cluster: &mut Cluster| (0..3).try_for_each(|_| cluster.status(1).map(drop));
+    others(1).into_iter().try_for_each(|id| cluster.freeze(id))?;
+    let mut leaving = cluster.connect(1)?;
+    leaving.send(&frame("put size small"))?;
+    let_turns_pass(cluster)?;
+    leaving.reset()?;
+    let_turns_pass(cluster)?;
+    let mut next = cluster.connect(1)?;
+    cluster.record("A client sends a put to node 1 and then a reset, and a new client connects.");
+    let_turns_pass(cluster)?;
+    others(1).into_iter().try_for_each(|id| cluster.resume(id))?;
+    cluster.put("shape", "round")?;
+    next.call("get colour", "value red")
 }
 
 pub(super) fn new_leader(cluster: &mut Cluster) -> Result {
@@ -157,7 +169,19 @@ pub(super) fn shorter_log(cluster: &mut Cluster) -> Result {
     cluster.leader()?;
     cluster.kill(3)?;
     cluster.put("colour", "green")?;
-    expect_defeat(cluster, 3, 2)
+    expect_defeat(cluster, 3, 2)?;
+    // The requests of node 3 arrive more often than this timeout, and must not restart it.
+    let millis = 2 * cluster.election_timeout().as_millis() as u64;
+    cluster.kill(2)?;
+    cluster.start(2, Timeouts::Between(millis, millis + 10))?;
+    cluster.wait_for("node 2 had not campaigned, although it had no leader", |cluster| {
+        let status = cluster.status(2)?;
+        // During a stall, node 2 can win, send its entries, and be replaced by node 3.
+        cluster.is_disturbed |= status.leader == Some(3);
+        Ok((status.vote == Some(2)).then_some(()))
+    })?;
+    cluster.elect(2, &[3])?;
+    cluster.expect_value("colour", "green")
 }
 
 pub(super) fn older_log(cluster: &mut Cluster) -> Result {
@@ -168,7 +192,9 @@ pub(super) fn older_log(cluster: &mut Cluster) -> Result {
     let _writes = (0..6).map(|_| cluster.send(1, "put colour lost")).collect::<Result<Vec<_>>>()?;
     cluster.elect(2, &[3])?;
     cluster.put("colour", "green")?;
-    expect_defeat(cluster, 1, 3)
+    expect_defeat(cluster, 1, 3)?;
+    cluster.elect(3, &[1])?;
+    cluster.expect_value("colour", "green")
 }
 
 /// Lets `candidate` campaign although it lacks the write of green, which `voter` has.
@@ -180,20 +206,21 @@ fn expect_defeat(cluster: &mut Cluster, candidate: Id, voter: Id) -> Result {
     let first = cluster.status(candidate)?.term.max(cluster.status(voter)?.term);
     // Two terms later, it has lost a campaign in which the vote was still free. With pre-votes, its
     // term does not rise.
-    cluster.watch(4 * cluster.election_timeout(), |cluster| match cluster.statuses()?[&candidate] {
+    let has_lost = |cluster: &mut Cluster| match cluster.statuses()?[&candidate] {
         status if status.leads() => violation(format!(
             "Node {voter} voted for node {candidate}, which lacks the acknowledged write of green."
         )),
         status => Ok(status.term >= first + 2),
-    })?;
-    cluster.elect(voter, &[candidate])?;
-    cluster.expect_value("colour", "green")
+    };
+    cluster.watch(4 * cluster.election_timeout(), has_lost).map(drop)
 }
 
 pub(super) fn overwritten(cluster: &mut Cluster) -> Result {
     let old = isolate_leader(cluster)?;
-    // The second entry has the index that the new leader gives to the put after its no-op.
-    let lost = [cluster.send(old, "put lost 1")?, cluster.send(old, "put lost 2")?];
+    // The second entry has the index that the new leader gives to the put after its no-op. The last
+    // ones lie beyond the end of the new leader's log, so they must be deleted, and not replaced.
+    let lost = (1..=10).map(|number| cluster.send(old, &format!("put lost {number}")));
+    let lost = lost.collect::<Result<Vec<_>>>()?;
     cluster.put("colour", "green")?;
     cluster.put("shape", "round")?;
     cluster.heal()?;

@@ -55,6 +55,18 @@ impl Cluster {
         Ok(response.ok_or_else(|| format!("Node {node} did not respond to {}.", quote(request)))?)
     }
 
+    /// Sends `request` to a node once. The response must be `expected`.
+    pub(super) fn expect_from(&mut self, node: Id, request: &str, expected: &str) -> Result {
+        let response = self.ask(node, request)?;
+        if response != expected {
+            let response = quote(&response);
+            return Err(
+                format!("Node {node} responded with {response}, and not {expected:?}.").into()
+            );
+        }
+        Ok(())
+    }
+
     /// Sends `request` to the leader until it has a result, which must be `expected`.
     pub(super) fn expect(&mut self, request: &str, expected: &str) -> Result {
         let mut attempts = 0;

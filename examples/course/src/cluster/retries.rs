@@ -34,9 +34,28 @@ pub(super) fn same_leader(cluster: &mut Cluster) -> Result {
     cluster.expect_value("colour", "dark red")
 }
 
+pub(super) fn request(cluster: &mut Cluster) -> Result {
+    cluster.elect(1, &[2])?;
+    cluster.expect_from(2, WRITE, "redirect 1")?;
+    // A new leader may reject requests until it has committed an entry.
+    cluster.put("colour", "white")?;
+    for request in ["once alice", "once alice one put colour red", "once alice 1 put colour"] {
+        let response = cluster.ask(1, request)?;
+        if !response.starts_with("error") {
+            let response = quote(&response);
+            return Err(format!("Node 1 responded with {response}, and not an error.").into());
+        }
+    }
+    // The invalid requests must not have used up the number.
+    cluster.expect(WRITE, "ok")
+}
+
 pub(super) fn late_attempt(cluster: &mut Cluster) -> Result {
     cluster.start_all()?;
+    cluster.expect("once alice 0 put shape round", "ok")?;
     cluster.expect("once alice 9 put colour red", "ok")?;
+    // This write has never been applied, but its number is lower than the session's.
+    cluster.expect("once alice 5 put size small", "ok cached")?;
     cluster.expect("once alice 10 put colour green", "ok")?;
     cluster.expect("once alice 9 put colour red", "ok cached")?;
     // The late attempt must not have lowered the session's number.
