@@ -98,7 +98,8 @@ pub(crate) const CHECKS: &[Check] = checks! {
         "Compare the terms of the last entries first. The lengths count only if those terms are equal.\n\
          After a restart, no entry counts as committed until a leader says so.";
     11 "overwritten" "an entry that was not committed is overwritten" => replication::overwritten,
-        "Delete a conflicting entry and all after it, on disk too. Its client must not get the new entry's result.";
+        "Compare the term of the previous entry. Delete a conflicting entry and all after it, on disk too.\n\
+         The client of a deleted entry must not get the new entry's result.";
     11 "stale-read" "a deposed leader serves no read" => replication::stale_read,
         "A leader cannot know that it still leads. Send a `get` through the log, like a `put`.";
 
