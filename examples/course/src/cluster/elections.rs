@@ -98,12 +98,29 @@ pub(super) fn no_majority(cluster: &mut Cluster) -> Result {
 
 pub(super) fn saved_term(cluster: &mut Cluster) -> Result {
     for (id, term, status) in restart_after_election(cluster)? {
-        if status.term < term {
-            return violation(format!(
-                "The term of node {id} fell from {term} to {}.",
-                status.term
-            ));
-        }
+        expect_term(id, term, status)?;
+    }
+    // Node 3 learns the term from a heartbeat, and so has no vote to save with it.
+    cluster.heal()?;
+    cluster.elect(1, &[2])?;
+    cluster.start(3, Timeouts::Never)?;
+    cluster.leader()?;
+    expect_saved_term(cluster, 3)
+}
+
+/// Restarts node `id`, which has learned its term from another node and must still have it.
+pub(super) fn expect_saved_term(cluster: &mut Cluster, id: Id) -> Result {
+    let term = cluster.status(id)?.term;
+    // A status may show a term that the node is still writing. No event shows the end of that write.
+    cluster.watch(PAUSE, |cluster| cluster.status(id).map(|_| false))?;
+    cluster.kill_all()?;
+    cluster.start(id, Timeouts::Never)?;
+    expect_term(id, term, cluster.status(id)?)
+}
+
+fn expect_term(id: Id, term: u64, status: Status) -> Result {
+    if status.term < term {
+        return violation(format!("The term of node {id} fell from {term} to {}.", status.term));
     }
     Ok(())
 }

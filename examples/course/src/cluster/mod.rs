@@ -62,7 +62,7 @@ pub(crate) const CHECKS: &[Check] = checks! {
         "A candidate needs two votes, however many links are up. Without them, it campaigns again.\n\
          A candidate that gets a heartbeat of its own term becomes a follower.";
     10 "saved-term" "a term survives a restart" => elections::saved_term,
-        "Save the term before you send any message in it, and load it when the node starts.";
+        "Save the term before you send any message in it, even without a vote. Load it when the node starts.";
     10 "saved-vote" "a vote survives a restart" => elections::saved_vote,
         "Save the vote with the term before you send it, and load it when the node starts.";
     10 "voter-disk" "a node sends its vote only when it is on disk" => elections::voter_disk,
@@ -96,6 +96,7 @@ pub(crate) const CHECKS: &[Check] = checks! {
          A vote that you reject must not restart your election timer.";
     11 "older-log" "a candidate with an older last term gets no vote" => replication::older_log,
         "Compare the terms of the last entries first. The lengths count only if those terms are equal.\n\
+         Save a new term even if you reject its candidate.\n\
          After a restart, no entry counts as committed until a leader says so.";
     11 "overwritten" "an entry that was not committed is overwritten" => replication::overwritten,
         "Compare the term of the previous entry. Delete a conflicting entry and all after it, on disk too.\n\

@@ -3,6 +3,7 @@
 use std::thread;
 use std::time::Duration;
 
+use super::elections::expect_saved_term;
 use super::harness::{Cluster, Id, PAUSE, Timeouts, others, third};
 use super::requests::is_result;
 use super::status::violation;
@@ -193,6 +194,8 @@ pub(super) fn older_log(cluster: &mut Cluster) -> Result {
     cluster.elect(2, &[3])?;
     cluster.put("colour", "green")?;
     expect_defeat(cluster, 1, 3)?;
+    // Node 3 has adopted the candidate's term, but has neither a vote nor an entry to save with it.
+    expect_saved_term(cluster, 3)?;
     cluster.elect(3, &[1])?;
     cluster.expect_value("colour", "green")
 }
