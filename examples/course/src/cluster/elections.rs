@@ -50,7 +50,7 @@ pub(super) fn frozen(cluster: &mut Cluster) -> Result {
 }
 
 /// Node 1 still leads an old term when it reaches node 3. The newer leader is dead and node 3 does
-/// not campaign, so only a rejected heartbeat can make node 1 step down. It must then campaign.
+/// not campaign, so only a rejected heartbeat can make node 1 step down.
 pub(super) fn old_term(cluster: &mut Cluster) -> Result {
     cluster.elect(1, &[2])?;
     cluster.isolate(1)?;
@@ -58,7 +58,7 @@ pub(super) fn old_term(cluster: &mut Cluster) -> Result {
     let term = term_of_leader(cluster, 2)?;
     cluster.kill(2)?;
     cluster.heal()?;
-    cluster.wait_for("node 1 had not stepped down and campaigned in a later term", |cluster| {
+    cluster.wait_for("node 1 had not stepped down", |cluster| {
         let statuses = cluster.statuses()?;
         if let Some((id, _)) =
             statuses.iter().find(|(_, it)| (it.term, it.leader) == (term, Some(1)))
@@ -67,7 +67,14 @@ pub(super) fn old_term(cluster: &mut Cluster) -> Result {
                 "Node {id} names node 1 as the leader of term {term}, which node 2 has led."
             ));
         }
-        Ok((statuses[&1].term > term).then_some(()))
+        Ok((statuses[&1].term >= term).then_some(()))
+    })?;
+    // From step 11, node 1 lacks the newer leader's no-op. With pre-votes, it then never campaigns.
+    if cluster.step > 10 {
+        return Ok(());
+    }
+    cluster.wait_for("node 1 had not campaigned, although it had no leader", |cluster| {
+        Ok((cluster.status(1)?.term > term).then_some(()))
     })
 }
 

@@ -75,6 +75,8 @@ struct Link {
 
 pub(super) struct Cluster {
     program: Program,
+    /// The step that the program claims to have finished.
+    pub(super) step: usize,
     nodes: BTreeMap<Id, Node>,
     /// The key is the node that dials, and the node that accepts.
     links: BTreeMap<(Id, Id), Link>,
@@ -95,7 +97,7 @@ impl Cluster {
     pub(super) fn play(context: &Context, scene: fn(&mut Self) -> Result) -> Result<Outcome> {
         let mut report = String::new();
         for (attempt, stretch) in (1..).zip(STRETCHES) {
-            let mut cluster = Self::new(context.program.clone(), stretch)?;
+            let mut cluster = Self::new(context, stretch)?;
             let Err(error) = scene(&mut cluster) else {
                 return Ok(cluster.measurement.map_or(Outcome::Passed, Outcome::Measured));
             };
@@ -113,7 +115,7 @@ impl Cluster {
         Err(report.into())
     }
 
-    fn new(program: Program, stretch: u64) -> Result<Self> {
+    fn new(context: &Context, stretch: u64) -> Result<Self> {
         let (mut nodes, mut links) = (BTreeMap::new(), BTreeMap::new());
         for id in ALL {
             let node = Node {
@@ -132,7 +134,8 @@ impl Cluster {
             }
         }
         let mut cluster = Self {
-            program,
+            program: context.program.clone(),
+            step: context.step,
             nodes,
             links,
             history: History::default(),
