@@ -12,7 +12,9 @@ const EXCEPTIONS: &str = "
     AnonHugePages SSL_CERT_DIR epoll_wait REFUSED_STREAM Unavailable AuthEnable TestAlarms
     BOOKMARK ContainerCreating CrashLoopBackOff due_and_never_sent
     TypeError watch_once test_get_key_serializable test_get_prefix_serializable test_member_list
-    test_snapshot test_user_pwd_auth TestCtlV3RoleAddTimeout TestCtlV3UserAddTimeout";
+    test_snapshot test_user_pwd_auth TestCtlV3RoleAddTimeout TestCtlV3UserAddTimeout
+    EINPROGRESS LOCK_EX LOCK_UN SOL_SOCKET SO_KEEPALIVE SO_REUSEADDR TCP_KEEPCNT TCP_KEEPIDLE
+    TCP_KEEPINTVL BlockingIOError EVENT_READ EVENT_WRITE connect_ex";
 
 /// The folders with the code of the programs and the libraries.
 const PRODUCT_FOLDERS: [&str; 5] =
