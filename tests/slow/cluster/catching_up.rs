@@ -1,33 +1,25 @@
 //! Measures what a node is sent after it was briefly away.
 
-use std::process::Command;
-
 use anyhow::{Result, ensure};
 use kvstore_local_cluster::Cluster;
-use kvstore_testkit::require_program;
-use kvstore_testkit::setup::{bootstrapped, eventually, kv, run};
+use kvstore_testkit::setup::{bootstrapped, eventually, kv};
 use rustix::process::Signal;
+
+use crate::http::page;
 
 const VALUE_BYTES: usize = 256 << 10;
 
-/// Returns the bytes that have arrived on the open TCP connections of `node`, as counted by the
-/// kernel.
+/// Returns the size of the messages that `node` has received from its peers since it started. The
+/// kernel's counters would miss the bytes of a link that has since been replaced.
 fn received_bytes(cluster: &Cluster, node: usize) -> Result<u64> {
-    let mut command = Command::new("ss");
-    command.args(["--tcp", "--info", "--numeric", "--processes", "--oneline"]);
-    let sockets = run(command, b"")?;
-    let owner = format!("pid={},", cluster.pid(node)?.as_raw_nonzero());
-    let fields =
-        sockets.text().lines().filter(|line| line.contains(&owner)).flat_map(str::split_whitespace);
-    fields
-        .filter_map(|field| field.strip_prefix("bytes_received:"))
-        .map(|bytes| Ok(bytes.parse::<u64>()?))
-        .sum()
+    let (_, metrics) = page(cluster.port(node), "/metrics")?;
+    let samples =
+        metrics.lines().filter(|line| line.starts_with("kvstore_peer_received_bytes_total"));
+    samples.filter_map(|line| line.split(' ').nth(1)).map(|bytes| Ok(bytes.parse::<u64>()?)).sum()
 }
 
 #[test]
 fn node_that_missed_some_writes_and_a_snapshot_is_sent_only_those_writes() -> Result<()> {
-    require_program("ss");
     let mut cluster = bootstrapped(3)?;
     let client = cluster.client()?;
     let put = |number: usize| client.put(format!("key{number}"), "x".repeat(VALUE_BYTES)).map(drop);
