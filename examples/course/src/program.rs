@@ -21,7 +21,7 @@ use crate::Result;
 
 /// The words before the pid, in the line with which a program says that it listens.
 const LISTENING: &str = "listening, pid ";
-/// After this time without that line, the student is told what the check waits for.
+/// After this time without that line, the check prints what it waits for.
 const SLOW_START: Duration = Duration::from_secs(5);
 /// How long a program may take until it listens. A wrapper may have to compile it first.
 const START_TIMEOUT: Duration = Duration::from_secs(300);
@@ -96,7 +96,8 @@ impl Program {
         thread::spawn(move || read_output(reader, &output, &sender));
         let pid = pids.recv_timeout(SLOW_START).or_else(|error| {
             if error == RecvTimeoutError::Timeout {
-                eprintln!("Waiting for `{LISTENING}N`. Does the program print it, and flush it?");
+                let causes = "The program may still be compiling, or may not have flushed it.";
+                eprintln!("Waiting for the line `{LISTENING}N`. {causes}");
             }
             pids.recv_timeout(START_TIMEOUT)
         });

@@ -79,6 +79,8 @@ def set_program(user, program):
 def compare(user, session):
     for command, shown in session:
         output = user.run(in_project(command), status=1 if "FAILED" in shown else 0)
+        # Only a slow build causes this line.
+        output = re.sub(r"(?m)^Waiting for the line .*\n", "", output)
         # A line of three dots stands for the lines that the page leaves out.
         pattern = r"(?:.*\n)*".join(map(re.escape, without_numbers(shown).split("...\n")))
         is_same = re.fullmatch(pattern, without_numbers(output))
