@@ -55,9 +55,6 @@ pub(crate) struct SimClient {
     pub(crate) attempts: Vec<u64>,
     /// When one of those attempts was last rejected as `Busy`.
     pub(crate) busy_at: Option<Instant>,
-    /// The request id and the deadline of the last login, if the client sent it in message mode
-    /// before the cluster had settled, and has had no response.
-    pub(crate) lost_login: Option<(u64, Instant)>,
     pub(crate) backup: Option<Backup>,
     pub(crate) coordinator: Coordinator,
     /// The token that the client has sent last, until it logs in again.
@@ -93,7 +90,6 @@ impl SimClient {
             knew_core: false,
             attempts: Vec::new(),
             busy_at: None,
-            lost_login: None,
             backup: None,
             token: None,
             coordinator: Coordinator::default(),

@@ -105,7 +105,7 @@ struct ClientEnd {
     link: LinkId,
     node: usize,
     process: u64,
-    /// The arrival time of the last response, once the connection has carried a watch.
+    /// The arrival time of the last response, once the connection has carried a watch or a login.
     ordered_after: Option<Instant>,
 }
 

@@ -154,25 +154,24 @@ impl World {
         if self.is_bytes() {
             return self.send_on_line(client, link, request);
         }
-        if matches!(body, RequestBody::LogIn { .. }) {
-            let deadline = self.now + Duration::from_millis(request.time_left_ms.into());
-            self.clients.all[client].lost_login =
-                (self.now <= self.settled_at).then_some((request.id, deadline));
-        }
-        let Some(end) = self.clients.ends.get(&connection).copied() else {
+        let Some(end) = self.clients.ends.get_mut(&connection) else {
             // The process has exited. Its machine sends a reset if it is reachable.
             if self.nodes[node].is_on && self.network.is_open_both_ways(site, node) {
                 self.report_lost(client, self.clients.all[client].life, link, "reset");
             }
             return;
         };
+        // TCP cannot lose one message on a connection that keeps working, and these two requests rely
+        // on that. The client would wait 20 s for them, and so would the calls that depend on them.
+        let needs_tcp = matches!(body, RequestBody::Watch { .. } | RequestBody::LogIn { .. });
+        if needs_tcp {
+            end.ordered_after.get_or_insert(self.now);
+        }
         // A connection never duplicates a request. Only the dispatcher retries.
         if let [Some(at), _] = self.network.send(site, node, self.now) {
             let input = Input::ClientRequest { connection, bytes: bytes.clone() };
             self.queue.add(at, SimEvent::Arrive { node, process: end.process, input, other: 0 });
-        } else if matches!(body, RequestBody::Watch { .. }) {
-            // TCP cannot lose one request on a connection that keeps working. The client would wait
-            // 20 s for this watch, and so would everyone behind it in the queue of a lock.
+        } else if needs_tcp {
             self.drop_connection(connection);
         }
     }
@@ -218,18 +217,16 @@ impl World {
 
     /// Returns the arrival times of a response in message mode.
     ///
-    /// A watch relies on the order of its connection. So once a connection has carried one, its
-    /// responses are not reordered or duplicated, and losing one breaks the connection without
-    /// telling the client.
+    /// Once a connection has carried a watch or a login, its responses are not reordered or
+    /// duplicated, and losing one breaks the connection without telling the client.
     pub(super) fn send_response(
         &mut self,
         connection: Connection,
-        body: &ResponseBody,
         depart: Instant,
     ) -> [Option<Instant>; 2] {
         let end = self.clients.ends[&connection];
         let arrivals = self.network.send(end.node, self.site_of(end.client), depart);
-        if end.ordered_after.is_none() && !matches!(body, ResponseBody::WatchCreated { .. }) {
+        if end.ordered_after.is_none() {
             return arrivals;
         }
         let Some(at) = arrivals[0] else {
@@ -293,7 +290,6 @@ impl World {
             self.trace.line(self.now, || format!("client {client} is rejected: {error:?}"));
             this.busy_at = Some(self.now);
         }
-        this.lost_login.take_if(|(id, _)| *id == response.id);
         this.dispatcher.on_response(self.now, link, response);
     }
 

@@ -333,13 +333,7 @@ impl World {
         let halfway = record.began + self.now.since(record.began) / 2;
         let was_retrying = self.clients.all[record.client].busy_at > Some(halfway)
             && matches!(result, Err(Error::Unknown { .. }));
-        // Unlike TCP, message mode can lose one request on a connection that keeps working. Later
-        // calls then wait for a lost login until its deadline.
-        let awaits_login = self.clients.all[record.client]
-            .lost_login
-            .is_some_and(|(_, deadline)| self.now <= deadline);
-        let is_excused =
-            may_fail || awaits_login || is_lost_backup || was_retrying && self.has_faulty_leader();
+        let is_excused = may_fail || is_lost_backup || was_retrying && self.has_faulty_leader();
         if record.began > self.settled_at && !is_served && !is_excused {
             violated!(
                 "every request is answered",

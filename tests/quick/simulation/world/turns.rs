@@ -340,8 +340,7 @@ impl World {
             });
             let depart = departures[*syncs as usize];
             let first_part = self.split_events(response);
-            for at in self.send_response(*connection, &response.body, depart).into_iter().flatten()
-            {
+            for at in self.send_response(*connection, depart).into_iter().flatten() {
                 let what = ToClient::Response(first_part.as_ref().unwrap_or(bytes).clone());
                 self.queue.add(
                     at,
