@@ -5,17 +5,16 @@ use kvstore_local_cluster::Cluster;
 use kvstore_testkit::setup::{bootstrapped, eventually, kv};
 use rustix::process::Signal;
 
-use crate::http::page;
+use crate::http::Scrape;
 
 const VALUE_BYTES: usize = 256 << 10;
 
 /// Returns the size of the messages that `node` has received from its peers since it started. The
 /// kernel's counters would miss the bytes of a link that has since been replaced.
 fn received_bytes(cluster: &Cluster, node: usize) -> Result<u64> {
-    let (_, metrics) = page(cluster.port(node), "/metrics")?;
-    let samples =
-        metrics.lines().filter(|line| line.starts_with("kvstore_peer_received_bytes_total"));
-    samples.filter_map(|line| line.split(' ').nth(1)).map(|bytes| Ok(bytes.parse::<u64>()?)).sum()
+    let mut samples = Scrape::of(cluster, node)?.samples;
+    samples.retain(|name, _| name.starts_with("kvstore_peer_received_bytes_total"));
+    Ok(samples.values().sum::<f64>() as u64)
 }
 
 #[test]

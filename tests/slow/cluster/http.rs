@@ -120,14 +120,14 @@ fn stopped_node_does_not_respond_to_the_liveness_probe() -> Result<()> {
 }
 
 /// The samples of a node's metrics, and the type of each family.
-struct Scrape {
+pub(crate) struct Scrape {
     text: String,
     types: BTreeMap<String, String>,
-    samples: BTreeMap<String, f64>,
+    pub(crate) samples: BTreeMap<String, f64>,
 }
 
 impl Scrape {
-    fn of(cluster: &Cluster, node: usize) -> Result<Self> {
+    pub(crate) fn of(cluster: &Cluster, node: usize) -> Result<Self> {
         let (status, text) = page(cluster.port(node), "/metrics")?;
         ensure!(status == 200 && text.len() < 64 << 10, "status {status}, {} bytes", text.len());
         let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
