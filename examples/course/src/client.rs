@@ -38,7 +38,7 @@ impl Client {
             .map_err(|error| format!("The client was sending when {}.", self.describe(&error)))?)
     }
 
-    /// Ends the connection with a reset, which closing sends if the linger time is zero.
+    /// Ends the connection with a TCP reset. Closing a socket sends one if `SO_LINGER` is zero.
     pub(crate) fn reset(self) -> Result {
         Ok(SockRef::from(&self.stream).set_linger(Some(Duration::ZERO))?)
     }

@@ -120,7 +120,7 @@ fn group_of(pid: Pid) -> Option<Pid> {
     if !cfg!(target_os = "linux") {
         return getpgid(Some(pid)).ok();
     }
-    // A thread of Linux's kernel has the group 0, at which `getpgid` panics.
+    // rustix's `getpgid` panics for a kernel thread, whose group is 0, so read `/proc` instead.
     let stat = fs::read_to_string(format!("/proc/{}/stat", pid.as_raw_nonzero())).ok()?;
     let (_, after_name) = stat.rsplit_once(')')?;
     Pid::from_raw(after_name.split_whitespace().nth(2)?.parse().ok().filter(|group| *group > 0)?)

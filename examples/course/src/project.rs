@@ -61,7 +61,7 @@ test = false
 pub(crate) fn create(directory: &Path, step: usize) -> Result {
     let shown = directory.display();
     let files = files(step).ok_or(format!("Step {step} has no solution."))?;
-    // A path such as `missing/..` can be listed only once its directories exist.
+    // Create the directory first. Otherwise `missing/..` would look new, and overwrite the current one.
     let mut entries = fs::create_dir_all(directory)
         .and_then(|()| fs::read_dir(directory))
         .map_err(|error| format!("Cannot create the directory `{shown}`: {error}."))?;

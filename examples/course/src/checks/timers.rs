@@ -72,7 +72,7 @@ pub(super) fn in_time(mut prepare: impl FnMut() -> Result<Client>) -> Result<Cli
 
 fn idle_timeout(server: &mut Server) -> Result {
     let (mut never_sends, mut never_finishes) = (server.connect()?, server.connect()?);
-    // After a stall of this process, the server may have closed the connection already.
+    // Ignore an error: if the checker has stalled, the server has rightly closed this idle connection.
     _ = never_finishes.send(&frame("hello")[..6]);
     // The timers of these two must fire neither for a vacant place nor for the next client.
     drop([server.connect()?, server.connect()?]);

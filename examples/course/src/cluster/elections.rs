@@ -69,7 +69,8 @@ pub(super) fn old_term(cluster: &mut Cluster) -> Result {
         }
         Ok((statuses[&1].term >= term).then_some(()))
     })?;
-    // From step 11, node 1 lacks the newer leader's no-op. With pre-votes, it then never campaigns.
+    // From step 11, node 3 has an entry of node 2 that node 1 lacks. If the program uses pre-votes,
+    // node 3 rejects them, and node 1 rightly never raises its term.
     if cluster.step > 10 {
         return Ok(());
     }
@@ -161,7 +162,7 @@ pub(super) fn voter_disk(cluster: &mut Cluster) -> Result {
     cluster.start(2, Timeouts::Never)?;
     let _lock = cluster.stall_disk(2)?;
     cluster.start(1, Timeouts::Usual)?;
-    // A second campaign shows that the first has had no vote.
+    // Node 1 reaches term 2 only if its campaign in term 1 has ended without the vote of node 2.
     let has_lost = |cluster: &mut Cluster| match cluster.status(1)? {
         status if status.leads() => {
             violation("Node 1 leads, although node 2 cannot have written its vote.")

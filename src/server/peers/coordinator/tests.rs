@@ -1,3 +1,6 @@
+//! Tests how hellos, dials and rejections make and end links. The modules below test further rules
+//! with the helpers in this file.
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
