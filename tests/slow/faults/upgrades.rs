@@ -273,11 +273,11 @@ fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_r
             change_program(scenario, node, program)?;
             transfer_to(&scenario.cluster, node)?;
             let early = RawClient::connect(&scenario.cluster, node)?.raise_lease_limit_to_one()?;
-            let hint = if *program == new { "needs cluster version 0.5" } else { "does not know" };
+            let hint = if *program == new { "needs cluster version 0.6" } else { "does not know" };
             ensure_unsupported(&early, hint)?;
         }
         change_program(scenario, 2, &new)?;
-        wait_for_member_list(&scenario.cluster, "Cluster version 0.5\n")?;
+        wait_for_member_list(&scenario.cluster, "Cluster version 0.6\n")?;
 
         let mut leader = RawClient::connect(&scenario.cluster, scenario.leader()?)?;
         let written = leader.raise_lease_limit_to_one()?;
@@ -289,7 +289,7 @@ fn replicated_field_needs_the_raised_cluster_version_which_locks_out_the_older_r
 
         leave(scenario, 0)?;
         let refused = run(command_of(&scenario.cluster, 0, &old), b"")?;
-        let hint = "the cluster version is 0.5, but this build supports at most 0.4";
+        let hint = "the cluster version is 0.6, but this build supports at most 0.5";
         ensure!(refused.status != 0 && refused.stderr.contains(hint), "{refused:?}");
         scenario.cluster.start_as(0, command_of(&scenario.cluster, 0, &new))?;
         scenario.load.wait_for(50)?;
@@ -314,7 +314,7 @@ fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<
             let again = if leader == last { &old } else { &new };
             scenario.cluster.start_as(leader, command_of(&scenario.cluster, leader, again))?;
             change_program(scenario, last, &new)?;
-            wait_for_member_list(&scenario.cluster, "Cluster version 0.4; upgrading to 0.5 in")?;
+            wait_for_member_list(&scenario.cluster, "Cluster version 0.5; upgrading to 0.6 in")?;
             scenario.load.wait_for(50)
         })?;
     }

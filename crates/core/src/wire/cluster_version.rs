@@ -23,9 +23,9 @@ use thiserror::Error;
 
 use super::layout::layout;
 
-/// The cluster versions that this build supports, in ascending order. Keep at least the newest one
-/// of the previous release, whose files this one must read (`docs/stability.md`).
-const VERSIONS: &[u32] = &[4];
+/// The cluster versions that this build supports, in ascending order. Never remove one, because
+/// every release opens the files of all earlier ones (`docs/stability.md`).
+const VERSIONS: &[u32] = &[4, 5];
 
 /// The advice for a node that meets a build from before the first release.
 pub const OLDER_BUILD_ADVICE: &str = "A build from before 0.4.0 has no rolling upgrade: see \"Data of \
