@@ -39,6 +39,38 @@ fn grant(cluster: &Cluster, ttl: &str) -> Result<String> {
 }
 
 #[test]
+fn empty_argument_deletes_nothing_and_only_delete_all_empties_the_store() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    for key in ["a", "b"] {
+        ensure!(kv(&cluster, 0, &format!("put {key} value"))?.status == 0);
+    }
+    let rejected = kv_client(&cluster, 0, &["delete", "--prefix", ""])?;
+    ensure!(rejected.status == 2 && rejected.stderr.contains("delete --all"), "{rejected:?}");
+    for slip in [
+        "--hex|delete|--prefix|",
+        "delete|--prefix",
+        "delete|",
+        "delete",
+        "delete|--all|a",
+        "delete|--all|--prefix",
+        "txn|--if||--then|delete a",
+        "txn|--then|delete ''",
+        "compact|",
+        "history|--max-bytes|",
+        "history|--max-age|",
+        "lease|revoke|",
+        "session|close|",
+        "member|remove||--force",
+        "member|replace|1|",
+    ] {
+        let ended = kv_json(&cluster, slip)?;
+        ensure!(ended.status > 1, "{slip}: {ended:?}");
+    }
+    expect(&cluster, "delete|--all", 0, &json!({ "deleted": 2 }))?;
+    expect(&cluster, "scan|--count", 0, &json!({ "count": 0 })).map(drop)
+}
+
+#[test]
 fn get_and_scan_read_past_revisions_until_they_are_compacted() -> Result<()> {
     let cluster = bootstrapped(3)?;
     check(

@@ -110,7 +110,7 @@ fn fill_and_recover(cluster: &mut Cluster, writers: &[Writer], memory_bytes: u64
     ensure!(matches!(rejected, Err(ref error) if error.is_definite()), "{rejected:?}");
 
     let since = Instant::now();
-    let deleted = kv_client(cluster, 0, &["--timeout-ms", "60000", "delete", "--prefix", ""])?;
+    let deleted = kv_client(cluster, 0, &["--timeout-ms", "60000", "delete", "--all"])?;
     ensure!(deleted.status == 0, "{deleted:?}");
     client.put("key", vec![1; LARGE_BYTES])?;
     cluster.wait_for_line(0, since, |line| line.contains("the data is below the quota again"))?;

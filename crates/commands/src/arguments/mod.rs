@@ -84,6 +84,10 @@ impl CommandArguments {
             ClientCommand::Cas(cas) if cas.absent == cas.third.is_some() => {
                 Some("cas takes KEY OLD NEW, or --absent KEY NEW")
             }
+            // An unset variable in a script must not widen the delete to the whole store.
+            ClientCommand::Delete { key: Some(key), prefix: true, .. } if key.is_empty() => {
+                Some("the prefix is empty: give one, or run `delete --all` to delete every key")
+            }
             ClientCommand::Bench(load) => load.conflict(),
             _ => None,
         }
@@ -127,15 +131,18 @@ pub(crate) enum ClientCommand {
         #[arg(long, value_name = "R", conflicts_with = "stale")]
         revision: Option<u64>,
     },
-    /// Delete a key, or all keys with a prefix
+    /// Delete a key, the keys with a prefix, or all keys
     #[command(visible_alias = "del")]
     Delete {
         /// The key to delete
-        #[arg(allow_negative_numbers = true)]
-        key: OsString,
+        #[arg(allow_negative_numbers = true, required_unless_present = "all")]
+        key: Option<OsString>,
         /// Delete all keys that start with KEY at one revision, and print how many there were
         #[arg(long)]
         prefix: bool,
+        /// Delete every key in the store at one revision, and print how many there were
+        #[arg(long, conflicts_with_all = ["key", "prefix"])]
+        all: bool,
     },
     /// Compare and set a key
     ///

@@ -119,8 +119,9 @@ impl Runner<'_> {
             ClientCommand::Get { key, prefix: false, stale, raw, revision } => {
                 self.get(key, *stale, *raw, *revision)
             }
-            ClientCommand::Delete { key, prefix: false } => self.delete(key),
-            ClientCommand::Delete { key, prefix: true } => self.delete_prefix(key),
+            ClientCommand::Delete { key: Some(key), prefix: false, .. } => self.delete(key),
+            ClientCommand::Delete { key: Some(key), prefix: true, .. } => self.delete_prefix(key),
+            ClientCommand::Delete { key: None, .. } => self.delete_prefix(&OsString::new()),
             ClientCommand::Cas(cas) => self.compare_and_set(cas),
             ClientCommand::Scan(scan) => self.scan(scan),
             ClientCommand::Txn(txn) => self.txn(txn),
