@@ -1,12 +1,13 @@
 //! Builds a state machine from the keys and leases of another store, with their revisions
 //! unchanged.
 
-use kvstore_core::types::{LeaseId, LogIndex, Revision};
+use kvstore_core::types::{ClusterTime, LeaseId, LogIndex, Revision};
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 use kvstore_protocol::client::{DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS};
 use thiserror::Error;
 
 use super::lease::Payer;
+use super::sessions::Sessions;
 use super::store::Pair;
 use super::{SessionLimits, StateMachine};
 
@@ -30,10 +31,9 @@ pub enum BuildError {
     Contradiction(&'static str),
 }
 
-/// Builds a state without history or sessions. Add all leases first, and then the keys in ascending
-/// order.
+/// Builds a state without history. Add all leases first, and then the keys in ascending order.
 ///
-/// The state is at log index 1 and cluster time 0, and each lease has its whole TTL left.
+/// The state is at log index 1, and each lease has its whole TTL left.
 pub struct StateBuilder(StateMachine);
 
 impl StateBuilder {
@@ -44,6 +44,16 @@ impl StateBuilder {
         let revision = revision.max(Revision::FIRST);
         state.keyspace.restart_history(revision);
         Self(state)
+    }
+
+    /// Starts a state like [`StateBuilder::new`] that has `sessions`, and is at their
+    /// `cluster_time` instead of 0.
+    pub(crate) fn with_sessions(
+        revision: Revision,
+        sessions: Sessions,
+        cluster_time: ClusterTime,
+    ) -> Self {
+        Self(StateMachine { sessions, cluster_time, ..Self::new(revision).0 })
     }
 
     /// Adds a lease with a TTL of `ttl_ms` milliseconds.

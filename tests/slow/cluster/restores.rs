@@ -124,6 +124,30 @@ fn restored_cluster_has_all_data_whichever_node_was_restored() -> Result<()> {
     Ok(())
 }
 
+/// Promise: Consistent backups.
+#[test]
+fn retry_after_a_restore_is_not_applied_again() -> Result<()> {
+    let old = bootstrapped(1)?;
+    let writes = [
+        "put named first --client-id job --seq 7",
+        "put library first --client-id library:00000000000000000000000000000001 --seq 1",
+    ];
+    for words in writes.into_iter().chain(["put named later", "put library later"]) {
+        ensure!(kv(&old, 0, words)?.text() == "OK\n", "{words}");
+    }
+    let file = old.directory().join("all.backup");
+    ensure!(backup(&old, 0, &file, &[])?.status == 0);
+
+    let mut new = prepared(1)?;
+    ensure!(restore(&new, 0, &file)?.status == 0);
+    new.start(0)?;
+    for words in writes {
+        ensure!(kv(&new, 0, words)?.text() == "OK (cached)\n", "{words}");
+    }
+    ensure!(kv(&new, 0, "scan")?.text() == "library\tlater\nnamed\tlater\n");
+    Ok(())
+}
+
 /// Only one data directory is left, and its log has writes that no snapshot covers.
 #[test]
 fn directory_of_a_survivor_is_restored_with_its_whole_log() -> Result<()> {

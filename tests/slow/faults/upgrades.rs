@@ -102,6 +102,20 @@ fn switch_and_lead(scenario: &mut Scenario, node: usize, program: &Path) -> Resu
     scenario.load.wait_for(50)
 }
 
+#[test]
+fn previous_release_restores_a_backup_that_has_sessions() -> Result<()> {
+    let cluster = kvstore_testkit::setup::bootstrapped(1)?;
+    ensure!(kv(&cluster, 0, "put key value --client-id job --seq 1")?.status == 0);
+    let file = cluster.directory().join("all.backup");
+    ensure!(kv(&cluster, 0, &format!("backup {}", file.display()))?.status == 0);
+    let mut restore = Command::new(previous_release());
+    restore.arg("restore").arg(&file).args(["--id", "1", "--port", "15001", "--data-dir"]);
+    restore.arg(cluster.directory().join("restored"));
+    let restored = run(restore, b"")?;
+    ensure!(restored.status == 0 && restored.text().contains("(keys: 1,"), "{restored:?}");
+    Ok(())
+}
+
 /// Checks that the `kv_client` of the previous release can use every node.
 fn check_previous_client(cluster: &Cluster) -> Result<()> {
     for node in 0..3 {

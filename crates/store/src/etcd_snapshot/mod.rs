@@ -11,12 +11,14 @@
 //! | `auth`, `authUsers`, `authRoles` | a name | see [`users`] |
 //! | `meta` | `finishedCompactRev`, `scheduledCompactRev` | a revision key |
 //! | `meta` | `kvstoreCluster`, which etcd ignores | the writing cluster's id, big-endian |
+//! | `kvstoreSessions`, which etcd ignores | a kind and a position | see [`sessions`] |
 //!
 //! The `key` bucket is etcd's history. It has every change since the last compaction, and the
 //! latest put of each key before that.
 
 mod bolt;
 mod reader;
+mod sessions;
 mod users;
 mod writer;
 

@@ -18,7 +18,7 @@ use super::bolt::{BoltReader, Entry};
 use super::{
     ALARM_BUCKET, CLUSTER, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION,
     KEY_BUCKET, KeyValueRecord, LEASE_BUCKET, LeaseRecord, MEMBERS_BUCKET, META_BUCKET,
-    SCHEDULED_COMPACTION, parse_revision_key, users,
+    SCHEDULED_COMPACTION, parse_revision_key, sessions, users,
 };
 use crate::quota::LEASE_BYTES;
 use crate::store::Hash64;
@@ -74,8 +74,8 @@ struct Meta {
 /// The content of a snapshot of etcd, or of its `member/snap/db`.
 #[derive(Debug)]
 pub struct EtcdSnapshot {
-    /// The keys, leases and users at etcd's revision, without history. Each lease has its whole TTL
-    /// left.
+    /// The keys, leases and users at etcd's revision, without history, and the sessions if kvstore
+    /// has stored any. Each lease has its whole TTL left.
     pub state: StateMachine,
     /// The cluster of kvstore that the data comes from, or 0 if the file names none.
     pub cluster: ClusterId,
@@ -144,16 +144,18 @@ impl EtcdSnapshot {
         let mut warnings = Vec::new();
         let has_checksum = verify_checksum(&mut database, file_bytes)?;
 
-        let [keys, leases, meta, members, alarms, user_buckets @ ..] = database.buckets([
-            KEY_BUCKET,
-            LEASE_BUCKET,
-            META_BUCKET,
-            MEMBERS_BUCKET,
-            ALARM_BUCKET,
-            users::SWITCH_BUCKET,
-            users::USERS_BUCKET,
-            users::ROLES_BUCKET,
-        ])?;
+        let [keys, leases, meta, members, alarms, session_bucket, user_buckets @ ..] = database
+            .buckets([
+                KEY_BUCKET,
+                LEASE_BUCKET,
+                META_BUCKET,
+                MEMBERS_BUCKET,
+                ALARM_BUCKET,
+                sessions::BUCKET,
+                users::SWITCH_BUCKET,
+                users::USERS_BUCKET,
+                users::ROLES_BUCKET,
+            ])?;
         if keys.is_none() || meta.is_none() {
             return Err(Error::NotEtcd);
         }
@@ -163,7 +165,8 @@ impl EtcdSnapshot {
         if index.revision > Self::MAX_REVISION {
             return Err(Error::Revision(index.revision));
         }
-        let mut builder = StateBuilder::new(index.revision);
+        let (sessions, cluster_time) = sessions::read(&mut database, session_bucket)?;
+        let mut builder = StateBuilder::with_sessions(index.revision, sessions, cluster_time);
         let live_bytes = index.live_bytes + add_leases(&mut database, leases, &mut builder)?;
         if live_bytes > max_bytes {
             return Err(Error::TooLarge { live_bytes });

@@ -1,4 +1,4 @@
-//! Encodes the keys, leases and users of a state as a snapshot that etcd can restore.
+//! Encodes the keys, leases, users and sessions of a state as a snapshot that etcd can restore.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use ring::digest::{Context, SHA256};
 use super::bolt::{BoltWriter, Bucket};
 use super::{
     CLUSTER, ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord, LEASE_BUCKET,
-    LeaseRecord, META_BUCKET, SCHEDULED_COMPACTION, revision_key, users,
+    LeaseRecord, META_BUCKET, SCHEDULED_COMPACTION, revision_key, sessions, users,
 };
 use crate::store::Store;
 use crate::{Leases, StateMachine};
@@ -20,7 +20,7 @@ use crate::{Leases, StateMachine};
 const EMPTY_BUCKETS: [&[u8]; 4] = [b"alarm", b"cluster", b"members", b"members_removed"];
 
 /// Encodes a clone of the state machine, one slice at a time. It reads the values from the clone,
-/// and adds only an index of 16 bytes per key and 40 bytes per page.
+/// and adds only an index of 16 bytes per key, 32 bytes per session and 40 bytes per page.
 ///
 /// The snapshot looks as if it came from an etcd that has just been compacted at the state's
 /// revision plus one.
@@ -48,6 +48,7 @@ impl EtcdSnapshotWriter {
             (KEY_BUCKET, key_bucket(state.keyspace.store, revision, Arc::clone(&is_corrupt))),
             (LEASE_BUCKET, lease_bucket(state.leases)),
             (META_BUCKET, meta_bucket(end, state.cluster)),
+            (sessions::BUCKET, sessions::bucket(state.sessions, state.cluster_time)),
         ];
         let empty = EMPTY_BUCKETS.map(|name| (name, Bucket::of(Vec::new())));
         let database = BoltWriter::new(

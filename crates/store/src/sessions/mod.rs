@@ -22,9 +22,8 @@
 //!    saves them in its snapshots, so a new leader or a restarted node also recognizes the retry.
 //!
 //! Memory is limited, so results and sessions are eventually discarded. A retry that arrives after
-//! that is rejected, because it might be a duplicate. In two cases, a retry can be applied again:
-//! if its named session was closed, or if the cluster was restored from a backup, which has no
-//! sessions.
+//! that is rejected, because it might be a duplicate. A retry can be applied again only if its named
+//! session was closed. A backup has the sessions too, so all this also holds after a restore.
 //!
 //! A session is *named* if the user chose its id. Otherwise it is *ephemeral*, and its id consists
 //! of a random number and a creation time, `born`. Such an id is recent for 30 seconds, and its

@@ -14,6 +14,7 @@ use proptest::prelude::*;
 use super::*;
 
 mod accounts;
+mod backups;
 mod bounds;
 mod driver;
 mod inspection;

@@ -1,6 +1,5 @@
 //! Tests of the users, their permissions and their tokens.
 
-use std::io::Cursor;
 use std::sync::Arc;
 
 use kvstore_core::types::LeaseId;
@@ -13,6 +12,7 @@ use kvstore_protocol::client::{
     Compare, DeleteRange, KeyRange, Op, Put, RangeEnd, Relation, RequestBody, StoreError,
 };
 
+use super::backups::through_etcd_snapshot;
 use super::driver::{Driver, get};
 use super::*;
 use crate::users::{Content, Role, Table};
@@ -503,12 +503,6 @@ fn flood_of_logins_evicts_only_the_idle_tokens_of_its_own_user() {
     assert_eq!(ended(&driver), [2]);
     driver.expire_tokens(TTL_MS);
     assert_eq!(ended(&driver).len(), 1 + MAX_TOKENS_PER_ENTRY, "the work of one entry is limited");
-}
-
-fn through_etcd_snapshot(state: &StateMachine) -> StateMachine {
-    let mut writer = EtcdSnapshotWriter::new(state.clone());
-    let file = Vec::from_iter(std::iter::from_fn(|| writer.next_slice(1 << 20))).concat();
-    EtcdSnapshot::read(Cursor::new(file)).unwrap().state
 }
 
 #[test]

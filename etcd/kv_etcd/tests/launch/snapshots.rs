@@ -54,6 +54,30 @@ fn bumped_revision_rises_through_a_chain_of_restores_in_both_directions() -> Res
 }
 
 #[test]
+fn retry_is_recognised_after_a_restore_with_etcdutl_even_if_etcd_has_run_in_between() -> Result<()>
+{
+    let mut member = running(1)?.remove(0);
+    let put = |member: &Member| {
+        let mut command = Command::new(kvstore_testkit::binary("kv_client"));
+        command.args(["--endpoints", &member.client_url(), "put", "key", "first"]);
+        output_of(command.args(["--client-id", "job", "--seq", "1"]))
+    };
+    assert_eq!(put(&member)?.trim(), "OK");
+    member.put("key", "later")?;
+    for next in [KV_ETCD, "etcd", KV_ETCD] {
+        let snapshot = save(&member)?;
+        member.kill()?;
+        member.program = next.into();
+        start_from(&mut member, &snapshot, &[])?;
+        if next == KV_ETCD {
+            assert_eq!(put(&member)?.trim(), "OK (cached)");
+        }
+        assert_eq!(member.get("key")?.as_deref(), Some("later"));
+    }
+    Ok(())
+}
+
+#[test]
 fn survivor_saves_its_data_without_a_leader_even_after_a_restart() -> Result<()> {
     let mut members = running(2)?;
     let written = members[0].put("key", "saved")?;

@@ -82,7 +82,7 @@ impl BackupFile {
 
     /// Returns the lines to add to the report of a restore, each after a line break.
     pub(crate) fn notes(&self) -> String {
-        let lacking = "\netcd's format has no history limit, lease limit or named sessions. Set \
+        let lacking = "\netcd's format has no history limit or lease limit. Set \
              the limits again if you had changed them.";
         format!("{}{}", if self.format == ETCD { lacking } else { "" }, self.warning_lines())
     }
