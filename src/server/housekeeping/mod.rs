@@ -99,7 +99,7 @@ impl Server {
 
     /// Logs a warning, once in each process, if a restore at `time` would lower the revision.
     ///
-    /// A restore takes its revision from the clock that is furthest ahead. The check belongs to the
+    /// A restore takes its revision from the clocks, most of which may be ahead. The check belongs to the
     /// running node and not to the restore, so that it also covers a node that restarts, a node
     /// that receives the data from the leader, and a clock that is corrected afterwards.
     fn check_clock(&mut self, time: SystemTime) {

@@ -59,6 +59,8 @@ struct KeyIndex {
     /// `max_bytes`, `locations` may be incomplete.
     live_bytes: u64,
     revision: Revision,
+    /// The revision of the last record, if that record is empty.
+    final_empty_record: Option<Revision>,
     digests: BTreeMap<Revision, u64>,
 }
 
@@ -66,6 +68,8 @@ struct KeyIndex {
 struct Meta {
     /// The revision of the latest compaction, even of an unfinished one.
     compacted: Revision,
+    /// The revision of the latest compaction that has finished.
+    finished: Revision,
     applied_index: u64,
     is_index_exact: bool,
     cluster: ClusterId,
@@ -84,6 +88,9 @@ pub struct EtcdSnapshot {
     /// Whether the file had a checksum, which matched. `member/snap/db` has none, and neither has a
     /// snapshot that has lost its end.
     pub has_checksum: bool,
+    /// Whether `etcdutl snapshot restore --bump-revision` has raised the revision, and etcd has not
+    /// run since.
+    pub is_bumped: bool,
     /// Whether etcd had any alarm, and therefore rejected some writes.
     pub has_alarm: bool,
     /// Whether etcd had found that its members have different data.
@@ -159,12 +166,15 @@ impl EtcdSnapshot {
         if keys.is_none() || meta.is_none() {
             return Err(Error::NotEtcd);
         }
-        let Meta { compacted, applied_index, is_index_exact, cluster } =
+        let Meta { compacted, finished, applied_index, is_index_exact, cluster } =
             read_meta(&mut database, meta)?;
         let index = locate_pairs(&mut database, keys, compacted, max_bytes)?;
         if index.revision > Self::MAX_REVISION {
             return Err(Error::Revision(index.revision));
         }
+        // A bump writes an empty record, and schedules a compaction at it. Our backups end with an
+        // empty record too, but their compaction is later and has finished.
+        let is_bumped = index.final_empty_record == Some(compacted) && finished < compacted;
         let (sessions, cluster_time) = sessions::read(&mut database, session_bucket)?;
         let mut builder = StateBuilder::with_sessions(index.revision, sessions, cluster_time);
         let live_bytes = index.live_bytes + add_leases(&mut database, leases, &mut builder)?;
@@ -197,6 +207,7 @@ impl EtcdSnapshot {
             cluster,
             file_bytes,
             has_checksum,
+            is_bumped,
             has_alarm: !alarms.is_empty(),
             has_corrupt_alarm,
             applied_index,
@@ -284,6 +295,7 @@ fn locate_pairs(
             index.live_bytes -= u64::from(location.live_bytes);
             key_bytes -= quota::stored_bytes(&record.key, b"");
         }
+        index.final_empty_record = entry.value.is_empty().then_some(revision);
         // A compaction removes deletes, so the last change can be older than the store's revision.
         index.revision = revision.max(compacted);
         index.digests.insert(index.revision, digest);
@@ -301,6 +313,7 @@ fn read_meta(
 ) -> Result<Meta, Error> {
     let mut meta = Meta {
         compacted: Revision::FIRST,
+        finished: Revision::FIRST,
         applied_index: 0,
         is_index_exact: false,
         cluster: ClusterId(0),
@@ -311,6 +324,9 @@ fn read_meta(
             let (revision, _) =
                 parsed.ok_or(entry.damaged("the compacted revision cannot be decoded"))?;
             meta.compacted = meta.compacted.max(revision);
+            if entry.key == FINISHED_COMPACTION {
+                meta.finished = revision;
+            }
         } else if entry.key == "consistent_index" {
             meta.applied_index = entry.value.first_chunk().copied().map_or(0, u64::from_be_bytes);
         } else if entry.key == CLUSTER {

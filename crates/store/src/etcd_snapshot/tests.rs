@@ -197,6 +197,23 @@ fn only_the_latest_change_of_a_key_counts() {
 }
 
 #[test]
+fn only_an_empty_last_record_with_a_pending_compaction_is_a_bump() {
+    let is_bumped = |last: Entry, finished| {
+        let meta = vec![
+            (FINISHED_COMPACTION.to_vec(), revision_key(Revision(finished), 0)),
+            (SCHEDULED_COMPACTION.to_vec(), revision_key(Revision(9), 0)),
+        ];
+        read(&database(vec![put(2, b"key", b"", 0), last], Vec::new(), meta)).unwrap().is_bumped
+    };
+    let empty = |revision| (revision_key(Revision(revision), 0), Vec::new());
+    assert!(is_bumped(empty(9), 3));
+    assert!(!is_bumped(empty(9), 9), "etcd has run since the bump");
+    assert!(!is_bumped(empty(8), 3));
+    assert!(!is_bumped(put(9, b"key", b"", 0), 3));
+    assert!(!read(&write(state(1))).unwrap().is_bumped);
+}
+
+#[test]
 fn pair_that_does_not_fit_is_named() {
     let with =
         |key: &[u8], value: &[u8]| database(vec![put(2, key, value, 0)], Vec::new(), Vec::new());

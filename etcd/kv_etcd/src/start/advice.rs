@@ -10,11 +10,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Error;
 use kv_gateway::url::Url;
+use kvstore_core::types::Revision;
 use kvstore_core::wire::entry::MemberRecord;
 
 use super::directory::{Marker, move_aside};
 use super::report::{Cluster, Report};
 use super::shell::quoted;
+use super::successor::REVISION_JUMP;
 use crate::settings::Settings;
 
 /// The values that the commands in a message need.
@@ -237,6 +239,20 @@ impl Advice {
     fn delete(&self, marker: Marker) -> String {
         format!("`rm -f {}`", quoted(marker.path(&self.directory)))
     }
+}
+
+/// Explains why the snapshot that was restored into `data_dir`, which is at `revision`, cannot form
+/// a cluster.
+pub(super) fn clocks_are_behind(revision: Revision, data_dir: &Path) -> String {
+    format!(
+        "the members' clocks are behind the snapshot's revision {revision}, so the new cluster \
+         would repeat revisions and fencing tokens. Correct the clocks, and start the members \
+         again. Alternatively, if the clocks are right, restore again on every member: here run \
+         `{}`, and `etcdutl snapshot restore FILE --data-dir {} --bump-revision {REVISION_JUMP} \
+         --mark-compacted` with the same file and other options as before",
+        move_aside(data_dir),
+        quoted(data_dir)
+    )
 }
 
 /// Returns the advice for a cluster whose members cannot be changed, because it has no quorum.

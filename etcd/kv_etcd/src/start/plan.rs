@@ -8,9 +8,10 @@
 //! majority.
 
 use std::collections::BTreeMap;
+use std::thread;
 use std::time::SystemTime;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use kv_gateway::url::Url;
 use kvstore::server::revision_at;
 use kvstore_core::types::{NodeId, Revision, Term, mebibytes};
@@ -21,6 +22,7 @@ use kvstore_storage::Batch;
 use kvstore_store::StateMachine;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
+use super::advice::clocks_are_behind;
 use super::comparison::{Summary, Verdict};
 use super::directory::{Directory, Marker};
 use super::etcd_files::{self, EtcdFiles, EtcdLog, MAX_TERM};
@@ -28,7 +30,7 @@ use super::progress::with_progress;
 use super::proposal::{Proposal, compare_data};
 use super::report::{History, Report};
 use super::successor::{skip_ahead, term_at};
-use super::{Start, cluster_id, main_address, new_cluster_id};
+use super::{CONFLICT_LINGER, Start, cluster_id, main_address, new_cluster_id};
 
 /// The cluster that this member wants to form.
 #[derive(Default)]
@@ -48,8 +50,8 @@ pub(super) struct Plan {
     /// The highest term that etcd has seen on this member.
     term: Term,
     /// For a restored snapshot, a revision derived from this machine's clock, and otherwise zero.
-    /// The cluster starts at the highest value that any member proposes, so that it repeats no
-    /// revision that was used after the snapshot.
+    /// The cluster starts at the [median](median_revision) of the members' values, so that it repeats
+    /// no revision that was used after the snapshot.
     pub(super) min_revision: Revision,
     data: Option<Import>,
 }
@@ -57,8 +59,10 @@ pub(super) struct Plan {
 /// The local copy of etcd's data.
 struct Import {
     state: StateMachine,
-    /// The revision at which the new cluster starts, unless a `min_revision` is higher.
+    /// The revision at which the new cluster starts, unless the members' clocks give a higher one.
     revision: Revision,
+    /// Whether the operator has chosen the revision with `etcdutl`'s `--bump-revision`.
+    is_bumped: bool,
     /// The digest of the key-value pairs at each recent revision.
     key_digests: BTreeMap<Revision, u64>,
     summary: Summary,
@@ -136,7 +140,8 @@ impl Start<'_> {
             needed_bytes,
             quota_bytes: self.settings.max_data_bytes,
         };
-        let data = Some(Import { state, revision, key_digests: database.key_digests, summary });
+        let (is_bumped, key_digests) = (database.is_bumped, database.key_digests);
+        let data = Some(Import { state, revision, is_bumped, key_digests, summary });
         // Zero is not stored, so even a clock that is far behind must propose more for a restore.
         let by_clock = revision_at(SystemTime::now()).max(Revision(1));
         let min_revision = if is_restored { by_clock } else { Revision(0) };
@@ -147,6 +152,12 @@ impl Start<'_> {
     /// Prepares the node to bootstrap with the others or, if `plan` has data, writes the initial
     /// snapshot of the cluster.
     pub(super) fn form(&mut self, plan: Plan, proposals: &[Proposal]) -> Result<()> {
+        if let Some(revision) = plan.revision_ahead_of_clocks(proposals) {
+            // No member imports with these proposals, so the next start may read the clock again.
+            self.directory.remove(Marker::MinRevision)?;
+            thread::sleep(CONFLICT_LINGER);
+            bail!(clocks_are_behind(revision, &self.settings.data_dir));
+        }
         self.set_peers(plan.peers());
         let first_log = plan.first_log(proposals);
         let is_alone = plan.is_empty() && proposals.len() == 1;
@@ -173,14 +184,6 @@ impl Start<'_> {
         }
         let (configuration, term, revision) = first_log.context("etcd had too many members")?;
         log::info!("the new cluster starts at revision {revision}");
-        // The node itself warns if a clock that is ahead has set the revision.
-        if plan.min_revision > Revision(0) && revision <= state.revision() {
-            log::warn!(
-                "the clocks are behind the snapshot's revision, so revisions and fencing tokens \
-                 may repeat. Unless you have used --bump-revision, correct the clocks and restore \
-                 again"
-            );
-        }
         let member = configuration.member(local).expect("a plan lists the local member");
         let step = format!("import 3/3: storing {}", mebibytes(state.snapshot_bytes()));
         let data = (term, state.into_restored(configuration.cluster, revision));
@@ -245,6 +248,15 @@ impl Plan {
         Ok(())
     }
 
+    /// Returns the revision of a restored snapshot if the members' clocks would not raise it, and
+    /// the operator has not raised it either. The new cluster would then repeat the revisions that
+    /// the old one has used after the snapshot.
+    fn revision_ahead_of_clocks(&self, proposals: &[Proposal]) -> Option<Revision> {
+        let revision = self.data.as_ref().filter(|data| !data.is_bumped)?.state.revision();
+        let is_restored = self.min_revision > Revision(0);
+        (is_restored && median_revision(proposals)? <= revision).then_some(revision)
+    }
+
     pub(super) fn proposal(&self, sender: Member) -> Proposal {
         let (ids, addresses) =
             self.members.iter().map(|record| (record.id, record.address.clone())).unzip();
@@ -292,7 +304,7 @@ impl Plan {
         // Clients such as Patroni reject a term below one that they have seen on any member of the
         // same cluster.
         let term = proposals.iter().map(|proposal| proposal.term).fold(Term(1), Term::max);
-        let min_revision = proposals.iter().map(|proposal| proposal.min_revision).max()?;
+        let min_revision = median_revision(proposals)?;
         let term = term.max(term_at(min_revision));
         let revision = data.revision.max(min_revision);
         // The id is a hash of the initial snapshot, so importers get the same id exactly if they
@@ -302,6 +314,15 @@ impl Plan {
         let cluster = cluster_id(self.cluster, etcd_hash(&first_log));
         Some((Configuration::new(cluster, version, members)?, term, revision))
     }
+}
+
+/// Returns the median of the revisions that the members have derived from their clocks, or the higher
+/// of the two in the middle. A minority of wrong clocks thus has no effect. A clock that is ahead
+/// would be as harmful as one that is behind, because the next restore would lower the revision.
+fn median_revision(proposals: &[Proposal]) -> Option<Revision> {
+    let mut revisions = Vec::from_iter(proposals.iter().map(|proposal| proposal.min_revision));
+    revisions.sort_unstable();
+    revisions.get(revisions.len() / 2).copied()
 }
 
 /// Returns the hash from which etcd takes its ids.
@@ -317,6 +338,19 @@ mod tests {
     use kvstore_storage::StorageOptions;
 
     use super::*;
+
+    #[test]
+    fn restore_takes_the_median_of_the_clocks_or_the_later_of_two() {
+        let median = |clocks: &[u64]| {
+            let plan = |clock: &u64| Plan { min_revision: Revision(*clock), ..Plan::default() };
+            let proposals = clocks.iter().map(|clock| plan(clock).proposal(Member::default()));
+            median_revision(&Vec::from_iter(proposals)).unwrap().0
+        };
+        assert_eq!(median(&[50]), 50);
+        assert_eq!(median(&[51, 50]), 51);
+        assert_eq!([median(&[900, 50, 51]), median(&[51, 1, 50])], [51, 50]);
+        assert_eq!(median(&[900, 50, 800, 52, 51]), 52);
+    }
 
     #[test]
     fn revision_from_a_clock_that_is_decades_ahead_is_not_stored() -> Result<()> {

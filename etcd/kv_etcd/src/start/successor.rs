@@ -23,6 +23,8 @@ use super::{Start, new_cluster_id};
 const REVISIONS_PER_SECOND: u64 = 100_000;
 /// The least number of terms that a successor skips.
 const MIN_TERM_JUMP: u64 = 1000;
+/// The number of revisions that a new cluster skips if the clock is behind its data.
+pub(super) const REVISION_JUMP: u64 = 1_000_000_000;
 
 impl Start<'_> {
     /// Forms a successor cluster whose only member is the sender of `report`.
@@ -99,13 +101,26 @@ impl Start<'_> {
 ///
 /// Clients must not see a revision again with other data, and Patroni rejects a cluster whose term
 /// has fallen. Both numbers are therefore derived from the wall clock. The derived term rises by
-/// one per second, which is faster than any cluster holds elections.
+/// one per second, which is faster than any cluster holds elections. A clock that is behind the
+/// local revision says nothing about the other members, so the revision then makes a fixed jump.
 pub(super) fn skip_ahead(term: Term, revision: Revision) -> (Term, Revision) {
     let now = revision_at(SystemTime::now());
-    (Term(term.0.saturating_add(MIN_TERM_JUMP)).max(term_at(now)), revision.max(now))
+    let revision = if revision < now { now } else { Revision(revision.0 + REVISION_JUMP) };
+    (Term(term.0.saturating_add(MIN_TERM_JUMP)).max(term_at(now)), revision)
 }
 
 /// Returns the term that goes with `revision`, which is a result of [`revision_at`].
 pub(super) fn term_at(revision: Revision) -> Term {
     Term(revision.0 / REVISIONS_PER_SECOND)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn revision_rises_even_if_the_clock_is_behind_it() {
+        let ahead = Revision(1 << 55);
+        assert_eq!(skip_ahead(Term(1), ahead).1, Revision(ahead.0 + REVISION_JUMP));
+    }
 }

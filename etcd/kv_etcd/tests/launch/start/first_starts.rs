@@ -231,41 +231,101 @@ fn restore_on_one_member_takes_a_bump_beyond_the_clock() -> Result<()> {
     restore(&members[0], &members, &snapshot, &[&option, "--mark-compacted"])?;
     members[0].start()?;
     assert_eq!(header(&members[0])?.2, revision + bump);
-    members[0].wait_for_log("the clocks are behind the snapshot's revision")?;
     all_have(&members, "key", "saved")
 }
 
-#[test]
-fn restore_with_one_clock_five_hours_ahead_warns_at_every_start() -> Result<()> {
-    const AHEAD: &str = "minutes ahead of this machine's clock";
-    let source = running(1)?.remove(0);
-    let snapshot = save(&source, "snapshot")?;
-    let mut members = new_cluster(3, |_| Ok(()))?;
-    members.iter().try_for_each(|member| restore(member, &members, &snapshot, &[]))?;
-    let mut command = members[0].command();
-    members[0].spawn_command(command.envs(kvstore_testkit::setup::later("+5h")))?;
-    start_all(&mut members[1..])?;
-    members[1..].iter().try_for_each(|member| member.wait_for_log(AHEAD).map(drop))?;
-
-    // The first member's clock is corrected.
-    members[0].wait_for_log(READY)?;
-    members.iter_mut().try_for_each(Member::kill)?;
-    start_all(&mut members)?;
-    members.iter().try_for_each(|member| member.wait_for_log(AHEAD).map(drop))
+/// Restores `snapshot` on all `members`, and starts each with its clock moved by one of `offsets`.
+fn restore_with_clocks(members: &mut [Member], snapshot: &str, offsets: &[&str]) -> Result<()> {
+    members.iter().try_for_each(|member| restore(member, members, snapshot, &[]))?;
+    members.iter_mut().zip(offsets).try_for_each(|(member, offset)| {
+        let mut command = member.command();
+        member.spawn_command(command.envs(kvstore_testkit::setup::later(offset)))
+    })
 }
 
 #[test]
-fn restore_with_clocks_behind_the_snapshot_warns() -> Result<()> {
-    let mut members = running(1)?;
-    for (name, offset) in [("first", "+0"), ("second", "-5h")] {
-        let snapshot = save(&members[0], name)?;
-        members[0].kill()?;
-        restore(&members[0], &members, &snapshot, &[])?;
-        let mut command = members[0].command();
-        members[0].spawn_command(command.envs(kvstore_testkit::setup::later(offset)))?;
-        members[0].wait_for_log(READY)?;
+fn one_wrong_clock_of_three_does_not_lower_the_revision_of_any_restore() -> Result<()> {
+    let source = running(1)?.remove(0);
+    let mut snapshot = save(&source, "first")?;
+    let mut members = new_cluster(3, |_| Ok(()))?;
+    let mut revision = 0;
+    for offset in ["+5h", "-5h", "+0"] {
+        restore_with_clocks(&mut members, &snapshot, &[offset, "+0", "+0"])?;
+        members.iter().try_for_each(|member| member.wait_for_log(READY).map(drop))?;
+        let before = std::mem::replace(&mut revision, members[1].put("key", offset)?);
+        assert!(revision > before, "revision {revision} follows {before} with {offset}");
+        snapshot = save(&members[1], offset)?;
+        members.iter_mut().try_for_each(Member::kill)?;
     }
-    members[0].wait_for_log("the clocks are behind the snapshot's revision").map(drop)
+    Ok(())
+}
+
+#[test]
+fn restore_with_all_clocks_five_hours_ahead_warns_once_they_are_corrected() -> Result<()> {
+    let mut members = running(1)?;
+    let snapshot = save(&members[0], "snapshot")?;
+    members[0].kill()?;
+    restore_with_clocks(&mut members, &snapshot, &["+5h"])?;
+    members[0].wait_for_log(READY)?;
+    members[0].kill()?;
+    members[0].start()?;
+    members[0].wait_for_log("minutes ahead of this machine's clock").map(drop)
+}
+
+const BEHIND: &str = "clocks are behind the snapshot's revision";
+
+#[test]
+fn restore_with_clocks_behind_the_snapshot_is_refused_until_they_are_corrected() -> Result<()> {
+    let mut source = running(1)?;
+    let first = save(&source[0], "first")?;
+    source[0].kill()?;
+    restore(&source[0], &source, &first, &[])?;
+    source[0].start()?;
+    let snapshot = save(&source[0], "second")?;
+    let lost = source[0].put("key", "lost")?;
+
+    let mut members = new_cluster(3, |_| Ok(()))?;
+    restore_with_clocks(&mut members, &snapshot, &["-5h", "+0", "-5h"])?;
+    for member in &mut members {
+        assert_eq!(member.wait_for_exit()?.code(), Some(1));
+        member.wait_for_log(BEHIND)?;
+    }
+    start_all(&mut members)?;
+    assert!(header(&members[0])?.2 > lost);
+    Ok(())
+}
+
+/// The snapshots of both programs end with the empty record of an earlier bump, or with one like it.
+#[test]
+fn snapshot_ahead_of_correct_clocks_needs_the_bump_that_the_refusal_prints() -> Result<()> {
+    for program in [KV_ETCD, "etcd"] {
+        let mut members = running(1)?;
+        members[0].put("key", "saved")?;
+        let first = save(&members[0], "first")?;
+        members[0].kill()?;
+        let far_ahead = format!("--bump-revision={}", 1_u64 << 55);
+        restore(&members[0], &members, &first, &[&far_ahead, "--mark-compacted"])?;
+        members[0].program = program.into();
+        members[0].start()?;
+        if program == "etcd" {
+            members[0].wait_for_log("finished scheduled compaction")?;
+        }
+        let snapshot = save(&members[0], "second")?;
+        let lost = members[0].put("key", "lost")?;
+        members[0].kill()?;
+
+        members[0].program = KV_ETCD.into();
+        restore(&members[0], &members, &snapshot, &[])?;
+        fails_with(&mut members[0], BEHIND)?;
+        let log = members[0].log();
+        let options = &log[log.find("--bump-revision").context("no bump is advised")?..];
+        let options = options.split_once('`').context("the command has no end")?.0;
+        restore(&members[0], &members, &snapshot, &Vec::from_iter(options.split(' ')))?;
+        members[0].start()?;
+        assert!(header(&members[0])?.2 > lost);
+        all_have(&members, "key", "saved")?;
+    }
+    Ok(())
 }
 
 #[test]
