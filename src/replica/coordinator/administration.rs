@@ -161,6 +161,14 @@ impl Replica {
             ExportStep::BeginLocal if self.raft.status().is_sticky(now) => {
                 Err(busy("this node has a leader: request an ordinary export"))
             }
+            // The other members may be serving, so this node's data could lack any number of
+            // acknowledged writes. Only a node whose memory may be the last copy gives it out.
+            ExportStep::BeginLocal if !self.raft.status().is_withdrawn() => {
+                Err(RequestError::Malformed(
+                    "this member has no leader, so its data may lack acknowledged writes"
+                        .to_owned(),
+                ))
+            }
             ExportStep::BeginLocal if !self.can_export_log(whole.is_some()) => {
                 Err(RequestError::NoLeader)
             }

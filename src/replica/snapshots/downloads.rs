@@ -6,9 +6,9 @@
 //! [encodes](super::encoder) each chunk when the client requests it. Nothing is written to disk. No
 //! chunk is sent until the [`Verification`] allows it.
 //!
-//! A *local* export is for a cluster that has lost its majority. The node cannot know which of its
-//! entries are committed, so it applies all of them to the clone. It checks the clone's digest, but
-//! waits for no confirmation.
+//! A *local* export is for a node that has lost its data directory. The node cannot know which of
+//! its entries are committed, so it applies all of them to the clone. It checks the clone's digest,
+//! but waits for no confirmation.
 //!
 //! A download belongs to an account and not to a connection, because a client can reconnect, and a
 //! proxy runs several exports over one connection.

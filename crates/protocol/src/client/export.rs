@@ -25,9 +25,10 @@ layout! { struct ExportId { node, index, number } }
 pub enum ExportStep {
     /// Starts an export that includes all writes acknowledged so far, and requests its first chunk.
     Begin,
-    /// Starts an export like `Begin`, but is accepted only by a node without a leader. The export
-    /// has the node's whole log, which can lack acknowledged writes and can include writes whose
-    /// outcome is unknown.
+    /// Starts an export like `Begin`, but is accepted only by a node that has lost its data
+    /// directory. The export has the node's whole log, which can lack acknowledged writes and can
+    /// include writes whose outcome is unknown. Any other node without a leader responds with
+    /// `Malformed`.
     BeginLocal,
     /// Requests the next chunk, or the previous one again.
     Read {

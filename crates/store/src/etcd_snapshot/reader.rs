@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::io::{Read, Seek, SeekFrom};
 
-use kvstore_core::types::{ClusterId, LeaseId, NodeId, Revision};
+use kvstore_core::types::{ClusterId, LeaseId, LogIndex, NodeId, Revision, Term};
 use kvstore_protocol::client::{
     DEFAULT_MAX_LEASES, KeyValue, MAX_LEASE_TTL_MS, MIN_LEASE_TTL_MS, quota,
 };
@@ -16,9 +16,9 @@ use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltReader, Entry};
 use super::{
-    ALARM_BUCKET, CLUSTER, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error, FINISHED_COMPACTION,
-    KEY_BUCKET, KeyValueRecord, LEASE_BUCKET, LeaseRecord, MEMBERS_BUCKET, META_BUCKET,
-    SCHEDULED_COMPACTION, parse_revision_key, sessions, users,
+    ALARM_BUCKET, APPLIED_INDEX, CLUSTER, ETCD_CHECKSUM_BYTES, EtcdSnapshotError as Error,
+    FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord, LAST_ENTRY, LEASE_BUCKET, LeaseRecord,
+    MEMBERS_BUCKET, META_BUCKET, SCHEDULED_COMPACTION, parse_revision_key, sessions, users,
 };
 use crate::quota::LEASE_BYTES;
 use crate::store::Hash64;
@@ -73,6 +73,7 @@ struct Meta {
     applied_index: u64,
     is_index_exact: bool,
     cluster: ClusterId,
+    last_entry: Option<(Term, LogIndex)>,
 }
 
 /// The content of a snapshot of etcd, or of its `member/snap/db`.
@@ -83,6 +84,9 @@ pub struct EtcdSnapshot {
     pub state: StateMachine,
     /// The cluster of kvstore that the data comes from, or 0 if the file names none.
     pub cluster: ClusterId,
+    /// The term and index of the last entry of that cluster's log that the data includes, unless
+    /// etcd has written to the file since. They show which of several copies is the newest.
+    pub last_entry: Option<(Term, LogIndex)>,
     /// The size of the file, in bytes.
     pub file_bytes: u64,
     /// Whether the file had a checksum, which matched. `member/snap/db` has none, and neither has a
@@ -166,7 +170,7 @@ impl EtcdSnapshot {
         if keys.is_none() || meta.is_none() {
             return Err(Error::NotEtcd);
         }
-        let Meta { compacted, finished, applied_index, is_index_exact, cluster } =
+        let Meta { compacted, finished, applied_index, is_index_exact, cluster, last_entry } =
             read_meta(&mut database, meta)?;
         let index = locate_pairs(&mut database, keys, compacted, max_bytes)?;
         if index.revision > Self::MAX_REVISION {
@@ -205,6 +209,7 @@ impl EtcdSnapshot {
         Ok(Self {
             state,
             cluster,
+            last_entry: last_entry.filter(|_| applied_index == APPLIED_INDEX),
             file_bytes,
             has_checksum,
             is_bumped,
@@ -317,6 +322,7 @@ fn read_meta(
         applied_index: 0,
         is_index_exact: false,
         cluster: ClusterId(0),
+        last_entry: None,
     };
     database.for_each(bucket, |entry| {
         if [FINISHED_COMPACTION, SCHEDULED_COMPACTION].contains(&&entry.key[..]) {
@@ -332,6 +338,11 @@ fn read_meta(
         } else if entry.key == CLUSTER {
             meta.cluster =
                 ClusterId(entry.value.first_chunk().copied().map_or(0, u128::from_be_bytes));
+        } else if entry.key == LAST_ENTRY
+            && let ([term, index], []) = entry.value.as_chunks()
+        {
+            meta.last_entry =
+                Some((Term(u64::from_be_bytes(*term)), LogIndex(u64::from_be_bytes(*index))));
         }
         // The key `term` is new in etcd 3.5, so it shows that the applied index is exact.
         meta.is_index_exact |= entry.key == "term";

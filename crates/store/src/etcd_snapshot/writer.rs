@@ -4,14 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use kvstore_core::types::{ClusterId, Revision};
+use kvstore_core::types::{ClusterId, LogIndex, Revision, Term};
 use prost::Message;
 use ring::digest::{Context, SHA256};
 
 use super::bolt::{BoltWriter, Bucket};
 use super::{
-    CLUSTER, ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord, LEASE_BUCKET,
-    LeaseRecord, META_BUCKET, SCHEDULED_COMPACTION, revision_key, sessions, users,
+    APPLIED_INDEX, CLUSTER, ETCD_CHECKSUM_BYTES, FINISHED_COMPACTION, KEY_BUCKET, KeyValueRecord,
+    LAST_ENTRY, LEASE_BUCKET, LeaseRecord, META_BUCKET, SCHEDULED_COMPACTION, revision_key,
+    sessions, users,
 };
 use crate::store::Store;
 use crate::{Leases, StateMachine};
@@ -43,11 +44,12 @@ impl EtcdSnapshotWriter {
         // fails instead of missing those deletes.
         let revision = state.revision();
         let end = revision.next();
+        let last_entry = (state.leases.term(), state.index());
         let is_corrupt = Arc::default();
         let buckets = [
             (KEY_BUCKET, key_bucket(state.keyspace.store, revision, Arc::clone(&is_corrupt))),
             (LEASE_BUCKET, lease_bucket(state.leases)),
-            (META_BUCKET, meta_bucket(end, state.cluster)),
+            (META_BUCKET, meta_bucket(end, state.cluster, last_entry)),
             (sessions::BUCKET, sessions::bucket(state.sessions, state.cluster_time)),
         ];
         let empty = EMPTY_BUCKETS.map(|name| (name, Bucket::of(Vec::new())));
@@ -140,14 +142,13 @@ fn lease_bucket(leases: Leases) -> Bucket {
 }
 
 /// Returns a bucket that records a compaction at `revision`, and that the data comes from
-/// `cluster`.
-fn meta_bucket(revision: Revision, cluster: ClusterId) -> Bucket {
+/// the log of `cluster`, up to the entry with this `term` and `index`.
+fn meta_bucket(revision: Revision, cluster: ClusterId, (term, index): (Term, LogIndex)) -> Bucket {
     Bucket::of(vec![
         (FINISHED_COMPACTION.to_vec(), revision_key(revision, 0)),
         (SCHEDULED_COMPACTION.to_vec(), revision_key(revision, 0)),
         (CLUSTER.to_vec(), cluster.0.to_be_bytes().to_vec()),
-        // The index of the last applied entry of etcd's log. The value does not matter, because
-        // etcd's restore replaces it.
-        (b"consistent_index".to_vec(), 1_u64.to_be_bytes().to_vec()),
+        (LAST_ENTRY.to_vec(), [term.0, index.0].map(u64::to_be_bytes).concat()),
+        (b"consistent_index".to_vec(), APPLIED_INDEX.to_be_bytes().to_vec()),
     ])
 }

@@ -4,9 +4,10 @@
 //! the caller has capacity for it. The file ends with its checksum, so a call that fails leaves
 //! nothing that looks complete.
 //!
-//! While there seems to be no leader, the gateway also requests a *local* export, which one node
-//! makes from its own log, and uses whichever export begins first. The ordinary request keeps
-//! running, because a node may already be encoding its export, or the leader may return.
+//! While there seems to be no leader, the gateway also requests a *local* export, and uses
+//! whichever response comes first. A node that has lost its data directory makes that export from
+//! its own log, and any other node refuses it. The ordinary request keeps running, because a node
+//! may already be encoding its export, or the leader may return.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use std::time::Duration;
 use kvstore_client::nonblocking::{
     CallResult, ExportId, ExportStep, Instant, RequestBody, ResponseBody,
 };
-use kvstore_client::{Error, StoreError};
+use kvstore_client::{Error, Rejection, StoreError};
 use kvstore_protocol::client::ETCD_CHECKSUM_BYTES;
 use kvstore_protocol::client::journal::Action;
 
@@ -150,7 +151,7 @@ impl Snapshots {
         if download.fallback.take_if(|fallback| *fallback == id).is_some() {
             if result.is_ok() {
                 log::warn!(
-                    "there is no leader, so the snapshot comes from one node's log, and may lack \
+                    "the snapshot comes from a node that has lost its data directory, and may lack \
                      recent writes"
                 );
             }
@@ -304,8 +305,20 @@ impl Download {
     /// must start again.
     fn failure(&self, error: &Error) -> Status {
         let is_denied = matches!(error, Error::Store(StoreError::Auth(_)));
-        let node = match self.export {
-            Some(export) if !is_denied => export.node,
+        let node = match (self.export, error) {
+            (Some(export), _) if !is_denied => export.node,
+            // After `Unavailable`, etcd's clients would retry without showing the advice.
+            (None, Error::Rejected { reason: Rejection::Malformed, message, .. })
+                if self.is_local =>
+            {
+                let message = format!(
+                    "kvstore: {message}. Save the snapshot from a member that has a leader. If the \
+                     majority is lost, stop this member and copy its data directory. Then force a \
+                     new cluster on it, or restore that directory: see \"After the loss of a \
+                     majority\" in docs/operating/operations.md"
+                );
+                return Status::new(Code::FAILED_PRECONDITION, message);
+            }
             _ => return convert::status(error),
         };
         let message = format!(

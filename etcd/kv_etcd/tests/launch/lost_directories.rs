@@ -1,11 +1,13 @@
 //! Tests members whose data directories are deleted or moved while they run.
 
 use std::fs;
+use std::path::Path;
+use std::process::Command;
 
-use anyhow::{Result, ensure};
-use kvstore_testkit::setup::eventually;
+use anyhow::{Context, Result, ensure};
+use kvstore_testkit::setup::{eventually, program};
 
-use crate::harness::{Member, http_get, leader, running};
+use crate::harness::{Member, http_get, leader, output_of, running};
 use crate::snapshots::{save, start_from};
 
 fn wait_for_page(member: &Member, path: &str, status: u16, text: &str) -> Result<()> {
@@ -36,6 +38,33 @@ fn members_without_directories_stop_serving_and_save_their_data() -> Result<()> 
         start_from(&mut restored, &save(survivor)?, &[])?;
         assert_eq!(restored.get("key")?.as_deref(), Some("kept"));
     }
+    Ok(())
+}
+
+/// Returns the term and index of the last entry, as `kvstore inspect` prints them for `path`.
+fn last_entry(path: &Path) -> Result<(u64, u64)> {
+    let report = output_of(Command::new(program()).arg("inspect").arg(path))?;
+    let (before, after) = report.rsplit_once(" of term ").context("no last entry")?;
+    let term = after.split(|it: char| !it.is_ascii_digit()).next().context("no term")?;
+    Ok((term.parse()?, before.rsplit(' ').next().context("no index")?.parse()?))
+}
+
+/// The runbook compares the snapshots of members without a directory with the other directories.
+#[test]
+fn inspection_shows_whether_a_snapshot_or_a_surviving_directory_is_the_newest_copy() -> Result<()> {
+    let mut members = running(3)?;
+    members[0].put("key", "old")?;
+    assert_eq!(members[2].get("key")?.as_deref(), Some("old"));
+    members[2].terminate()?;
+    members[0].put("key", "new")?;
+    fs::remove_dir_all(members[0].data_dir())?;
+    wait_until_lost(&members[0])?;
+    let snapshot = save(&members[0])?;
+    members[1].kill()?;
+    let stale = last_entry(&members[2].data_dir())?;
+    let saved = last_entry(Path::new(&snapshot))?;
+    assert!(stale < saved, "{stale:?} is not older than {saved:?}");
+    assert_eq!(saved, last_entry(&members[1].data_dir())?);
     Ok(())
 }
 

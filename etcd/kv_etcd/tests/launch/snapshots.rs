@@ -78,22 +78,26 @@ fn retry_is_recognised_after_a_restore_with_etcdutl_even_if_etcd_has_run_in_betw
 }
 
 #[test]
-fn survivor_saves_its_data_without_a_leader_even_after_a_restart() -> Result<()> {
+fn member_without_a_leader_saves_no_snapshot_and_names_the_ways_to_keep_its_data() -> Result<()> {
     let mut members = running(2)?;
-    let written = members[0].put("key", "saved")?;
+    members[0].put("key", "saved")?;
     members[1].kill()?;
     let survivor = &mut members[0];
-    let before_restart = fs::read(save(survivor)?)?;
+    let assert_refused = |member: &Member| {
+        let error = format!("{:#}", save(member).expect_err("the member has no leader"));
+        assert!(error.contains("copy its data directory"), "{error}");
+        assert!(error.contains("force a new cluster"), "{error}");
+        assert!(!member.directory.path().join("snapshot").exists());
+    };
+    assert_refused(survivor);
     survivor.kill()?;
     survivor.spawn()?;
     assert_eq!(eventually("a status", || revision(survivor).ok())?, 0, "the revision is unknown");
-    let snapshot = save(survivor)?;
-    assert!(fs::read(&snapshot)? == before_restart);
+    assert_refused(survivor);
 
-    let mut restored = Member::new("restored")?;
-    start_from(&mut restored, &snapshot, &[])?;
-    assert_eq!(restored.get("key")?.as_deref(), Some("saved"));
-    assert!(revision(&restored)? > written);
+    survivor.kill()?;
+    survivor.add_options(&["--force-new-cluster"]).start()?;
+    assert_eq!(survivor.get("key")?.as_deref(), Some("saved"));
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 
 use kvstore_cli::write_table;
-use kvstore_core::types::{ClusterId, Term};
+use kvstore_core::types::{ClusterId, LogIndex, Term};
 use kvstore_process::stdin;
 use kvstore_storage::{BackupError, OpenError, RestoreError, SnapshotCheck, SnapshotFileError};
 use kvstore_store::{
@@ -33,6 +33,8 @@ pub(crate) struct BackupFile {
     /// The term of the last entry that `state` has applied.
     pub(crate) term: Term,
     pub(crate) state: StateMachine,
+    /// The term and index of the last entry of `cluster` that the file includes, if it says so.
+    last_entry: Option<(Term, LogIndex)>,
     format: &'static str,
     file_bytes: u64,
     warnings: Vec<String>,
@@ -55,9 +57,9 @@ impl BackupFile {
             if path == Path::new(STDIN_PATH) { temporary_copy(input)? } else { File::open(path)? };
         let snapshot = EtcdSnapshot::read(file)?;
         let warnings = snapshot.warnings();
-        let EtcdSnapshot { cluster, state, file_bytes, has_checksum, .. } = snapshot;
+        let EtcdSnapshot { cluster, last_entry, state, file_bytes, has_checksum, .. } = snapshot;
         anyhow::ensure!(has_checksum || skip_hash_check, EtcdSnapshotError::NoChecksum);
-        Ok(Self { cluster, term: Term(1), state, format: ETCD, file_bytes, warnings })
+        Ok(Self { cluster, term: Term(1), state, last_entry, format: ETCD, file_bytes, warnings })
     }
 
     fn read_node_snapshot(mut input: impl Read) -> anyhow::Result<Self> {
@@ -74,6 +76,7 @@ impl BackupFile {
             cluster: snapshot.configuration.cluster,
             term: snapshot.term,
             state: reader.finish_at(snapshot.index)?,
+            last_entry: Some((snapshot.term, snapshot.index)),
             format: "kvstore",
             file_bytes: id.bytes,
             warnings: Vec::new(),
@@ -102,6 +105,8 @@ impl BackupFile {
             "format": self.format,
             "cluster": self.cluster_name(),
             "revision": self.state.revision().0,
+            "last_term": self.last_entry.map(|(term, _)| term.0),
+            "last_index": self.last_entry.map(|(_, index)| index.0),
             "size_bytes": self.file_bytes,
             "keys": self.state.key_count(),
             "leases": self.state.leases().len(),
@@ -121,6 +126,9 @@ impl BackupFile {
             ("users", self.state.users().to_string()),
         ];
         let facts = facts.into_iter().chain(self.cluster_name().map(|name| ("cluster", name)));
+        let last_entry =
+            self.last_entry.map(|(term, index)| format!("index {index} of term {term}"));
+        let facts = facts.chain(last_entry.map(|entry| ("last entry", entry)));
         write_table(out, &[], facts.map(|(name, value)| vec![name.to_owned(), value]))?;
         let warnings = self.warning_lines();
         writeln!(

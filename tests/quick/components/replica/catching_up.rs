@@ -156,6 +156,7 @@ fn local_export_has_the_snapshot_and_the_whole_log_and_leaves_the_state_unchange
         world.kill(node);
     }
     world.restart(1);
+    world.hide_directory(1);
     let exported = world.export_locally(1);
     assert_eq!((exported.key_count(), world.node(1).state().key_count()), (30, 3));
 }

@@ -3,13 +3,26 @@
 use std::fs;
 use std::os::unix::fs::symlink;
 
-use kvstore_protocol::client::WarningKind;
+use kvstore_protocol::client::{ExportStep, WarningKind};
 
 use super::*;
 
 impl World {
     fn data(&self, node: usize) -> PathBuf {
         self.directory.path().join(node.to_string())
+    }
+
+    /// Moves the directory of `node` away, and lets the node notice that.
+    pub(super) fn hide_directory(&mut self, node: usize) {
+        fs::rename(self.data(node), self.data(9)).unwrap();
+        assert_eq!(self.check_directories(), [node]);
+    }
+
+    /// Undoes [`Self::hide_directory`].
+    pub(super) fn return_directory(&mut self, node: usize) {
+        fs::rename(self.data(9), self.data(node)).unwrap();
+        self.check_directories();
+        assert!(self.check_directories().is_empty());
     }
 
     /// Lets every node check its directory once, and returns those that report it as lost.
@@ -143,6 +156,27 @@ fn nodes_outlive_failed_writes_to_deleted_directories_and_export_all_acknowledge
             assert!(exported.get(b"key3").is_some(), "node {node} of {count}");
         }
     }
+}
+
+#[test]
+fn cut_off_node_exports_its_data_only_while_its_directory_is_lost() {
+    let mut world = World::bootstrapped(3);
+    world.put_values(1..4, 10);
+    world.kill(0);
+    world.kill(1);
+    world.wait(3_000);
+    let assert_refused = |world: &mut World| {
+        world.ask(2, 99, RequestBody::Export(ExportStep::BeginLocal));
+        world.settle();
+        let body = world.response(99).unwrap().1.body;
+        let ResponseBody::Error(RequestError::Malformed(why)) = body else { panic!("{body:?}") };
+        assert!(why.contains("may lack acknowledged writes"), "{why}");
+    };
+    assert_refused(&mut world);
+    world.hide_directory(2);
+    assert_eq!(world.export_locally(2).key_count(), 3);
+    world.return_directory(2);
+    assert_refused(&mut world);
 }
 
 #[test]

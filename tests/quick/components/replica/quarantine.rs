@@ -440,6 +440,7 @@ fn wrong_or_disputed_state_reaches_no_local_export() {
         world.idle(1_000);
         world.kill(0);
         world.idle(1_000);
+        world.hide_directory(1);
         // The first export finds the flipped bit, and the second finds the node quarantined.
         for id in [3, 4] {
             world.ask(1, id, RequestBody::Export(ExportStep::BeginLocal));

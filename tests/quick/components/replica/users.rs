@@ -541,6 +541,7 @@ fn node_that_restarts_without_a_leader_exports_only_to_root() {
     world.restart(2);
     world.pass(10);
     assert!(!world.node(2).state().users().is_enabled(), "the users are only in the log");
+    world.hide_directory(2);
     let begin = || RequestBody::Export(ExportStep::BeginLocal);
     assert_eq!(call(&mut world, 2, begin()), failed(NoUser));
     assert_eq!(call(&mut world, 2, with_token("forged", begin())), failed(InvalidToken));
@@ -555,6 +556,7 @@ fn node_that_restarts_without_a_leader_exports_only_to_root() {
     assert_eq!(call(&mut world, 2, with_token(ROOT, read())), first);
 
     // Only the log could tell whose token that was.
+    world.return_directory(2);
     world.restart(1);
     world.pass(2_000);
     let body = call(&mut world, 2, with_token(ROOT, RequestBody::Journal(JournalRequest::Read)));
