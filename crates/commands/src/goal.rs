@@ -94,8 +94,8 @@ impl TrackedChange<'_> {
             | MemberChange::Move { id, .. }
             | MemberChange::Describe { id, .. }
             | MemberChange::SetPriority { id, .. }
-            | MemberChange::Replace { old: id, new: None } => (Some(*id), &[][..], Goal::Leave),
-            MemberChange::Replace { old, new: Some(new) } => {
+            | MemberChange::Replace { old: id, new: None, .. } => (Some(*id), &[][..], Goal::Leave),
+            MemberChange::Replace { old, new: Some(new), .. } => {
                 (Some(*new), slice::from_ref(old), Goal::ReplacedBy(*new))
             }
             MemberChange::Remove { ids, .. } => (None, &ids[..], Goal::Leave),
@@ -244,7 +244,7 @@ mod tests {
         );
         assert_eq!(look(&mut watched(&remove), &[voter(1), voter(3)]), GoalStatus::GivenUp);
         assert_eq!(look(&mut watched(&remove), &[voter(1)]), GoalStatus::Reached);
-        let replace = MemberChange::Replace { old: NodeId(2), new: Some(NodeId(4)) };
+        let replace = MemberChange::replace(NodeId(2), Some(NodeId(4)));
         let leaving = with_goal(voter(2), Goal::ReplacedBy(NodeId(4)));
         assert_eq!(look(&mut watched(&replace), &[leaving, voter(4)]), GoalStatus::InProgress);
         assert_eq!(look(&mut watched(&replace), &[voter(2)]), GoalStatus::GivenUp);
@@ -253,7 +253,7 @@ mod tests {
 
     #[test]
     fn replacement_is_cancelled_if_the_lost_directory_returns() {
-        let replace = MemberChange::Replace { old: NodeId(3), new: None };
+        let replace = MemberChange::replace(NodeId(3), None);
         let old = member(3, Some(3), MemberRole::Voter);
         let awaited = with_goal(old.clone(), Goal::ReplacedBy(NodeId(3)));
         let mut watched = watched(&replace);

@@ -41,10 +41,11 @@ impl MemberCommand {
                 (MemberChange::Add { id, read_only, address, metadata: Bytes::new() }, wait)
             }
             Self::Promote { ref id, wait } => (MemberChange::Promote { id: find(id)? }, wait),
-            Self::Replace { ref old, ref new, wait } => {
+            Self::Replace { ref old, ref new, ref address, wait } => {
                 let old = find(old)?;
                 let new = new.as_ref().map(find).transpose()?.filter(|new| *new != old);
-                (MemberChange::Replace { old, new }, wait)
+                let address = address.as_ref().map(|at| reachable(at)).transpose()?;
+                (MemberChange::Replace { old, new, address }, wait)
             }
             Self::Move { ref id, ref address, wait } => {
                 (MemberChange::Move { id: find(id)?, address: reachable(address)? }, wait)

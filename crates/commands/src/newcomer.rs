@@ -27,12 +27,9 @@ impl Newcomer {
     /// for its id and finds its invitation by address, so that node could never join. Also fails if
     /// etcdctl would display the new id differently.
     pub(crate) fn of(change: &MemberChange, client: &Client) -> Result<Option<Self>, Failure> {
-        let (id, needs_address) = match *change {
-            MemberChange::Add { id, address: None, .. }
-            | MemberChange::Replace { new: Some(id), .. } => (id, true),
-            MemberChange::Add { id, .. } | MemberChange::Replace { old: id, new: None } => {
-                (id, false)
-            }
+        let (id, address) = match change {
+            MemberChange::Add { id, address, .. } => (*id, address),
+            MemberChange::Replace { old, new, address } => (new.unwrap_or(*old), address),
             _ => return Ok(None),
         };
         let configuration = client.roster()?.value.configuration;
@@ -47,15 +44,13 @@ impl Newcomer {
                 id.0
             )));
         }
-        if is_new_to_kv_etcd && needs_address {
-            let then = match change {
-                MemberChange::Replace { .. } => " --read-only, and then repeat this command",
-                _ => "",
-            };
-            return Err(Failure::Usage(format!(
+        let is_invited = !matches!(change, MemberChange::Replace { new: None, .. });
+        if is_new_to_kv_etcd && is_invited && address.is_none() {
+            return Err(Failure::Usage(
                 "the members run kv_etcd, so a new one must be invited at the host and port of its \
-                 peer URL. Run: member add {id} --address HOST:PORT{then}"
-            )));
+                 peer URL. Repeat the command with --address HOST:PORT"
+                    .to_owned(),
+            ));
         }
         Ok(Some(Self { id, runs_kv_etcd }))
     }
@@ -68,8 +63,10 @@ impl Newcomer {
             .iter()
             .find(|member| member.record.id == id && member.record.is_awaited())?
             .record;
-        let general =
-            "It joins as soon as its service or container runs with an empty data directory.";
+        let place = record.invited_at().map(|at| format!(" at {at}")).unwrap_or_default();
+        let general = format!(
+            "It joins as soon as its service or container runs{place} with an empty data directory."
+        );
         if self.runs_kv_etcd {
             return Some(format!(
                 "{general}\nGive kv_etcd --initial-cluster-state=existing, and an \

@@ -22,7 +22,7 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
         (Some(StartError::Removed { node, .. }), _) => {
             format!(
                 "{error}; to add it again, move the directory aside and run `kv_client member add \
-                 {node}`"
+                 {node} --address HOST:PORT`"
             )
         }
         (_, Some(OpenError::OtherNode { found, .. })) => format!("{error} or --id {found}"),
@@ -30,7 +30,8 @@ pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
             format!(
                 "{error}. `kvstore restore` does that, with --up-to-damage if some data is lost. \
                  To replace the node instead, run `kv_client --endpoints HOST:PORT member replace \
-                 ID` against another node, and start this one on an empty --data-dir with --join"
+                 ID` against another node, and start this one at the same address, on an \
+                 empty --data-dir with --join"
             )
         }
         (_, Some(OpenError::OldFormat { .. })) => format!(

@@ -238,7 +238,7 @@ fn summary(state: &StateMachine, notes: &str, config: &ServerConfig, start: &str
          {revision} (keys: {keys}, sessions: {sessions}){notes}\nStop all remaining nodes of the \
          old cluster. Then start this node and add the others, each with an empty data directory.\n\
          If you start nodes by hand, the commands are:\n    {start}\n    kv_client --port {port} \
-         member add ID"
+         member add ID --address HOST:PORT"
     )
 }
 

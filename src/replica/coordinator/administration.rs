@@ -21,6 +21,11 @@ use crate::replica::transport::{ClientConnection, Waiter, busy};
 use crate::replica::users::audit;
 
 impl Replica {
+    /// Notes that this node uses TLS, so that it accepts no invitation without an address.
+    pub fn note_tls(&mut self) {
+        self.membership.reconfiguration.has_tls = true;
+    }
+
     /// Executes a request that administers the cluster, for `Replica::execute`.
     pub(super) fn administer(
         &mut self,

@@ -196,7 +196,8 @@ impl Replica {
         transport: &mut dyn Transport,
     ) -> WriteResult {
         transport.begin_step("do_background_work", clock);
-        self.membership.step(now, &mut self.raft, &self.space);
+        let is_open = self.authorizer().is_open();
+        self.membership.step(now, &mut self.raft, &self.space, is_open);
         self.manage_space(now);
         self.slowness.check(now, &self.raft, &self.membership.members.names);
         self.choose_leader(now, transport);

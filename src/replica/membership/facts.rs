@@ -24,6 +24,9 @@ pub(crate) struct ClusterFacts {
     pub(super) too_small: LiteMap<Member, u64>,
     /// The pending join requests.
     pub(super) join_requests: LiteMap<NodeId, JoinRequest>,
+    /// Whether a node may join only at an address that the operator has named. A new member receives
+    /// all data, so an invitation for any process would bypass authentication and TLS.
+    pub(super) needs_addresses: bool,
     /// The inputs for deciding whether to raise the cluster version.
     pub(super) upgrade: Upgrade,
     /// The names for messages. No decision depends on them.
@@ -74,6 +77,11 @@ impl ClusterFacts {
     /// Returns the name that logs and errors use for the member `id`.
     pub(super) fn label(&self, id: NodeId) -> String {
         self.names.label(id)
+    }
+
+    /// Returns whether `record` awaits a node, but lacks the address that the node needs to join.
+    pub(super) fn lacks_address(&self, record: &MemberRecord) -> bool {
+        self.needs_addresses && record.is_awaited() && record.address.is_empty()
     }
 
     pub(super) fn is_responsive(&self, member: Option<Member>) -> bool {

@@ -40,6 +40,7 @@ pub(super) fn plan(
         }
         MemberChange::Move { address, .. }
         | MemberChange::Add { address: Some(address), .. }
+        | MemberChange::Replace { address: Some(address), .. }
         | MemberChange::Describe { address: Some(address), .. }
             if parse_reachable(address).as_ref() != Some(address) =>
         {
@@ -51,10 +52,7 @@ pub(super) fn plan(
         | MemberChange::Describe { id, address: Some(address), .. }
             if let Some(other) = other_at(now, *id, address) =>
         {
-            return Err(format!(
-                "node {} already has the address {address}: remove it first",
-                facts.label(other)
-            ));
+            return Err(address_is_taken(facts, other, address));
         }
         MemberChange::Add { id, .. }
             if now.record(*id).is_none() && now.records().len() >= MAX_MEMBERS =>
@@ -62,13 +60,15 @@ pub(super) fn plan(
             return Err(format!("a cluster has at most {MAX_MEMBERS} members: remove one first"));
         }
         MemberChange::Add { id, read_only, address, .. } if let Some(record) = now.record(*id) => {
-            if let Some(address) = address.as_ref().filter(|address| **address != record.address) {
-                return Err(format!(
-                    "node {} is already listed, but not at {address}: use another id",
-                    facts.label(*id)
-                ));
+            let is_other = |address: &&String| record.invited_at().is_some_and(|at| at != *address);
+            if let Some(address) = address.as_ref().filter(is_other) {
+                return Err(listed_elsewhere(facts, *id, address));
             }
-            return add(now, facts, *id, *read_only);
+            let planned = add(now, facts, *id, *read_only)?;
+            return invite_at(now, facts, planned, *id, address.as_deref());
+        }
+        MemberChange::Add { id, address: None, .. } if facts.needs_addresses => {
+            return Err(address_is_missing(facts, *id));
         }
         MemberChange::Add { id, read_only, address, metadata } => with_records(now, |records| {
             let address = address.clone().unwrap_or_default();
@@ -97,8 +97,17 @@ pub(super) fn plan(
             MemberRole::Joining | MemberRole::Voter => return add(now, facts, *id, false),
         },
         MemberChange::Move { id, address } => return move_to(now, facts, *id, address),
-        MemberChange::Replace { old, new } => {
-            return replace(now, facts, *old, new.unwrap_or(*old));
+        MemberChange::Replace { old, new, address } => {
+            let new = new.unwrap_or(*old);
+            let planned = replace(now, facts, *old, new)?;
+            if let Some(address) = address
+                && let Some(other) = other_at(now, new, address)
+                // A new id may take over the address of the dead member that it replaces.
+                && (other != *old || facts.is_responsive(now.member(other)))
+            {
+                return Err(address_is_taken(facts, other, address));
+            }
+            return invite_at(now, facts, planned, new, address.as_deref());
         }
         MemberChange::Remove { ids, force } => return remove(now, facts, ids, *force),
     };
@@ -110,6 +119,51 @@ pub(super) fn plan(
 fn change_to(next: Option<Configuration>) -> Result<ChangePlan, String> {
     next.map(ChangePlan::Change)
         .ok_or_else(|| "the change would produce an invalid configuration".to_owned())
+}
+
+/// Extends `planned`, which lists node `id`, so that this node may join only at `address`. `None`
+/// keeps the recorded address, and fails if the node needs one and has none.
+fn invite_at(
+    now: &Configuration,
+    facts: &ClusterFacts,
+    planned: ChangePlan,
+    id: NodeId,
+    address: Option<&str>,
+) -> Result<ChangePlan, String> {
+    let next = match &planned {
+        ChangePlan::Nothing => now,
+        ChangePlan::Change(next) => next,
+    };
+    let record = known(next, facts, id)?;
+    match address {
+        None if facts.lacks_address(record) => Err(address_is_missing(facts, id)),
+        Some(address) if address != record.address => {
+            if !record.is_awaited() {
+                return Err(listed_elsewhere(facts, id, address));
+            }
+            change_to(with_record(next, id, |record| {
+                record.address = address.to_owned();
+                record.next_address.clear();
+            }))
+        }
+        _ => Ok(planned),
+    }
+}
+
+fn address_is_missing(facts: &ClusterFacts, id: NodeId) -> String {
+    format!(
+        "node {} needs an address, because authentication or TLS is on and any process could join \
+         in its place. Repeat the command with --address HOST:PORT",
+        facts.label(id)
+    )
+}
+
+fn address_is_taken(facts: &ClusterFacts, by: NodeId, address: &str) -> String {
+    format!("node {} already has the address {address}: remove it first", facts.label(by))
+}
+
+fn listed_elsewhere(facts: &ClusterFacts, id: NodeId, address: &str) -> String {
+    format!("node {} is already listed, but not at {address}: use another id", facts.label(id))
 }
 
 /// Plans `member add`, which also cancels a pending removal.
@@ -226,7 +280,7 @@ pub(super) fn is_finished_replacement(
     facts: &ClusterFacts,
     change: &MemberChange,
 ) -> bool {
-    let MemberChange::Replace { old, new } = change else { return false };
+    let MemberChange::Replace { old, new, .. } = change else { return false };
     let Some(now) = log.configuration() else { return false };
     let Some(successor) = now.record(new.unwrap_or(*old)).filter(|record| record.goal.is_none())
     else {
@@ -358,7 +412,7 @@ fn check_replacement(
     };
     if let Some(taken) = now.records().iter().find(is_taken) {
         let other = taken.id;
-        let free = free_id(now);
+        let free = new_node(now, facts);
         return Err(format!(
             "node {} is already replacing node {}. Use a free id: member replace {old} \
              {free}",
@@ -370,7 +424,7 @@ fn check_replacement(
     if new != old
         && let Some(other) = successor(now, new)
     {
-        let free = free_id(now);
+        let free = new_node(now, facts);
         return Err(format!(
             "node {} is itself being replaced by node {}. Use a free id: member replace \
              {old} {free}",
@@ -383,16 +437,17 @@ fn check_replacement(
             "node {} is responding, so it may already have been replaced. If not, stop it \
              first, or replace it with a new id: member replace {old} {}",
             facts.label(old),
-            free_id(now)
+            new_node(now, facts)
         ));
     }
     Ok(())
 }
 
-fn free_id(now: &Configuration) -> NodeId {
-    NodeId(
-        now.records().iter().map(|record| record.id.0).max().unwrap_or_default().saturating_add(1),
-    )
+/// Returns the arguments that name a new node in a suggested `member replace` command.
+fn new_node(now: &Configuration, facts: &ClusterFacts) -> String {
+    let highest = now.records().iter().map(|record| record.id.0).max().unwrap_or_default();
+    let address = if facts.needs_addresses { " --address HOST:PORT" } else { "" };
+    format!("{}{address}", NodeId(highest.saturating_add(1)))
 }
 
 fn remove(

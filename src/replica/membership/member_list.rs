@@ -115,6 +115,7 @@ fn summary(now: &Configuration, facts: &ClusterFacts, space: &Space) -> String {
         unresponsive_voters(now, facts),
         unresponsive_learner(now, facts),
         awaited(now, facts),
+        without_address(now, facts),
         lacking,
     ];
     remarks.into_iter().flatten().collect::<Vec<_>>().join("; ")
@@ -168,15 +169,18 @@ pub(super) fn describe_next_steps(
     match change {
         MemberChange::Add { id, .. } => match now.record(*id) {
             None => format!("node {} is invited", names.label(*id)),
+            Some(record) if record.directory.is_none() && record.goal.is_none() => {
+                format!("node {} is invited", names.label(*id))
+            }
             Some(_) => format!("node {} remains a member", names.label(*id)),
         },
         MemberChange::Promote { id } => {
             format!("node {} becomes a voter once it has caught up", names.label(*id))
         }
-        MemberChange::Replace { old, new: None } => {
+        MemberChange::Replace { old, new: None, .. } => {
             format!("node {} may now rejoin with a new data directory", names.label(*old))
         }
-        MemberChange::Replace { old, new: Some(new) } => {
+        MemberChange::Replace { old, new: Some(new), .. } => {
             let is_invited = if now.record(*new).is_none() { "is invited and " } else { "" };
             format!(
                 "node {} {is_invited}will replace node {}",
@@ -221,7 +225,7 @@ pub(super) fn describe_no_change(
         MemberChange::Replace { old, .. } if now.record(*old).is_none() => {
             format!("nothing to change. Not in the cluster: node {}", facts.label(*old))
         }
-        MemberChange::Replace { old, new: None }
+        MemberChange::Replace { old, new: None, .. }
             if now.record(*old).is_some_and(|record| {
                 record.goal.is_none() && facts.is_responsive(record.member())
             }) =>
@@ -282,6 +286,15 @@ fn awaited(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
     }));
     let is = if ids.len() == 1 { "is" } else { "are" };
     (!ids.is_empty()).then(|| format!("{} {is} expected to join", facts.names.nodes_in_words(&ids)))
+}
+
+/// Returns a message about the first invited node that cannot join until it is given an address.
+fn without_address(now: &Configuration, facts: &ClusterFacts) -> Option<String> {
+    let id = now.records().iter().find(|record| facts.lacks_address(record))?.id;
+    Some(format!(
+        "node {} needs an address, because authentication or TLS is on: member move {id} ADDRESS",
+        facts.label(id)
+    ))
 }
 
 /// Returns a message about the first non-voter that has joined but is unresponsive. The message

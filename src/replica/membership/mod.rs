@@ -170,8 +170,9 @@ impl Membership {
 // Membership changes.
 impl Membership {
     /// Takes the next step of any pending membership change, if this node is the leader and a step
-    /// is due.
-    pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, space: &Space) {
+    /// is due. `is_open` says whether authentication is off.
+    pub(super) fn step(&mut self, now: Instant, raft: &mut Raft, space: &Space, is_open: bool) {
+        self.reconfiguration.has_authentication = !is_open;
         self.reconfiguration.step(now, raft, &self.members, space);
     }
 

@@ -154,6 +154,10 @@ fn newcomers_are_filled_in(
         if record.invited_at().is_some_and(|invited_at| invited_at != address) {
             return None;
         }
+        // The invitation may date from before authentication or TLS was turned on.
+        if facts.lacks_address(record) {
+            return None;
+        }
         // Record the address even if another member has the same one. That is resolved once the new
         // node has a link and is found at this address.
         with_record(now, record.id, |record| {

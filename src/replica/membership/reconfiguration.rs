@@ -45,6 +45,10 @@ pub(crate) struct Reconfiguration {
     upgrade_after: Duration,
     /// The pending join requests, with the time at which each was last received.
     join_requests: LiteMap<NodeId, (JoinRequest, Instant)>,
+    /// Whether this node uses TLS.
+    pub(crate) has_tls: bool,
+    /// Whether authentication was on, or about to be turned on, at the latest step.
+    pub(super) has_authentication: bool,
     /// The public keys that members have proven to hold, but that the configuration lacked when
     /// they were reported. The secret is recorded with them if the configuration has none.
     unrecorded_keys: Option<(Vec<(Member, PublicKey)>, ClusterSecret)>,
@@ -69,6 +73,8 @@ impl Reconfiguration {
             versions,
             upgrade_after,
             join_requests: LiteMap::new(),
+            has_tls: false,
+            has_authentication: false,
             unrecorded_keys: None,
             renewal: None,
             leads_since: None,
@@ -326,6 +332,7 @@ impl Reconfiguration {
             members: others,
             too_small,
             join_requests,
+            needs_addresses: self.has_tls || self.has_authentication,
             upgrade,
             names,
         }

@@ -141,6 +141,7 @@ mod tests {
             members,
             too_small: LiteMap::new(),
             join_requests,
+            needs_addresses: false,
             upgrade,
             names: Default::default(),
         }

@@ -111,6 +111,9 @@ fn create_node(
         state,
         &mut || clock.now(),
     )?;
+    if ports.encryption.credential().is_some() {
+        replica.note_tls();
+    }
     check_key(config, &replica, &key)?;
     check_lone_node(config, &replica)?;
     responder.release_listeners();

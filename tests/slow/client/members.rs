@@ -74,8 +74,7 @@ fn membership_change_that_may_have_applied_is_reported_as_unknown() {
 
 #[test]
 fn retried_membership_change_spares_a_node_that_joined_since() {
-    let replaced =
-        after_a_lost_response(&MemberChange::Replace { old: NodeId(3), new: None }, (3, 2));
+    let replaced = after_a_lost_response(&MemberChange::replace(NodeId(3), None), (3, 2));
     assert_eq!(replaced, Ok("nothing to change".to_owned()));
     let removed =
         after_a_lost_response(&MemberChange::Remove { ids: vec![NodeId(3)], force: false }, (3, 2));

@@ -148,6 +148,31 @@ fn lost_machine_is_replaced_by_one_command_and_one_start_line() -> Result<()> {
 
 /// Promise: Online membership changes.
 #[test]
+fn replacement_joins_from_another_port_only_once_the_operator_has_named_it() -> Result<()> {
+    let mut cluster = bootstrapped_of(3, 4)?;
+    ensure!(kv(&cluster, 0, "put key secret")?.status == 0);
+    kill(&mut cluster, 2)?;
+    let advice = eventually("the invitation", || change(&cluster, 0, "replace 3").ok())?;
+    ensure!(advice.text().contains(&format!("runs at {}", cluster.endpoint(2))), "{advice:?}");
+
+    // The fourth place starts with the id of the lost member.
+    let usual = cluster.command(3);
+    let mut arguments = Vec::from_iter(usual.get_args());
+    let id = arguments.iter().position(|word| *word == "--id").context("no id")?;
+    arguments[id + 1] = "3".as_ref();
+    let mut elsewhere = std::process::Command::new(program());
+    elsewhere.args(arguments);
+    let since = Instant::now();
+    cluster.start_as(3, elsewhere)?;
+    cluster.wait_for_line(3, since, |line| line.contains("repeat the invitation with"))?;
+    ensure!(kv(&cluster, 3, "--timeout-ms 500 get key --stale")?.status != 0);
+
+    change(&cluster, 0, &format!("replace 3 --address {} --wait", cluster.endpoint(3)))?;
+    ensure!(kv(&cluster, 3, "get key --stale")?.text() == "secret\n");
+    Ok(())
+}
+
+#[test]
 fn replacement_with_a_new_id_votes_and_the_old_member_cannot_restart() -> Result<()> {
     let mut cluster = bootstrapped_of(3, 4)?;
     let since = Instant::now();
@@ -447,13 +472,14 @@ fn unreachable_replacement_does_not_displace_a_returning_member() -> Result<()> 
     let mut cluster = bootstrapped_of(3, 3)?;
     kill(&mut cluster, 2)?;
     wait_until_listed(&cluster, "node 3 is unresponsive")?;
-    change(&cluster, 0, "replace 3")?;
+    let unreachable = format!("127.0.0.1:{}", unused[0].number());
+    change(&cluster, 0, &format!("replace 3 --address {unreachable}"))?;
     let data = cluster.data(2);
     let kept = cluster.directory().join("kept");
     fs::rename(&data, &kept)?;
     let mut lost = cluster.command(2);
     let since = Instant::now();
-    lost.args(["--advertise", &format!("127.0.0.1:{}", unused[0].number())]);
+    lost.args(["--advertise", &unreachable]);
     cluster.start_as(2, lost)?;
     cluster.wait_for_line(2, since, |line| line.contains("cannot reach it at"))?;
     kill(&mut cluster, 2)?;

@@ -130,7 +130,9 @@ pub(crate) fn check_change(change: &MemberChange) -> Result<()> {
             let all = ids.len();
             invalid(format!("{all} members were given, but a cluster has at most {MAX_MEMBERS}"))
         }
-        MemberChange::Move { address, .. } | MemberChange::Add { address: Some(address), .. }
+        MemberChange::Move { address, .. }
+        | MemberChange::Add { address: Some(address), .. }
+        | MemberChange::Replace { address: Some(address), .. }
             if parse_reachable(address).as_ref() != Some(address) =>
         {
             invalid(format!("{address:?} is not a HOST:PORT at which a node can be reached"))

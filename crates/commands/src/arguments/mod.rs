@@ -355,8 +355,8 @@ pub(crate) enum MemberCommand {
     Add {
         /// The id of the new node, which is not in use
         id: NodeId,
-        /// The only address from which it may join. For kv_etcd, the host and port of its peer URL
-        /// are required
+        /// The only address from which it may join. Required while authentication or TLS is on, and
+        /// for kv_etcd, where it is the host and port of the peer URL
         #[arg(long, value_name = "HOST:PORT")]
         address: Option<String>,
         /// Add a read-only member, which serves reads and never votes
@@ -378,6 +378,10 @@ pub(crate) enum MemberCommand {
         old: String,
         /// The id of its replacement; omit it to keep the id and replace only the data directory
         new: Option<String>,
+        /// The only address from which the replacement may join [default: the recorded address of
+        /// its id]. A new id needs it in the same cases as for `member add`
+        #[arg(long, value_name = "HOST:PORT")]
+        address: Option<String>,
         #[command(flatten)]
         wait: Wait,
     },

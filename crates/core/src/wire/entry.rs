@@ -247,12 +247,10 @@ impl MemberRecord {
     }
 
     /// Returns the only address from which a new data directory may join under this id, or `None`
-    /// if it may join from anywhere. The address is fixed if the member was invited at an address.
-    /// It is also fixed for a member that awaits a new directory and has metadata, which can name
-    /// its address.
+    /// if it may join from anywhere or none is awaited. A replacement for a lost directory must
+    /// join from the member's recorded address.
     pub fn invited_at(&self) -> Option<&str> {
-        let is_fixed = self.directory.is_none() || self.is_awaited() && !self.metadata.is_empty();
-        (is_fixed && !self.address.is_empty()).then_some(&self.address)
+        (self.is_awaited() && !self.address.is_empty()).then_some(&self.address)
     }
 
     /// Returns whether a new data directory may join under this id.

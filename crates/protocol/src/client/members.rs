@@ -22,7 +22,8 @@ pub enum MemberChange {
         id: NodeId,
         /// Whether the node should replicate the data without becoming a voter.
         read_only: bool,
-        /// The only `HOST:PORT` from which the node may join, or `None` for any.
+        /// The only `HOST:PORT` from which the node may join, or `None` for any. The leader rejects
+        /// `None` while authentication or TLS is on.
         address: Option<String>,
         /// The node's [metadata](MemberRecord::metadata).
         metadata: Bytes,
@@ -38,6 +39,9 @@ pub enum MemberChange {
         old: NodeId,
         /// The id of the replacement, or `None` for a new data directory under the same id.
         new: Option<NodeId>,
+        /// The only `HOST:PORT` from which the replacement may join. `None` keeps the recorded
+        /// address of its id. For a new id, `None` means the same as in [`MemberChange::Add`].
+        address: Option<String>,
     },
     /// Changes the address of an unresponsive member.
     Move {
@@ -77,6 +81,12 @@ impl MemberChange {
     #[must_use]
     pub fn add(id: NodeId, read_only: bool) -> Self {
         Self::Add { id, read_only, address: None, metadata: Bytes::new() }
+    }
+
+    /// Returns the change that replaces member `old`, and names no address.
+    #[must_use]
+    pub fn replace(old: NodeId, new: Option<NodeId>) -> Self {
+        Self::Replace { old, new, address: None }
     }
 }
 
@@ -154,7 +164,7 @@ layout! {
     enum MemberChange "membership change" {
         1 => Add { id, read_only, address, metadata: UpTo<MAX_METADATA_BYTES> },
         2 => Promote { id },
-        3 => Replace { old, new },
+        3 => Replace { old, new; #[since(5)] address },
         4 => Move { id, address },
         5 => Remove { ids: UpTo<MAX_MEMBERS>, force },
         7 => Describe { id, address, metadata: UpTo<MAX_METADATA_BYTES> },

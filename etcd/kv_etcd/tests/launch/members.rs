@@ -381,7 +381,7 @@ fn kv_client_adds_replaces_and_removes_members() -> Result<()> {
     for words in ["add 4", &format!("replace {old} 4")] {
         let rejected = kv_client_member(&members[0], words)?;
         assert!(
-            rejected.status == 2 && rejected.stderr.contains("member add 4 --address"),
+            rejected.status == 2 && rejected.stderr.contains("with --address HOST:PORT"),
             "{rejected:?}"
         );
     }

@@ -12,6 +12,7 @@ use crate::replica::membership::goals::{ChangePlan, plan};
 
 mod addresses;
 mod advice;
+mod invitations;
 
 fn member(id: u64) -> Member {
     Member { id: NodeId(id), incarnation: Incarnation(id) }
@@ -46,6 +47,7 @@ fn facts(now: &Configuration, answering: &[u64]) -> ClusterFacts {
         members,
         too_small: LiteMap::new(),
         join_requests: LiteMap::new(),
+        needs_addresses: false,
         upgrade,
         names: Arc::default(),
     }
@@ -67,7 +69,7 @@ fn remove(ids: &[u64], force: bool) -> MemberChange {
 }
 
 fn replace(old: u64, new: Option<u64>) -> MemberChange {
-    MemberChange::Replace { old: NodeId(old), new: new.map(NodeId) }
+    MemberChange::replace(NodeId(old), new.map(NodeId))
 }
 
 /// Returns the leader's view when the given nodes are responsive, and every invited node asks to
@@ -78,7 +80,9 @@ fn come(now: &Configuration, answering: &[u64]) -> ClusterFacts {
     known.join_requests = awaited
         .map(|record| {
             let member = Member { id: record.id, incarnation: Incarnation(record.id.0 + 100) };
-            (record.id, JoinRequest { member, address: format!("new{}:9001", record.id) })
+            // A new directory under an old id runs on the old machine.
+            let host = if record.directory.is_some() { "db" } else { "new" };
+            (record.id, JoinRequest { member, address: format!("{host}{}:9001", record.id) })
         })
         .collect();
     // Nodes that joined during the test are responsive and up to date.
@@ -640,12 +644,12 @@ fn new_directory_takes_the_id_of_a_member_only_after_a_replace_command() {
     let newcomer = Member { id: NodeId(3), incarnation: Incarnation(103) };
     known
         .join_requests
-        .insert(NodeId(3), JoinRequest { member: newcomer, address: "new3:9001".to_owned() });
+        .insert(NodeId(3), JoinRequest { member: newcomer, address: "db3:9001".to_owned() });
     assert_eq!(next_step(&now, &known), None);
     let step = next_step(&with_goal(&now, 3, Goal::ReplacedBy(NodeId(3))), &known);
     let Some(MembershipStep::Change(next)) = step else { panic!("{step:?}") };
     let record = next.record(NodeId(3)).unwrap();
-    assert_eq!((record.member(), record.address.as_str()), (Some(newcomer), "new3:9001"));
+    assert_eq!((record.member(), record.address.as_str()), (Some(newcomer), "db3:9001"));
 }
 
 #[test]

@@ -253,9 +253,14 @@ fn rejection_of_newcomer(
     let record = view.membership.record(id);
     let address = record.and_then(MemberRecord::invited_at).unwrap_or(advertise);
     if view.membership.awaits(member) && book.is_missing_at(address, member) {
+        let alternative = if address == advertise {
+            "give it an address that all members can reach"
+        } else {
+            "repeat the invitation with the address at which it runs"
+        };
         let message = format!(
             "node {} is invited, but node {} cannot reach it at {address}; make it listen there, \
-             or give it an address that all members can reach",
+             or {alternative}",
             view.label(id),
             view.local_label()
         );

@@ -81,12 +81,7 @@ fn leaving_leader_does_not_wait_for_pending_replacements() {
     let mut world = World::bootstrapped(3);
     world.pass(200);
     for (request, old, new) in [(2, 2, 4), (3, 3, 5)] {
-        change(
-            &mut world,
-            0,
-            request,
-            MemberChange::Replace { old: NodeId(old), new: Some(NodeId(new)) },
-        );
+        change(&mut world, 0, request, MemberChange::replace(NodeId(old), Some(NodeId(new))));
         world.pass(5);
         assert!(matches!(world.response(request).unwrap().1.body, ResponseBody::MembersChanged(_)));
     }

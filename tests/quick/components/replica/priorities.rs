@@ -246,7 +246,7 @@ fn manual_transfer_accepts_a_disk_that_is_slow_but_not_one_that_becomes_slow() {
 #[test]
 fn replacement_takes_over_the_priority() {
     let mut world = World::with_priorities(&[1, 1, 0]);
-    world.change_members(MemberChange::Replace { old: NodeId(3), new: Some(NodeId(4)) });
+    world.change_members(MemberChange::replace(NodeId(3), Some(NodeId(4))));
     let response = world.call_within(1_000, RequestBody::Members);
     let ResponseBody::Members(list) = response else { panic!("{response:?}") };
     let priorities = list.members.iter().map(|it| (it.record.id.0, it.record.priority.0));

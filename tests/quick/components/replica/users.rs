@@ -533,6 +533,19 @@ fn waiting_logins_are_limited_and_do_not_delay_callers_with_tokens() {
 }
 
 #[test]
+fn invitation_without_an_address_is_rejected_while_authentication_or_tls_is_on() {
+    let mut with_tls = World::bootstrapped(3);
+    with_tls.node(0).note_tls();
+    for mut world in [closed(), with_tls] {
+        let seen = world.node(0).seen_members();
+        let change = kvstore_protocol::client::MemberChange::add(NodeId(4), false);
+        let body = call(&mut world, 0, as_root(RequestBody::ChangeMembers { seen, change }));
+        let ResponseBody::Error(RequestError::Members(why)) = body else { panic!("{body:?}") };
+        assert!(why.contains("--address"), "{why}");
+    }
+}
+
+#[test]
 fn node_that_restarts_without_a_leader_exports_only_to_root() {
     let mut world = closed();
     for node in 0..3 {

@@ -435,7 +435,8 @@ fn member_change() -> impl Strategy<Value = MemberChange> {
             }
         ),
         id().prop_map(|id| MemberChange::Promote { id }),
-        (id(), option::of(id())).prop_map(|(old, new)| MemberChange::Replace { old, new }),
+        (id(), option::of(id()), option::of(text()))
+            .prop_map(|(old, new, address)| MemberChange::Replace { old, new, address }),
         (id(), text()).prop_map(|(id, address)| MemberChange::Move { id, address }),
         (vec(id(), 0..3), any::<bool>())
             .prop_map(|(ids, force)| MemberChange::Remove { ids, force }),

@@ -88,7 +88,13 @@ impl World {
         };
         self.take_image(leader);
         for _ in 0..=u64::from(self.streams.faults.chance(200_000)) {
-            let change = self.draw_change(&now);
+            let mut change = self.draw_change(&now);
+            if let MemberChange::Add { id, address, .. }
+            | MemberChange::Replace { new: Some(id), address, .. } = &mut change
+                && self.plan.clients.has_users
+            {
+                *address = Some(self.advertise(index_of(*id)));
+            }
             self.trace.line(self.now, || {
                 format!("an operator, who saw {}, wants {change:?}", seen.index)
             });
@@ -119,10 +125,10 @@ impl World {
         match rng.weighted(&[30, 10, 10, 20, 5, 25]) {
             0 if !outside.is_empty() => MemberChange::add(rng.pick(&outside), rng.chance(300_000)),
             1 if !readers.is_empty() => MemberChange::Promote { id: rng.pick(&readers) },
-            2 => MemberChange::Replace { old: id, new: None },
+            2 => MemberChange::replace(id, None),
             3 => {
                 let new = if outside.is_empty() { rng.pick(&all) } else { rng.pick(&outside) };
-                MemberChange::Replace { old: id, new: Some(new) }
+                MemberChange::replace(id, Some(new))
             }
             4 => MemberChange::Move { id, address: self.advertise(index_of(id)) },
             _ => {
@@ -230,6 +236,8 @@ impl World {
         if self.nodes[node].purpose == Purpose::Doomed {
             return;
         }
+        // With authentication, a node cannot join or be replaced until it has an address.
+        let lacks_address = self.plan.clients.has_users && record.address.is_empty();
         let is_retired = self.nodes[node].purpose == Purpose::Spare;
         let is_over = is_retired || record.directory.is_none();
         if record.is_awaited() && is_over && self.checker.membership.was_joined(present) {
@@ -241,15 +249,17 @@ impl World {
             self.queue.add(self.now, SimEvent::Start { node });
             // A node can join only at the address of its invitation, and the members' logs say so.
             let address = self.advertise(node);
-            if self.phase == Phase::Settling
-                && record.invited_at().is_some_and(|invited| invited != address)
-            {
+            let is_elsewhere = record.invited_at().is_some_and(|invited| invited != address);
+            if lacks_address || self.phase == Phase::Settling && is_elsewhere {
                 self.ask_leader(MemberChange::Move { id: record.id, address });
             }
         } else if record.goal.is_none() && (is_retired || record.member() != Some(present)) {
             let change = match self.streams.faults.chance(700_000) || self.phase == Phase::Settling
             {
-                true => MemberChange::Replace { old: record.id, new: None },
+                true if lacks_address => {
+                    MemberChange::Move { id: record.id, address: self.advertise(node) }
+                }
+                true => MemberChange::replace(record.id, None),
                 false => MemberChange::Remove { ids: vec![record.id], force: true },
             };
             self.ask_leader(change);

@@ -59,7 +59,7 @@ pub fn run_replacement(seed: u64) {
     world.run_until(Instant::ZERO + STEP);
     world.end_process(2, End::Kill);
     world.run_until(world.now + STEP);
-    world.ask_leader(MemberChange::Replace { old: id_of(1), new: Some(id_of(3)) });
+    world.ask_leader(MemberChange::replace(id_of(1), Some(id_of(3))));
     world.run_until(world.now + STEP * 3);
     assert_eq!(world.voters(), [0, 2, 3], "seed {seed}");
 

@@ -37,7 +37,7 @@ fn advised(text: &str) -> Option<MemberChange> {
     Some(match what {
         "add" => MemberChange::add(id, false),
         "promote" => MemberChange::Promote { id },
-        "replace" => MemberChange::Replace { old: id, new: ids.get(1).copied() },
+        "replace" => MemberChange::replace(id, ids.get(1).copied()),
         "remove" => MemberChange::Remove { ids, force: true },
         _ => return None,
     })
