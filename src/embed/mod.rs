@@ -45,8 +45,9 @@ use crate::server::{Control, Ending, Stop};
 /// # Access
 ///
 /// The node serves TCP, and its [client](Self::client) is an ordinary one, with the ordinary
-/// permissions. **Without users or TLS, every process on this machine can read and write
-/// everything,** because it can reach a loopback port too.
+/// permissions. Without users or TLS, it serves only this process's Unix account and root, unless
+/// it has [`NodeOptions::with_insecure`]. That check needs Linux. On other systems, the node serves
+/// every account, and logs a warning.
 ///
 /// # The process
 ///

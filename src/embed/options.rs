@@ -173,9 +173,9 @@ impl NodeOptions {
         self
     }
 
-    /// Allows plain text on an address other than loopback, like `--insecure`. Unless
-    /// authentication is on, any client that can reach the port then has full access. It cannot be
-    /// combined with TLS.
+    /// Allows plain text from other Unix accounts, and on an address other than loopback, like
+    /// `--insecure`. Unless authentication is on, any client that can reach the port then has full
+    /// access. It cannot be combined with TLS.
     #[must_use]
     pub fn with_insecure(mut self) -> Self {
         self.flags.insecure = true;

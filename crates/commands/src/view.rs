@@ -2,7 +2,8 @@
 //! no certificate.
 //!
 //! The proxy connects to the nodes with the user's certificate. It builds every request itself, and
-//! only for `/` and `/events`, so keys and values cannot be read through it.
+//! only for `/` and `/events`, so keys and values cannot be read through it. It serves only the
+//! user's Unix account and root.
 //!
 //! A browser opens at most six connections per port, and the page keeps one event stream open for
 //! each node. So the proxy redirects each node's event stream to a separate port.
@@ -18,6 +19,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use kvstore_cli::ignore_broken_pipe;
 use kvstore_http::{Head, Responder, Response};
+use kvstore_net::{ForeignOwner, OwnerCheck};
 use kvstore_process::stdout;
 use kvstore_tls::{BlockingTls, Credential, Tls};
 
@@ -78,22 +80,33 @@ impl ViewProxy {
         listener: &TcpListener,
         node: Option<String>,
     ) -> io::Result<Infallible> {
+        let owners = OwnerCheck::for_listener(listener)?;
         loop {
             let (mut browser, _) = listener.accept()?;
+            let foreign = owners.as_ref().and_then(|owners| owners.foreign_owner(&browser));
             let proxy = Arc::clone(&self);
             let node = node.clone();
             // Errors are ignored, because a browser may disconnect at any time.
-            thread::spawn(move || proxy.serve(&mut browser, node));
+            thread::spawn(move || proxy.serve(&mut browser, foreign, node));
         }
     }
 
-    fn serve(self: &Arc<Self>, browser: &mut TcpStream, node: Option<String>) -> io::Result<()> {
+    fn serve(
+        self: &Arc<Self>,
+        browser: &mut TcpStream,
+        foreign: Option<ForeignOwner>,
+        node: Option<String>,
+    ) -> io::Result<()> {
         browser.set_read_timeout(Some(TIMEOUT))?;
         browser.set_write_timeout(Some(TIMEOUT))?;
         let request = match read_request(browser)? {
             Ok(request) => request,
             Err(rejection) => return respond(browser, &rejection, &[]),
         };
+        if let Some(owner) = foreign {
+            let why = owner.rejection("Run `kv_client view` under the browser's account");
+            return respond(browser, &Response::line(403, &why), &[]);
+        }
         match (node, request.node) {
             (Some(node), _) => self.pass_on(&[node], &request.text, browser),
             (None, None) => self.pass_on(&self.nodes, &request.text, browser),

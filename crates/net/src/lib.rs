@@ -30,6 +30,7 @@
 
 mod in_process;
 mod names;
+mod owner;
 mod stream;
 mod tcp;
 #[cfg(test)]
@@ -43,6 +44,7 @@ pub use in_process::{PassedConnection, PipeSocket};
 use kvstore_core::time::Duration;
 use mio::Token;
 pub use names::{Resolver, resolve};
+pub use owner::{ForeignOwner, OwnerCheck};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use stream::{Stream, tls_error};
 pub use tcp::{
@@ -157,6 +159,13 @@ pub trait Socket: Debug {
     fn peer_address(&self) -> Option<SocketAddr> {
         None
     }
+
+    /// Returns the owner of the remote end if the connection is on a [private](Port::make_private)
+    /// port, and that owner is neither this process's account nor root. On a dialled connection,
+    /// call this only once the remote end has sent something.
+    fn foreign_owner(&self) -> Option<ForeignOwner> {
+        None
+    }
 }
 
 // Make sure that every method is forwarded. One that is not would silently use its default
@@ -185,6 +194,10 @@ impl<S: Socket + ?Sized> Socket for Box<S> {
 
     fn peer_address(&self) -> Option<SocketAddr> {
         S::peer_address(self)
+    }
+
+    fn foreign_owner(&self) -> Option<ForeignOwner> {
+        S::foreign_owner(self)
     }
 }
 

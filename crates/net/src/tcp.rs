@@ -8,7 +8,7 @@
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 
 use kvstore_core::time::Duration;
 use mio::event::Event;
@@ -17,7 +17,9 @@ use mio::{Interest, Registry, Token};
 use rustix::io::fcntl_dupfd_cloexec;
 use socket2::{Domain, SockRef, TcpKeepalive, Type};
 
-use super::{ConnectionId, ListenerKind, Readiness, Socket, SocketDriver};
+use super::{
+    ConnectionId, ForeignOwner, ListenerKind, OwnerCheck, Readiness, Socket, SocketDriver,
+};
 
 /// The event token of the main listener. It cannot collide with a connection's token, because
 /// connection slots count up from 0 and never get this high.
@@ -52,13 +54,17 @@ static RESERVED_DESCRIPTORS: OnceLock<u16> = OnceLock::new();
 pub struct TcpDriver {
     registry: Registry,
     /// The main listeners, which share one token. The first is tried next.
-    listeners: Vec<TcpListener>,
-    side: Option<TcpListener>,
+    listeners: Vec<(TcpListener, Option<Arc<OwnerCheck>>)>,
+    side: Option<(TcpListener, Option<Arc<OwnerCheck>>)>,
 }
 
 /// A listening socket that is not registered with a poll yet.
 #[derive(Debug)]
-pub struct Port(socket2::Socket);
+pub struct Port {
+    socket: socket2::Socket,
+    /// Is `None` unless the port is private.
+    owners: Option<Arc<OwnerCheck>>,
+}
 
 /// The socket options of a [`Port`]. The default leaves them as the operating system sets them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -97,7 +103,17 @@ impl Port {
         socket.bind(&address.into())?;
         // The kernel lowers the backlog to its own limit, `somaxconn`, which an operator can raise.
         socket.listen(i32::MAX)?;
-        Ok(Self(socket))
+        Ok(Self { socket, owners: None })
+    }
+
+    /// Makes the port private if it is on loopback: its connections then report a
+    /// [foreign owner](Socket::foreign_owner). So do those that its [`TcpDriver`] dials on loopback.
+    ///
+    /// # Errors
+    /// Fails like [`OwnerCheck::for_listener`].
+    pub fn make_private(&mut self) -> io::Result<()> {
+        self.owners = OwnerCheck::for_listener(&self.socket)?.map(Arc::new);
+        Ok(())
     }
 
     /// Returns a second file descriptor for the same listening socket.
@@ -105,7 +121,7 @@ impl Port {
     /// # Errors
     /// Fails if the process cannot open another file descriptor.
     pub fn try_clone(&self) -> io::Result<Self> {
-        self.0.try_clone().map(Self)
+        Ok(Self { socket: self.socket.try_clone()?, owners: self.owners.clone() })
     }
 
     /// Accepts a connection without registering it with a poll.
@@ -113,10 +129,10 @@ impl Port {
     /// # Errors
     /// Returns `WouldBlock` if no connection is waiting.
     pub fn accept(&self) -> io::Result<TcpSocket> {
-        let (socket, _) = self.0.accept()?;
+        let (socket, _) = self.socket.accept()?;
         socket.set_nonblocking(true)?;
         socket.set_tcp_nodelay(true)?;
-        TcpSocket::new(TcpStream::from_std(socket.into()))
+        TcpSocket::accepted(TcpStream::from_std(socket.into()), self.owners.clone())
     }
 
     /// Returns the address to which the socket is bound, with the port that the operating system
@@ -125,13 +141,13 @@ impl Port {
     /// # Errors
     /// Fails if the operating system does not report it.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
-        self.0.local_addr()?.as_socket().ok_or_else(|| io::ErrorKind::InvalidData.into())
+        self.socket.local_addr()?.as_socket().ok_or_else(|| io::ErrorKind::InvalidData.into())
     }
 }
 
 impl AsFd for Port {
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.as_fd()
+        self.socket.as_fd()
     }
 }
 
@@ -150,11 +166,11 @@ impl TcpDriver {
     ///
     /// # Errors
     /// Fails if mio cannot register the listener.
-    pub fn also_listen(&mut self, Port(socket): Port) -> io::Result<()> {
+    pub fn also_listen(&mut self, Port { socket, owners }: Port) -> io::Result<()> {
         let above = above_connections(&socket).map_or(socket, socket2::Socket::from);
         let mut listener = TcpListener::from_std(above.into());
         self.registry.register(&mut listener, LISTENER, Interest::READABLE)?;
-        self.listeners.push(listener);
+        self.listeners.push((listener, owners));
         Ok(())
     }
 
@@ -162,10 +178,10 @@ impl TcpDriver {
     ///
     /// # Errors
     /// Fails if mio cannot register the listener.
-    pub fn listen_for_http(&mut self, Port(socket): Port) -> io::Result<()> {
+    pub fn listen_for_http(&mut self, Port { socket, owners }: Port) -> io::Result<()> {
         let mut listener = TcpListener::from_std(socket.into());
         self.registry.register(&mut listener, HTTP_LISTENER, Interest::READABLE)?;
-        self.side = Some(listener);
+        self.side = Some((listener, owners));
         Ok(())
     }
 
@@ -184,11 +200,13 @@ impl TcpDriver {
             ListenerKind::Http => self.side.as_mut_slice(),
         };
         for _ in 0..listeners.len() {
-            let accepted = listeners[0].accept();
+            let (listener, owners) = &listeners[0];
+            let accepted = listener.accept().map(|(stream, _)| (stream, owners.clone()));
             // Take turns, so that a flood on one listener cannot starve the others.
             listeners.rotate_left(1);
             if !accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
-                return TcpSocket::new(accepted?.0)?.register(&self.registry, id.token());
+                let (stream, owners) = accepted?;
+                return TcpSocket::accepted(stream, owners)?.register(&self.registry, id.token());
             }
         }
         Err(io::ErrorKind::WouldBlock.into())
@@ -199,7 +217,7 @@ impl Drop for TcpDriver {
     /// Stops listening. Closing is not enough, because a child process that another thread is
     /// spawning has a duplicate of each socket until it calls `exec`.
     fn drop(&mut self) {
-        for listener in self.listeners.iter().chain(&self.side) {
+        for (listener, _) in self.listeners.iter().chain(&self.side) {
             _ = socket2::SockRef::from(listener).shutdown(std::net::Shutdown::Both);
         }
     }
@@ -207,7 +225,12 @@ impl Drop for TcpDriver {
 
 impl SocketDriver for TcpDriver {
     fn dial(&mut self, id: ConnectionId, address: SocketAddr) -> io::Result<Box<dyn Socket>> {
-        Ok(Box::new(TcpSocket::connect(&self.registry, id.token(), address)?))
+        let mut socket = TcpSocket::connect(&self.registry, id.token(), address)?;
+        // Any account can listen on a free port, such as that of a node that is down.
+        if address.ip().to_canonical().is_loopback() {
+            socket.owners = self.listeners.iter().find_map(|(_, owners)| owners.clone());
+        }
+        Ok(Box::new(socket))
     }
 
     fn accept(&mut self, listener: ListenerKind, id: ConnectionId) -> io::Result<Box<dyn Socket>> {
@@ -249,6 +272,10 @@ pub struct TcpSocket {
     /// Whether `stream` is a Unix socket, which reads and writes alike but has no IP address and no
     /// TCP options.
     is_unix: bool,
+    /// Is `None` if the owner of the remote end does not matter.
+    owners: Option<Arc<OwnerCheck>>,
+    /// The result of `owners`, which is asked only once.
+    foreign_owner: OnceLock<Option<ForeignOwner>>,
 }
 
 impl TcpSocket {
@@ -259,6 +286,13 @@ impl TcpSocket {
             stream = fcntl_dupfd_cloexec(&stream, reserved.into())?.into();
         }
         Ok(stream.into())
+    }
+
+    /// Like `new`, but also looks up the caller's owner, which is lost once the caller closes.
+    fn accepted(stream: TcpStream, owners: Option<Arc<OwnerCheck>>) -> io::Result<Self> {
+        let socket = Self { owners, ..Self::new(stream)? };
+        socket.foreign_owner();
+        Ok(socket)
     }
 
     /// Accepts a connection on a Unix socket, and registers it for events. It counts as one from
@@ -347,7 +381,7 @@ impl TcpSocket {
 /// Wraps a connected socket as it is, even if it has a [reserved](reserve_descriptors) descriptor.
 impl From<TcpStream> for TcpSocket {
     fn from(stream: TcpStream) -> Self {
-        Self { stream, is_unix: false }
+        Self { stream, is_unix: false, owners: None, foreign_owner: OnceLock::new() }
     }
 }
 
@@ -392,6 +426,10 @@ impl Socket for TcpSocket {
         } else {
             self.stream.peer_addr().ok()
         }
+    }
+
+    fn foreign_owner(&self) -> Option<ForeignOwner> {
+        *self.foreign_owner.get_or_init(|| self.owners.as_ref()?.foreign_owner(&self.stream))
     }
 }
 

@@ -22,6 +22,7 @@ use crate::shares::Limits;
 use crate::url::Url;
 
 const LOCAL_HOST: &str = "127.0.0.1";
+const DEFAULT_LISTEN: &str = "127.0.0.1:2379";
 
 /// The options of a gateway.
 #[derive(Debug, Args)]
@@ -37,22 +38,18 @@ pub struct Flags {
     endpoints: Vec<String>,
     #[command(flatten, next_help_heading = "Connecting to the nodes")]
     dial: DialFlags,
-    /// The address on which to serve etcd's clients
-    #[arg(
-        long,
-        value_name = "[HOST:]PORT",
-        default_value = "127.0.0.1:2379",
-        help_heading = "Serving clients"
-    )]
-    listen: String,
+    /// The address on which to serve etcd's clients. Without this option, TLS or authentication,
+    /// only this Unix account and root are served [default: 127.0.0.1:2379]
+    #[arg(long, value_name = "[HOST:]PORT", help_heading = "Serving clients")]
+    listen: Option<String>,
     #[command(flatten, next_help_heading = "TLS for clients")]
     listen_tls: ListenFlags,
     /// The URLs in the member list, which some clients use instead of their configured endpoints.
     /// List all gateways that those clients share [default: the URL of --listen]
     #[arg(long, value_name = "URL[,...]", help_heading = "Serving clients")]
     advertise: Vec<String>,
-    /// Serve plain text on an address other than loopback. Anyone who can connect can then read and
-    /// write keys
+    /// Serve plain text to other Unix accounts, and on an address other than loopback. Anyone who
+    /// can connect can then read and write keys
     #[arg(long, conflicts_with = "cert_file", help_heading = "TLS for clients")]
     insecure: bool,
     /// An extra plain-text address for probes and Prometheus that serves only /health, /livez,
@@ -162,7 +159,14 @@ impl Flags {
         let hosts = (is_loopback && !serves_tls).then_some(hosts);
         let security = if serves_tls { Security::Tls } else { Security::Plain };
         let address = ListenAddress::Tcp(listen);
-        let listen = Endpoint { address, kind: ListenerKind::Main, security, option: "--listen" };
+        let is_private = self.listen.is_none() && !serves_tls && !self.insecure;
+        let listen = Endpoint {
+            address,
+            kind: ListenerKind::Main,
+            security,
+            is_private,
+            option: "--listen",
+        };
         Ok(Config {
             listen: [listen].into_iter().chain(http).collect(),
             port_options: PortOptions::default(),
@@ -178,7 +182,7 @@ impl Flags {
     }
 
     fn listen_address(&self) -> Result<SocketAddr> {
-        let text = &self.listen;
+        let text = self.listen.as_deref().unwrap_or(DEFAULT_LISTEN);
         let name = address::parse(text, LOCAL_HOST);
         let name =
             name.with_context(|| format!("--listen: {text:?} is neither PORT nor HOST:PORT"))?;
@@ -226,7 +230,13 @@ fn http_endpoint(text: &str, listen: SocketAddr) -> Result<Endpoint> {
         "--http {text:?} is the port of --listen: choose another port"
     );
     let address = ListenAddress::Tcp(http);
-    Ok(Endpoint { address, kind: ListenerKind::Http, security: Security::Plain, option: "--http" })
+    Ok(Endpoint {
+        address,
+        kind: ListenerKind::Http,
+        security: Security::Plain,
+        is_private: false,
+        option: "--http",
+    })
 }
 
 /// Returns the address on which to listen for `name`, which is the `HOST:PORT` of `flag`.

@@ -64,7 +64,7 @@ pub(super) fn node(settings: &Settings, handle: NodeHandle) -> Result<ServerConf
         control: Control::new(String::new()),
         max_data_bytes: settings.max_data_bytes,
         tls: ListenFlags::default(),
-        insecure: false,
+        insecure: settings.insecure,
         fsync: settings.fsync,
         peer_tls: peer_tls::open(settings)?,
         handle: Some(handle),
@@ -158,7 +158,12 @@ fn endpoints(settings: &Settings) -> Result<Vec<Endpoint>> {
             match endpoints.iter_mut().find(|other| other.address == address && can_share(other)) {
                 Some(other) if other.security != security => other.security = Security::Either,
                 Some(_) => {}
-                None => endpoints.push(Endpoint { address, kind, security, option }),
+                None => {
+                    let is_private = settings.has_default_client_url
+                        && settings.listen_client_urls.contains(url)
+                        && !settings.insecure;
+                    endpoints.push(Endpoint { address, kind, security, is_private, option });
+                }
             }
         }
     }

@@ -149,9 +149,9 @@ impl Replica {
         };
         let waiter = Waiter { account, ..pending.waiter() };
         let user = audit::user_of(&pending.author, self.state.users());
-        let awaits_root = self.authorizer().awaits_root();
+        let needs_users = self.authorizer().awaits_root() || pending.needs_authentication;
         let authorize = move |state: &StateMachine| {
-            if awaits_root && !state.users().is_enabled() {
+            if needs_users && !state.users().is_enabled() {
                 return Err(AuthError::Denied);
             }
             state.require_root(&pending.author)?;

@@ -69,6 +69,11 @@ impl Replica {
             if self.authorizer().awaits_root() {
                 self.authorizer().authorize(&pending)?;
             }
+            // The leader may have turned authentication off already, and cannot tell that this
+            // client needs it.
+            if pending.needs_authentication && self.authorizer().authorize(&pending).is_err() {
+                return Err(self.not_leader());
+            }
             pending.trace.start(now, Progress::Waiting);
             return self.relay.send_request(now, leader, pending);
         }

@@ -137,6 +137,12 @@ impl Replica {
         self.relay.confined.insert(client);
     }
 
+    /// Records that a client is served only while authentication is on. Closing its connection
+    /// afterwards is not enough, because a waiting request is served in the turn that turns it off.
+    pub fn require_authentication(&mut self, client: ClientConnection) {
+        self.requests.needing_authentication.insert(client);
+    }
+
     /// Handles a client request. The response is sent by `process_ready`, in this turn of the event
     /// loop or a later one.
     pub fn on_request(&mut self, now: Instant, client: ClientConnection, request: Request) {

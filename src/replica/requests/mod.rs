@@ -14,7 +14,7 @@ mod place;
 mod reads;
 mod writes;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) use admission::{Admission, KnownLeader, Reachability};
 use bytes::Bytes;
@@ -48,6 +48,8 @@ pub(super) struct Requests {
     /// For connections without a certificate, the account of the client's machine, towards whose
     /// limits their requests other than writes count.
     pub(super) machines: BTreeMap<ClientConnection, Account>,
+    /// The connections that are served only while authentication is on.
+    pub(super) needing_authentication: BTreeSet<ClientConnection>,
     pub(super) parking: Parking,
     pub(super) reads: Reads,
     pub(super) writes: Writes,
@@ -85,6 +87,7 @@ impl Requests {
     ) -> PendingRequest {
         let account = self.accounts.get(&client).copied().unwrap_or(Account::ANONYMOUS);
         let mut pending = PendingRequest::new(now, client, account, request);
+        pending.needs_authentication = self.needing_authentication.contains(&client);
         // Do not charge a write to the machine. A write's account owns its session, and the client
         // may continue that session from another machine.
         if let Some(machine) = self.machines.get(&client)
@@ -99,6 +102,7 @@ impl Requests {
     pub(super) fn forget_accounts(&mut self, client: ClientConnection) {
         self.accounts.remove(&client);
         self.machines.remove(&client);
+        self.needing_authentication.remove(&client);
     }
 
     /// Returns whether the leader or the term has changed since the last call.

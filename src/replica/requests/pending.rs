@@ -35,6 +35,8 @@ pub(crate) struct PendingRequest {
     pub(crate) awaits_authorization: bool,
     /// Whether the request is the login of a browser, which gets a ticket instead of a token.
     pub(crate) is_viewer: bool,
+    /// Whether the request must fail if it finds authentication off.
+    pub(crate) needs_authentication: bool,
     pub(crate) request: Request,
     /// The request's timing. All timeouts count from the arrival time in it, so waiting a second
     /// time does not extend them.
@@ -60,6 +62,7 @@ impl PendingRequest {
             author,
             awaits_authorization: false,
             is_viewer: false,
+            needs_authentication: false,
             request,
             trace,
             work_bytes: 0,

@@ -99,7 +99,8 @@ impl Authorizer<'_> {
         let PendingRequest { author, request, .. } = pending;
         let awaits_root = self.awaits_root();
         if !self.state.users().is_enabled() && !awaits_root {
-            return Ok(());
+            let is_denied = pending.needs_authentication && self.is_open();
+            return if is_denied { Err(AuthError::Denied.into()) } else { Ok(()) };
         }
         let body = &request.body;
         if needs_no_user(pending) {

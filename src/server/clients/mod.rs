@@ -29,7 +29,7 @@ mod sampler;
 mod shares;
 mod stream_window;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 
 use bytes::Bytes;
@@ -40,7 +40,7 @@ use kvstore_core::types::{LogIndex, Revision, Term};
 use kvstore_core::wire::frame::{self, FrameKind, HEADER_BYTES};
 use kvstore_core::wire::layout::to_bytes;
 use kvstore_core::wire::{MAX_CLIENT_FRAME_BYTES, MAX_RESPONSE_BYTES, USUAL_FRAME_BYTES};
-use kvstore_net::{ConnectionId, Stream};
+use kvstore_net::{ConnectionId, ForeignOwner, Stream};
 use kvstore_process::slow_log::describe_caller;
 use kvstore_protocol::client::properties::Flag;
 use kvstore_protocol::client::{
@@ -216,13 +216,15 @@ impl InFlightHistogram {
 /// wait for a flush.
 ///
 /// Invariant: `clients` has exactly the connections that are a `ConnectionKind::Client`, and
-/// `ungreeted` is a subset of them.
+/// `ungreeted` and `foreign` are subsets of them.
 #[derive(Debug, Default)]
 pub(super) struct Clients {
     clients: ConnectionMap<ClientState>,
     /// The clients whose hello the node has not responded to yet. Their requests are not read,
     /// because a response could overtake the server's hello.
     ungreeted: BTreeSet<ConnectionId>,
+    /// The clients of other Unix accounts, which are served only while authentication is on.
+    pub(super) foreign: BTreeMap<ConnectionId, ForeignOwner>,
     budget: Budget,
     /// The bytes buffered for incomplete frames, per connection and per account (certificate
     /// owner).
@@ -414,6 +416,7 @@ impl Clients {
         self.sampler.on_hello(id, address, client.certified.user.clone(), client.is_proxy);
         self.clients.insert(id, client);
         self.ungreeted.insert(id);
+        self.foreign.extend(connections.foreign_owner(id).map(|owner| (id, owner)));
         inbox.push_back(Inbound::ClientHello(ClientConnection(id.to_u64()), account));
         Ok(())
     }
@@ -489,6 +492,7 @@ impl Clients {
         }
         self.forget(id);
         self.ungreeted.remove(&id);
+        self.foreign.remove(&id);
         self.sampler.on_gone(id);
         let Some(client) = self.clients.remove(id) else { return };
         if !client.is_proxy {

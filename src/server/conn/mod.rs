@@ -16,6 +16,7 @@ mod decode;
 mod encryption;
 pub(super) mod handshakes;
 mod listener;
+mod owners;
 
 pub(super) use self::connection::{
     CloseCause, ConnectionKind, ConnectionSlot, KeyExchange, Priority,
@@ -31,3 +32,4 @@ pub(super) use self::decode::{decode_all, malformed};
 pub use self::encryption::Encryption;
 pub(super) use self::listener::Adopted;
 pub use self::listener::ListenerRole;
+pub(super) use self::owners::{CLIENT_REMEDY, PEER_REMEDY, reject_owner};

@@ -7,7 +7,7 @@
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::account::{Account, Caller};
 use kvstore_http::{MAX_HEAD_BYTES, Responder, Response};
-use kvstore_net::{ConnectionId, ListenerKind};
+use kvstore_net::{ConnectionId, ForeignOwner, ListenerKind};
 
 use super::protocol::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin};
 use crate::server::conn::{
@@ -37,6 +37,8 @@ pub(crate) struct Visitor {
     pub(crate) ticket: Option<String>,
     /// The caller towards whose limits its logins count.
     pub(crate) caller: Caller,
+    /// Its Unix account, if the node serves that account only while authentication is on.
+    pub(crate) foreign_owner: Option<ForeignOwner>,
 }
 
 /// The state of one HTTP connection.
@@ -296,6 +298,7 @@ impl HttpConnections {
             certified: user.as_deref().map(str::to_owned),
             ticket: self.states.get(id)?.ticket.clone(),
             caller: Caller::new(Some(Account::of_machine(address)), address, id.to_u64()),
+            foreign_owner: connections.foreign_owner(id),
         })
     }
 

@@ -42,8 +42,8 @@ use super::clients::Clients;
 pub use super::conn::Encryption;
 use super::conn::handshakes::{self, Handshakes, NODE_STEPS_PER_TURN, Queue, STEPS_PER_TURN};
 use super::conn::{
-    Adopted, CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer, Connections, Limits,
-    ListenerRole, Priority, malformed,
+    Adopted, CLIENT_REMEDY, CloseCause, ConnectionKind, ConnectionSlot, ConnectionTimer,
+    Connections, Limits, ListenerRole, PEER_REMEDY, Priority, malformed,
 };
 use super::handle::NodeHandle;
 use super::http::{self, HttpConnections, HttpResponse, VIEWER_OUTPUT_BYTES, Visitor};
@@ -354,6 +354,19 @@ impl MessageBus {
         }
     }
 
+    /// Closes the connections of the clients that belong to other Unix accounts. Unless the node
+    /// `has_caught_up`, they may try again, because it may yet learn that authentication is on.
+    pub(super) fn reject_foreign_clients(&mut self, has_caught_up: bool) {
+        while let Some((id, owner)) = self.clients.foreign.pop_first() {
+            let cause = if has_caught_up {
+                CloseCause::of_owner(owner, CLIENT_REMEDY)
+            } else {
+                Reject::new(RejectReason::Loading, owner.rejection(CLIENT_REMEDY)).into()
+            };
+            self.end(id, cause);
+        }
+    }
+
     /// Returns whether a client can reach no other member, for example because they require TLS and
     /// it has none. Their addresses are hidden from it: it would dial the leader and give up when
     /// that failed, although this node would relay its requests.
@@ -596,6 +609,15 @@ impl MessageBus {
         let Some(connection_kind) = connections.kind(id) else { return Ok(()) };
         if connection_kind == ConnectionKind::Unknown {
             connections.role(id).admit(kind == FrameKind::ClientHello)?;
+        }
+        let is_from_new_peer = match connection_kind {
+            ConnectionKind::Unknown => kind != FrameKind::ClientHello,
+            ConnectionKind::Dialled(_) => matches!(kind, FrameKind::Proof | FrameKind::PeerHello),
+            _ => false,
+        };
+        if is_from_new_peer && let Some(owner) = connections.foreign_owner(id) {
+            self.end(id, CloseCause::of_owner(owner, PEER_REMEDY));
+            return Ok(());
         }
         match (connection_kind, kind) {
             (ConnectionKind::Client, FrameKind::Request) => {

@@ -1,11 +1,12 @@
 //! What a node shows about itself: its HTTP pages, the live view and the reports to its handle.
 
 use kvstore_core::time::Instant;
-use kvstore_net::ConnectionId;
+use kvstore_net::{ConnectionId, ForeignOwner};
 use kvstore_protocol::client::users::AuthError;
 
 use super::Node;
 use crate::replica::{ClientConnection, Replica};
+use crate::server::conn::CLIENT_REMEDY;
 use crate::server::handle::Report;
 use crate::server::http::{HttpResponse, HttpRoute, Visitor, view_page};
 use crate::server::message_bus::MessageBus;
@@ -17,6 +18,13 @@ impl Node {
         let Some(visitor) = self.bus.http.visitor(&self.bus.connections, id) else { return };
         let is_admitted = is_admitted(&self.replica, &visitor);
         let response = match page {
+            HttpRoute::View(_) | HttpRoute::Events(_) | HttpRoute::Status
+                if let Some(owner) = rejected_owner(&self.replica, &visitor) =>
+            {
+                let why = owner.rejection(CLIENT_REMEDY);
+                self.bus.connections.warn_of_unauthenticated(format!("rejected a request: {why}"));
+                HttpResponse::line(403, &why)
+            }
             HttpRoute::View(Some(login)) if !is_admitted => {
                 return self.replica.log_in_viewer(
                     now,
@@ -100,7 +108,15 @@ impl Node {
 
 /// Returns whether `visitor` may see the live view.
 fn is_admitted(replica: &Replica, visitor: &Visitor) -> bool {
-    replica.authorizer().admits_viewer(visitor.certified.as_deref(), visitor.ticket.as_deref())
+    rejected_owner(replica, visitor).is_none()
+        && replica
+            .authorizer()
+            .admits_viewer(visitor.certified.as_deref(), visitor.ticket.as_deref())
+}
+
+/// Returns the Unix account of `visitor` if that limits it to the probes and the metrics.
+fn rejected_owner(replica: &Replica, visitor: &Visitor) -> Option<ForeignOwner> {
+    visitor.foreign_owner.filter(|_| replica.authorizer().is_open())
 }
 
 /// Borrows the parts of a node that the HTTP status pages report on.

@@ -125,8 +125,8 @@ pub struct Flags {
     /// The options for TLS, which apply to both clients and other nodes
     #[command(flatten, next_help_heading = "TLS")]
     pub tls: ListenFlags,
-    /// Accept plain-text connections even on a non-loopback address. Unless authentication is on,
-    /// any client that can reach the port then has full access.
+    /// Accept plain-text connections from other Unix accounts, and on a non-loopback address.
+    /// Unless authentication is on, any client that can reach the port then has full access.
     #[arg(long, help_heading = "TLS")]
     pub insecure: bool,
     /// Do not sync writes to disk (for experiments only). A machine crash can lose acknowledged
@@ -220,7 +220,8 @@ pub struct ServerConfig {
     pub max_data_bytes: u64,
     /// The files for TLS. The default disables it.
     pub tls: ListenFlags,
-    /// Whether plain-text connections are accepted even on a non-loopback address.
+    /// Whether plain-text connections are accepted from other Unix accounts, and on a non-loopback
+    /// address.
     pub insecure: bool,
     /// Whether writes are synced to disk. Disable this only for experiments, because a crash can
     /// then lose acknowledged writes.

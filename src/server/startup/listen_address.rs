@@ -52,10 +52,20 @@ impl Ports {
 pub fn take_ports(config: &ServerConfig) -> Result<Ports, StartError> {
     let encryption = encryption(config)?.with_exposure(config.is_exposed());
     let take = |address: &str| take(address, config.port_options);
-    let main = take(&config.listen)?;
+    let take_main = |address: &str| -> Result<Port, StartError> {
+        let mut port = take(address)?;
+        if !config.insecure {
+            port.make_private()?;
+        }
+        Ok(port)
+    };
+    let main = take_main(&config.listen)?;
     let side = config.http.as_deref().map(take).transpose()?;
-    let further =
-        config.also_listen.iter().map(|address| take(address)).collect::<Result<Vec<_>, _>>()?;
+    let further = config
+        .also_listen
+        .iter()
+        .map(|address| take_main(address))
+        .collect::<Result<Vec<_>, _>>()?;
     let mut listeners = Vec::new();
     for port in [&main].into_iter().chain(&further) {
         listeners.push((ListenerKind::Main, port.try_clone()?));

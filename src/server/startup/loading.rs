@@ -17,7 +17,8 @@ use kvstore_core::time::{Clock, Instant};
 use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_HELLO_BYTES, Reader};
 use kvstore_http::{MAX_HEAD_BYTES, Responder};
-use kvstore_net::{ListenerKind, Port, Readiness, Socket, Stream, TcpSocket};
+use kvstore_net::{ForeignOwner, ListenerKind, Port, Readiness, Socket, Stream, TcpSocket};
+use kvstore_process::RateLimitedLog;
 use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
 use log::warn;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -25,7 +26,7 @@ use rustix::io::Errno;
 
 use super::config::ServerConfig;
 use crate::server::conn::Encryption;
-use crate::server::conn::{HANDSHAKE_TIMEOUT, ListenerRole};
+use crate::server::conn::{HANDSHAKE_TIMEOUT, ListenerRole, PEER_REMEDY, reject_owner};
 use crate::server::handle::NodeHandle;
 use crate::server::http::{self, AfterResponse, HttpResponse, HttpRoute, RequestOrigin, yes_or_no};
 
@@ -59,6 +60,7 @@ impl LoadingResponder {
             connections: VecDeque::new(),
             max_connections,
             service,
+            log: RateLimitedLog::default(),
         };
         config.control.threads().spawn("loading", || {
             if let Err(error) = responder.run() {
@@ -86,6 +88,7 @@ struct ResponderThread {
     connections: VecDeque<EarlyConnection>,
     max_connections: usize,
     service: Service,
+    log: RateLimitedLog,
 }
 
 /// The settings that determine the responses.
@@ -93,6 +96,15 @@ struct Service {
     encryption: Encryption,
     role: ListenerRole,
     handle: Option<NodeHandle>,
+}
+
+impl Service {
+    /// Returns the owner of a caller that this node will not serve even once it has loaded. It
+    /// must not get a response to a survey either.
+    fn rejected_owner(&self, socket: &TcpSocket) -> Option<ForeignOwner> {
+        let applies = self.role == ListenerRole::Peers && !self.encryption.rejects_plain();
+        socket.foreign_owner().filter(|_| applies)
+    }
 }
 
 impl ResponderThread {
@@ -140,6 +152,12 @@ impl ResponderThread {
     fn accept(&mut self, now: Instant) {
         for (listener, port) in &self.listeners {
             let Ok(socket) = port.accept() else { continue };
+            if let Some(owner) = self.service.rejected_owner(&socket)
+                && owner != ForeignOwner::Closed
+            {
+                let line = format!("rejected a connection: {}", owner.rejection(PEER_REMEDY));
+                self.log.warn_of_unauthenticated(now, line);
+            }
             if self.connections.len() >= self.max_connections {
                 self.connections.pop_front();
             }
@@ -197,6 +215,11 @@ impl EarlyConnection {
         let is_http =
             http::is_first_byte(*stream.input.first()?) && service.role != ListenerRole::Peers;
         let lacks_tls = is_plain && service.encryption.rejects_plain();
+        if let Some(owner) = service.rejected_owner(stream.socket()) {
+            let rejection = reject_owner(owner, PEER_REMEDY);
+            frame::encode(FrameKind::Reject, stream.output(), |out| rejection.encode(out));
+            return Some(AfterResponse::Reject);
+        }
         if is_main && !is_http {
             return self.respond_to_frame(if lacks_tls { None } else { service.handle.as_ref() });
         }

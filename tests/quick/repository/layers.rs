@@ -121,7 +121,8 @@ const IO: &[(&str, &str)] = &[
     (
         "std::fs",
         "local-cluster/ storage/src/disk/ tls/src/reload.rs server/startup/ src/etcd_layout.rs \
-         process/src/resources.rs process/src/memory_limit.rs cli/src/generate.rs",
+         process/src/resources.rs process/src/memory_limit.rs cli/src/generate.rs \
+         net/src/owner.rs",
     ),
     (
         "std::net",
@@ -143,7 +144,7 @@ const IO: &[(&str, &str)] = &[
         "crates/net/ server/mod.rs server/startup/ client/src/driver/ \
          client/src/shared/polling.rs client/src/nonblocking.rs server/housekeeping/",
     ),
-    ("socket2", "local-cluster/ net/src/tcp.rs"),
+    ("socket2", "local-cluster/ net/src/tcp.rs net/src/owner.rs"),
     ("rustls", "crates/tls/"),
 ];
 

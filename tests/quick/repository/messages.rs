@@ -22,7 +22,7 @@ const OF_ONE_PROGRAM: &str = "src/server/startup/config.rs etcd/gateway/src/conf
 /// The flags that mean the same in each program that can print them.
 const COMMON_FLAGS: &str = "--data-dir --cert-file --key-file --trusted-ca-file --client-cert-auth \
      --client-crl-file --cacert --cert --key --root-password-file --reset-root-password \
-     --bcrypt-cost --max-request-bytes --max-txn-ops";
+     --bcrypt-cost --max-request-bytes --max-txn-ops --insecure";
 /// The keywords of items and statements, which do not end at a comma as a field or a match arm
 /// does.
 const ITEM_KEYWORDS: [&str; 9] =

@@ -45,7 +45,7 @@ impl Config {
         if let Some(tls) = &self.listen_tls {
             tls.log_cas();
         }
-        for &Endpoint { ref address, kind, security, option } in &self.listen {
+        for &Endpoint { ref address, kind, security, option, .. } in &self.listen {
             let exposure = match (kind, &self.listen_tls) {
                 (ListenerKind::Http, _) if security == Security::Tls || address.is_local() => {
                     continue;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use kvstore_client::nonblocking::Registration;
 use kvstore_core::time::{Clock, Instant};
-use kvstore_net::{self as net, PassedConnection, Readiness};
+use kvstore_net::{self as net, PassedConnection, Readiness, Socket};
 use kvstore_process::Exposition;
 use kvstore_tls::{Credential, generation};
 use mio::{Events, Poll, Token};
@@ -284,7 +284,17 @@ impl EventLoop {
             }
         }
         connections.meter.on_input(call, &input, service);
-        service.on_input(now, call, input, connections);
+        match input {
+            // A health check reveals nothing, and a login fails while authentication is off.
+            Input::Opened(head)
+                if !head.method.is_public()
+                    && let Some(connection) = connections.get(call.connection)
+                    && let Some(owner) = connection.stream.socket().foreign_owner() =>
+            {
+                service.on_foreign_call(now, call, head, owner, connections);
+            }
+            input => service.on_input(now, call, input, connections),
+        }
     }
 
     /// Passes a connection to the node in this process, if it is one that the node must serve.

@@ -32,6 +32,9 @@ pub struct Endpoint {
     pub kind: ListenerKind,
     /// Whether connections use TLS.
     pub security: Security,
+    /// Whether other Unix accounts are served only while authentication is on. This applies only to
+    /// a TCP port on loopback.
+    pub is_private: bool,
     /// The option that gave the address, for messages.
     pub option: &'static str,
 }
@@ -108,15 +111,14 @@ enum Source {
 }
 
 impl Source {
-    /// Listens on `address`, and replaces a port 0 in it by the chosen port.
-    fn open(
-        registry: Registry,
-        address: &mut ListenAddress,
-        options: PortOptions,
-    ) -> io::Result<Self> {
-        match address {
+    /// Listens on the address of `endpoint`, and replaces a port 0 in it by the chosen port.
+    fn open(registry: Registry, endpoint: &mut Endpoint, options: PortOptions) -> io::Result<Self> {
+        match &mut endpoint.address {
             ListenAddress::Tcp(address) => {
-                let port = Port::take_with(*address, options)?;
+                let mut port = Port::take_with(*address, options)?;
+                if endpoint.is_private {
+                    port.make_private()?;
+                }
                 *address = TcpListener::from(port.as_fd().try_clone_to_owned()?).local_addr()?;
                 TcpDriver::listen(registry, port).map(Self::Tcp)
             }
@@ -163,7 +165,7 @@ impl Listener {
         mut endpoint: Endpoint,
         options: PortOptions,
     ) -> anyhow::Result<Self> {
-        let source = Source::open(registry.try_clone()?, &mut endpoint.address, options);
+        let source = Source::open(registry.try_clone()?, &mut endpoint, options);
         let Endpoint { address, kind, option, .. } = &endpoint;
         let source = source.with_context(|| match kind {
             ListenerKind::Main => format!("cannot listen on {address}"),

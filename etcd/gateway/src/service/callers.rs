@@ -89,10 +89,7 @@ impl Callers {
             && self.questions.len() < MAX_QUESTIONS
             && !self.questions.contains_key(proof)
         {
-            let request = NodeRequest::Other(RequestBody::Users(UserQuery::Caller));
-            let caller = Requester::user(proof.clone());
-            let started = cluster.start(now, now + DEFAULT_TIMEOUT, caller, request);
-            let id = started.expect("the query has no payload").id;
+            let id = ask_for_user(now, now + DEFAULT_TIMEOUT, proof.clone(), cluster);
             self.questions.insert(proof.clone(), (id, BTreeMap::new()));
         }
     }
@@ -144,4 +141,16 @@ impl Callers {
         }
         verdicts.known.insert(proof, (now, user));
     }
+}
+
+/// Asks the nodes for the user of `proof`. They name none if authentication is off.
+pub(super) fn ask_for_user(
+    now: Instant,
+    deadline: Instant,
+    proof: Proof,
+    cluster: &mut Cluster,
+) -> RequestId {
+    let request = NodeRequest::Other(RequestBody::Users(UserQuery::Caller));
+    let started = cluster.start(now, deadline, Requester::user(proof), request);
+    started.expect("the query has no payload").id
 }

@@ -9,6 +9,7 @@
 //! | `locks` | the Lock and Election services, which are built on unary calls and watch streams |
 //! | `snapshot` | relays a snapshot in etcd's format from a node |
 //! | `callers`, with `verdicts` | finds out which user a caller is, for the shares of the limits |
+//! | `admission` | serves other Unix accounts only while authentication is on |
 //! | `load` | what the server needs to report the load for `kv_client top` |
 //! | `health` | gRPC's standard health checks |
 //! | `cluster` | the client of the cluster, and the probes |
@@ -21,6 +22,7 @@
 //! Nothing here deals with a failover. The client of the cluster (`Driver`) retries every request
 //! until its deadline, and ensures that a write is applied at most once.
 
+mod admission;
 mod auth;
 mod callers;
 mod cluster;
@@ -55,7 +57,7 @@ use kvstore_client::nonblocking::{
 use kvstore_client::{Credential, Error};
 use kvstore_core::types::account::Caller;
 use kvstore_core::wire::USUAL_REQUEST_BYTES;
-use kvstore_net::Readiness;
+use kvstore_net::{ForeignOwner, Readiness};
 use kvstore_process::Exposition;
 use kvstore_process::slow_log::DEFAULT_SLOW_CALL_MS;
 use kvstore_protocol::client::WarningKind;
@@ -63,6 +65,7 @@ use mio::Token;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
+use self::admission::Admission;
 use self::callers::Callers;
 use self::cluster::Cluster;
 use self::compaction::Compaction;
@@ -169,6 +172,7 @@ impl Sibling {
             locks: Locks::new(&config.limits, leaving),
             snapshots: Snapshots::new(&config.limits),
             limit_log: LimitLog::default(),
+            admission: Admission::default(),
             callers: Callers::new(&config.limits),
             health: Health::default(),
             publication: member.map(Publication::new).transpose()?,
@@ -210,6 +214,7 @@ pub struct Service {
     /// The source of the random seeds for new `Driver`s.
     rng: StdRng,
     cluster: Cluster,
+    admission: Admission,
     callers: Callers,
     health: Health,
     basic: BasicCalls,
@@ -275,8 +280,22 @@ impl Service {
         std::mem::take(&mut self.callers.accepted)
     }
 
+    /// Replaces [`Input::Opened`] for a call that is served only while authentication is on,
+    /// because it comes from another Unix account.
+    pub fn on_foreign_call(
+        &mut self,
+        now: Instant,
+        call: CallKey,
+        head: CallHead,
+        owner: ForeignOwner,
+        out: &mut dyn Output,
+    ) {
+        self.admission.hold(call, head, owner, &mut Turn { now, cluster: &mut self.cluster, out });
+    }
+
     /// Handles one input of a call. Ignores the inputs of a call that has ended.
     pub fn on_input(&mut self, now: Instant, call: CallKey, input: Input, out: &mut dyn Output) {
+        let Some(input) = self.admission.intercept(call, input) else { return };
         if let Input::Opened(CallHead { method, .. }) = input {
             if (method.is_streaming() || method.is_waiter()) && self.is_shutting_down {
                 return out.finish(call, Err(Status::STOPPED));
@@ -318,7 +337,19 @@ impl Service {
     /// Sends the new requests to the nodes, and handles their responses. Returns when the next turn
     /// is due, even without an event or input.
     pub fn turn(&mut self, now: Instant, out: &mut dyn Output) -> Instant {
-        let due = self.advance(now, out);
+        self.admission.prune(now, |call| {
+            self.basic.watches.contains(call)
+                || self.basic.unary.contains(call)
+                || self.keep_alives.contains(call)
+                || self.locks.contains(call)
+                || self.snapshots.contains(call)
+        });
+        self.admission.ask(&mut Turn { now, cluster: &mut self.cluster, out });
+        let mut due = self.advance(now, out).min(self.admission.due().max(now));
+        for (call, input) in std::mem::take(&mut self.admission.released) {
+            self.on_input(now, call, input, out);
+            due = now;
+        }
         if self.is_first {
             self.limit_log.check(now, &self.config.limits);
             self.cluster.known().is_published = self.publication.is_none();
@@ -389,7 +420,9 @@ impl Service {
     fn dispatch_results(&mut self, now: Instant, out: &mut dyn Output) {
         let turn = &mut Turn { now, cluster: &mut self.cluster, out };
         while let Some((id, result)) = turn.cluster.next_finished() {
-            if self.callers.on_finished(now, id, &result, turn.cluster) {
+            if self.callers.on_finished(now, id, &result, turn.cluster)
+                || self.admission.on_finished(id, &result, turn)
+            {
                 continue;
             }
             if result.is_ok()
@@ -429,6 +462,7 @@ impl Service {
         self.locks.advance(&mut self.basic, turn);
         self.basic.unary.end_all(&convert::CLUSTER_REPLACED, turn);
         self.end_streams(now, convert::CLUSTER_REPLACED, out);
+        std::mem::take(&mut self.admission).end(&convert::CLUSTER_REPLACED, out);
         self.generation = (self.generation + 1) % DRIVER_GENERATIONS;
         let Self { config, registration, generation, rng, .. } = self;
         let drivers = connect(config, registration, *generation, Some(&successor), rng)

@@ -30,6 +30,7 @@ pub(super) const GROUPS: &[(&str, Treatment, &[Description])] = &[
     ("Peer security", Security, PEER_SECURITY),
     ("All TLS", Security, ALL_TLS),
     ("Users (etcd has no such flags)", Security, USERS),
+    ("Unix accounts (etcd has no such flag)", Used, ACCOUNTS),
     ("Logins", Used, LOGINS),
     ("Unsafe: these can lose acknowledged writes", Used, UNSAFE),
 ];
@@ -341,6 +342,13 @@ const USERS: &[Description] = &[
          one start of one member.",
     ),
 ];
+
+const ACCOUNTS: &[Description] = &[flag(
+    "insecure",
+    "false",
+    "Let every Unix account use the peer URLs on loopback and the default client URL. Otherwise \
+     only this account and root may, and clients while authentication is on.",
+)];
 
 const LOGINS: &[Description] = &[
     flag(

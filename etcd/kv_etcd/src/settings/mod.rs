@@ -62,6 +62,10 @@ pub struct Settings {
     pub listen_peer_urls: Vec<Url>,
     /// Where to serve clients. It is never empty.
     pub listen_client_urls: Vec<Url>,
+    /// Whether the operator has left `listen_client_urls` at its default.
+    pub has_default_client_url: bool,
+    /// Whether other Unix accounts may use the ports on loopback.
+    pub insecure: bool,
     /// Where else to serve clients that use HTTP/1.1.
     pub listen_client_http_urls: Vec<Url>,
     /// Where to serve only probes and metrics.
@@ -227,6 +231,8 @@ impl Settings {
             wal_dir: values.path("wal-dir"),
             listen_peer_urls,
             listen_client_urls,
+            has_default_client_url: values.list("listen-client-urls").is_empty(),
+            insecure: values.is_on("insecure"),
             listen_client_http_urls,
             listen_metrics_urls,
             reuse_port: values.is_on("socket-reuse-port"),

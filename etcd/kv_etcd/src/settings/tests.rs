@@ -544,7 +544,10 @@ fn defaults_in_the_help_are_the_real_ones() -> Result<()> {
             "none" => "",
             value => value,
         };
-        let set = parse(&format!("{context} --{name}={value}"))?;
+        let mut set = parse(&format!("{context} --{name}={value}"))?;
+        // Giving the client URL opens it to other Unix accounts, even if it is the default one.
+        assert_eq!(set.has_default_client_url, name != "listen-client-urls");
+        set.has_default_client_url = true;
         assert_eq!(format!("{set:?}"), format!("{unset:?}"), "--{name}");
     }
     Ok(())

@@ -3,6 +3,8 @@
 //! Run `cargo build --profile test --workspace` for the other programs, and then
 //! `cargo test --workspace --test launch`.
 
+#[cfg(target_os = "linux")]
+mod accounts;
 mod alerts;
 mod bad_links;
 mod careless;

@@ -68,6 +68,9 @@ impl PeerDriver {
     ) -> ConnectionResult {
         let hello = decode_all("peer hello", payload, PeerHello::decode)?;
         connections.identify_node(id, Some(&hello.advertise))?;
+        if self.peers.view().membership.awaits(hello.member()) {
+            connections.check_invited_owner(id)?;
+        }
         match connections.get(id).and_then(|connection| connection.key_exchange.as_deref()) {
             Some(KeyExchange::Challenged(..)) => {
                 Err(malformed("expected a proof after the hello".to_owned()))

@@ -38,7 +38,7 @@ use super::loops::Occupancy;
 use super::meter::Meter;
 use super::protocol::{Protocol, Shared, Victims};
 use super::{routes, tls};
-use crate::api::{Method, Response, Status};
+use crate::api::{Code, Method, Response, Status};
 use crate::call::{CallKey, Input, Output, Payload, STALL_TIMEOUT};
 use crate::shares::{Limit, Permit, Quota};
 
@@ -628,7 +628,7 @@ impl Output for Connections {
 
     fn finish(&mut self, call: CallKey, result: Result<(), Status>) {
         if let Err(status) = &result
-            && status.is_denial()
+            && (status.is_denial() || status.code == Code::PERMISSION_DENIED)
         {
             self.log_rejection(call.connection, &status.message);
         }

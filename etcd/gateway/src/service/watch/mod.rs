@@ -299,6 +299,10 @@ impl Watches {
         self.streams.len()
     }
 
+    pub(super) fn contains(&self, call: CallKey) -> bool {
+        self.streams.contains_key(&call)
+    }
+
     /// Applies `change` to a stream, unless it has ended, and then lets the stream do all that it
     /// can.
     fn serve(

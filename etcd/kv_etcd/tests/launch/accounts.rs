@@ -1,0 +1,278 @@
+//! Tests that the programs keep other Unix accounts away from their ports on loopback.
+//!
+//! Each test has its own network namespace, so that the programs can use their default addresses.
+
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+
+use anyhow::{Context, Result};
+use kvstore_testkit::certificates::{certify, dial_options, listen_options};
+use kvstore_testkit::setup::{ChildGuard, eventually};
+use tempfile::TempDir;
+
+use crate::harness::{READY, output_of};
+
+const ROOT: u32 = 0;
+/// The account that runs the servers.
+const OWNER: u32 = 61_001;
+const OTHER: u32 = 61_002;
+const REJECTED: &str = "another Unix account's (uid 61002)";
+const NODE: &str = "./kvstore --id 1 --port 19001";
+const PUT: &str = r#"/v3/kv/put -d {"key":"YQ=="}"#;
+
+/// A network namespace, and a directory with the programs that every account may use.
+struct Machine {
+    namespace: ChildGuard,
+    directory: TempDir,
+}
+
+/// A process in the background.
+struct Process {
+    child: ChildGuard,
+    output: std::path::PathBuf,
+}
+
+impl Process {
+    /// Waits until the process has printed `text`.
+    fn prints(&self, text: &str) -> Result<()> {
+        let output = || fs::read_to_string(&self.output).unwrap_or_default();
+        eventually(text, || output().contains(text).then_some(())).with_context(output)
+    }
+}
+
+impl Machine {
+    fn new(programs: &[&str]) -> Result<Self> {
+        if !rustix::process::geteuid().is_root() {
+            kvstore_testkit::skip("only root can run programs under other accounts");
+        }
+        ["unshare", "nsenter", "ip", "curl"].into_iter().for_each(kvstore_testkit::require_program);
+        let directory = TempDir::new()?;
+        fs::set_permissions(&directory, Permissions::from_mode(0o777))?;
+        let programs = programs.iter().map(|name| kvstore_testkit::binary(name));
+        output_of(Command::new("cp").args(programs).arg(directory.path()))?;
+        let script = "ip link set lo up && touch ready && exec sleep infinity";
+        let mut holder = Command::new("unshare");
+        holder.args(["--net", "sh", "-c", script]).current_dir(&directory);
+        let namespace = ChildGuard(holder.spawn()?);
+        eventually("the namespace", || directory.path().join("ready").exists().then_some(()))?;
+        Ok(Self { namespace, directory })
+    }
+
+    fn command(&self, uid: u32, line: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net=/proc/{}/ns/net", self.namespace.0.id()));
+        command.args([format!("--setuid={uid}"), format!("--setgid={uid}")]);
+        command.args(line.split_whitespace()).current_dir(&self.directory);
+        command
+    }
+
+    fn spawn(&self, uid: u32, line: &str) -> Result<Process> {
+        let output = self.directory.path().join(format!("{:x}.log", rand::random::<u64>()));
+        let file = File::create(&output)?;
+        let child = self.command(uid, line).stdout(file.try_clone()?).stderr(file).spawn()?;
+        Ok(Process { child: ChildGuard(child), output })
+    }
+
+    /// Starts a server, and waits until it prints `ready`.
+    fn start(&self, uid: u32, line: &str, ready: &str) -> Result<Process> {
+        let process = self.spawn(uid, line)?;
+        process.prints(ready).map(|()| process)
+    }
+
+    fn kv_client(&self, uid: u32, words: &str) -> Result<String> {
+        output_of(&mut self.command(uid, &format!("./kv_client --timeout-ms 30000 {words}")))
+    }
+
+    /// Runs curl for `request`, which is a path and further options. Returns the body and the status.
+    fn curl(&self, uid: u32, port: u16, request: &str) -> Result<String> {
+        output_of(&mut self.command(uid, &curl(port, request)))
+    }
+}
+
+fn curl(port: u16, request: &str) -> String {
+    format!("curl -sSN --noproxy * -m 60 -w %{{http_code}} http://127.0.0.1:{port}{request}")
+}
+
+/// Asserts that `result`, or its error, rejects [`OTHER`] and names the way to allow it.
+#[track_caller]
+fn assert_rejected(result: Result<String>) {
+    let text = result.unwrap_or_else(|error| error.to_string());
+    assert!(text.contains(REJECTED) && text.contains("--insecure"), "{text}");
+}
+
+#[track_caller]
+fn assert_ok(response: Result<String>) {
+    let response = response.unwrap();
+    assert!(response.ends_with("200"), "{response}");
+}
+
+#[test]
+fn node_serves_only_its_account_and_root_but_probes_and_metrics_to_all() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    let node = machine.start(OWNER, NODE, "listening")?;
+    machine.kv_client(OWNER, "--port 19001 put colour blue")?;
+    assert_eq!(machine.kv_client(ROOT, "--port 19001 get colour")?.trim(), "blue");
+    assert_rejected(machine.kv_client(OTHER, "--port 19001 get colour"));
+    node.prints("--insecure (`with_insecure`")?;
+    for page in ["/livez", "/readyz", "/metrics"] {
+        assert_ok(machine.curl(OTHER, 19001, page));
+    }
+    for page in ["/", "/events", "/status"] {
+        assert_rejected(machine.curl(OTHER, 19001, page));
+    }
+    assert_ok(machine.curl(OWNER, 19001, "/status"));
+
+    drop(node);
+    let _node = machine.start(OWNER, &format!("{NODE} --insecure"), "listening")?;
+    assert_eq!(machine.kv_client(OTHER, "--port 19001 get colour")?.trim(), "blue");
+    Ok(())
+}
+
+#[test]
+fn node_on_ipv6_tells_the_accounts_apart() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    let _node = machine.start(OWNER, &format!("{NODE} --host ::1"), "listening")?;
+    machine.kv_client(OWNER, "--endpoints [::1]:19001 put colour blue")?;
+    assert_rejected(machine.kv_client(OTHER, "--endpoints [::1]:19001 get colour"));
+    Ok(())
+}
+
+#[test]
+fn account_that_a_user_namespace_does_not_map_is_rejected() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    // The node has the overflow id itself, as all accounts outside its namespace seem to have.
+    let line = format!("unshare --map-user=65534 --map-group=65534 {NODE}");
+    let _node = machine.start(ROOT, &line, "listening")?;
+    let error = machine.kv_client(OTHER, "--port 19001 put colour red").unwrap_err();
+    assert!(error.to_string().contains("user namespace"), "{error}");
+    Ok(())
+}
+
+#[test]
+fn node_of_another_account_is_rejected_whichever_side_dials() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    let first = format!("{NODE} --peers 19002 --data-dir first");
+    let node = machine.start(OWNER, &first, "listening")?;
+    let second = "./kvstore --id 2 --port 19002 --peers 19001 --data-dir second --insecure";
+    let other = machine.spawn(OTHER, second)?;
+    node.prints(&format!("rejected a connection from 127.0.0.1: the connection is {REJECTED}"))?;
+    node.prints(&format!("rejected 127.0.0.1:19002: the connection is {REJECTED}"))?;
+    other.prints("start them with --insecure")?;
+
+    drop(node);
+    let _node = machine.start(OWNER, &format!("{first} --insecure"), "listening")?;
+    machine.kv_client(OWNER, "--port 19001 put colour blue").map(drop)
+}
+
+#[test]
+fn certificate_does_not_let_another_account_use_an_invitation() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    let certificates = machine.directory.path().join("certificates");
+    certify(&certificates)?;
+    output_of(Command::new("chmod").args(["-R", "a+rX"]).arg(&certificates))?;
+    let tls = |name| listen_options(&certificates, name).join(" ");
+    let client = format!("--port 19001 {}", dial_options(&certificates, "root").join(" "));
+    let node = machine.start(OWNER, &format!("{NODE} {}", tls("node-1")), "listening")?;
+    machine.kv_client(OTHER, &format!("{client} put colour blue"))?;
+    let _add = machine
+        .spawn(OWNER, &format!("./kv_client {client} member add 2 --address 127.0.0.1:19002"))?;
+    let join = |uid| {
+        let node = "./kvstore --id 2 --port 19002 --peers 19001 --join";
+        machine.spawn(uid, &format!("{node} --data-dir {uid} {}", tls("node-2")))
+    };
+    let other = join(OTHER)?;
+    node.prints(REJECTED)?;
+    other.prints(REJECTED)?;
+
+    drop(other);
+    let _second = join(OWNER)?;
+    let probe = format!(
+        "./kvstore probe https://127.0.0.1:19002/readyz {}",
+        dial_options(&certificates, "root").join(" ")
+    );
+    eventually("node 2 joins", || output_of(&mut machine.command(OWNER, &probe)).ok()).map(drop)
+}
+
+#[test]
+fn gateway_is_private_unless_it_is_given_an_address_or_is_insecure() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_gateway"])?;
+    let _node = machine.start(OWNER, NODE, "listening")?;
+    for options in ["", "--listen 2379", "--insecure"] {
+        let gateway = machine.spawn(OWNER, &format!("./kv_gateway --port 19001 {options}"))?;
+        let is_ready = || machine.curl(OTHER, 2379, "/readyz").is_ok_and(|it| it.ends_with("200"));
+        eventually("the gateway is ready", || is_ready().then_some(()))?;
+        assert_ok(machine.curl(OWNER, 2379, PUT));
+        assert_ok(machine.curl(OTHER, 2379, "/metrics"));
+        if options.is_empty() {
+            assert_rejected(machine.curl(OTHER, 2379, PUT));
+            gateway.prints("--insecure")?;
+        } else {
+            assert_ok(machine.curl(OTHER, 2379, PUT));
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn member_is_private_to_clients_at_its_default_address_and_to_peers_at_any() -> Result<()> {
+    let machine = Machine::new(&["kv_etcd", "kv_client"])?;
+    let member = machine.start(OWNER, "./kv_etcd", READY)?;
+    assert_ok(machine.curl(OWNER, 2379, PUT));
+    for request in [PUT, "/v3/cluster/member/list -d {}", "/events"] {
+        assert_rejected(machine.curl(OTHER, 2379, request));
+    }
+    assert_rejected(machine.kv_client(OTHER, "get a"));
+    assert_ok(machine.curl(OTHER, 2379, "/health"));
+    drop(member);
+
+    let urls = |port| {
+        let url = format!("http://127.0.0.1:{port}");
+        format!("--listen-client-urls {url} --advertise-client-urls {url}")
+    };
+    for options in ["--insecure", &urls(2379)] {
+        let _member = machine.start(OWNER, &format!("./kv_etcd {options}"), READY)?;
+        assert_ok(machine.curl(OTHER, 2379, PUT));
+        machine.kv_client(OTHER, "put a b")?;
+    }
+    let member = machine.start(OWNER, &format!("./kv_etcd {}", urls(2379)), READY)?;
+    let peer = "http://127.0.0.1:19002";
+    let joiner = format!(
+        "./kv_etcd --name b {} --listen-peer-urls {peer} --initial-advertise-peer-urls {peer} \
+         --initial-cluster default=http://localhost:2380,b={peer} --initial-cluster-state existing",
+        urls(19001)
+    );
+    let joiner = machine.spawn(OTHER, &joiner)?;
+    member.prints(REJECTED)?;
+    joiner.prints("--insecure")
+}
+
+#[test]
+fn other_account_is_served_only_while_authentication_is_on() -> Result<()> {
+    let machine = Machine::new(&["kv_etcd", "kv_client"])?;
+    let _member =
+        machine.start(OWNER, "./kv_etcd --root-password=secret --bcrypt-cost=4", READY)?;
+    let anonymous = machine.curl(OTHER, 2379, PUT)?;
+    assert!(anonymous.contains("user name is empty"), "{anonymous}");
+    assert_ok(machine.curl(OTHER, 2379, "/v3/cluster/member/list -d {}"));
+    let login = r#"/v3/auth/authenticate -d {"name":"root","password":"secret"}"#;
+    let login: serde_json::Value =
+        machine.curl(OTHER, 2379, login)?.trim_end_matches("200").parse()?;
+    let token = format!("-H Authorization:{}", login["token"].as_str().context("no token")?);
+    assert_ok(machine.curl(OTHER, 2379, &format!("{PUT} {token}")));
+
+    let watch = format!(r#"/v3/watch -d {{"create_request":{{"key":"YQ=="}}}} {token}"#);
+    let mut json = machine.start(OTHER, &curl(2379, &watch), "created")?;
+    let native = machine.spawn(OTHER, "./kv_client --user root:secret watch a")?;
+    eventually("the native watch", || {
+        machine.kv_client(OTHER, "--user root:secret put a seen").unwrap();
+        fs::read_to_string(&native.output).ok()?.contains("seen").then_some(())
+    })?;
+
+    assert_ok(machine.curl(OWNER, 2379, &format!("/v3/auth/disable -d {{}} {token}")));
+    assert_rejected(machine.curl(OTHER, 2379, &format!("{PUT} {token}")));
+    assert_rejected(machine.kv_client(OTHER, "--user root:secret get a"));
+    json.prints(REJECTED)?;
+    json.child.0.wait()?;
+    native.prints(REJECTED)
+}
