@@ -34,6 +34,7 @@ pub enum NodeErrorKind {
     /// The node was removed from its cluster, and cannot run on this data directory again.
     Removed,
     /// The cluster needs a newer release, or another node runs on a clone of this data directory.
+    /// Or the node has a root password, but the cluster has other users and authentication off.
     Unfit,
     /// The process is out of file descriptors, threads or memory.
     OutOfResources,

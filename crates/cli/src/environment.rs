@@ -200,8 +200,14 @@ impl Variables {
                 || text == program
                 || is_within_edits(text, &full_prefix, MAX_TYPOS)
         };
+        // An operator may well give the password itself instead of its file.
+        let is_option = |text: &str| {
+            is_within_edits(text, &option, 1)
+                || option.ends_with("PASSWORDFILE")
+                    && is_within_edits(text, option.trim_end_matches("FILE"), 1)
+        };
         let mut splits = (0..name.len()).map(|middle| name.split_at(middle));
-        splits.any(|(prefix, rest)| is_prefix(prefix) && is_within_edits(rest, &option, 1))
+        splits.any(|(prefix, rest)| is_prefix(prefix) && is_option(rest))
     }
 }
 
@@ -327,6 +333,7 @@ mod tests {
             ])
             .args([
                 option("cert"),
+                option("root-password-file"),
                 option("join").action(ArgAction::SetTrue),
                 option("secret").hide(true),
             ])
@@ -389,6 +396,8 @@ mod tests {
             ("KVSTORE_DATADIR", "DATA_DIR"),
             ("KVSTORE_NODEPEERS", "PEERS"),
             ("KVSTORE_NODES_PEER", "PEERS"),
+            ("KVSTORE_NODE_ROOT_PASSWORD", "ROOT_PASSWORD_FILE"),
+            ("KVSTORE_ROOT_PASSWORD", "ROOT_PASSWORD_FILE"),
         ] {
             let expected = format!("{wrong} is not a setting: rename it to KVSTORE_NODE_{right} ");
             let found = apply("node", &[&format!("{wrong}=1")]);

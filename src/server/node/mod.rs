@@ -348,10 +348,12 @@ impl Node {
         Ok(removal)
     }
 
-    /// Takes the message to exit with if this node does not support the cluster version or runs on
-    /// a cloned data directory.
+    /// Takes the message to exit with if this node does not support the cluster version, runs on a
+    /// cloned data directory, or has a root password that cannot take effect.
     pub fn take_unfit(&mut self) -> Option<String> {
-        self.unfit.take()
+        self.unfit
+            .take()
+            .or_else(|| self.replica.authorizer().root_password_error().map(str::to_owned))
     }
 
     /// Returns the replica, which owns the Raft state and the store.

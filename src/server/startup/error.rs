@@ -127,7 +127,7 @@ pub enum RunError {
     #[error(transparent)]
     Write(#[from] WriteError),
     /// The cluster uses features that this binary does not support, or another node is running on a
-    /// duplicate of this node's data directory.
+    /// duplicate of this node's data directory. Or the node's root password cannot take effect.
     #[error("{0}")]
     Unfit(String),
     /// One of the node's threads has panicked.

@@ -139,6 +139,29 @@ fn flags_have_the_syntax_of_go() -> Result<()> {
 }
 
 #[test]
+fn misspelled_security_variable_stops_the_start_unless_its_flag_is_set() -> Result<()> {
+    let read_with = |name: &str, arguments: &[&str]| {
+        let variables = [(name.into(), "secret".into())].into_iter();
+        read(arguments.iter().map(OsString::from), variables, MEMORY_BYTES)
+    };
+    for (wrong, right) in [
+        ("ETCD_ROOT_PASWORD", "ROOT_PASSWORD"),
+        ("ETCD_ROOT_PWD", "ROOT_PASSWORD"),
+        ("ETDC_ROOT_PASSWORD", "ROOT_PASSWORD"),
+        ("etcd_root_password", "ROOT_PASSWORD"),
+        ("ETCD_ROOT_PASSWORDFILE", "ROOT_PASSWORD_FILE"),
+        ("ETCD_PEER_TRUSTED_CAFILE", "PEER_TRUSTED_CA_FILE"),
+    ] {
+        let expected = format!("{wrong} is not a setting: rename it to ETCD_{right}, or unset it");
+        assert_fails(read_with(wrong, &[]), &expected);
+    }
+    for harmless in ["ETCD_CACERT", "ETCDCTL_KEY_FILE", "ETL_KEY_FILE", "ETCD_SERVICE_HOST"] {
+        read_with(harmless, &[]).context(harmless)?;
+    }
+    read_with("ETCD_ROOT_PWD", &["--root-password=secret", "--bcrypt-cost=4"]).map(drop)
+}
+
+#[test]
 fn one_line_names_what_is_ignored_without_its_values() -> Result<()> {
     let settings =
         parse("--pre-vote ETCD_DISCOVERY_PASSWORD=secret ETCD_PORT=tcp://10.0.0.1:2379")?;

@@ -1,4 +1,4 @@
-//! Decides whether an unknown key in the configuration file stops the start.
+//! Decides whether an unknown variable, or key in the configuration file, stops the start.
 //!
 //! etcd ignores such keys, so files that have worked for years contain them. But after some typing
 //! errors, a member would run without a protection, on an empty directory, or in another cluster.
@@ -53,6 +53,22 @@ pub(super) fn warning(setting: &Setting, path: &str) -> Result<String> {
         bail!("unknown key {key} in {path}: correct it, or move the {inner} that it contains");
     }
     Ok(format!("ignoring the unknown key {key} in {path}{hint}"))
+}
+
+/// Returns the security flags for which the unknown `variable` may stand.
+pub(super) fn intended_security_flags(variable: &str) -> Vec<&'static str> {
+    let name = variable.to_ascii_lowercase().replace('_', "-");
+    // A variable without etcd's prefix probably belongs to another program.
+    let max_edits = if name.starts_with("etcd-") { MAX_EDITS } else { 1 };
+    let is_meant = |flag: &str| {
+        damerau_levenshtein(&name, &format!("etcd-{flag}")) <= max_edits
+            || flag.starts_with("root-password")
+                && ["etcd-root-pas", "etcd-root-pw"].iter().any(|start| name.starts_with(start))
+    };
+    let flags = flags::all().filter(|flag| flag.treatment == Treatment::Security);
+    let mut names = Vec::from_iter(flags.map(|flag| flag.name).filter(|flag| is_meant(flag)));
+    names.sort_by_key(|flag| damerau_levenshtein(&name, &format!("etcd-{flag}")));
+    names
 }
 
 /// Returns `key` in the form of a flag's name, even if it is written like an environment variable.

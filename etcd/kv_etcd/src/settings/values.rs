@@ -32,6 +32,8 @@ pub(super) struct Values {
     /// The sources of the values that have no effect. The values are never logged, because some are
     /// passwords.
     ignored: BTreeSet<String>,
+    /// The names of the variables that belong to no flag, even those without etcd's prefix.
+    unknown_variables: Vec<String>,
     warnings: Vec<String>,
     /// Whether the values are from `--config-file`.
     pub(super) is_from_file: bool,
@@ -95,9 +97,12 @@ impl Values {
             if text.is_empty() && !variable.starts_with("ETCD_ROOT_PASSWORD") {
                 continue;
             }
-            let Some(name) = variable.strip_prefix("ETCD_") else { continue };
-            let Some(flag) = flags::find(&name.to_ascii_lowercase().replace('_', "-")) else {
-                self.ignored.insert(format!("{variable} (unknown)"));
+            let name = variable.strip_prefix("ETCD_");
+            let Some(flag) =
+                name.and_then(|name| flags::find(&name.to_ascii_lowercase().replace('_', "-")))
+            else {
+                self.ignored.extend(name.map(|_| format!("{variable} (unknown)")));
+                self.unknown_variables.push(variable);
                 continue;
             };
             // As in etcd, a flag overrides its variable only if `--config-file` is set. Otherwise a
@@ -174,8 +179,18 @@ impl Values {
         Ok(self.given.insert(flag.name, Value { flag, text, source }))
     }
 
-    /// Notes the flags that the table ignores, and fails if one that it rejects is set.
+    /// Notes the flags that the table ignores, and fails if one that it rejects is set. Also fails
+    /// if a security flag is missing because its variable is misspelled.
     pub(super) fn check_support(&mut self) -> Result<()> {
+        for variable in &self.unknown_variables {
+            let intended = unknown::intended_security_flags(variable);
+            if let Some(nearest) = intended.first()
+                && intended.iter().all(|name| self.text(name).is_none())
+            {
+                let nearest = nearest.to_ascii_uppercase().replace('-', "_");
+                bail!("{variable} is not a setting: rename it to ETCD_{nearest}, or unset it");
+            }
+        }
         for Value { flag, text, source } in
             self.given.values().filter(|value| !value.text.is_empty())
         {

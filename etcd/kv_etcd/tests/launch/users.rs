@@ -150,6 +150,24 @@ fn new_cluster_with_a_root_password_is_closed_from_its_first_call() -> Result<()
 }
 
 #[test]
+fn member_whose_root_password_cannot_close_the_cluster_exits() -> Result<()> {
+    let mut members = new_cluster(3, |_| Ok(()))?;
+    start_all(&mut members)?;
+    add_user(&members[0], APP)?;
+    members[2].terminate()?;
+    set_root_password(&mut members[2])?;
+    let log = members[2].fail_to_start()?;
+    assert!(log.contains("--reset-root-password") && log.contains("remove the root password"));
+    members[0].put("other", "still open")?;
+
+    members[2].add_options(&["--reset-root-password"]).start()?;
+    members[2].wait_for_log("the root password has been reset")?;
+    assert!(members[0].put("other", "closed").is_err());
+    assert_eq!(members[2].etcdctl(&["user", "list"])?, "app\nroot\n");
+    Ok(())
+}
+
+#[test]
 fn root_password_of_a_cluster_with_users_changes_only_with_a_reset() -> Result<()> {
     let mut members = closed_cluster(3)?;
     let root = log_in(&members[0], "root")?;
