@@ -174,6 +174,7 @@ impl Flags {
                 .listen_tls
                 .open(Policy { role: Role::Gateway, ..Policy::default() })
                 .map_err(unavailable)?,
+            metrics_hosts: hosts.clone(),
             hosts,
             max_streams: None,
             service,

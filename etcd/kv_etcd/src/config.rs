@@ -96,6 +96,7 @@ pub(super) fn gateway(settings: &Settings, relay: Relay) -> Result<Config> {
         listen: endpoints(settings)?,
         port_options: port_options(settings),
         hosts: settings.hosts.clone(),
+        metrics_hosts: settings.metrics_hosts.clone(),
         max_streams: settings.max_streams,
         service: ServiceConfig {
             endpoints: vec![local_node::ENDPOINT.to_owned()],

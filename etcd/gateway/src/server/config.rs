@@ -21,6 +21,9 @@ pub struct Config {
     /// The host names that the `Host` header of an HTTP/1.1 request may have besides loopback
     /// names, or `None` to accept any name.
     pub hosts: Option<Vec<String>>,
+    /// The names besides loopback names under which `/metrics` is served in plain text on loopback,
+    /// or `None` for any name. A web page could otherwise read it through DNS rebinding.
+    pub metrics_hosts: Option<Vec<String>>,
     /// The maximum number of concurrent calls on one HTTP/2 connection. Clients hold back further
     /// calls until one ends. As in etcd, all JSON calls together count as one such connection. With
     /// `None`, only [memory](crate::server::limits::max_streams) limits their number.

@@ -183,9 +183,18 @@ impl Connection {
             {
                 return self.on_native_input(now, node_connections);
             }
-            let Some(protocol) =
-                detect_protocol(&self.stream.input, shared, self.id, self.caller, certified)
-            else {
+            // The port is 0 on a Unix socket, which no browser can reach.
+            let is_plain_loopback = self.stream.tls().is_none()
+                && self.stream.socket().is_at_loopback()
+                && address.port() != 0;
+            let Some(protocol) = detect_protocol(
+                &self.stream.input,
+                shared,
+                self.id,
+                self.caller,
+                certified,
+                is_plain_loopback,
+            ) else {
                 return Ok(());
             };
             self.phase = Phase::Open(protocol);

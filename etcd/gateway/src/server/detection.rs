@@ -16,8 +16,9 @@ pub fn detect_protocol(
     connection: u64,
     caller: Caller,
     certified: Certified,
+    is_plain_loopback: bool,
 ) -> Option<Box<dyn Protocol>> {
-    let source = CallSource { connection, caller, common_name: certified.user };
+    let source = CallSource { connection, caller, common_name: certified.user, is_plain_loopback };
     if first_bytes.starts_with(HTTP2_PREFACE) {
         Some(Box::new(GrpcProtocol::new(Rc::clone(shared), source)))
     } else if HTTP2_PREFACE.starts_with(first_bytes) {

@@ -292,6 +292,7 @@ fn prepare_loops(config: &Config) -> io::Result<Vec<Setup>> {
         tls: config.listen_tls.clone(),
         client_tls: config.service.tls.clone(),
         hosts: config.hosts.clone(),
+        metrics_hosts: config.metrics_hosts.clone(),
         max_streams: config.max_streams,
         request_limit: RequestLimit(config.service.tuning.max_write_bytes),
         ping_interval: config.service.tuning.ping_interval,

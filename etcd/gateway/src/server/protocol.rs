@@ -36,6 +36,8 @@ pub struct Shared {
     /// The names that the `Host` header may hold besides loopback names, or `None` to accept any
     /// name.
     pub hosts: Option<Vec<String>>,
+    /// See [`Config::metrics_hosts`](super::Config::metrics_hosts).
+    pub metrics_hosts: Option<Vec<String>>,
     /// See [`Config::max_streams`](super::Config::max_streams).
     pub max_streams: Option<u32>,
     /// The limit on the request of a unary call.
@@ -110,6 +112,8 @@ pub(super) struct CallSource {
     pub(super) caller: Caller,
     /// See [`CallHead::common_name`](crate::call::CallHead::common_name).
     pub(super) common_name: Option<Arc<str>>,
+    /// Whether the connection is in plain text, and to a TCP port on loopback.
+    pub(super) is_plain_loopback: bool,
 }
 
 /// The state of an open call that is the same in both protocols.

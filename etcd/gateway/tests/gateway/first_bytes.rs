@@ -9,7 +9,7 @@ use kvstore_core::types::account::Caller;
 
 fn open(first_bytes: &[u8], shared: Shared) -> Box<dyn Protocol> {
     let mut protocol =
-        detect_protocol(first_bytes, &Rc::new(shared), 0, Caller::NONE, Default::default())
+        detect_protocol(first_bytes, &Rc::new(shared), 0, Caller::NONE, Default::default(), false)
             .expect("enough bytes");
     protocol.receive(Instant::ZERO, first_bytes.into());
     assert!(protocol.next_event(Instant::ZERO).is_none());

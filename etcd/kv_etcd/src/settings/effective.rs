@@ -248,9 +248,10 @@ const CLIENT_SECURITY: &[Description] = &[
     ),
     flag(
         "host-whitelist=LIST",
-        "*",
+        "none",
         "If a client URL is http, accept only HTTP/1.1 requests for these hosts or for a loopback \
-         name. A * allows every host.",
+         name. A * allows every host. Without a list, only /metrics on loopback is restricted, to \
+         the advertised hosts.",
     ),
     flag(
         "enable-grpc-gateway",

@@ -102,6 +102,8 @@ pub struct Settings {
     /// The names that an HTTP/1.1 request may use besides loopback names, or `None` to accept any
     /// name.
     pub hosts: Option<Vec<String>>,
+    /// The same for a request for `/metrics` in plain text on loopback.
+    pub metrics_hosts: Option<Vec<String>>,
     /// The heartbeat interval and election timeouts.
     pub timing: Timing,
     /// The memory that the node may use, in bytes.
@@ -229,6 +231,7 @@ impl Settings {
         Ok(Self {
             data_dir: values.path("data-dir").unwrap_or_else(|| format!("{name}.etcd").into()),
             wal_dir: values.path("wal-dir"),
+            metrics_hosts: metrics_hosts(&hosts, &advertise_client_urls),
             listen_peer_urls,
             listen_client_urls,
             has_default_client_url: values.list("listen-client-urls").is_empty(),
@@ -306,6 +309,14 @@ impl Settings {
         }
         Ok(())
     }
+}
+
+/// Returns the names in the `whitelist` and the `advertised` URLs, or `None` if the list allows any.
+fn metrics_hosts(whitelist: &[String], advertised: &[Url]) -> Option<Vec<String>> {
+    // A connection to a wildcard address arrives on loopback too.
+    let others = advertised.iter().map(Url::host).chain(["0.0.0.0", "[::]"]).map(str::to_owned);
+    let hosts = Vec::from_iter(whitelist.iter().cloned().chain(others));
+    (!whitelist.iter().any(|host| host == "*")).then_some(hosts)
 }
 
 /// Replaces `advertised` with the machine's address if it is just the `default`, and the first

@@ -284,3 +284,21 @@ fn watches_without_credentials_do_not_use_up_the_limit_on_json_calls() -> Result
     }
     Ok(())
 }
+
+#[test]
+fn metrics_on_loopback_are_served_only_under_known_names() -> Result<()> {
+    let mut member = Member::new("m")?;
+    member.add_options(&["--advertise-client-urls=http://db.example:2379"]).start()?;
+    let url = member.client_url();
+    let is_served = |path: &str, host: &str| {
+        curl(&format!("{url}{path}"), &["-H", &format!("Host: {host}")]).is_ok()
+    };
+    for host in ["localhost:2379", "127.0.0.1", "0.0.0.0:2379", "db.example:2379"] {
+        assert!(is_served("/metrics", host), "{host}");
+    }
+    assert!(!is_served("/metrics", "other.example") && is_served("/livez", "other.example"));
+    member.terminate()?;
+    member.add_options(&["--host-whitelist=other.example"]).start()?;
+    assert!(is_served("/metrics", "other.example"));
+    Ok(())
+}

@@ -117,7 +117,13 @@ impl JsonProtocol {
             self.is_closed = true;
             return Ok(None);
         }
-        let target = route(&self.shared, &head).unwrap_or_else(|error| {
+        let target = route(&self.shared, &head).and_then(|target| {
+            if matches!(target, Target::Page(Page::Metrics)) && self.source.is_plain_loopback {
+                check_host(self.shared.metrics_hosts.as_deref(), &head)?;
+            }
+            Ok(target)
+        });
+        let target = target.unwrap_or_else(|error| {
             let method = routes::json_method(&head.path).and_then(Result::ok);
             self.shared.metrics.reject(method, error.code);
             self.rejection = Some(error.message.to_string());
@@ -154,7 +160,7 @@ impl JsonProtocol {
         let Some(node) = &self.shared.node_connections else { return false };
         self.shared.is_for_view(head)
             && self.output.is_empty()
-            && check_host(&self.shared, head).is_ok()
+            && check_host(self.shared.hosts.as_deref(), head).is_ok()
             && node.check(self.source.caller.client).is_ok()
     }
 
@@ -324,8 +330,8 @@ impl Exchange {
     }
 }
 
-fn check_host(shared: &Shared, head: &Head) -> Result<(), Status> {
-    if shared.hosts.as_ref().is_some_and(|names| head.check_host(names).is_err()) {
+fn check_host(allowed: Option<&[String]>, head: &Head) -> Result<(), Status> {
+    if allowed.is_some_and(|names| head.check_host(names).is_err()) {
         let host = routes::shorten(head.header("host").unwrap_or_default());
         let message = format!(
             "kvstore: the host {host:?} is not allowed; use an advertised URL, or allow that \
@@ -342,7 +348,7 @@ pub(super) fn route(shared: &Shared, head: &Head) -> Result<Target, Status> {
     if head.header("origin").is_some() && !is_for_view {
         return Err(routes::from_browser());
     }
-    check_host(shared, head)?;
+    check_host(shared.hosts.as_deref(), head)?;
     let page = Page::at(head);
     let rejected = |status| Ok(Target::Rejected(HttpResponse::plain(status)));
     let method = routes::json_method(&head.path);

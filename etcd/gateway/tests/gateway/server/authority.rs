@@ -148,9 +148,15 @@ fn any_authority_is_accepted_in_any_request_and_the_other_headers_are_unchanged(
             expected.push((method, Some(Instant::ZERO + Duration::from_millis(millis))));
         }
 
-        let mut protocol =
-            detect_protocol(HTTP2_PREFACE, &Rc::default(), 0, Caller::NONE, Default::default())
-                .expect("HTTP/2");
+        let mut protocol = detect_protocol(
+            HTTP2_PREFACE,
+            &Rc::default(),
+            0,
+            Caller::NONE,
+            Default::default(),
+            false,
+        )
+        .expect("HTTP/2");
         bytes.chunks(chunk_bytes).for_each(|chunk| protocol.receive(Instant::ZERO, chunk.into()));
         let opened =
             iter::from_fn(|| protocol.next_event(Instant::ZERO)).map(|event| match event {

@@ -36,7 +36,7 @@ pub(crate) fn gateway_protocols(data: &[u8]) -> usize {
 
 fn run(bytes: &[u8], piece_bytes: usize) -> Vec<Request> {
     let Some(protocol) =
-        detect_protocol(bytes, &Rc::default(), 0, Caller::NONE, Default::default())
+        detect_protocol(bytes, &Rc::default(), 0, Caller::NONE, Default::default(), false)
     else {
         return Vec::new();
     };

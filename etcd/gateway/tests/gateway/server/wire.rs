@@ -26,8 +26,9 @@ impl Wire {
 
     /// Like [`new`](Self::new), for one of several connections to the same server.
     pub(super) fn with_shared(first_bytes: &[u8], shared: &Rc<Shared>) -> Self {
-        let protocol = detect_protocol(first_bytes, shared, 0, Caller::NONE, Default::default())
-            .expect("enough bytes");
+        let protocol =
+            detect_protocol(first_bytes, shared, 0, Caller::NONE, Default::default(), false)
+                .expect("enough bytes");
         let mut wire = Self { protocol, now: Instant::ZERO, inputs: Vec::new() };
         wire.write(first_bytes);
         wire
