@@ -293,6 +293,7 @@ fn split(text: &str) -> Result<(String, u16)> {
         let (host, port) = canonical.rsplit_once(':')?;
         Some((host.to_owned(), port.parse().ok()?))
     });
+    let text = address::hide_passwords(text);
     parts.with_context(|| format!("invalid address {text:?}: give HOST:PORT, with a port above 0"))
 }
 

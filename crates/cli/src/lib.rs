@@ -32,7 +32,7 @@ pub use errors::{chain_with_hint, with_hint};
 #[cfg(feature = "programs")]
 pub use generate::GenerateFlags;
 use kvstore_process::{stderr, stdout};
-pub use kvstore_protocol::address::Scheme;
+pub use kvstore_protocol::address::{Scheme, hide_passwords};
 pub use progress::ProgressReporter;
 pub use tls::{DialFlags, ListenFlags};
 
@@ -93,7 +93,7 @@ pub fn one_line(error: &clap::Error, list_options: &[&str]) -> String {
         return "a subcommand is missing".to_owned(); // clap would print the whole help text
     }
     if let Some(line) = describe_split_list(error, list_options) {
-        return line;
+        return hide_passwords(&line);
     }
     let text = error.to_string();
     let is_hint =
@@ -101,7 +101,7 @@ pub fn one_line(error: &clap::Error, list_options: &[&str]) -> String {
     let lines = text.lines().map(str::trim).take_while(|line| !is_hint(line));
     let words: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
     let line = words.join(" ").replace(" tip: ", "; ");
-    line.trim_start_matches("error: ").trim_end_matches('.').to_owned()
+    hide_passwords(line.trim_start_matches("error: ").trim_end_matches('.'))
 }
 
 /// Returns the message for `error` if its unexpected argument is the rest of a list that the shell

@@ -28,6 +28,7 @@ impl MemberCommand {
         let find = |member: &String| check(names::resolve(client, member)?);
         let reachable = |text: &str| {
             address::parse_reachable(text).ok_or_else(|| {
+                let text = address::hide_passwords(text);
                 Failure::Usage(format!(
                     "{text:?} is not a HOST:PORT at which a node can be reached"
                 ))

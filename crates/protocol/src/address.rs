@@ -27,9 +27,31 @@ impl Scheme {
     }
 }
 
+/// Returns `message` with `***` in place of the password in each `[SCHEME://]USER:PASSWORD@HOST`. A
+/// password may contain any character, so in case of doubt this hides too much.
+pub fn hide_passwords(message: &str) -> String {
+    let hide = |(index, part): (usize, &str)| {
+        let (user_and_password, host) = part.rsplit_once('@')?;
+        // Without a scheme, the user starts the first word that has an `@`.
+        let start = match index {
+            0 => part[..part.find('@')?].rfind(' ').unwrap_or(0),
+            _ => 0,
+        };
+        let colon = start + user_and_password[start..].find(':')?;
+        Some(format!("{}:***@{host}", &part[..colon]))
+    };
+    let parts = message.split("://").enumerate();
+    Vec::from_iter(parts.map(|part| hide(part).unwrap_or_else(|| part.1.to_owned()))).join("://")
+}
+
 /// Splits a list such as `a, b,,c,` at commas and whitespace, skipping empty items.
+///
+/// A list with an `@` is one item, which is no valid address. Splitting it could cut a password in
+/// two, and [`hide_passwords`] would not recognise the half that an error quotes.
 pub fn split_list(list: &str) -> impl Iterator<Item = &str> {
-    list.split(|sign: char| sign == ',' || sign.is_whitespace()).filter(|part| !part.is_empty())
+    let may_split = !list.contains('@');
+    list.split(move |sign: char| may_split && (sign == ',' || sign.is_whitespace()))
+        .filter(|part| !part.is_empty())
 }
 
 /// Parses `HOST:PORT`, or a bare `PORT` on `local_host`, into the canonical form. Returns `None` if
@@ -184,5 +206,21 @@ mod tests {
             assert_eq!(split_list(list).collect::<Vec<_>>(), ["a", "b"], "{list:?}");
         }
         assert_eq!(split_list(" , ").count(), 0);
+    }
+
+    #[test]
+    fn passwords_in_a_message_are_hidden() {
+        for (message, expected) in [
+            ("--x: 'http://a:1' is wrong: fix it", "--x: 'http://a:1' is wrong: fix it"),
+            ("--x: 'http://me@a:1' is wrong", "--x: 'http://me@a:1' is wrong"),
+            ("--x: 'http://me:p@/:, w@a:1' is wrong", "--x: 'http://me:***@a:1' is wrong"),
+            ("--x: 'me:p@w@a:1' is wrong", "--x: 'me:***@a:1' is wrong"),
+            (
+                "http://a:1,http://b:p@c:2,https://d:w@e",
+                "http://a:1,http://b:***@c:2,https://d:***@e",
+            ),
+        ] {
+            assert_eq!(hide_passwords(message), expected);
+        }
     }
 }

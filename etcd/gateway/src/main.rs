@@ -12,7 +12,9 @@ use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kv_gateway::config::{Flags, Unavailable};
 use kv_gateway::server::{Config, Server};
-use kvstore_cli::{GenerateFlags, Variables, chain_with_hint, one_line, print_error, print_help};
+use kvstore_cli::{
+    GenerateFlags, Variables, chain_with_hint, hide_passwords, one_line, print_error, print_help,
+};
 use kvstore_process::allocator::{self, Allocator};
 use kvstore_process::log_writer::{self, write_with_timeout};
 use kvstore_process::{announce_ready, ignore_file_size_signal, pid_one, stderr};
@@ -100,6 +102,7 @@ fn serve(config: Config) -> anyhow::Result<()> {
 }
 
 fn wrong_usage(message: impl Display) -> ExitCode {
+    let message = hide_passwords(&message.to_string());
     print_error(format_args!("kv_gateway: {message}; see kv_gateway --help"));
     ExitCode::from(WRONG_USAGE)
 }

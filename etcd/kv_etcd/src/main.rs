@@ -11,7 +11,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use kv_etcd::settings::{self, Invocation};
-use kvstore_cli::{ignore_broken_pipe, print_error};
+use kvstore_cli::{hide_passwords, ignore_broken_pipe, print_error};
 use kvstore_process::allocator::Allocator;
 use kvstore_process::{ignore_file_size_signal, memory_limit, pid_one, stdout};
 
@@ -36,7 +36,7 @@ fn main() -> ExitCode {
                     .context("cannot write to standard output")
             }
             Err(error) => {
-                print_error(format_args!("kv_etcd: {error:#}"));
+                print_error(format_args!("kv_etcd: {}", hide_passwords(&format!("{error:#}"))));
                 return ExitCode::from(WRONG_USAGE);
             }
         };

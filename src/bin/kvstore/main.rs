@@ -21,7 +21,8 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use kvstore::server::config::{Flags, Timing};
 use kvstore::server::http::view_html;
 use kvstore_cli::{
-    GenerateFlags, Invocation, Variables, ignore_broken_pipe, one_line, print_error, print_help,
+    GenerateFlags, Invocation, Variables, hide_passwords, ignore_broken_pipe, one_line,
+    print_error, print_help,
 };
 use kvstore_demo::{DefaultTiming, DemoFlags};
 use kvstore_process::allocator::Allocator;
@@ -150,6 +151,7 @@ fn fail(reason: impl Display) -> ExitCode {
 }
 
 fn wrong_usage(line: &str) -> ExitCode {
+    let line = hide_passwords(line);
     write_with_timeout(stderr, &format!("kvstore: {line} (see kvstore --help)"));
     ExitCode::from(WRONG_USAGE)
 }

@@ -44,6 +44,7 @@ struct Page {
 fn parse_page(text: &str) -> Result<Page, &'static str> {
     let (scheme, rest) = Scheme::split(text);
     match rest.split_once('/') {
+        _ if rest.contains('@') => Err("a probe needs no user: remove it from the URL"),
         Some((address, path))
             if address.contains(':') && text.bytes().all(|byte| byte.is_ascii_graphic()) =>
         {

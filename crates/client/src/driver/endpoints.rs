@@ -25,6 +25,7 @@ pub(super) fn parse(
         has_https |= scheme == Some(Scheme::Https);
         let text = if scheme.is_some() { text.trim_end_matches('/') } else { text };
         addresses.push(address::parse(text, "").ok_or_else(|| {
+            let endpoint = address::hide_passwords(endpoint);
             invalid(&format!("endpoint {endpoint:?} is not HOST:PORT or http[s]://HOST:PORT"))
         })?);
     }

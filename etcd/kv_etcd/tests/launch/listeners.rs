@@ -302,3 +302,38 @@ fn metrics_on_loopback_are_served_only_under_known_names() -> Result<()> {
     assert!(is_served("/metrics", "other.example"));
     Ok(())
 }
+
+#[test]
+fn usage_errors_of_all_programs_hide_the_password_in_a_url() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    for line in [
+        "kv_client --endpoints URL get a",
+        "kv_client KVSTORE_ENDPOINTS=URL get a",
+        "kv_client ETCDCTL_ENDPOINTS=URL get a",
+        "kv_client --host URL --port 19001 get a",
+        "kv_client --port 19001 member add 4 --address URL",
+        "kv_client URL",
+        "kvstore --id 1 --port 19001 --peers URL",
+        "kvstore --id 1 --port 19001 KVSTORE_NODE_ADVERTISE=URL",
+        "kvstore probe URL/readyz",
+        "kv_gateway --endpoints URL",
+        "kv_gateway --port 19001 --advertise URL",
+        "kv_etcd --listen-peer-urls URL",
+        "kv_etcd ETCD_INITIAL_CLUSTER=a=URL",
+    ] {
+        for password in ["sesame", "sesame,sesame@sesame"] {
+            let line = line.replace("URL", &format!("http://root:{password}@127.0.0.1:19001"));
+            let mut words = line.split(' ');
+            let mut command = Command::new(kvstore_testkit::binary(words.next().unwrap()));
+            for word in words {
+                match word.split_once('=') {
+                    Some((name, value)) => command.env(name, value),
+                    None => command.arg(word),
+                };
+            }
+            let error = output_of(command.current_dir(&directory)).unwrap_err().to_string();
+            assert!(error.contains("root:***@") && !error.contains("sesame"), "{line}: {error}");
+        }
+    }
+    Ok(())
+}
