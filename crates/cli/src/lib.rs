@@ -18,6 +18,7 @@ mod errors;
 mod generate;
 mod progress;
 pub mod status_json;
+mod text_file;
 mod tls;
 pub mod warnings;
 
@@ -34,6 +35,7 @@ pub use generate::GenerateFlags;
 use kvstore_process::{stderr, stdout};
 pub use kvstore_protocol::address::{Scheme, hide_passwords};
 pub use progress::ProgressReporter;
+pub use text_file::read_text;
 pub use tls::{DialFlags, ListenFlags};
 
 /// Prints a line to stderr and ignores write errors. `eprintln!` would panic if stderr were closed,

@@ -6,6 +6,7 @@
 //! a file without a final newline. This module therefore finds the blocks, and `rustls` only
 //! decodes them.
 
+use encoding_rs::UTF_8;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
@@ -23,25 +24,13 @@ pub(super) struct Blocks {
     certificates: Vec<CertificateDer<'static>>,
 }
 
-/// Decodes UTF-8, or the UTF-16 that PowerShell writes. Removes byte order marks and turns CRLF and
-/// CR into LF.
-pub(super) fn decode_text(bytes: &[u8]) -> String {
-    let text = match bytes {
-        [0xff, 0xfe, ..] if bytes.len().is_multiple_of(2) => {
-            let units: Vec<u16> =
-                bytes.as_chunks().0.iter().map(|pair| u16::from_le_bytes(*pair)).collect();
-            String::from_utf16_lossy(&units)
-        }
-        _ => String::from_utf8_lossy(bytes).into_owned(),
-    };
-    text.replace('\u{feff}', "").replace("\r\n", "\n").replace('\r', "\n")
-}
-
 /// Returns every key and certificate in the PEM text `bytes`. Lines that start with `#`, and text
 /// between PEM blocks, are treated as comments.
 pub(super) fn parse(bytes: &[u8]) -> Result<Blocks, String> {
-    let text = decode_text(bytes);
-    let lines = text.lines().map(|line| if line.trim_start().starts_with('#') { "" } else { line });
+    let (text, ..) = UTF_8.decode(bytes);
+    // Each of several concatenated files may start with a byte order mark.
+    let lines = text.lines().flat_map(|line| line.trim_start_matches('\u{feff}').split('\r'));
+    let lines = lines.map(|line| if line.trim_start().starts_with('#') { "" } else { line });
     let text = lines.collect::<Vec<_>>().join("\n");
     let error = |offset: usize, reason: &str| {
         format!("line {}: {reason}", text[..offset].matches('\n').count() + 1)

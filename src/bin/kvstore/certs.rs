@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use clap::Args;
-use kvstore_cli::{Part, part_of_list};
+use kvstore_cli::{Part, part_of_list, read_text};
 use kvstore_process::stdout;
 use kvstore_protocol::address;
 use kvstore_protocol::client::users::is_valid_name;
@@ -113,8 +113,8 @@ impl CertsFlags {
     }
 
     fn read_ca(&self) -> Result<Issuer<'static, KeyPair>> {
-        let certificate = fs::read_to_string(self.directory.join("ca.crt")).context("ca.crt")?;
-        let key = fs::read_to_string(self.directory.join("ca.key")).context("ca.key")?;
+        let certificate = read_text(self.directory.join("ca.crt")).context("ca.crt")?;
+        let key = read_text(self.directory.join("ca.key")).context("ca.key")?;
         // This checks that the key matches, and that the CA has not expired.
         Credential::from_pem(Some(&certificate), Some((&certificate, &key)))?;
         let key = KeyPair::from_pem(&key).context("ca.key must be in PKCS #8 format")?;

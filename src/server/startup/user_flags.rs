@@ -1,9 +1,9 @@
 //! The options for passwords and tokens, which `kvstore` and `kv_etcd` share.
 
-use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Result, anyhow, bail, ensure};
+use kvstore_cli::read_text;
 use kvstore_core::time::Duration;
 
 use crate::replica::{UserOptions, hash_password};
@@ -47,7 +47,7 @@ impl UserFlags {
             Some(cost) => bail!("invalid --bcrypt-cost {cost}: use 4 to 31"),
         }
         let read = |path: &PathBuf| {
-            fs::read_to_string(path).map_err(|error| {
+            read_text(path).map_err(|error| {
                 anyhow!("cannot read --root-password-file {}: {error}", path.display())
             })
         };
@@ -65,5 +65,27 @@ impl UserFlags {
             }
         }
         Ok(options)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn password_file_may_have_a_byte_order_mark_but_no_invalid_bytes() -> Result<()> {
+        let file = tempfile::NamedTempFile::new()?;
+        let root_password_file = Some(file.path().to_owned());
+        let flags = UserFlags { root_password_file, bcrypt_cost: Some(4), ..UserFlags::default() };
+        let text = "\u{feff}s\u{e9}same\r\n";
+        let utf16 = |order: fn(u16) -> [u8; 2]| Vec::from_iter(text.encode_utf16().flat_map(order));
+        for bytes in [text.into(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
+            std::fs::write(&file, bytes)?;
+            let hash = flags.options(None)?.root_hash.expect("the file has a password");
+            assert!(bcrypt::verify("s\u{e9}same", str::from_utf8(hash.expose())?)?);
+        }
+        std::fs::write(&file, b"s\xe9same")?;
+        assert!(flags.options(None).unwrap_err().to_string().contains("not valid UTF-8"));
+        Ok(())
     }
 }

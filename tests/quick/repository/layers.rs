@@ -122,7 +122,7 @@ const IO: &[(&str, &str)] = &[
         "std::fs",
         "local-cluster/ storage/src/disk/ tls/src/reload.rs server/startup/ src/etcd_layout.rs \
          process/src/resources.rs process/src/memory_limit.rs cli/src/generate.rs \
-         net/src/owner.rs",
+         net/src/owner.rs cli/src/text_file.rs",
     ),
     (
         "std::net",

@@ -162,6 +162,17 @@ fn misspelled_security_variable_stops_the_start_unless_its_flag_is_set() -> Resu
 }
 
 #[test]
+fn configuration_file_may_have_a_byte_order_mark() -> Result<()> {
+    let text = "\u{feff}name: a\r\n";
+    let file = tempfile::NamedTempFile::new()?;
+    for bytes in [text.into(), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes))] {
+        std::fs::write(&file, bytes)?;
+        assert_eq!(parse(&format!("--config-file={}", file.path().display()))?.name, "a");
+    }
+    Ok(())
+}
+
+#[test]
 fn one_line_names_what_is_ignored_without_its_values() -> Result<()> {
     let settings =
         parse("--pre-vote ETCD_DISCOVERY_PASSWORD=secret ETCD_PORT=tcp://10.0.0.1:2379")?;

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
+use kvstore_cli::read_text;
 
 use super::flags::{self, Flag};
 use super::treatment::Treatment;
@@ -127,8 +127,7 @@ impl Values {
         self.given.remove("config-file");
         let replaced = std::mem::take(&mut self.given);
         self.is_from_file = true;
-        let text = fs::read_to_string(&path)
-            .with_context(|| format!("cannot read --config-file {path}"))?;
+        let text = read_text(&path).with_context(|| format!("cannot read --config-file {path}"))?;
         for setting in
             yaml::flatten(&text).with_context(|| format!("invalid --config-file {path}"))?
         {

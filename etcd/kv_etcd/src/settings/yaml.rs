@@ -53,7 +53,7 @@ impl Setting {
 
 /// Returns the settings in a file, in their order.
 pub(super) fn flatten(text: &str) -> Result<Vec<Setting>> {
-    let parser = Parser::new_from_str(text.trim_start_matches('\u{feff}'));
+    let parser = Parser::new_from_str(text);
     let mut reader = Reader { parser, anchors: BTreeMap::new(), line: 0 };
     let mut settings = Vec::new();
     while let Some(document) = reader.next_node(0)? {

@@ -1,0 +1,19 @@
+//! Reads the text files that people write.
+
+use std::path::Path;
+use std::{fs, io};
+
+/// Reads a file in UTF-8, or in the encoding that its byte order mark names. The mark is not part
+/// of the result.
+///
+/// # Errors
+/// Fails if the file cannot be read, or is not valid in that encoding.
+pub fn read_text(path: impl AsRef<Path>) -> io::Result<String> {
+    let bytes = fs::read(path)?;
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    if is_malformed {
+        let message = format!("it is not valid {}; save it as UTF-8", encoding.name());
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    Ok(text.into_owned())
+}
