@@ -210,13 +210,7 @@ impl Settings {
         if values.text("enable-grpc-gateway") == Some("false") {
             listen_metrics_urls.append(&mut listen_client_http_urls);
         }
-        // With a custom listener, the default advertised URL would send clients to the wrong
-        // address. Like etcd, do not apply this rule to a configuration file.
-        let must_advertise = values.text("listen-client-urls").is_some() && !values.is_from_file;
-        ensure!(
-            !must_advertise || values.text("advertise-client-urls").is_some(),
-            "--listen-client-urls requires --advertise-client-urls"
-        );
+        check_advertised(&values)?;
         let client_urls = || listen_client_urls.iter().chain(&listen_client_http_urls);
         let has_https = client_urls().any(Url::is_https);
         let has_https_metrics = listen_metrics_urls.iter().any(Url::is_https);
@@ -309,6 +303,18 @@ impl Settings {
         }
         Ok(())
     }
+}
+
+/// Fails if the client listener is set, but its advertised URL is not.
+fn check_advertised(values: &Values) -> Result<()> {
+    // With a custom listener, the default advertised URL would send clients to the wrong
+    // address. Like etcd, do not apply this rule to a configuration file.
+    let must_advertise = values.text("listen-client-urls").is_some() && !values.is_from_file;
+    ensure!(
+        !must_advertise || values.text("advertise-client-urls").is_some(),
+        "--listen-client-urls requires --advertise-client-urls"
+    );
+    Ok(())
 }
 
 /// Returns the names in the `whitelist` and the `advertised` URLs, or `None` if the list allows any.
