@@ -1,7 +1,7 @@
-# Restores a snapshot from the volume of backup.yaml into a new volume for kv-0. This is one step of a procedure, which
-# also fills in BACKUP_FILE; see docs/operating/deploy/kubernetes.md.
+# Restores a snapshot from the volume of backup.yaml into the volume of kv-0, and keeps that volume's previous data. This
+# is one step of a procedure, which also fills in BACKUP_FILE; see docs/operating/deploy/kubernetes.md.
 
-# The StatefulSet uses an existing claim with this name. Keep it equal to the volumeClaimTemplate.
+# This creates the claim only if it was lost. Keep it equal to the StatefulSet's volumeClaimTemplate.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -34,7 +34,7 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
-      containers:
+      initContainers:
         - name: restore
           image: kvstore
           imagePullPolicy: IfNotPresent
@@ -45,8 +45,12 @@ spec:
             - --id=1
             - --port=2380
             - --advertise=kv-0.kv.$(NAMESPACE).svc:2380
-            - --data-dir=/var/lib/kvstore/data/member/kvstore
+            - --data-dir=/var/lib/kvstore/data/$(POD)/kvstore
           env:
+            - name: POD
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
             - name: NAMESPACE
               valueFrom:
                 fieldRef:
@@ -68,10 +72,38 @@ spec:
               readOnly: true
             - name: data
               mountPath: /var/lib/kvstore
+      # This runs only after a successful restore.
+      containers:
+        - name: switch
+          image: docker.io/library/busybox:1.37
+          command:
+            - busybox
+            - sh
+            - -ec
+            - |
+              cd /var/lib/kvstore/data
+              if [ -e member ]; then busybox mv member member.old-$(POD); fi
+              busybox mv $(POD) member
+              busybox sync
+          env:
+            - name: POD
+              valueFrom:
+                fieldRef:
+                  fieldPath: metadata.name
+          resources:
+            requests:
+              cpu: 10m
+              memory: 16Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities:
+              drop: [ALL]
+          volumeMounts:
+            - name: data
+              mountPath: /var/lib/kvstore
       volumes:
         - name: backups
-          persistentVolumeClaim:
-            claimName: kv-backups
+          persistentVolumeClaim: { claimName: kv-backups }
         - name: data
-          persistentVolumeClaim:
-            claimName: data-kv-0
+          persistentVolumeClaim: { claimName: data-kv-0 }

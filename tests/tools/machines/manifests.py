@@ -295,13 +295,24 @@ def lose_two_volumes(operator):
     operator.run(next(line for line in blocks("Start a cluster")[1].splitlines() if "kv-state" in line))
 
 
-def restore_from_the_third_volume(operator):
+def restore_from_a_volume(operator, variant):
+    """Restores the cluster with the guide's first or second command for a surviving volume."""
     operator.step("Recover from the loss of most volumes")
-    [replacement] = blocks("Recover from the loss of most volumes")
-    stop_all, restore, grow = blocks("Restore a backup")
+    replacement = blocks("Recover from the loss of most volumes")[variant]
+    stop_all, restore, start_first, grow = blocks("Restore a backup")
     restore = guide.adapted(restore, restore.splitlines(keepends=True)[1], replacement)
-    operator.run(stop_all, restore, grow)
+    operator.run(stop_all, restore, start_first, grow)
     check_cluster(operator)
+
+
+def restore_from_the_third_volume(operator):
+    restore_from_a_volume(operator, 0)
+
+
+def restore_from_the_first_volume(operator):
+    stop(operator)
+    operator.run("kubectl delete pvc data-kv-1 data-kv-2")
+    restore_from_a_volume(operator, 1)
 
 
 def lose_all_volumes(operator):
@@ -315,7 +326,7 @@ def lose_all_volumes(operator):
 # The steps for each namespace. They are distributed so that all scenarios take about equally long.
 SCENARIOS = {
     "upgrade": [start, connect_application, check_metrics, upgrade_under_writers, disconnect_leader],
-    "members": [start, replace_volume, scale_up_and_down, stop_and_start],
+    "members": [start, replace_volume, scale_up_and_down, stop_and_start, restore_from_the_first_volume],
     "restore": [start, renew, undo_failed_update, back_up_and_restore],
     "disaster": [start, lose_two_volumes, restore_from_the_third_volume, lose_all_volumes],
 }
