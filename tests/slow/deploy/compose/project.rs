@@ -149,7 +149,7 @@ impl Project {
             }
             ["docker", "compose", "rm", "--stop", "--force", service] => self.remove(service)?,
             ["docker", "compose", "cp", source, "."] => self.copy_out(source)?,
-            ["docker", "volume", "rm", ref names @ ..] => {
+            ["docker", "volume", "rm", "--force", ref names @ ..] => {
                 for name in names.iter() {
                     fs::remove_dir_all(self.directory.path().join(name))?;
                 }
