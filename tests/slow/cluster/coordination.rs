@@ -514,3 +514,70 @@ fn observer_sees_the_candidates_lead_in_the_order_in_which_they_asked() -> Resul
     assert_eq!(leaders.iter().map(number).collect::<Vec<_>>(), [0, 1, 2, 3]);
     Ok(())
 }
+
+/// Creates keys under `job/` that do not contend for `job`, starting with `job/{name}`. Hundreds
+/// have the same revision, and they fill several pages.
+fn put_ignored_keys(client: &Client, name: &str) -> Result<()> {
+    for batch in 0..6 {
+        let puts = (0..100).map(|key| Put::new(format!("job/{name}-{batch}-{key}"), "plain"));
+        client.txn(puts.fold(Txn::default(), Txn::then))?;
+    }
+    let lease = client.grant_lease(LONG_TTL)?.value;
+    client.put_with_lease(format!("job/{name}/{lease}"), "of another lock", lease)?;
+    Ok(())
+}
+
+/// Promise: Locks and elections.
+#[test]
+fn lock_ignores_plain_keys_and_other_locks_but_not_the_holder_behind_them() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    put_ignored_keys(&client, "!")?;
+    ensure!(client.leader("job")?.value.is_none());
+    let holder = client.try_lock("job", LONG_TTL)?.context("an ignored key blocks the lock")?;
+    put_ignored_keys(&client, "z")?;
+    ensure!(client.try_lock("job", LONG_TTL)?.is_none(), "the lock has two holders");
+    ensure!(client.leader("job")?.value.is_some_and(|leader| leader.key == holder.key()));
+
+    let count = client.range(all("job/"))?.value.pairs.len();
+    let waiter = client.clone();
+    let waiter = thread::spawn(move || waiter.lock("job", LONG_TTL, &Deadline::after(TIMEOUT)));
+    queue_of(&client, count + 1)?;
+    ensure!(client.try_lock("job", LONG_TTL)?.is_none() && !waiter.is_finished());
+    let token = holder.token();
+    holder.release()?;
+    ensure!(waiter.join().expect("the waiter does not panic")?.token() > token);
+    Ok(())
+}
+
+#[test]
+fn contender_of_etcds_clients_blocks_the_lock_although_a_plain_key_has_its_revision() -> Result<()>
+{
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let lease = client.grant_lease(LONG_TTL)?.value;
+    // etcd's clients do not pad the id of the lease.
+    let contender = Put::new(format!("job/{:x}", lease.0), "").with_lease(lease);
+    client.txn(
+        Txn::default().then(Put::new("job/!", "")).then(contender).then(Put::new("job/z", "")),
+    )?;
+    ensure!(client.try_lock("job", LONG_TTL)?.is_none());
+    client.revoke_lease(lease)?;
+    ensure!(client.try_lock("job", LONG_TTL)?.is_some());
+    Ok(())
+}
+
+#[test]
+fn holder_whose_key_is_put_without_a_lease_loses_the_lock_to_the_waiter() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let holder = client.lock("job", LONG_TTL, &Deadline::never())?;
+    let waiter = client.clone();
+    let waiter = thread::spawn(move || waiter.lock("job", LONG_TTL, &Deadline::after(TIMEOUT)));
+    queue_of(&client, 2)?;
+    client.put(holder.key(), "plain")?;
+    ensure!(holder.wait_lost(TIMEOUT));
+    ensure!(!waiter.join().expect("the waiter does not panic")?.is_lost());
+    ensure!(!client.txn(Txn::default().when(holder.held_condition()))?.value.succeeded);
+    Ok(())
+}

@@ -348,3 +348,20 @@ fn locked_command_can_use_the_terminal_and_job_control() -> Result<()> {
     shell.enter("fourth\n", "FOURTH")?;
     wait_for_contenders(&cluster, 0)
 }
+
+#[test]
+fn observer_prints_neither_a_plain_key_nor_the_leader_of_a_nested_election() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let campaign = |name, value| client.campaign(name, value, TIMEOUT, &Deadline::after(TIMEOUT));
+    client.put("db/password", "secret")?;
+    let _nested = campaign("db/eu", "nested")?;
+    let first = campaign("db", "first")?;
+    let observer = Background::kv(&cluster, 0, "elect db --observe")?;
+    observer.expect("first")?;
+    client.put("db/user", "secret")?;
+    let _later = campaign("db/us", "nested")?;
+    first.release()?;
+    let _second = campaign("db", "second")?;
+    observer.expect("second")
+}

@@ -19,7 +19,7 @@ use super::leases::AsyncLease;
 use super::steps::Steps;
 use super::watches::AsyncWatcher;
 use super::{AsyncClient, Deadline, copy};
-use crate::core::dispatcher::{Contender, LockRequest, PAUSE_MAX, Standing};
+use crate::core::dispatcher::{Contender, LockRequest, PAUSE_MAX, Standing, is_contender};
 use crate::core::{Changes, Error, Rejection, Reply, Result};
 use crate::shared::State;
 
@@ -45,8 +45,8 @@ impl AsyncClient {
     /// # Ok(()) }
     /// ```
     ///
-    /// A name must not be a path prefix of another (`jobs` and `jobs/daily`), and no other keys may
-    /// start with `name/`, because every key there counts as a contender.
+    /// The contenders are the keys under `name/` that have a lease and no further slash. So `jobs`
+    /// and `jobs/daily` are separate locks.
     ///
     /// # Errors
     /// Fails like any write if the client cannot join the queue within the timeout. After joining,
@@ -81,11 +81,14 @@ impl AsyncClient {
         let lease = self.lease(ttl).await?;
         let id = lease.id();
         let result = match AsyncLock::join(&self.until(until), lease, prefix, b"").await {
-            Ok(lock) if *lock.queued.contender().standing() == Standing::Queued => {
-                _ = lock.release().await;
-                return Ok(None);
+            Ok(lock) => {
+                let has_joined = |standing: &Standing| *standing != Standing::Joining;
+                if lock.queued.wait(until, has_joined).await == Some(Standing::Queued) {
+                    _ = lock.release().await;
+                    return Ok(None);
+                }
+                lock.wait(until).await
             }
-            Ok(lock) => lock.wait(until).await,
             Err(error) if error.is_definite() => return Err(error),
             Err(error) => Err(error),
         };
@@ -141,9 +144,18 @@ impl AsyncClient {
     /// # Errors
     /// [`Rejection::Invalid`] if `name` is empty. Otherwise the same as a read.
     pub async fn leader(&self, name: impl AsRef<[u8]>) -> Result<Reply<Option<KeyValue>>> {
-        let queue = KeyRange::prefix(prefix_of(name.as_ref())?);
-        let oldest = Range::new(queue).with_sort(SortTarget::Create).with_limit(1);
-        Ok(self.for_coordination().range(oldest).await?.map(|mut result| result.pairs.pop()))
+        let (client, prefix) = (self.for_coordination(), prefix_of(name.as_ref())?);
+        let all = Range::new(KeyRange::prefix(prefix.clone()));
+        let is_candidate = |pair: &KeyValue| is_contender(&prefix, pair);
+        let mut reply =
+            client.range(all.clone().with_sort(SortTarget::Create).with_limit(1)).await?;
+        // Read all keys only if the oldest one is not a candidate.
+        if !reply.value.pairs.iter().all(is_candidate) {
+            reply = client.range(all).await?;
+        }
+        Ok(reply.map(|result| {
+            result.pairs.into_iter().filter(is_candidate).min_by_key(|pair| pair.create_revision)
+        }))
     }
 
     /// Returns a stream of the leaders of the election `name`, starting with the current one.
@@ -226,9 +238,9 @@ impl Drop for Queued {
 /// A lock that this client holds, or an election that it has won. Dropping it releases the lock
 /// without waiting, like an [`AsyncLease`].
 ///
-/// The lock is lost if its key is deleted or its lease cannot be renewed in time. Checking
-/// [`is_lost`](AsyncLock::is_lost) before an action cannot make that action safe, because the
-/// process may be paused between the two for longer than the TTL. So pass
+/// The lock is lost if its key is deleted or put without a lease, or if its lease cannot be renewed
+/// in time. Checking [`is_lost`](AsyncLock::is_lost) before an action cannot make that action safe,
+/// because the process may be paused between the two for longer than the TTL. So pass
 /// [`token`](AsyncLock::token) to the protected resource, or guard writes to this store with
 /// [`held_condition`](AsyncLock::held_condition).
 #[derive(Debug)]
@@ -298,7 +310,7 @@ impl AsyncLock {
     /// Returns a transaction condition that is true only while this lock is held.
     #[must_use]
     pub fn held_condition(&self) -> Compare {
-        self.queued.contender().exists()
+        self.queued.contender().is_queued()
     }
 
     /// Returns the time at which the lock counts as lost unless another renewal succeeds. The lease
@@ -414,17 +426,18 @@ impl Election {
     async fn start(client: &AsyncClient, queue: KeyRange) -> Result<Self> {
         let reply = client.range(Range::new(queue.clone())).await?;
         let watcher = client.watch_after(queue.clone(), reply.revision);
-        let candidates =
-            reply.value.pairs.into_iter().map(|pair| (pair.key.clone(), pair)).collect();
+        let pairs = reply.value.pairs.into_iter().filter(|pair| is_contender(&queue.start, pair));
+        let candidates = pairs.map(|pair| (pair.key.clone(), pair)).collect();
         Ok(Self { client: client.clone(), queue, watcher, candidates, reported: None })
     }
 
     fn apply(&mut self, changes: Changes) {
         for event in changes.events {
-            match event.kind {
-                EventKind::Put => self.candidates.insert(event.pair.key.clone(), event.pair),
-                EventKind::Delete => self.candidates.remove(&event.pair.key),
-            };
+            if event.kind == EventKind::Put && is_contender(&self.queue.start, &event.pair) {
+                self.candidates.insert(event.pair.key.clone(), event.pair);
+            } else {
+                self.candidates.remove(&event.pair.key);
+            }
         }
     }
 

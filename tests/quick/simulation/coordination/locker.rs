@@ -52,7 +52,9 @@ impl Locker {
             return self.write.clone();
         }
         let ends = match self.contender.as_ref()?.standing() {
-            Standing::Queued | Standing::AwaitingRenewal => !is_calm && requests.rng.chance(10_000),
+            Standing::Joining | Standing::Queued | Standing::AwaitingRenewal => {
+                !is_calm && requests.rng.chance(10_000)
+            }
             Standing::Holding => is_calm || requests.rng.chance(200_000),
             Standing::Lost(_) => true,
         };

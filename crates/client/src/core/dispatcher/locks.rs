@@ -2,18 +2,33 @@
 //!
 //! Each contender for `NAME` creates the key `NAME/<lease id in hex>`, attached to its lease. The
 //! key with the lowest `create_revision` holds the lock. This is etcd's layout, so etcd's clients
-//! can contend for the same lock.
+//! can contend for the same lock. Other keys under `NAME/` are [ignored](is_contender).
 
 use bytes::Bytes;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{LeaseId, Revision};
 use kvstore_protocol::client::{
-    Compare, EventKind, KeyRange, OpResult, Put, Range, Relation, RequestBody, ResponseBody,
-    RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
+    Compare, Event, EventKind, KeyRange, KeyValue, OpResult, Put, Range, RangeResult, Relation,
+    RequestBody, ResponseBody, RevisionBounds, SortTarget, StoreError, Txn, TxnResult,
 };
 
 use super::{CallId, CallResult, Dispatcher, WatchId, WatchOptions};
 use crate::core::{Error, Rejection, Reply, Result};
+
+/// How many keys one page of a [`Search`] has. They fit in a response even if each has 4 KiB.
+const SEARCH_PAGE_KEYS: u64 = 512;
+
+/// Returns whether `pair`, whose key starts with `prefix`, contends for the lock with that prefix.
+/// A key without a lease is plain data, and one with a further slash belongs to another lock.
+pub(crate) fn is_contender(prefix: &[u8], pair: &KeyValue) -> bool {
+    pair.lease != LeaseId::NONE
+        && pair.key.strip_prefix(prefix).is_some_and(|rest| !rest.contains(&b'/'))
+}
+
+/// Returns whether `event` takes its key out of the queue, by deleting it or detaching its lease.
+fn leaves_queue(event: &Event) -> bool {
+    event.kind == EventKind::Delete || event.pair.lease == LeaseId::NONE
+}
 
 /// A request to join the queue for a lock.
 #[derive(Debug)]
@@ -67,7 +82,8 @@ impl LockRequest {
             is_reading: false,
             key_watch: WatchId(key_watch.0),
             predecessor_watch: WatchId(predecessor_watch.0),
-            standing: Standing::Queued,
+            search: None,
+            standing: Standing::Joining,
         };
         contender.on_position(dispatcher, &reply.value, reply.revision)?;
         Ok(contender)
@@ -91,10 +107,12 @@ impl LockRequest {
 /// The state of a [`Contender`]. It changes only from an earlier variant to a later one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Standing {
-    /// An older key may still be in the queue.
+    /// The contender does not know yet whether an older one is in the queue.
+    Joining,
+    /// An older contender may still be in the queue.
     Queued,
-    /// No older key is left, but the lease is guaranteed for less than half of its TTL, as happens
-    /// after an outage. The contender gets the lock after the next renewal.
+    /// No older contender is left, but the lease is guaranteed for less than half of its TTL, as
+    /// happens after an outage. The contender gets the lock after the next renewal.
     AwaitingRenewal,
     /// The contender holds the lock until its lease's deadline.
     Holding,
@@ -103,11 +121,30 @@ pub enum Standing {
     Lost(Error),
 }
 
+/// An older contender, as a read at `seen_at` has found it. The newest one is the greatest.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Predecessor {
+    created: Revision,
+    key: Bytes,
+    seen_at: Revision,
+}
+
+/// A read of all older keys, which is needed only if the newest of them is not a contender.
+///
+/// Its pages are in the order of the keys, because many keys can have one `create_revision`. They
+/// may come from different revisions, because no older key can be created meanwhile.
+#[derive(Debug)]
+struct Search {
+    /// The key at which the next page starts.
+    from: Bytes,
+    newest: Option<Predecessor>,
+}
+
 /// A client in the queue for a lock, which is represented there by one key.
 ///
-/// A contender watches its key and the newest older key (its predecessor), so that a release wakes
-/// only one waiter. It reads its position in the queue again when the predecessor is deleted, or
-/// when a watch has fallen behind the history and may have missed a delete.
+/// A contender watches its key and that of the newest older contender (its predecessor), so that a
+/// release wakes only one waiter. It reads its position in the queue again when the predecessor is
+/// deleted, or when a watch has fallen behind the history and may have missed a delete.
 ///
 /// Call [`advance`](Self::advance) whenever a call, lease or watch in [`ids`](Self::ids) has a
 /// result or changes its state, and at the lease's deadline.
@@ -126,6 +163,7 @@ pub struct Contender {
     is_reading: bool,
     key_watch: WatchId,
     predecessor_watch: WatchId,
+    search: Option<Search>,
     standing: Standing,
 }
 
@@ -142,10 +180,10 @@ impl Contender {
         self.token
     }
 
-    /// Returns a condition that is true until the contender's key is deleted.
+    /// Returns a condition that is true until the contender's key is deleted or loses its lease.
     #[must_use]
-    pub fn exists(&self) -> Compare {
-        Compare::create(self.key().clone(), Relation::Equal, self.token)
+    pub fn is_queued(&self) -> Compare {
+        Compare::lease(self.key().clone(), Relation::Equal, self.request.lease)
     }
 
     /// Returns the standing after the last [`advance`](Self::advance).
@@ -209,8 +247,7 @@ impl Contender {
             while dispatcher.watches.contains(watch) {
                 match dispatcher.watches.take_changes(watch) {
                     Ok(None) => break,
-                    Ok(Some(changes))
-                        if changes.events.iter().all(|event| event.kind == EventKind::Put) => {}
+                    Ok(Some(changes)) if !changes.events.iter().any(leaves_queue) => {}
                     Ok(Some(_)) if watch == self.key_watch => return Err(Error::LockLost),
                     Ok(Some(_)) | Err(Error::Store(StoreError::Compacted { .. })) => {
                         dispatcher.cancel_watch(watch);
@@ -221,8 +258,7 @@ impl Contender {
             }
         }
         let is_watching = dispatcher.watches.contains(self.key_watch)
-            && (self.standing != Standing::Queued
-                || dispatcher.watches.contains(self.predecessor_watch));
+            && (!self.is_waiting() || dispatcher.watches.contains(self.predecessor_watch));
         if !is_watching && !self.is_reading {
             self.read_position(dispatcher, now);
         }
@@ -236,13 +272,24 @@ impl Contender {
     fn read_position(&mut self, dispatcher: &mut Dispatcher, now: Instant) {
         let max = Revision(self.token.0.saturating_sub(1));
         let older = RevisionBounds { max, ..RevisionBounds::default() };
-        let txn = Txn::default().when(self.exists()).then(self.request.newest(older));
+        let range = match &self.search {
+            None => self.request.newest(older),
+            Some(search) => {
+                let rest = KeyRange { start: search.from.clone(), ..self.request.queue.clone() };
+                Range::new(rest)
+                    .with_create(older)
+                    .with_keys_only(true)
+                    .with_limit(SEARCH_PAGE_KEYS)
+            }
+        };
+        let exists = Compare::create(self.key().clone(), Relation::Equal, self.token);
+        let txn = Txn::default().when(exists).when(self.is_queued()).then(range);
         dispatcher.begin_as(self.read, now, Instant::MAX, RequestBody::Read { txn, stale: false });
         self.is_reading = true;
     }
 
     /// Updates the standing and the watches from a transaction that read the queue at `revision`.
-    /// The transaction's first result is the contender's predecessor.
+    /// The transaction's first result is the newest older key, or a page of the search.
     fn on_position(
         &mut self,
         dispatcher: &mut Dispatcher,
@@ -253,25 +300,58 @@ impl Contender {
         if !result.succeeded {
             return Err(Error::LockLost);
         }
-        let options = WatchOptions { from: revision.next(), previous: false };
-        let watch = |dispatcher: &mut Dispatcher, id, key: &Bytes| {
-            dispatcher.watches.open(id, KeyRange::key(key.clone()), options, None);
-        };
-        if self.standing == Standing::Queued {
+        if self.is_waiting() {
             // A missing result must not be read as an empty queue, which would grant the lock.
-            let Some(OpResult::Range(newest)) = result.results.first() else {
+            let Some(OpResult::Range(older)) = result.results.first() else {
                 return Err(Error::unexpected_result());
             };
-            dispatcher.cancel_watch(self.predecessor_watch);
-            match newest.pairs.first() {
-                Some(pair) => watch(dispatcher, self.predecessor_watch, &pair.key),
-                None => self.standing = Standing::AwaitingRenewal,
-            }
+            self.on_older_keys(dispatcher, older, revision)?;
         }
         if !dispatcher.watches.contains(self.key_watch) {
-            watch(dispatcher, self.key_watch, self.key());
+            watch_after(dispatcher, self.key_watch, self.key(), revision);
         }
         Ok(())
+    }
+
+    /// Watches the predecessor, or records that there is none, or continues the search for it.
+    fn on_older_keys(
+        &mut self,
+        dispatcher: &mut Dispatcher,
+        older: &RangeResult,
+        seen_at: Revision,
+    ) -> Result<()> {
+        dispatcher.cancel_watch(self.predecessor_watch);
+        let prefix = &self.request.queue.start;
+        let contenders = older.pairs.iter().filter(|pair| is_contender(prefix, pair));
+        let mut newest = contenders
+            .map(|pair| Predecessor {
+                created: pair.create_revision,
+                key: pair.key.clone(),
+                seen_at,
+            })
+            .max();
+        let next_page = match self.search.take() {
+            None => (newest.is_none() && !older.pairs.is_empty()).then(|| prefix.clone()),
+            Some(search) => {
+                newest = newest.max(search.newest);
+                let last =
+                    older.more.then(|| older.pairs.last().ok_or_else(Error::unexpected_result));
+                last.transpose()?.map(|last| [&last.key[..], b"\0"].concat().into())
+            }
+        };
+        match (next_page, newest) {
+            (Some(from), newest) => self.search = Some(Search { from, newest }),
+            (None, Some(Predecessor { key, seen_at, .. })) => {
+                self.standing = Standing::Queued;
+                watch_after(dispatcher, self.predecessor_watch, &key, seen_at);
+            }
+            (None, None) => self.standing = Standing::AwaitingRenewal,
+        }
+        Ok(())
+    }
+
+    fn is_waiting(&self) -> bool {
+        matches!(self.standing, Standing::Joining | Standing::Queued)
     }
 
     fn check_lease(&mut self, dispatcher: &Dispatcher, now: Instant) -> Result<()> {
@@ -290,4 +370,10 @@ impl Contender {
         }
         Ok(())
     }
+}
+
+/// Opens the watch `id` for the changes to `key` after a read at `revision`.
+fn watch_after(dispatcher: &mut Dispatcher, id: WatchId, key: &Bytes, revision: Revision) {
+    let options = WatchOptions { from: revision.next(), previous: false };
+    dispatcher.watches.open(id, KeyRange::key(key.clone()), options, None);
 }

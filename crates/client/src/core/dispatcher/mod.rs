@@ -125,6 +125,7 @@ use self::background::MemberRefresh;
 pub use self::call::CallId;
 use self::call::{Call, Pending};
 use self::calls::Calls;
+pub(crate) use self::locks::is_contender;
 pub use self::locks::{Contender, LockRequest, Standing};
 use self::login::Login;
 use super::cluster_clock::ClusterClock;

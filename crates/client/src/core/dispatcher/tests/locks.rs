@@ -56,7 +56,8 @@ impl Node {
     }
 
     fn pair(&self, key: usize, mod_revision: Revision) -> KeyValue {
-        KeyValue { key: self.keys[key].clone(), mod_revision, ..KeyValue::default() }
+        let lease = LeaseId(key as i64 + 1);
+        KeyValue { key: self.keys[key].clone(), mod_revision, lease, ..KeyValue::default() }
     }
 
     /// Returns a result with the newest key that was created up to `max`.
@@ -72,7 +73,9 @@ impl Node {
     fn read(&self, txn: &Txn) -> TxnResult {
         let holds = |compare: &Compare| {
             let key = self.index(&compare.keys.start);
-            self.deleted[key].is_none() && compare.target == CompareTarget::Create(CREATED[key])
+            let lease = self.pair(key, Revision(0)).lease;
+            let facts = [CompareTarget::Create(CREATED[key]), CompareTarget::Lease(lease)];
+            self.deleted[key].is_none() && facts.contains(&compare.target)
         };
         let [Op::Range(range)] = &txn.then[..] else { panic!("{txn:?}") };
         match txn.compares.iter().all(holds) {
