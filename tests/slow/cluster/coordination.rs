@@ -1,6 +1,7 @@
 //! Ranges, transactions, leases, watches and locks through the Rust client, with and without node
 //! failures.
 
+use std::fs;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -579,5 +580,42 @@ fn holder_whose_key_is_put_without_a_lease_loses_the_lock_to_the_waiter() -> Res
     ensure!(holder.wait_lost(TIMEOUT));
     ensure!(!waiter.join().expect("the waiter does not panic")?.is_lost());
     ensure!(!client.txn(Txn::default().when(holder.held_condition()))?.value.succeeded);
+    Ok(())
+}
+
+/// Promise: Watches.
+#[test]
+fn rollback_ends_a_watch_and_reloads_a_mirror_but_a_restart_does_neither() -> Result<()> {
+    let mut cluster = bootstrapped(1)?;
+    let client = cluster.client()?;
+    let (data, copy) = (cluster.data(0), cluster.directory().join("copy"));
+    client.put("c/key", "old")?;
+    let mirror = client.mirror("c/")?;
+    let mut watcher = client.watch(KeyRange::prefix("c/"), WatchOptions::default())?;
+    let first = mirror.snapshot()?;
+
+    kill(&mut cluster, 0)?;
+    fs::create_dir(&copy)?;
+    for file in fs::read_dir(&data)? {
+        let file = file?;
+        fs::copy(file.path(), copy.join(file.file_name()))?;
+    }
+    cluster.start(0)?;
+    mirror.wait_for_revision(client.put("other", "")?.revision)?;
+    ensure!(mirror.wait_for_change(&first, Duration::ZERO)?.is_none(), "the mirror has reloaded");
+    let revision = client.put("c/key", "lost")?.revision;
+    ensure!(next(&mut watcher)?.revision == revision);
+    let seen = mirror.wait_for_revision(revision)?;
+
+    kill(&mut cluster, 0)?;
+    fs::remove_dir_all(&data)?;
+    fs::rename(&copy, &data)?;
+    cluster.start(0)?;
+    let ended = watcher.next_timeout(TIMEOUT);
+    ensure!(matches!(ended, Err(Error::Store(StoreError::Compacted { .. }))), "{ended:?}");
+    let reloaded = mirror.wait_for_change(&seen, TIMEOUT)?.context("the waiter was not woken")?;
+    ensure!(reloaded.get("c/key").is_some_and(|pair| pair.value == "old"), "{reloaded:?}");
+    let latest = mirror.wait_for_revision(cluster.client()?.put("c/key", "new")?.revision)?;
+    ensure!(latest.get("c/key").is_some_and(|pair| pair.value == "new"), "{latest:?}");
     Ok(())
 }

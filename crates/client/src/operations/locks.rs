@@ -425,7 +425,7 @@ struct Election {
 impl Election {
     async fn start(client: &AsyncClient, queue: KeyRange) -> Result<Self> {
         let reply = client.range(Range::new(queue.clone())).await?;
-        let watcher = client.watch_after(queue.clone(), reply.revision);
+        let watcher = client.watch_after(queue.clone(), reply.revision, None);
         let pairs = reply.value.pairs.into_iter().filter(|pair| is_contender(&queue.start, pair));
         let candidates = pairs.map(|pair| (pair.key.clone(), pair)).collect();
         Ok(Self { client: client.clone(), queue, watcher, candidates, reported: None })

@@ -10,7 +10,7 @@ use kvstore_protocol::client::{EventKind, KeyRange, KeyValue, Range, StoreError}
 
 use super::{AsyncClient, AsyncWatcher, Deadline, copy};
 use crate::core::dispatcher::CallId;
-use crate::core::{Changes, Error, Result, WatchOptions};
+use crate::core::{Changes, Error, Result};
 
 /// How often an idle mirror updates its revision and its connection's state, which no event of a
 /// watch announces. It is also the pause between two attempts to reload.
@@ -54,9 +54,9 @@ impl AsyncClient {
 /// A local copy of the keys with one prefix, from [`AsyncClient::mirror`]. Any number of tasks can
 /// read it by reference. Dropping it cancels its watch.
 ///
-/// The copy always equals the store at one revision, so it never shows part of a transaction, and
-/// it never goes back in time. It waits through outages, and reads all keys again if the history
-/// that it needs has been compacted.
+/// The copy always equals the store at one revision, so it never shows part of a transaction. It
+/// waits through outages, and reads all keys again if the history that it needs has been compacted.
+/// It also does so if it finds the cluster rolled back, and only then does its revision fall.
 ///
 /// **The copy can be stale even while it is connected,** because changes take time to arrive and
 /// its node may lag. Do not decide by it who holds a lock. To see a write of your own, pass its
@@ -77,8 +77,8 @@ pub struct AsyncMirror {
 pub struct MirrorSnapshot {
     pairs: Arc<BTreeMap<Bytes, KeyValue>>,
     revision: Revision,
-    /// The revision of the latest change or reload.
-    changed_at: Revision,
+    /// The number of changes and reloads so far. Unlike the revision, it rises after a rollback.
+    generation: u64,
 }
 
 /// What a mirror shares with its thread.
@@ -136,7 +136,7 @@ impl AsyncMirror {
         seen: &MirrorSnapshot,
         timeout: Duration,
     ) -> Result<Option<MirrorSnapshot>> {
-        self.wait(timeout, |latest| latest.changed_at > seen.changed_at).await
+        self.wait(timeout, |latest| latest.generation > seen.generation).await
     }
 
     async fn wait(
@@ -187,7 +187,8 @@ impl MirrorSnapshot {
                 EventKind::Delete => _ = Arc::make_mut(&mut self.pairs).remove(&event.pair.key),
             }
         }
-        (self.revision, self.changed_at) = (changes.revision, changes.revision);
+        self.revision = changes.revision;
+        self.generation += 1;
     }
 
     /// Stores a copy of `pair`, whose bytes would otherwise keep a whole response in memory.
@@ -224,9 +225,12 @@ impl LocalCopy {
         self.change(|state| state.is_connected = false);
         loop {
             match load(&self.client, &self.keys).await {
-                Ok((snapshot, watcher)) => {
+                Ok((loaded, watcher)) => {
                     self.change(|state| {
-                        *state = State { snapshot: Ok(snapshot), is_connected: true };
+                        let snapshot = state.snapshot.as_mut().expect("an error ends the mirror");
+                        *snapshot =
+                            MirrorSnapshot { generation: snapshot.generation + 1, ..loaded };
+                        state.is_connected = true;
                     });
                     return Ok(watcher);
                 }
@@ -256,10 +260,9 @@ async fn load(client: &AsyncClient, keys: &KeyRange) -> Result<(MirrorSnapshot, 
         let attempt = async {
             let read = client.range(Range::new(keys.clone())).await?;
             let revision = read.revision;
-            let options = WatchOptions::default().with_from(revision.next());
-            let watcher = client.watch(keys.clone(), options).await?;
-            let mut snapshot =
-                MirrorSnapshot { pairs: Arc::default(), revision, changed_at: revision };
+            let create_by = Some(client.now() + client.timeout);
+            let watcher = client.watch_after(keys.clone(), revision, create_by).created().await?;
+            let mut snapshot = MirrorSnapshot { pairs: Arc::default(), revision, generation: 0 };
             read.value.pairs.into_iter().for_each(|pair| snapshot.insert(pair));
             Ok((snapshot, watcher))
         };

@@ -44,17 +44,23 @@ impl AsyncClient {
             let create_by = state.now() + self.timeout;
             state.driver.watch(keys, options, Some(create_by))
         })?;
-        let watcher = AsyncWatcher::new(self, id);
-        match watcher.wait_for_status(Duration::MAX, |status| status.is_created).await {
-            Some(WatchStatus { is_created: false, error: Some(error), .. }) => Err(error),
-            _ => Ok(watcher),
-        }
+        AsyncWatcher::new(self, id).created().await
     }
 
-    /// Starts watching the changes to `keys` after `revision`, without waiting for a node.
-    pub(super) fn watch_after(&self, keys: KeyRange, revision: Revision) -> AsyncWatcher {
+    /// Starts watching the changes to `keys` after a read at `revision`, without waiting for a
+    /// node. The watch fails if no node has created it by `create_by`.
+    pub(super) fn watch_after(
+        &self,
+        keys: KeyRange,
+        revision: Revision,
+        create_by: Option<Instant>,
+    ) -> AsyncWatcher {
         let options = WatchOptions { from: revision.next(), previous: false };
-        let id = self.shared().update(|state| state.driver.dispatcher.watch(keys, options, None));
+        let id = self.shared().update(|state| {
+            let id = state.driver.dispatcher.watch(keys, options, create_by);
+            state.driver.dispatcher.watches.mark_start_reached(id);
+            id
+        });
         AsyncWatcher::new(self, id)
     }
 }
@@ -64,7 +70,8 @@ impl AsyncClient {
 ///
 /// The stream ends only after an error. The usual one is
 /// [`StoreError::Compacted`](crate::StoreError::Compacted): the watcher has fallen so far behind
-/// that its next revision is no longer in the history. Read the keys again, and watch from there.
+/// that its next revision is no longer in the history, or the cluster was rolled back to before the
+/// watcher's revision. Read the keys again, and watch from there.
 ///
 /// A watcher that is not read buffers about 1 MiB, plus at most one revision, and delays no other
 /// call.
@@ -81,6 +88,14 @@ impl AsyncWatcher {
     fn new(client: &AsyncClient, id: WatchId) -> Self {
         let waiter = Waiter::new(client.shared(), &[id.into()], Instant::MAX);
         Self { client: client.clone(), id, waiter: Some(waiter) }
+    }
+
+    /// Waits until a node has created the watch.
+    pub(super) async fn created(self) -> Result<Self> {
+        match self.wait_for_status(Duration::MAX, |status| status.is_created).await {
+            Some(WatchStatus { is_created: false, error: Some(error), .. }) => Err(error),
+            _ => Ok(self),
+        }
     }
 
     /// Waits for the next revision, and returns `None` once the stream has ended.

@@ -376,4 +376,5 @@ impl Contender {
 fn watch_after(dispatcher: &mut Dispatcher, id: WatchId, key: &Bytes, revision: Revision) {
     let options = WatchOptions { from: revision.next(), previous: false };
     dispatcher.watches.open(id, KeyRange::key(key.clone()), options, None);
+    dispatcher.watches.mark_start_reached(id);
 }

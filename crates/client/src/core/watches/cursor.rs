@@ -52,6 +52,9 @@ pub(super) struct Cursor {
     /// The revision up to which all events have been received. `None` until a watch that starts at
     /// the current revision has learned which one that is.
     complete: Option<Revision>,
+    /// The part of `complete` that the store is known to have reached. It is lower only for a watch
+    /// that starts in the future, or has no stream yet.
+    reached: Revision,
     buffer: VecDeque<Changes>,
     pub(super) buffered_bytes: u64,
     /// The credit (bytes of events that the node may still send) that will be left once everything
@@ -62,7 +65,15 @@ pub(super) struct Cursor {
 impl Cursor {
     pub(super) fn new(keys: KeyRange, WatchOptions { from, previous }: WatchOptions) -> Self {
         let complete = from.0.checked_sub(1).map(Revision);
-        Self { keys, previous, complete, buffer: VecDeque::new(), buffered_bytes: 0, credit: 0 }
+        Self {
+            keys,
+            previous,
+            complete,
+            reached: Revision(0),
+            buffer: VecDeque::new(),
+            buffered_bytes: 0,
+            credit: 0,
+        }
     }
 
     /// Returns the request for a new stream, which starts after the last whole revision. `resumed`
@@ -82,7 +93,18 @@ impl Cursor {
 
     /// Records that a node created the stream when its store was at `revision`.
     pub(super) fn on_created(&mut self, revision: Revision) {
-        self.complete.get_or_insert(revision);
+        self.reached = self.reached.max(revision.min(*self.complete.get_or_insert(revision)));
+    }
+
+    /// Records that the store has already reached the revision before the watch's start.
+    pub(super) fn on_start_reached(&mut self) {
+        self.reached = self.complete.unwrap_or_default();
+    }
+
+    /// Returns whether a store whose linearizable revision is `revision` has lost revisions that
+    /// the watch has passed.
+    pub(super) fn is_rolled_back(&self, revision: Revision) -> bool {
+        revision < self.reached
     }
 
     /// Buffers the events of one frame. Fails if they are out of order or exceed the buffer's
@@ -116,6 +138,7 @@ impl Cursor {
     /// changes nothing: a progress notice describes the slowest watch of its connection.
     pub(super) fn on_complete(&mut self, complete: Revision) {
         self.complete = self.complete.max(Some(complete));
+        self.reached = self.reached.max(complete);
     }
 
     /// Returns the oldest whole revision that the consumer has not taken.

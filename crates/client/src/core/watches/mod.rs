@@ -13,6 +13,7 @@
 //! | no node creates the stream | keep trying, however long the outage lasts |
 //! | another cluster has replaced the dispatcher's cluster | fail |
 //! | the new node no longer has the next revision | fail, after the consumer has taken the earlier ones |
+//! | the store is below a revision that the watch has passed | the same, because the cluster was rolled back |
 
 mod cursor;
 mod notices;
@@ -161,6 +162,13 @@ impl Watches {
     /// failing.
     pub fn mark_reopened(&mut self, id: WatchId) {
         self.get_mut(id).is_reopened = true;
+        self.mark_start_reached(id);
+    }
+
+    /// Declares that a node has reported the revision before the start of a watch that has just
+    /// been opened. The watch then notices a rollback even before it has a stream.
+    pub(crate) fn mark_start_reached(&mut self, id: WatchId) {
+        self.get_mut(id).cursor.on_start_reached();
     }
 
     pub(super) fn close(&mut self, id: WatchId) {
@@ -379,11 +387,18 @@ impl Watches {
         streams.by_request.insert(stream.request, id);
         let notices_before = streams.notices.count;
         let watch = self.get_mut(id);
+        // A resumed watch is a linearizable read, so even a follower that lags reports every
+        // revision that any node has reported before, unless the cluster has lost it.
+        let is_rolled_back = watch.cursor.is_rolled_back(revision);
         watch.cursor.on_created(revision);
         watch.oldest.get_or_insert(oldest);
         watch.stream = Some(stream);
         watch.notices_before = notices_before;
         watch.create_by = None;
+        if is_rolled_back {
+            self.cancel_stream(id);
+            return self.fail(id, Error::Store(StoreError::Compacted { oldest }));
+        }
         if watch.awaits_progress {
             self.request_progress(id);
         }

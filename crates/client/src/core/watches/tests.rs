@@ -389,3 +389,46 @@ fn new_watch_does_not_overtake_one_that_must_be_resumed() {
     open(&mut watches, 3);
     assert_eq!(watches.next_call(later).map(|(id, ..)| id), Some(WATCH));
 }
+
+/// Resumes the watch at a node whose store is at `revision`, and returns the watch's error.
+fn resume_at(script: &mut Script, revision: u64) -> Option<Error> {
+    script.watches.on_link_lost(A.link);
+    script.call();
+    script.watches.on_created(script.now, WATCH, B, Revision(revision), Revision(3));
+    script.watches.status(WATCH).error
+}
+
+const ROLLED_BACK: Option<Error> =
+    Some(Error::Store(StoreError::Compacted { oldest: Revision(3) }));
+
+/// Promise: Watches.
+#[test]
+fn resumed_watch_ends_as_compacted_only_below_a_revision_that_was_reported_as_complete() {
+    let reports: [fn(&mut Script); 2] =
+        [|script| script.progress(0, 20), |script| _ = script.events(A, &[20, 21], 1, 20)];
+    for report in reports {
+        for (revision, expected) in [(19, ROLLED_BACK), (20, None)] {
+            let mut script = Script::streaming(0);
+            report(&mut script);
+            assert_eq!(resume_at(&mut script, revision), expected);
+            let is_cancelled = script.sent() == [RequestBody::CancelWatch { watch: B.request }];
+            assert_eq!(is_cancelled, expected.is_some());
+        }
+    }
+    assert_eq!(resume_at(&mut Script::streaming(0), 9), ROLLED_BACK);
+}
+
+#[test]
+fn watch_that_starts_in_the_future_or_has_not_caught_up_sees_no_rollback() {
+    assert_eq!(resume_at(&mut Script::streaming(1_000), 10), None);
+    assert_eq!(resume_at(&mut Script::streaming(5), 4), None);
+}
+
+#[test]
+fn watch_that_follows_a_read_notices_a_rollback_before_its_first_stream() {
+    let mut script = Script { watches: Watches::default(), now: Instant::ZERO };
+    let options = WatchOptions::default().with_from(Revision(21));
+    script.watches.open(WATCH, KeyRange::prefix(""), options, None);
+    script.watches.mark_start_reached(WATCH);
+    assert_eq!(resume_at(&mut script, 19), ROLLED_BACK);
+}
