@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use kvstore::client::{KeyRange, Range};
 use kvstore_local_cluster::Cluster;
 use kvstore_testkit::setup::{bootstrapped, kv, run, stop};
 use rustix::process::{Pid, Signal, kill_process};
@@ -90,19 +91,21 @@ fn bench_counts_as_many_writes_as_the_log_has() -> Result<()> {
 }
 
 #[test]
-fn bench_deletes_only_the_keys_that_it_wrote() -> Result<()> {
+fn bench_changes_no_existing_key_and_leaves_none_behind() -> Result<()> {
     let cluster = bootstrapped(1)?;
-    let check = |words: &str, expected: &str| {
+    kv(&cluster, 0, "put bench/0000000000 precious")?;
+    let kept = kv(&cluster, 0, "bench --count 5 --keys 1 --keep")?;
+    let client = cluster.client()?;
+    let _lock = client.try_lock("bench/lock", Duration::from_secs(600))?.context("it is free")?;
+    let pairs = || client.range(Range::new(KeyRange::prefix(""))).map(|reply| reply.value.pairs);
+    let before = pairs()?;
+    ensure!(before.len() == 3 && before.iter().any(|pair| pair.value == "precious"), "{before:?}");
+    let prefix = kept.stderr.split_whitespace().last().context("no note")?;
+    ensure!(client.get(format!("{prefix}0000000000"))?.value.is_some(), "{kept:?}");
+    for words in ["--keys 1 --op txn", "--op cas", "--keys 1001 --fill --pipeline 64", "--op lock"]
+    {
         let bench = kv(&cluster, 0, &format!("bench --count 5 {words}"))?;
-        let left = kv(&cluster, 0, "scan --keys-only")?;
-        ensure!(bench.status == 0 && left.text() == expected, "{words}: {bench:?}, {left:?}");
-        Ok(())
-    };
-    kv(&cluster, 0, "put bench/mine 1")?;
-    check("--keys 1 --keep", "bench/0000000000\nbench/mine\n")?;
-    check("--keys 1 --op get", "bench/0000000000\nbench/mine\n")?;
-    for words in ["--keys 1 --op txn", "--op cas", "--keys 1001 --fill --pipeline 64"] {
-        check(words, "bench/mine\n")?;
+        ensure!(bench.status == 0 && pairs()? == before, "{words}: {bench:?}");
     }
     Ok(())
 }
@@ -138,7 +141,9 @@ fn bench_counts_transactions_events_and_lock_acquisitions_exactly() -> Result<()
     };
     bench("--op txn --keys 1 --keep")?;
     // The warm-up adds one transaction.
-    let second = kv(&cluster, 0, "--json get bench/0000000001")?.json();
+    let keys = kv(&cluster, 0, "scan --keys-only")?;
+    let second = keys.text().lines().nth(1).context("no second key")?;
+    let second = kv(&cluster, 0, &format!("--json get {second}"))?.json();
     ensure!(second["version"] == 41 && second["revision"] == 42, "{second}");
     let watch = bench("--op watch --watchers 5 --clients 2")?;
     ensure!(watch["events"] == 200 && number(&watch, "event_p50_us")? > 0.0, "{watch}");

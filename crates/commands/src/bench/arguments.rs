@@ -76,7 +76,7 @@ impl BenchArguments {
 /// The keys and values that the benchmark uses.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct DataArguments {
-    /// Number of distinct keys, each 16 bytes long
+    /// Number of distinct keys, each 25 bytes long
     #[arg(long, value_name = "N", default_value_t = 10_000)]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=1_000_000_000))]
     pub(crate) keys: u64,

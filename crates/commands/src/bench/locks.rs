@@ -15,10 +15,10 @@ use kvstore_protocol::client::Outcome;
 use super::arguments::BenchArguments;
 use super::measurements::Measurements;
 use super::pace::{Pace, StopCondition};
+use super::workload::PREFIX;
 use super::{MAX_FAILED_TIMEOUTS, cannot_run, connect_blocking, report};
 use crate::Failure;
 
-const NAME: &str = "bench/lock";
 const TTL: Duration = Duration::from_secs(10);
 
 /// The schedule that the clients share.
@@ -36,7 +36,7 @@ pub(super) fn measure(
 ) -> Result<Measurements, Failure> {
     let clients = connect_blocking(options, arguments.clients)?;
     // Fail now if the cluster is down or a permission is missing.
-    clients[0].try_lock(NAME, TTL)?.map(Lock::release).transpose()?;
+    clients[0].try_lock(lock_name(), TTL)?.map(Lock::release).transpose()?;
     report::heading(&report::describe(arguments));
     let clock = Clock::start();
     let began = clock.now();
@@ -96,12 +96,17 @@ fn contend(client: &Client, turns: &Mutex<Turns>, results: &Sender<Result<Durati
         pace.due(clock.now())?;
         Some(pace.take())
     };
+    let name = lock_name();
     while take_turn().is_some() {
         let asked = std::time::Instant::now();
-        let result = client.lock(NAME, TTL, &Deadline::never()).and_then(|lock| {
+        let result = client.lock(&name, TTL, &Deadline::never()).and_then(|lock| {
             let waited = asked.elapsed();
             lock.release().map(|()| waited)
         });
         _ = results.send(result);
     }
+}
+
+fn lock_name() -> String {
+    format!("{}lock", *PREFIX)
 }

@@ -35,6 +35,7 @@ use kvstore_protocol::client::{DeleteRange, KeyRange, Txn};
 use pace::StopCondition;
 use report::Summary;
 use watchers::Watchers;
+use workload::PREFIX;
 
 use crate::Failure;
 
@@ -70,10 +71,11 @@ pub(crate) fn run(
     let mut clients = Clients::new(arguments, options, &is_over).map_err(cannot_run)?;
     let result = measure(&mut clients, arguments, until, options, json);
     // Clean up after a failure too, because `--fill` may have used up the quota.
-    if !arguments.keep
-        && let Err(error) = delete_keys(&clients.into_written_keys(), options)
-    {
-        print_error(format_args!("kv_client: note: keys may remain under bench/: {error}"));
+    let (written, prefix) = (clients.into_written_keys(), PREFIX.as_str());
+    if arguments.keep {
+        print_error(format_args!("kv_client: note: the keys remain under {prefix}"));
+    } else if let Err(error) = delete_keys(&written, options) {
+        print_error(format_args!("kv_client: note: keys may remain under {prefix}: {error}"));
     }
     result
 }
@@ -100,7 +102,7 @@ fn measure(
     Ok(measurements.failures() == 0)
 }
 
-/// Deletes the keys with these numbers. It names each key, because other keys may share the prefix.
+/// Deletes the keys with these numbers.
 fn delete_keys(keys: &[u64], options: &Options) -> Result<(), Error> {
     if keys.is_empty() {
         return Ok(());

@@ -13,6 +13,7 @@ use kvstore_core::types::Revision;
 use kvstore_protocol::client::KeyRange;
 
 use super::measurements::Latencies;
+use super::workload::PREFIX;
 use super::{cannot_run, connect_blocking};
 use crate::Failure;
 
@@ -70,8 +71,9 @@ impl Watchers {
     /// established.
     pub(super) fn start(options: &Options, count: u32) -> Result<Self, Failure> {
         let clients = connect_blocking(options, count)?;
-        let watch =
-            |client: &Client| client.watch(KeyRange::prefix("bench/"), WatchOptions::default());
+        let watch = |client: &Client| {
+            client.watch(KeyRange::prefix(PREFIX.as_str()), WatchOptions::default())
+        };
         let watchers: Vec<Watcher> = clients.iter().map(watch).collect::<Result<_, _>>()?;
         let shared = Arc::new(Shared {
             began: Instant::now(),
@@ -90,7 +92,8 @@ impl Watchers {
     /// Waits until every watcher has received all events so far, and returns their measurements. If
     /// a watcher fails or times out, passes its error to `on_error`.
     pub(super) fn finish(self, mut on_error: impl FnMut(Error)) -> Deliveries {
-        let last = self.client.get("bench/").map(|reply| reply.revision).map_err(&mut on_error);
+        let last =
+            self.client.get(PREFIX.as_str()).map(|reply| reply.revision).map_err(&mut on_error);
         _ = self.shared.last.set(last.unwrap_or(Revision(0)));
         for thread in self.threads {
             thread.join().expect("a watcher does not panic").unwrap_or_else(&mut on_error);

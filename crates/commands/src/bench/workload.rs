@@ -1,6 +1,7 @@
 //! Generates the keys, values and operations of benchmark requests.
 
 use std::collections::{BTreeSet, HashMap};
+use std::sync::LazyLock;
 
 use bytes::Bytes;
 use kvstore_protocol::client::{
@@ -16,6 +17,11 @@ use super::watchers::with_timestamp;
 /// The number of distinct values. Each is a slice at a different offset into one block of random
 /// letters.
 const VALUES: usize = 4096;
+
+/// The start of every key of this run. It is random, so that the run changes no existing key, and
+/// none of a concurrent run.
+pub(super) static PREFIX: LazyLock<String> =
+    LazyLock::new(|| format!("bench/{:08x}/", rand::random::<u32>()));
 
 /// One benchmark request.
 pub(super) struct Task {
@@ -157,9 +163,9 @@ impl Workload {
     }
 }
 
-/// Returns the 16-byte key with this number.
+/// Returns the 25-byte key with this number.
 pub(super) fn name(key: u64) -> Bytes {
-    format!("bench/{key:010}").into()
+    format!("{}{key:010}", *PREFIX).into()
 }
 
 #[cfg(test)]
