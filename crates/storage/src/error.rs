@@ -71,6 +71,15 @@ pub enum OpenError {
         /// What was found instead of a regular file, such as "a directory".
         found: &'static str,
     },
+    /// The directory has no log, but a file that this node would adopt, overwrite or delete.
+    #[error(
+        "{path} has the name of a data file, but the directory has no log; nothing was changed. \
+         Move the file away, or choose another directory (--data-dir)"
+    )]
+    Foreign {
+        /// The path of the file.
+        path: String,
+    },
     /// The directory was created by a node with a different id.
     #[error("{path} belongs to node {found}, not to node {asked}: choose another --data-dir")]
     OtherNode {

@@ -11,6 +11,9 @@ impl Storage {
     /// Returns the directory's private key. A directory that has none adopts `random`, which must
     /// be secret and unguessable. On return, the key is durable.
     ///
+    /// Releases before 0.5.0 adopted the start of any file with the key's name. The cluster knows
+    /// the member by that key, so this still returns it, and logs a warning.
+    ///
     /// # Errors
     /// Fails if the file cannot be read or written.
     pub fn private_key(&mut self, random: [u8; 32]) -> OpenResult<[u8; 32]> {
@@ -23,8 +26,18 @@ impl Storage {
             wal::rename(disk, options, UNFINISHED_KEY, KEY)?;
             return Ok(random);
         }
-        let key = disk.open(KEY).and_then(|file| disk::read_exact(&file, 0, random.len()));
+        let (file, size_bytes) = recovery::open(disk, KEY)?;
+        let key = disk::read_exact(&file, 0, random.len());
         let key = key.map_err(|cause| recovery::unreadable(disk, KEY, cause))?;
+        if size_bytes > random.len() as u64 {
+            log::warn!(
+                "{} is another program's file, so this member's private key may be easy to guess. \
+                 Replace the member: stop it, run `kv_client member replace {}`, and start it on \
+                 an empty directory",
+                disk.path_of(KEY),
+                self.summary.state.node
+            );
+        }
         Ok(key.try_into().expect("the read has the length of a key"))
     }
 }

@@ -46,6 +46,7 @@ mod draft;
 mod entry_index;
 mod error;
 mod evidence;
+mod foreign;
 mod inspect;
 mod jobs;
 mod journal;

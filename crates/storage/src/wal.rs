@@ -35,7 +35,7 @@ use super::{StorageOptions, WriteError, WriteResult};
 /// or a batch is too large for one.
 pub(super) const UNFINISHED_SEGMENT: &str = "large.tmp";
 /// The size of a segment that is created on demand because no preallocated file is ready.
-const SMALL_BYTES: u64 = 1 << 20;
+pub(super) const SMALL_BYTES: u64 = 1 << 20;
 /// After startup, preallocating the next segment is delayed until the log has grown by this many
 /// bytes, or the active segment has only this many left. Startup often coincides with elections and
 /// membership changes, whose syncs should not have to wait for the preallocation.

@@ -178,7 +178,7 @@ pub(super) fn write_all(file: &FileHandle, mut offset: u64, mut bytes: &[u8]) ->
 const PRIVATE: u32 = 0o600;
 
 /// The name of the lock file that marks a directory as in use. It contains the process id.
-const LOCK: &str = "lock";
+pub(super) const LOCK: &str = "lock";
 
 /// A real directory. A data directory stays locked while this value exists. Both the lock file and
 /// the directory itself are locked, because the lock file could be removed.
@@ -238,8 +238,10 @@ impl FileDisk {
     /// - [`OpenError::Directory`] if `path` is not a directory or is not accessible.
     /// - [`OpenError::Read`] if the lock file is not accessible.
     /// - [`OpenError::NoFile`] if something other than a regular file has the name of a data file.
+    /// - [`OpenError::Foreign`] if another program's file has the name of the lock file.
     pub fn open(path: &Path) -> OpenResult<Self> {
         let mut disk = Self::for_recovery(path)?;
+        super::foreign::check_lock(&mut disk)?;
         disk.occupy()?;
         Ok(disk)
     }

@@ -204,7 +204,7 @@ fn check_new(disk: &mut dyn Disk) -> OpenResult {
     }
     match names.iter().filter(|name| is_recycled_name(name)).max() {
         Some(name) => Err(damaged(disk, name, 0, "the rest of its log is missing")),
-        None => Ok(()),
+        None => super::foreign::check_files(disk),
     }
 }
 

@@ -58,7 +58,7 @@ pub(super) const RECORD_HEADER_BYTES: usize = 40;
 /// The format version of segments and their records.
 pub(super) const VERSION: u32 = 9;
 
-const MAGIC: [u8; 8] = *b"KVSTLOG\n";
+pub(super) const MAGIC: [u8; 8] = *b"KVSTLOG\n";
 const CHECKSUM_AT: usize = PAGE_BYTES - 4;
 
 /// Rounds `offset` down to a page boundary.

@@ -183,3 +183,69 @@ fn subdirectory_with_a_reserved_name_is_rejected_and_kept() {
     assert_eq!(recovered.boot, BootNumber(2), "a rejected start does not raise the boot number");
     assert!(other.is_dir());
 }
+
+const PEM: &[u8] = b"-----BEGIN RSA PRIVATE KEY-----\nof another program\n";
+
+/// Opens a directory as a node does.
+fn start(path: &Path) -> Result<Storage, OpenError> {
+    Ok(Storage::open(FileDisk::for_recovery(path)?, NODE, SMALL, Incarnation(5))?.0)
+}
+
+#[test]
+fn new_directory_with_a_foreign_file_of_a_reserved_name_is_rejected_and_unchanged() {
+    let names = "key key.tmp lock snapshot.tmp spare.tmp spare.wal large.tmp events.journal \
+        events.journal.tmp";
+    let similar: [(&str, &[u8]); 2] = [("key", &[7; 32]), ("lock", b"1234\n")];
+    for (name, content) in names.split(' ').map(|name| (name, PEM)).chain(similar) {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join(name);
+        std::fs::write(&file, content).unwrap();
+        std::fs::set_permissions(&file, Permissions::from_mode(0o644)).unwrap();
+        let error = start(directory.path()).unwrap_err();
+        assert!(
+            matches!(&error, OpenError::Foreign { path } if Path::new(path) == file),
+            "{error}"
+        );
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1, "{name}");
+        assert_eq!(file.metadata().unwrap().mode() & 0o777, 0o644, "{name}");
+        // A restore and `kv_etcd` write the lock file before they look at the directory.
+        assert!(open(directory.path()).is_err(), "{name}");
+        assert_eq!(std::fs::read(&file).unwrap(), content, "{name}");
+    }
+}
+
+#[test]
+fn new_directory_may_hold_unrelated_files_and_the_remains_of_a_first_start() {
+    let whole = tempfile::tempdir().unwrap();
+    start(whole.path()).unwrap();
+    let segment = std::fs::read(whole.path().join("0000000001.wal")).unwrap();
+    let segments = [&[][..], &segment[..3], &segment, &[0; 8192]];
+    for (lock, segment) in ["", "4194304", "\0\0\0", "1"].into_iter().zip(segments) {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::create_dir(directory.path().join("lost+found")).unwrap();
+        for (name, content) in [("lock", lock.as_bytes()), ("large.tmp", segment), ("key.pem", PEM)]
+        {
+            std::fs::write(directory.path().join(name), content).unwrap();
+        }
+        assert_eq!(start(directory.path()).unwrap().private_key([1; 32]).unwrap(), [1; 32]);
+    }
+}
+
+#[test]
+fn member_that_has_adopted_a_foreign_key_keeps_it_and_is_told_to_be_replaced() {
+    let directory = tempfile::tempdir().unwrap();
+    let key_and_warnings = || {
+        let mut key = [0; 32];
+        let warnings = kvstore_testkit::logged::logged("", || {
+            key = start(directory.path()).unwrap().private_key([1; 32]).unwrap();
+        });
+        (key, warnings)
+    };
+    for _ in ["created", "read"] {
+        assert_eq!(key_and_warnings(), ([1; 32], Vec::new()));
+    }
+    std::fs::write(directory.path().join("key"), PEM).unwrap();
+    let (key, warnings) = key_and_warnings();
+    assert_eq!(key, PEM[..32]);
+    assert!(matches!(&warnings[..], [line] if line.contains("Replace the member")), "{warnings:?}");
+}
