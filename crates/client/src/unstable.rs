@@ -8,3 +8,4 @@ pub use crate::core::dispatcher;
 pub use crate::core::leases::{MIN_RENEWAL_INTERVAL, RENEWALS_PER_TTL};
 pub use crate::driver::connection;
 pub use crate::operations::NodeView;
+pub use crate::shared::clock::{SUSPEND_CHECK_INTERVAL, since_boot};

@@ -125,6 +125,19 @@ pub fn later(by: &str) -> [(&'static str, String); 3] {
         .map(|(name, value)| (name, value.to_owned()))
 }
 
+/// Compiles the C `source` into a library for `LD_PRELOAD` in `directory`, and returns its path.
+pub fn preloadable(directory: &Path, source: &str) -> Result<PathBuf> {
+    crate::require_program("cc");
+    let library = directory.join("preloaded.so");
+    let mut compile = Command::new("cc");
+    compile
+        .args(["-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", "-xc", "-", "-o"])
+        .arg(&library);
+    let output = run(compile, source.as_bytes())?;
+    ensure!(output.status == 0, "{}", output.stderr);
+    Ok(library)
+}
+
 /// The exit status and output of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProcessOutput {

@@ -45,6 +45,7 @@ mod restores;
 mod second_cluster;
 mod signals;
 mod stale_directories;
+mod suspend;
 mod tls;
 mod trust;
 mod unauthenticated;

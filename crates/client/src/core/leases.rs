@@ -103,6 +103,10 @@ impl Leases {
         self.updated.pop_first()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.all.is_empty()
+    }
+
     pub(super) fn is_renewal(&self, call: CallId) -> bool {
         self.renewing.contains_key(&call)
     }

@@ -78,7 +78,7 @@ impl Deadline {
         let key = self.wakers().as_mut().ok_or(Error::Cancelled)?.insert(Waker::noop().clone());
         let subscription = Subscription { deadline: self, key };
         let until = self.at.map_or(kvstore_core::time::Instant::MAX, |at| {
-            client.shared().lock().to_client_clock(at)
+            client.shared().lock().clock.to_client(at)
         });
         let mut work = pin!(work);
         let mut timer = pin!(client.sleep_until(until));

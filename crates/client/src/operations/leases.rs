@@ -133,10 +133,13 @@ impl AsyncLease {
     /// Returns the time before which the lease cannot expire. Each successful renewal moves it to
     /// 95% of the TTL after that renewal was sent. Any client with permission can still revoke the
     /// lease earlier.
+    ///
+    /// An `Instant` does not count a suspend of the machine, so a suspend makes the deadline
+    /// earlier. Call this again instead of keeping the result.
     #[must_use]
     pub fn deadline(&self) -> Instant {
         let state = self.client.shared().lock();
-        state.to_system_clock(state.driver.dispatcher.leases.status(self.renewal).deadline)
+        state.clock.to_system(state.driver.dispatcher.leases.status(self.renewal).deadline)
     }
 
     /// Waits up to `timeout` for the lease to end, and returns whether it has. A lease counts as

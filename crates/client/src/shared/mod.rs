@@ -7,6 +7,7 @@
 //! A waker may poll or drop its future inline, and so may the waker's destructor. So no waker is
 //! called or dropped while the lock is held.
 
+pub(crate) mod clock;
 mod polling;
 mod waiter;
 
@@ -15,12 +16,13 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread;
 
-use kvstore_core::time::{Clock, Duration, Instant};
+use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LeaseId;
 use kvstore_protocol::client::{Operation, Outcome, ResponseBody};
 use kvstore_tls::Credential;
 use rustc_hash::FxHashMap;
 
+use self::clock::{Clock, SUSPEND_CHECK_INTERVAL};
 pub(super) use self::polling::Mode;
 use self::polling::Poller;
 pub(super) use self::waiter::Waiter;
@@ -47,9 +49,7 @@ pub(super) struct Shared(Mutex<State>);
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) driver: Driver,
-    clock: Clock,
-    /// A time on the system's clock that is no later than the origin of `clock`.
-    origin: std::time::Instant,
+    pub(super) clock: Clock,
     /// When `driver` or a waiter's timer needs the next turn.
     next_turn: Instant,
     /// The number of turns so far.
@@ -77,16 +77,11 @@ impl Handle {
     ///
     /// # Errors
     /// Fails if the endpoints are invalid, or the process is out of file descriptors or threads.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "callers compare deadlines with the system's clock"
-    )]
     pub(super) fn new(endpoints: &[String], tls: Option<Credential>, mode: Mode) -> Result<Self> {
         let (poller, registration) =
             Poller::new(mode).map_err(|error| Error::out_of_resources("open a socket", &error))?;
         let shared = Arc::new(Shared(Mutex::new(State {
             driver: Driver::connect(endpoints, tls, registration)?,
-            origin: std::time::Instant::now(),
             clock: Clock::start(),
             next_turn: Instant::MAX,
             turns: 0,
@@ -177,16 +172,14 @@ impl State {
         self.clock.now()
     }
 
-    /// Converts `instant` to the system's clock. The result may be slightly early, but is never
-    /// late.
-    pub(super) fn to_system_clock(&self, instant: Instant) -> std::time::Instant {
-        self.origin + instant.since(Instant::ZERO)
-    }
-
-    /// Converts `instant` from the system's clock. The result may be slightly late, but is never
-    /// early.
-    pub(super) fn to_client_clock(&self, instant: std::time::Instant) -> Instant {
-        Instant::ZERO + instant.saturating_duration_since(self.origin)
+    /// Returns when a thread must read the clock again, so that a lease's renewal and deadline are
+    /// not late after a suspend.
+    fn next_suspend_check(&self) -> Instant {
+        if self.driver.dispatcher.leases.is_empty() {
+            Instant::MAX
+        } else {
+            self.now() + SUSPEND_CHECK_INTERVAL
+        }
     }
 
     /// Wakes the futures that [wait](Shared::wait) for `key`, once the lock is released.
@@ -252,7 +245,7 @@ impl State {
             self.waiters.notify(lease);
         }
         let next_timer = self.waiters.expire(now);
-        self.turn_by(next_timer);
+        self.turn_by(next_timer.min(self.next_suspend_check()));
     }
 
     /// Makes sure that the next turn is no later than `time`.

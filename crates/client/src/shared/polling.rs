@@ -280,7 +280,7 @@ impl State {
         } else if self.poller.mode == Mode::Async || dispatcher.has_background_work() {
             Instant::ZERO
         } else {
-            dispatcher.next_background_call()
+            dispatcher.next_background_call().min(self.next_suspend_check())
         }
     }
 

@@ -14,14 +14,9 @@
 use std::time::{Duration, Instant};
 
 use kvstore_client::Lock;
-use rustix::time::{ClockId, clock_gettime};
-
-/// Returns the time on the system's monotonic clock. Unlike an `Instant`, it can be sent to another
-/// process.
-pub(super) fn now() -> Duration {
-    Duration::try_from(clock_gettime(ClockId::Monotonic))
-        .expect("the monotonic clock is not negative")
-}
+// The clock of a schedule counts a suspend of the machine. Unlike an `Instant`, its times can be sent
+// to another process.
+pub(super) use kvstore_client::unstable::since_boot as now;
 
 /// Returns how long the command has between SIGTERM and SIGKILL.
 pub(super) fn grace(ttl: Duration) -> Duration {

@@ -104,8 +104,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Extends the schedule if the lease was renewed. Returns an error with the reason if the
-    /// command must be ended.
+    /// Updates the schedule if the lock's deadline has moved. Returns an error with the reason if
+    /// the command must be ended.
     fn check_lock(&mut self) -> Result<(), &'static str> {
         let deadline = self.lock.deadline();
         let mut next = self.schedule;

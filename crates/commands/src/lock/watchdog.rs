@@ -12,6 +12,7 @@ use std::process::{Child, ChildStdin, Command, ExitCode, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvstore_client::unstable::SUSPEND_CHECK_INTERVAL;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::io::{Errno, read, retry_on_intr};
@@ -92,12 +93,13 @@ pub(super) fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 fn receive(current: Option<Schedule>) -> Option<Schedule> {
     let pipe = io::stdin();
     loop {
-        let timeout =
-            current.map(|schedule| Timespec::try_from(schedule.terminate_at.saturating_sub(now())));
-        match poll(&mut [PollFd::new(&pipe, PollFlags::IN)], timeout.transpose().ok()?.as_ref()) {
-            Err(Errno::INTR) => {}
-            Ok(0) | Err(_) => return None,
+        let left = current.map_or(Duration::MAX, |it| it.terminate_at.saturating_sub(now()));
+        let timeout = Timespec::try_from(left.min(SUSPEND_CHECK_INTERVAL)).ok()?;
+        match poll(&mut [PollFd::new(&pipe, PollFlags::IN)], Some(&timeout)) {
+            Ok(0) if left.is_zero() => return None,
+            Ok(0) | Err(Errno::INTR) => {}
             Ok(_) => break,
+            Err(_) => return None,
         }
     }
     let mut message = Message::default();
