@@ -212,13 +212,8 @@ fn watchdog_ends_the_command_if_kv_client_is_stopped() -> Result<()> {
 
 /// Returns the watchdog of the command whose process id is `command`.
 fn watchdog_of(command: &str) -> Result<Pid> {
-    let arguments = format!("lock-watchdog\0{command}\0");
-    let is_watchdog = |process: &fs::DirEntry| {
-        fs::read(process.path().join("cmdline")).is_ok_and(|line| line == arguments.as_bytes())
-    };
-    let watchdog =
-        eventually("a watchdog", || fs::read_dir("/proc").ok()?.flatten().find(is_watchdog))?;
-    pid_from(&watchdog.file_name().to_string_lossy())
+    let status = fs::read_to_string(format!("/proc/{command}/status"))?;
+    pid_from(status.lines().find_map(|line| line.strip_prefix("PPid:")).context("no parent")?)
 }
 
 #[test]
@@ -364,4 +359,73 @@ fn observer_prints_neither_a_plain_key_nor_the_leader_of_a_nested_election() -> 
     first.release()?;
     let _second = campaign("db", "second")?;
     observer.expect("second")
+}
+
+/// A script whose descendants have left its process group, and ignore SIGTERM. One of them is an
+/// orphan. Each prints its process id.
+const ESCAPING: &str = "work='trap \"\" TERM; echo $$; exec sleep 100'; \
+    (timeout 600 sh -c \"$work\" &); timeout 600 sh -c \"$work\" & read line";
+
+/// Promise: Locks and elections.
+#[test]
+fn descendants_in_other_process_groups_are_ended_however_the_lock_ends() -> Result<()> {
+    for ending in ["exit", "outage", "killed", "stopped", "watchdog killed"] {
+        let cluster = bootstrapped(1)?;
+        let script = format!("echo $PPID; {ESCAPING}");
+        let mut holder = Background::start(locked(&cluster, 0, "5s", &script))?;
+        let next_pid = || pid_from(&holder.line()?);
+        let (watchdog, workers) = (next_pid()?, [next_pid()?, next_pid()?]);
+        match ending {
+            "exit" => holder.write("\n")?,
+            "outage" => {
+                stop(&cluster, 0)?;
+                holder.expect_exit(3)?;
+                cluster.signal(0, Signal::CONT)?;
+            }
+            "killed" => holder.signal(Signal::KILL)?,
+            "stopped" => holder.signal(Signal::STOP)?,
+            _ => kill_process(watchdog, Signal::KILL)?,
+        }
+        expect_end_before_next_holder(&cluster, workers[0]).context(ending)?;
+        ensure!(has_ended(workers[1], Duration::ZERO)?, "{ending}");
+    }
+    Ok(())
+}
+
+#[test]
+fn daemon_of_the_command_and_inherited_child_of_kv_client_are_spared() -> Result<()> {
+    for kills_watchdog in [false, true] {
+        let cluster = bootstrapped(1)?;
+        let script = "echo $PPID; setsid sh -c 'echo $$; exec sleep 100' 2>&- & read line";
+        let lock = locked(&cluster, 0, "1h", script);
+        let mut shell = Command::new("sh");
+        shell.args(["-c", "sleep 100 2>&- & echo $!; exec \"$@\"", "sh"]);
+        shell.arg(lock.get_program()).args(lock.get_args());
+        let mut holder = Background::start(shell)?;
+        let next_pid = || pid_from(&holder.line()?);
+        let (inherited, watchdog, daemon) = (next_pid()?, next_pid()?, next_pid()?);
+        if kills_watchdog {
+            kill_process(watchdog, Signal::KILL)?;
+        } else {
+            holder.write("\n")?;
+        }
+        holder.expect_exit(if kills_watchdog { 3 } else { 0 })?;
+        for spared in [inherited, daemon] {
+            ensure!(!has_ended(spared, Duration::ZERO)?);
+            kill_process(spared, Signal::KILL)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn orphan_that_exits_is_reaped_while_the_command_runs() -> Result<()> {
+    let cluster = bootstrapped(1)?;
+    let mut holder =
+        Background::start(locked(&cluster, 0, "1h", "(sleep 100 & echo $!); read line"))?;
+    let orphan = holder.line()?;
+    kill_process(pid_from(&orphan)?, Signal::KILL)?;
+    eventually("no zombie", || fs::metadata(format!("/proc/{orphan}")).err())?;
+    holder.write("\n")?;
+    holder.expect_exit(0).map(drop)
 }

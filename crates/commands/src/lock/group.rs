@@ -1,30 +1,22 @@
-//! Starts the command in a new process group, and ends that group.
+//! Starts the command in a new process group, and follows the state of its main process.
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
-use std::process::{Child, Command, ExitCode};
-use std::thread;
-use std::time::Duration;
+use std::process::{Command, ExitCode};
 
 use kvstore_cli::print_error;
-use kvstore_core::types::Revision;
 use rustix::io::retry_on_intr;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, getpid, getppid, kill_process,
     kill_process_group, waitid,
 };
 
-use super::platform::{is_running, set_parent_process_death_signal, this_program};
-use super::schedule::now;
+use super::platform::{set_parent_process_death_signal, this_program};
 
 /// The program name under which `kv_client` runs [`launcher_main`].
 pub(super) const LAUNCHER_NAME: &str = "lock-launcher";
-/// The environment variable that gives the command its fencing token.
-const TOKEN_VARIABLE: &str = "KVSTORE_LOCK_TOKEN";
-/// How often a group that is being ended is checked for running processes. No event reports an
-/// empty group.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Returns the exit status that a shell reports for a process that `signal` has killed.
 pub(super) fn status_for_signal(signal: i32) -> u8 {
@@ -40,21 +32,6 @@ impl Group {
     pub(super) fn signal(self, signal: Signal) {
         _ = kill_process_group(self.0, signal);
     }
-
-    /// Sends SIGTERM, and then SIGKILL when the group has exited or at `kill_at`.
-    pub(super) fn terminate(self, kill_at: Duration) {
-        // After `kill_at`, a stopped process must not run again, not even to handle SIGTERM.
-        if now() < kill_at {
-            self.signal(Signal::TERM);
-            self.signal(Signal::CONT);
-        }
-        while is_running(self.0, kill_at) {
-            thread::sleep(POLL_INTERVAL.min(kill_at.saturating_sub(now())));
-        }
-        // Send this even if the group looks empty: `is_running` can miss a process that was just
-        // forked.
-        self.signal(Signal::KILL);
-    }
 }
 
 /// A change in the state of the command's main process.
@@ -63,26 +40,27 @@ pub(super) enum Change {
     Stopped(Signal),
 }
 
-/// The command's main process. Dropping it kills its process group and waits for the group to exit.
+/// The command's main process, which is a child of the watchdog.
 ///
-/// Invariant: the process is not reaped before the drop. Its id, which is also the group's, can
+/// Invariant: the watchdog never reaps the process. Its id, which is also the group's, can
 /// therefore not be reused by an unrelated process.
-pub(super) struct Leader(Child);
+pub(super) struct Leader(Pid);
 
 impl Leader {
     /// Creates the process, stopped before it executes `program`. It continues when its group gets
     /// SIGCONT.
-    pub(super) fn prepare(program: &[OsString], token: Revision) -> io::Result<Self> {
+    pub(super) fn prepare(program: &[OsString], stdin: OwnedFd) -> io::Result<Self> {
         let mut launcher = Command::new(this_program()?);
         launcher.arg0(LAUNCHER_NAME).arg(std::process::id().to_string()).args(program);
-        let leader =
-            Self(launcher.env(TOKEN_VARIABLE, token.to_string()).process_group(0).spawn()?);
+        let leader = Self(Pid::from_child(&launcher.stdin(stdin).process_group(0).spawn()?));
         leader.wait(WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
+        // Consume the report of this stop, which is not a change of the command.
+        _ = leader.wait(WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
         Ok(leader)
     }
 
     pub(super) fn group(&self) -> Group {
-        Group(Pid::from_child(&self.0))
+        Group(self.0)
     }
 
     /// Returns how the process has changed: it has exited, or has stopped since the last call.
@@ -108,36 +86,22 @@ impl Leader {
     }
 }
 
-impl Drop for Leader {
-    fn drop(&mut self) {
-        self.group().signal(Signal::KILL);
-        // A killed process may still be finishing a system call, such as a write to the protected
-        // resource.
-        while is_running(self.group().0, Duration::MAX) {
-            thread::sleep(POLL_INTERVAL);
-        }
-        // Also kill the main process directly, because it may have moved to another group.
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
-}
-
 /// Runs in the command's process: stops until `kv_client` is ready, and then executes the command.
-/// Without this step, `kv_client` could be killed after starting the command and before the
-/// watchdog knows about it.
+/// Without this step, the command could run before it has the terminal, and before the watchdog has
+/// a schedule.
 ///
-/// The arguments are the process id of `kv_client`, the program, and the program's arguments.
+/// The arguments are the process id of the watchdog, the program, and the program's arguments.
 pub(super) fn launcher_main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let parent = arguments.next().and_then(|id| Pid::from_raw(id.to_str()?.parse().ok()?));
     let Some(program) = arguments.next() else { return ExitCode::FAILURE };
-    // Until it is continued, this process must die with `kv_client`, so its parent-death signal is
-    // SIGKILL. Afterwards the watchdog ends the group. In case the watchdog is killed too, the
-    // parent-death signal becomes SIGTERM, which leaves the command time to clean up.
+    // Until it is continued, this process must die with the watchdog, so its parent-death signal is
+    // SIGKILL. Afterwards `kv_client` ends the job if the watchdog dies. In case both are killed,
+    // the parent-death signal becomes SIGTERM, which leaves the command time to clean up.
     let is_continued = set_parent_process_death_signal(Some(Signal::KILL)).is_ok()
         && getppid() == parent
         && kill_process(getpid(), Signal::STOP).is_ok()
         && set_parent_process_death_signal(Some(Signal::TERM)).is_ok();
-    // If `kv_client` exits, the kernel sends this stopped process SIGHUP and SIGCONT. Under `nohup`
+    // If the watchdog exits, the kernel sends this stopped process SIGHUP and SIGCONT. Under `nohup`
     // on macOS, nothing kills it then, so check the parent again.
     if !is_continued || getppid() != parent {
         return ExitCode::FAILURE;

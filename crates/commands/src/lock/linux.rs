@@ -2,13 +2,12 @@
 //! functions.
 
 use std::path::PathBuf;
-use std::time::Duration;
 use std::{fs, io};
 
-use rustix::process::Pid;
 pub(super) use rustix::process::set_parent_process_death_signal;
+use rustix::process::{Pid, getpid, set_child_subreaper};
 
-use super::schedule::now;
+use super::job::Process;
 
 /// Returns the path of the running executable. It works even after an upgrade has replaced the
 /// file.
@@ -16,17 +15,26 @@ pub(super) fn this_program() -> io::Result<PathBuf> {
     Ok("/proc/self/exe".into())
 }
 
-/// Returns whether the group has a process that is not a zombie. Sending signal 0 would count
-/// zombies. Returns `false` at `deadline`, because the search can be slow on a machine with many
-/// processes.
-pub(super) fn is_running(group: Pid, deadline: Duration) -> bool {
-    let group = group.as_raw_nonzero().to_string();
-    let is_member = |process: fs::DirEntry| {
-        let stat = fs::read(process.path().join("stat")).ok()?;
-        // The state, parent and group follow the process name, which may contain any byte.
-        let mut fields = stat.rsplit(|byte| *byte == b')').next()?.split(|byte| *byte == b' ');
-        Some(fields.nth(1)? != b"Z" && fields.nth(1)? == group.as_bytes())
-    };
-    let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-    processes.take_while(|_| now() < deadline).any(|process| is_member(process) == Some(true))
+/// Makes this process the parent of each descendant whose parent exits.
+pub(super) fn adopt_orphans() -> io::Result<()> {
+    Ok(set_child_subreaper(Some(getpid()))?)
+}
+
+/// Reads the process table.
+pub(super) fn processes() -> impl Iterator<Item = Process> {
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| {
+        let id = Pid::from_raw(entry.file_name().to_str()?.parse().ok()?)?;
+        let stat = fs::read(entry.path().join("stat")).ok()?;
+        // The other fields follow the process name, which may contain any byte.
+        let fields = str::from_utf8(stat.rsplit(|byte| *byte == b')').next()?).ok()?;
+        let mut fields = fields.split_whitespace();
+        let is_zombie = fields.next()? == "Z";
+        let mut next = || fields.next()?.parse().ok();
+        Some(Process { id, parent: next()?, group: next()?, session: next()?, is_zombie })
+    })
+}
+
+/// Returns `false`, because [`processes`] lists them all.
+pub(super) fn has_unlisted_process(_group: Pid) -> bool {
+    false
 }

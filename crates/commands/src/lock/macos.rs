@@ -3,20 +3,29 @@
 
 pub(super) use std::env::current_exe as this_program;
 use std::io;
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, test_kill_process_group};
 
-use super::schedule::now;
+use super::job::Process;
 
-/// Does nothing, because macOS cannot signal a process when its parent dies. Only the watchdog ends
-/// the command of a killed `kv_client`.
+/// Does nothing, because macOS cannot signal a process when its parent dies. Only `kv_client` ends
+/// the command of a killed watchdog.
 pub(super) fn set_parent_process_death_signal(_: Option<Signal>) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether the group has a process that is not a zombie, or `false` at `deadline`. Unlike
-/// Linux, macOS rejects a signal to a group that has only zombies.
-pub(super) fn is_running(group: Pid, deadline: Duration) -> bool {
-    now() < deadline && test_kill_process_group(group).is_ok()
+/// Does nothing, because macOS gives every orphan to launchd.
+pub(super) fn adopt_orphans() -> io::Result<()> {
+    Ok(())
+}
+
+/// Returns no process, because macOS has no `/proc`. The job is then only the command's group.
+pub(super) fn processes() -> impl Iterator<Item = Process> {
+    std::iter::empty()
+}
+
+/// Returns whether the group has a process that is not a zombie. Unlike Linux, macOS rejects a
+/// signal to a group that has only zombies.
+pub(super) fn has_unlisted_process(group: Pid) -> bool {
+    test_kill_process_group(group).is_ok()
 }

@@ -1,15 +1,16 @@
 //! `kv_client lock` and `kv_client elect`: run a command only while a lock is held.
 //!
-//! The guarantee is that no process in the command's process group runs once the lease can expire.
-//! Three processes take part, each in a separate process group:
+//! The guarantee is that no process of the [`job`] runs once the lease can expire. Three processes
+//! take part, each the child of the one before, and each in a separate process group:
 //!
 //! - `kv_client` renews the lease. Its [`supervisor`] forwards signals to the command, gives the
-//!   command control of the [`terminal`], and ends it at the time in the [`schedule`].
+//!   command control of the [`terminal`], and ends the job at the time in the [`schedule`].
 //! - The [`watchdog`] has a copy of that schedule, and follows it if `kv_client` is killed or
-//!   stopped.
+//!   stopped. It adopts the job's orphans, so that they remain its descendants.
 //! - The command leads its process [`group`]. It starts only once the watchdog has the schedule.
 
 mod group;
+mod job;
 #[cfg_attr(target_os = "linux", path = "linux.rs")]
 #[cfg_attr(target_os = "macos", path = "macos.rs")]
 mod platform;
@@ -80,7 +81,7 @@ enum Event {
 pub fn run_lock_helper() -> Option<ExitCode> {
     let mut arguments = env::args_os();
     match arguments.next()?.to_str()? {
-        watchdog::NAME => Some(watchdog::main(arguments)),
+        watchdog::NAME => Some(watchdog::main()),
         group::LAUNCHER_NAME => Some(group::launcher_main(arguments)),
         _ => None,
     }

@@ -23,8 +23,7 @@ pub(super) fn grace(ttl: Duration) -> Duration {
     ttl * 3 / 20
 }
 
-/// The times, on the clock of [`now`], at which the command's process group gets SIGTERM and
-/// SIGKILL.
+/// The times, on the clock of [`now`], at which the job gets SIGTERM and SIGKILL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Schedule {
     pub(super) terminate_at: Duration,

@@ -9,7 +9,7 @@ use kvstore_client::Lock;
 use rustix::process::Signal;
 
 use super::Event;
-use super::group::{Change, Leader};
+use super::group::Change;
 use super::schedule::{Schedule, now};
 use super::terminal::Terminal;
 use super::watchdog::Watchdog;
@@ -21,7 +21,7 @@ const NOT_RENEWED: &str = "its lease could not be renewed in time";
 const KEY_DELETED: &str = "its key was deleted or its lease was revoked";
 const NO_WATCHDOG: &str = "the watchdog process has exited or does not respond";
 
-/// Why the command's process group is no longer running.
+/// Why the job is no longer running.
 pub(super) enum Ending {
     /// The command exited with this status while the lock was held.
     Exited(u8),
@@ -35,12 +35,11 @@ pub(super) enum Ending {
 /// signalled the command, `schedule` has run out, and the command's exit is not mistaken for a
 /// normal one.
 ///
-/// The fields are dropped in order: the watchdog must be gone before this process briefly joins the
-/// command's group to take back the terminal, and that group must exist until then.
+/// The fields are dropped in order: this process briefly joins the command's group to take back the
+/// terminal, and that group exists only as long as the watchdog.
 struct Supervisor<'a> {
-    watchdog: Watchdog,
     terminal: Terminal,
-    leader: Leader,
+    watchdog: Watchdog,
     lock: &'a Lock,
     ttl: Duration,
     /// The lock's deadline from which `schedule` was computed, or `None` before the first check.
@@ -48,40 +47,37 @@ struct Supervisor<'a> {
     schedule: Schedule,
 }
 
-/// Runs `program` under `lock`. When this returns, even with an error, its whole process group has
-/// exited.
+/// Runs `program` under `lock`. When this returns, even with an error, the whole job has exited.
 pub(super) fn run(
     lock: &Lock,
     ttl: Duration,
     program: &[OsString],
     events: &Receiver<Event>,
 ) -> io::Result<Ending> {
-    let leader = Leader::prepare(program, lock.token())?;
-    let watchdog = Watchdog::start(leader.group())?;
-    let terminal = Terminal::open(leader.group());
+    let watchdog = Watchdog::start(program, lock.token())?;
+    let terminal = Terminal::open(watchdog.group);
     let Some(schedule) = Schedule::first(lock, ttl) else {
         return Ok(Ending::Lost(loss_reason(lock)));
     };
-    let mut supervisor =
-        Supervisor { watchdog, terminal, leader, lock, ttl, deadline: None, schedule };
+    let mut supervisor = Supervisor { terminal, watchdog, lock, ttl, deadline: None, schedule };
     let ending = supervisor.supervise(events);
-    supervisor.end_group();
-    ending
+    supervisor.end_job();
+    Ok(ending)
 }
 
 impl Supervisor<'_> {
     /// Starts the command, and returns when its main process has exited or the lock is in doubt.
-    fn supervise(&mut self, events: &Receiver<Event>) -> io::Result<Ending> {
+    fn supervise(&mut self, events: &Receiver<Event>) -> Ending {
         let mut should_continue = true;
         loop {
-            let change = self.leader.change()?;
+            let change = self.watchdog.change();
             // Check the lock before acting on anything else, because this process may have been
             // stopped for a long time.
             if let Err(why) = self.check_lock() {
-                return Ok(Ending::Lost(why));
+                return Ending::Lost(why);
             }
             match change {
-                Some(Change::Exited(status)) => return Ok(Ending::Exited(status)),
+                Some(Change::Exited(status)) => return Ending::Exited(status),
                 _ if should_continue => {
                     self.terminal.continue_command();
                     should_continue = false;
@@ -97,7 +93,7 @@ impl Supervisor<'_> {
             {
                 Ok(Event::Signal(Signal::CONT)) => should_continue = true,
                 Ok(Event::Signal(signal)) if signal != Signal::CHILD => {
-                    self.leader.group().signal(signal);
+                    self.watchdog.group.signal(signal);
                 }
                 _ => {}
             }
@@ -129,14 +125,16 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    /// Ends whatever is left of the command's process group. This also applies after a normal exit,
-    /// because a background process of the command would otherwise go on without the lock.
-    fn end_group(mut self) {
+    /// Ends whatever is left of the job. This also applies after a normal exit, because a background
+    /// process of the command would otherwise go on without the lock.
+    fn end_job(mut self) {
         let kill_at = self.schedule.kill_time_from_now();
         // The watchdog need not repeat the SIGTERM, but must still send SIGKILL if this process is
         // stopped.
         _ = self.watchdog.send(Schedule { terminate_at: kill_at, kill_at });
-        self.leader.group().terminate(kill_at);
+        self.watchdog.job().terminate(kill_at);
+        // The watchdog's SIGKILL must not hit this process while it is in the command's group.
+        self.watchdog.pause();
     }
 }
 
