@@ -33,8 +33,9 @@ pub enum NodeErrorKind {
     Storage,
     /// The node was removed from its cluster, and cannot run on this data directory again.
     Removed,
-    /// The cluster needs a newer release, or another node runs on a clone of this data directory.
-    /// Or the node has a root password, but the cluster has other users and authentication off.
+    /// The cluster needs a newer release, has lost committed writes that this node has, or has
+    /// another node that runs on a clone of this data directory. Or the node has a root password,
+    /// but the cluster has other users and authentication off.
     Unfit,
     /// The process is out of file descriptors, threads or memory.
     OutOfResources,
@@ -139,7 +140,7 @@ impl From<RunError> for NodeError {
     fn from(error: RunError) -> Self {
         let kind = match &error {
             RunError::Write(_) => NodeErrorKind::Storage,
-            RunError::Unfit(_) => NodeErrorKind::Unfit,
+            RunError::Unfit(_) | RunError::Displaced { .. } => NodeErrorKind::Unfit,
             RunError::Panic(_) => NodeErrorKind::Panicked,
             RunError::Aborted => NodeErrorKind::Stopped,
             RunError::Poll(_) => NodeErrorKind::OutOfResources,

@@ -7,18 +7,18 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use kvstore_core::time::{Clock, Duration, Instant};
-use kvstore_core::types::Incarnation;
+use kvstore_core::types::{Incarnation, NodeId};
 use kvstore_core::wire::MAX_MEMBERS;
 use kvstore_core::wire::cluster_version::{OLDER_BUILD_ADVICE, Release, VersionRange};
 use kvstore_core::wire::entry::Member;
 use kvstore_core::worker::Wake;
 use kvstore_net::{PassedConnection, PipeSocket};
-use kvstore_protocol::client::Warning;
+use kvstore_protocol::client::{Warning, WarningKind};
 use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest, SurveyResponse};
 
-use super::NodeMetrics;
 use super::peers::{Guest, NodeKey};
+use super::{NodeMetrics, RunError};
 
 /// The event loop counts as hung if it has not published a report for this long. The same limit
 /// applies to a disk write.
@@ -47,7 +47,9 @@ struct Shared {
     /// The node's latest report, and a clock that started then.
     report: Option<(Report, Clock)>,
     guest: Option<Guest>,
-    warning: Option<Warning>,
+    /// At most one warning of each kind.
+    warnings: Vec<Warning>,
+    displacement: Option<(String, RunError)>,
 }
 
 /// What other threads have asked of the node since its last turn.
@@ -139,13 +141,25 @@ impl NodeHandle {
         self.lock().report.as_ref().is_some_and(|(report, _)| report.has_lost_directory)
     }
 
-    /// Sets or clears a warning that the node adds to its status.
-    pub fn set_warning(&self, warning: Option<Warning>) {
-        self.lock().warning = warning;
+    /// Sets or clears the warning of this `kind` that the node adds to its status, about `member`.
+    pub fn set_warning(&self, kind: WarningKind, member: NodeId, message: Option<String>) {
+        let warnings = &mut self.lock().warnings;
+        warnings.retain(|warning| warning.kind != kind);
+        warnings.extend(message.map(|message| Warning { kind, member, message }));
     }
 
-    pub(super) fn warning(&self) -> Option<Warning> {
-        self.lock().warning.clone()
+    pub(super) fn warnings(&self) -> Vec<Warning> {
+        self.lock().warnings.clone()
+    }
+
+    /// Takes the [error](RunError::Displaced) with which the caller must stop the node, if there is
+    /// one, together with the address of a member of the cluster that runs on.
+    pub fn take_displacement(&self) -> Option<(String, RunError)> {
+        self.lock().displacement.take()
+    }
+
+    pub(super) fn set_displacement(&self, displacement: (String, RunError)) {
+        self.lock().displacement = Some(displacement);
     }
 
     /// Sets the response to surveys that arrive before the event loop starts. Until this call,

@@ -179,6 +179,11 @@ impl Server {
             Ending::Removed
         } else if let Some(hint) = self.node.take_unfit() {
             return Err(RunError::Unfit(hint));
+        } else if let Some((_, error)) =
+            self.displacement().filter(|_| self.node.bus.handle.is_none())
+        {
+            // A program that has a handle learns of this through it, and stops the node itself.
+            return Err(error);
         } else if self.is_leaving && self.node.may_exit(now) {
             Ending::Stopped
         } else {
@@ -186,6 +191,16 @@ impl Server {
         };
         self.housekeeping.journal.finish(&mut self.node.replica);
         Ok(Some(ending))
+    }
+
+    /// If this node must stop because its cluster has lost committed entries, returns the address of
+    /// a member of that cluster, and the error to report.
+    fn displacement(&self) -> Option<(String, RunError)> {
+        let replica = &self.node.replica;
+        let id = replica.displaced_by()?.id;
+        let address = replica.raft().log().member_record(id).map(|record| record.address.clone());
+        let (other, directory) = (replica.reports().names().label(id), self.directory.clone());
+        Some((address.unwrap_or_default(), RunError::Displaced { other, directory }))
     }
 }
 

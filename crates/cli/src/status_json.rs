@@ -64,6 +64,7 @@ pub fn warning_kind(kind: WarningKind) -> &'static str {
         WarningKind::Slow => "slow",
         WarningKind::Corrupt => "corrupt",
         WarningKind::LostDirectory => "lost_directory",
+        WarningKind::Conflict => "conflict",
         WarningKind::Small => "small",
         WarningKind::UnusedFiles => "unused_files",
         WarningKind::NoLeader => "no_leader",

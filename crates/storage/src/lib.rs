@@ -2,9 +2,9 @@
 //!
 //! Raft requires that "persistent state on all servers" is "updated on stable storage before
 //! responding to RPCs" (Figure 2 of the Raft paper). All such state is stored as records in a
-//! single **log**: the directory's identity and boot number, the term and vote, the entries, and
-//! the peers' high-water marks. Each turn of the event loop needs at most one record, one write and
-//! one sync, and there is no second file that could disagree with the log.
+//! single **log**: the directory's identity and boot number, the term and vote, the entries, the
+//! commit index and the peers' high-water marks. Each turn of the event loop needs at most one
+//! record, one write and one sync, and there is no second file that could disagree with the log.
 //!
 //! The log is split into numbered, fixed-size **segments** (see `segment` for the format). A
 //! segment is made from a **spare**, a preallocated file (`spares`), so that a sync never has to
@@ -161,6 +161,8 @@ pub struct Recovered {
     pub boot: BootNumber,
     /// The most recently stored term and vote.
     pub hard_state: HardState,
+    /// The highest index that the node knew to be committed, or 0 if it has stored none.
+    pub committed: LogIndex,
     /// The snapshot that precedes the entries, if there is one.
     pub snapshot: Option<RecoveredSnapshot>,
     /// The log entries after the snapshot, or from index 1 if there is none.
@@ -213,6 +215,9 @@ pub struct Batch<'a> {
     /// The peers whose high-water mark (furthest known progress) has advanced, each with its new
     /// mark.
     pub peers: &'a [(Member, HighWaterMark)],
+    /// An index up to which the log is committed once it has `entries`. It must be 0 until cluster
+    /// version 5 is committed, because older releases cannot read it.
+    pub committed: LogIndex,
 }
 
 impl Batch<'_> {
@@ -401,7 +406,7 @@ impl Storage {
     /// The same as for [`Storage::persist`].
     pub fn begin_persist(&mut self, batch: &Batch<'_>) -> WriteResult {
         let mut write = self.append_batch(batch)?;
-        write.marker = self.wal.next_marker();
+        write.marker = self.wal.next_marker(self.summary.state.committed);
         let begun = self.begin_log_write(write);
         self.unless_lost(begun)
     }
@@ -477,8 +482,17 @@ impl Storage {
     /// # Errors
     /// The same as for [`Storage::persist`].
     pub fn mark_synced(&mut self) -> WriteResult {
-        let marked = self.write(|wal, disk| wal.mark_synced(disk));
+        let committed = self.summary.state.committed;
+        let marked = self.write(|wal, disk| wal.mark_synced(disk, committed));
         self.unless_lost(marked)
+    }
+
+    /// Notes that the stored entries up to `index` are committed. The next
+    /// [marker](Storage::mark_synced) records that without a sync, so that a killed process does not
+    /// forget a commit that no further batch has followed. [`Batch::committed`] has the same
+    /// restriction as `index`.
+    pub fn set_committed(&mut self, index: LogIndex) {
+        self.summary.state.committed = self.summary.state.committed.max(index);
     }
 
     /// Starts to preallocate the file for the next log segment, unless one is ready or in progress,
@@ -602,7 +616,17 @@ fn recovered(
     snapshot: Option<RecoveredSnapshot>,
     entries: Vec<Entry>,
 ) -> Recovered {
-    let DurableState { node, incarnation, boot, hard_state, join_record, .. } = *state;
+    let DurableState { node, incarnation, boot, hard_state, join_record, committed, .. } = *state;
     let peers = state.peers.clone().into_iter().collect();
-    Recovered { node, incarnation, boot, hard_state, snapshot, entries, peers, join_record }
+    Recovered {
+        node,
+        incarnation,
+        boot,
+        hard_state,
+        committed,
+        snapshot,
+        entries,
+        peers,
+        join_record,
+    }
 }

@@ -211,6 +211,8 @@ pub(super) struct Wal {
     /// The highest record number that the log on disk itself reports as synced, in a record header
     /// or a sync marker.
     marked: u64,
+    /// The commit index in the latest marker that this process has written.
+    marked_commit: LogIndex,
     spares: Spares,
     /// The offset in the active segment at which preallocation of the next segment file starts.
     spare_wanted_from: usize,
@@ -249,7 +251,18 @@ impl Wal {
         assert!(synced <= chain.last, "record {synced} is durable, but the last is {}", chain.last);
         let nearly_full = (active.header.size_bytes as usize).saturating_sub(GROWTH_BYTES);
         let spare_wanted_from = nearly_full.min(active.offset + GROWTH_BYTES);
-        Self { options, active, chain, synced, marked: synced, spares, spare_wanted_from, held }
+        let (marked, marked_commit) = (synced, LogIndex::ZERO);
+        Self {
+            options,
+            active,
+            chain,
+            synced,
+            marked,
+            marked_commit,
+            spares,
+            spare_wanted_from,
+            held,
+        }
     }
 
     pub(super) fn options(&self) -> StorageOptions {
@@ -383,11 +396,11 @@ impl Wal {
         self.write_active(start, bytes)
     }
 
-    /// Writes a marker record that says how far the log is synced, unless the log already contains
-    /// that position. The marker itself is not synced.
-    pub(super) fn mark_synced(&mut self, disk: &mut dyn Disk) -> WriteResult {
+    /// Writes a marker record that says how far the log is synced and `committed`, unless the log
+    /// already contains both positions. The marker itself is not synced.
+    pub(super) fn mark_synced(&mut self, disk: &mut dyn Disk, committed: LogIndex) -> WriteResult {
         if !self.is_writing()
-            && let Some((offset, page)) = self.next_marker()
+            && let Some((offset, page)) = self.next_marker(committed)
             && let Some(file) = &self.active.file
         {
             write(disk, &self.active.name, file, offset, &page)?;
@@ -396,10 +409,10 @@ impl Wal {
     }
 
     /// Returns the offset and the bytes of a page with a marker that reports the last record as
-    /// synced. Returns `None` if the log already contains the sync position. The caller must write
-    /// the page once that record is synced.
-    pub(super) fn next_marker(&mut self) -> Option<(usize, Vec<u8>)> {
-        if self.marked == self.synced {
+    /// synced, and the entries up to `committed` as committed. Returns `None` if the log already
+    /// contains both positions. The caller must write the page once that record is synced.
+    pub(super) fn next_marker(&mut self, committed: LogIndex) -> Option<(usize, Vec<u8>)> {
+        if self.marked == self.synced && self.marked_commit == committed {
             return None;
         }
         let offset = page_ceil(self.active.offset);
@@ -409,8 +422,11 @@ impl Wal {
             number: self.chain.last,
             synced_upto: self.synced,
         };
-        put_record(&mut out, (self.active.header.salt(), offset), link, RecordKind::Marker, &[]);
-        self.marked = self.synced;
+        let index = committed.0.to_le_bytes();
+        let payload = if committed == LogIndex::ZERO { &[][..] } else { &index };
+        let place = (self.active.header.salt(), offset);
+        put_record(&mut out, place, link, RecordKind::Marker, payload);
+        (self.marked, self.marked_commit) = (self.synced, committed);
         Some((offset, padded_to_page(out)))
     }
 

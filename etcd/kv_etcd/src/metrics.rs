@@ -3,7 +3,6 @@
 //!
 //! The gateway reports what concerns its callers. `docs/reference/metrics.md` describes both parts.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use kvstore::server::NodeMetrics;
@@ -11,9 +10,6 @@ use kvstore_process::Exposition;
 use kvstore_protocol::client::RoleName;
 use kvstore_store::OperationCounts;
 
-/// Whether the watchdog's latest check of the other members has found a conflict that only the
-/// operator can settle, such as another cluster that claims one of this cluster's addresses.
-pub(super) static HAS_CONFLICT: AtomicBool = AtomicBool::new(false);
 /// The size in bytes of the data that was set aside, and the command that removes it.
 pub(super) static SET_ASIDE: Mutex<Option<(u64, String)>> = Mutex::new(None);
 
@@ -21,11 +17,6 @@ pub(super) static SET_ASIDE: Mutex<Option<(u64, String)>> = Mutex::new(None);
 pub(super) fn write(out: &mut Exposition, metrics: &NodeMetrics) {
     let NodeMetrics { page, status, syncs, peers, .. } = metrics;
     out.append(page);
-    out.gauge(
-        "kvstore_cluster_conflict",
-        "1 while this member's cluster and another one claim the same address, else 0.",
-        u8::from(HAS_CONFLICT.load(Ordering::Relaxed)),
-    );
     let help = "Disk space of the data that was set aside. The label's command removes it.";
     out.family("gauge", "kvstore_set_aside_bytes", help);
     if let Some((bytes, command)) = &*SET_ASIDE.lock().unwrap_or_else(PoisonError::into_inner) {

@@ -3,11 +3,19 @@
 
 use std::error::Error;
 
-use kvstore::server::StartError;
+use kvstore::server::{RunError, StartError};
+use kvstore_cli::shell_word;
 use kvstore_storage::OpenError;
 
 /// Returns the message of `error`, followed by the options or commands that can fix it.
 pub(crate) fn with_advice(error: &(dyn Error + 'static)) -> String {
+    if let Some(RunError::Displaced { directory, .. }) = error.downcast_ref() {
+        return format!(
+            "{error}. To read those writes, run `kvstore restore {} --id 1 --port FREE_PORT \
+             --data-dir NEW_DIR`, and start the node that it prints",
+            shell_word(directory.as_bytes())
+        );
+    }
     match (error.downcast_ref(), error.downcast_ref()) {
         (Some(StartError::Resolve { .. }), _) => {
             format!("{error}; if this persists, check --host, --http and DNS")

@@ -41,7 +41,7 @@ impl Replica {
                 return self.on_member_change(now, waiter, &pending.author, seen, &change);
             }
             R::Transfer { to } => return self.on_transfer(now, waiter, &pending.author, to),
-            R::Snapshot if self.raft.status().is_withdrawn() => {
+            R::Snapshot if self.has_lost_directory() => {
                 return Err(busy("this node has lost its data directory: check its status"));
             }
             R::Snapshot => {
@@ -168,12 +168,9 @@ impl Replica {
             }
             // The other members may be serving, so this node's data could lack any number of
             // acknowledged writes. Only a node whose memory may be the last copy gives it out.
-            ExportStep::BeginLocal if !self.raft.status().is_withdrawn() => {
-                Err(RequestError::Malformed(
-                    "this member has no leader, so its data may lack acknowledged writes"
-                        .to_owned(),
-                ))
-            }
+            ExportStep::BeginLocal if !self.has_lost_directory() => Err(RequestError::Malformed(
+                "this member has no leader, so its data may lack acknowledged writes".to_owned(),
+            )),
             ExportStep::BeginLocal if !self.can_export_log(whole.is_some()) => {
                 Err(RequestError::NoLeader)
             }

@@ -59,7 +59,8 @@ impl Replica {
         waiter: Waiter,
         mut pending: PendingRequest,
     ) -> RequestResult {
-        if self.raft.status().is_quarantined() && !pending.request.body.has(Flag::Unjoined) {
+        let is_out_of_service = self.raft.status().is_quarantined() || self.is_outdated;
+        if is_out_of_service && !pending.request.body.has(Flag::Unjoined) {
             return Err(self.not_leader());
         }
         if let Some(leader) = self.relay_target(&pending) {
@@ -87,6 +88,9 @@ impl Replica {
             self.join_record().is_none() || is_local && self.configuration().is_none();
         if has_no_data && !body.has(Flag::Unjoined) {
             return Err(RequestError::NoCluster(String::new()));
+        }
+        if self.is_blocked_by_dispute(body, timing) {
+            return Err(self.not_leader());
         }
         // ANCHOR: redirect
         match self.admission(now, route, timing, &pending) {
@@ -144,9 +148,9 @@ impl Replica {
     }
 
     /// Returns what a request must wait for on this node. A stale or local read becomes
-    /// linearizable if the local state is too old for it. This ensures that keys which this node
-    /// served before its restart do not appear deleted, and that a local read reflects its client's
-    /// earlier responses.
+    /// linearizable if the local state is too old for it, or has not been compared yet. This ensures
+    /// that keys which this node served before its restart do not appear deleted, and that a local
+    /// read reflects its client's earlier responses.
     fn timing_of(&self, pending: &PendingRequest) -> Timing {
         let timing = pending.request.body.properties().timing;
         let local_after = pending.request.options.local_after;
@@ -154,7 +158,11 @@ impl Replica {
             return timing;
         }
         let is_behind = local_after.is_some_and(|after| self.raft.log().applied() < after);
-        if is_behind || !self.has_caught_up() { Timing::Read } else { Timing::Stale }
+        if is_behind || !self.has_caught_up() || self.awaits_comparison() {
+            Timing::Read
+        } else {
+            Timing::Stale
+        }
     }
 
     /// Executes a request that has waited as its [`Timing`] requires, and adds the work of a read
@@ -830,7 +838,7 @@ impl Replica {
     }
 
     pub(super) fn not_leader(&self) -> RequestError {
-        if self.raft.status().is_quarantined() && self.raft.is_leader() {
+        if self.raft.is_leader() && (self.raft.status().is_quarantined() || self.is_disputed()) {
             RequestError::NotLeader { term: self.raft.term(), leader: None }
         } else {
             self.membership.not_leader(&self.raft)

@@ -2,6 +2,8 @@
 
 use kvstore_core::raft::{Envelope, Ready};
 use kvstore_core::time::Instant;
+use kvstore_core::types::LogIndex;
+use kvstore_core::wire::lineage::LINEAGE_VERSION;
 use kvstore_protocol::peer::PeerMessage;
 use kvstore_storage::{Batch, WriteResult};
 
@@ -58,7 +60,9 @@ impl Replica {
         let now = self.propose_lease_entries(now, clock);
         self.serve_paced_writes(now);
         self.catch_up.request(&mut self.raft);
-        self.requests.reads.request_read_index(&mut self.raft);
+        if !self.holds_reads() {
+            self.requests.reads.request_read_index(&mut self.raft);
+        }
         self.observations.counters.on_log(now, self.raft.is_leader(), self.raft.log().last_index());
         let mut ready = (!self.is_writing()).then(|| self.raft.ready(now));
         let messages = match &mut ready {
@@ -79,12 +83,13 @@ impl Replica {
     /// pre-votes and read confirmations. Followers can then write their logs while this node writes
     /// its log.
     fn send_entries_and_heartbeats(
-        &self,
+        &mut self,
         turn: &mut Turn,
         clock: &mut dyn FnMut() -> Instant,
         transport: &mut dyn Transport,
     ) {
         transport.begin_step("send_entries_and_heartbeats", clock);
+        self.divergence.report(turn.now, &self.raft, &self.membership.members.names, transport);
         send(transport, std::mem::take(&mut turn.messages));
         if !self.leaves_flush_to_responses() {
             transport.flush();
@@ -128,15 +133,31 @@ impl Replica {
         if is_empty {
             return Ok(());
         }
+        let committed = self.commit_to_store(entries.last().map(|entry| entry.index));
         let marks = self.membership.members.take_unstored();
         let peers = marks.as_slice();
         let join_record = if entries.is_empty() { None } else { self.membership.join.unstored() };
         transport.on_writing(entries.len());
-        self.storage.begin_persist(&Batch { hard_state, join_record, entries, peers })?;
+        self.storage.begin_persist(&Batch {
+            hard_state,
+            join_record,
+            entries,
+            peers,
+            committed,
+        })?;
         if !entries.is_empty() {
             self.membership.join.on_stored();
         }
         Ok(())
+    }
+
+    /// Returns the commit index as far as the disk has the entries, given that the same write stores
+    /// those up to `written`. Returns 0 while the cluster can be downgraded to a release that cannot
+    /// read a commit index.
+    fn commit_to_store(&self, written: Option<LogIndex>) -> LogIndex {
+        let log = self.raft.log();
+        let index = log.committed().min(written.unwrap_or(log.stable()));
+        if log.has_version_at(index, LINEAGE_VERSION) { index } else { LogIndex::ZERO }
     }
 
     /// Step 4: once the log write has completed, sends the messages that must stay true after a
@@ -246,7 +267,7 @@ impl Replica {
     }
 
     /// Drops the entries that a snapshot covers, reads back those that Raft needs again, and frees
-    /// old history. Then records in the log any sync that the background work has done.
+    /// old history. Then records in the log how far it is synced and committed.
     fn maintain_log_and_memory(&mut self, now: Instant) -> WriteResult {
         if self.has_state() {
             self.snapshots.compact_log(now, &mut self.raft, &mut self.storage, &self.space);
@@ -259,6 +280,7 @@ impl Replica {
                 self.storage.read_entries(from);
             }
         }
+        self.storage.set_committed(self.commit_to_store(None));
         self.storage.mark_synced()
     }
 

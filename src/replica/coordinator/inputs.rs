@@ -31,6 +31,11 @@ impl Replica {
     /// Handles a message from the member `from`.
     pub fn on_message(&mut self, now: Instant, from: Member, message: PeerMessage) {
         match message {
+            PeerMessage::LineageReport(report) => {
+                let names = &self.membership.members.names;
+                self.divergence.on_report(now, from, report, &self.raft, names)
+            }
+            _ if self.divergence.has_diverged(from) => {}
             PeerMessage::JoinAccept(join_accept) => self.membership.join.on_join_accept(
                 from,
                 join_accept,
@@ -75,13 +80,7 @@ impl Replica {
             }
             PeerMessage::DigestReport(report) => {
                 let state = self.has_state().then_some(&self.state);
-                self.integrity.on_report(
-                    from,
-                    &report,
-                    state,
-                    &mut self.raft,
-                    &self.membership.members.names,
-                )
+                self.integrity.on_report(from, &report, state, &mut self.raft)
             }
             // Drop entries while a snapshot is being loaded, because the log must not get ahead of
             // it. The leader sends them again.
@@ -199,8 +198,12 @@ impl Replica {
         address: &str,
         versions: VersionRange,
     ) {
+        if self.membership.members.seen(peer).boot != boot {
+            self.integrity.comparison.on_restart(peer);
+        }
         self.membership.members.on_link_up(now, peer, boot, address, versions);
         self.membership.announcements.on_link_up(peer);
+        self.divergence.on_link_up(peer);
         self.space.peers.on_link_up(peer);
         self.leader_choice.on_unhealthy(peer);
         self.raft.on_link(now, peer, LinkEvent::Up);
@@ -214,6 +217,7 @@ impl Replica {
     pub fn on_link_down(&mut self, now: Instant, peer: Member) {
         self.membership.members.on_link_down(peer);
         self.membership.announcements.on_link_down(peer);
+        self.divergence.on_link_down(peer);
         self.space.peers.on_link_down(now, peer);
         self.raft.on_link(now, peer, LinkEvent::Down);
         Place::for_each(|place| self.follow_link_in(place, now, peer, false));

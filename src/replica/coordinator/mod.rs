@@ -11,8 +11,8 @@
 //! | `logins.rs` | proposes logins and the renewals of tokens |
 //! | `effects.rs` | the order of a turn's effects |
 //! | `steps.rs` | applies entries, and does the other work of those effects |
-//! | `quarantine.rs` | takes a wrong state out of service |
-//! | `lost_directory.rs` | takes a node without its data directory out of service |
+//! | `quarantine.rs` | takes a wrong or disputed state out of service |
+//! | `lost_directory.rs` | takes a node with a lost or outdated data directory out of service |
 //! | `queries.rs` | read-only views for the server |
 //! | `invariants.rs` | checks the invariants, for the tests and the simulator |
 
@@ -30,12 +30,13 @@ mod waiting;
 
 use kvstore_core::raft::{self, Mark, Raft};
 use kvstore_core::time::{Duration, Instant};
+use kvstore_core::types::LogIndex;
 use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_core::wire::entry::Member;
 use kvstore_storage::{Recovered, Storage};
 use kvstore_store::{SessionLimits, StateMachine};
 
-use super::integrity::Integrity;
+use super::integrity::{Divergence, Integrity};
 use super::leadership::{LeaderChoice, Slowness};
 use super::leases::LeaseKeeper;
 use super::membership::{ContactOf, LeadershipTransfers, Members, Membership};
@@ -123,6 +124,7 @@ pub struct Replica {
     leader_choice: LeaderChoice,
     snapshots: Snapshots,
     integrity: Integrity,
+    divergence: Divergence,
     space: Space,
     slowness: Slowness,
 
@@ -135,6 +137,10 @@ pub struct Replica {
     /// Whether applying entries used up the last turn. A waiting scan then runs first in this turn,
     /// so that expensive writes cannot starve scans.
     is_scan_due: bool,
+    /// Whether this node was [disputed](Replica::is_disputed) at the end of the last turn.
+    was_disputed: bool,
+    /// See [`Replica::set_outdated`].
+    is_outdated: bool,
 
     observations: Observations,
 }
@@ -180,9 +186,11 @@ impl Replica {
             options.memory_bytes,
             options.max_data_bytes,
         );
-        let Recovered { hard_state, entries, .. } = recovered;
+        let Recovered { hard_state, committed, entries, .. } = recovered;
         let authentication = Authentication::new(options.users, &entries);
-        let raft = Raft::new(config, hard_state, snapshot, storage.term_starts(), entries, now);
+        let mut raft = Raft::new(config, hard_state, snapshot, storage.term_starts(), entries, now);
+        raft.recover_commit(committed);
+        let integrity = Integrity::new(now, raft.log().last_index() > LogIndex::ZERO);
         Ok(Self {
             observations: Observations::new(now, &raft, options.slow_call),
             raft,
@@ -201,7 +209,8 @@ impl Replica {
             leadership_transfer: LeadershipTransfers::default(),
             leader_choice: LeaderChoice::default(),
             snapshots,
-            integrity: Integrity::new(now),
+            integrity,
+            divergence: Divergence::default(),
             space,
             slowness: Slowness::default(),
             timers: Timers::new(now),
@@ -210,6 +219,8 @@ impl Replica {
             leases: LeaseKeeper::new(budget.waiting_writes),
             authentication,
             is_scan_due: false,
+            was_disputed: false,
+            is_outdated: false,
         })
     }
 }

@@ -13,12 +13,13 @@
 //!
 //! The repair uses neither the node's old snapshot nor a replay of its log, because either may have
 //! caused the wrong state. Its only durable step is the log record for the new snapshot. If the
-//! node crashes before that step, it starts from its old files, and is quarantined again if they
-//! lead to a wrong state.
+//! node crashes before that step, it starts from its old files. If they lead to a wrong state, it is
+//! quarantined again before it serves a read.
 
 use kvstore_core::raft::Priority;
 use kvstore_core::time::Instant;
-use kvstore_protocol::client::Command;
+use kvstore_protocol::client::properties::Timing;
+use kvstore_protocol::client::{Command, Operation, RequestBody};
 use kvstore_protocol::peer::SpaceLevel;
 
 use super::Replica;
@@ -27,6 +28,8 @@ use crate::replica::transport::Transport;
 impl Replica {
     /// Checks the local state, advances the repair of any member, and reports to the other members.
     pub(super) fn check_integrity(&mut self, now: Instant, transport: &mut dyn Transport) {
+        let caught_up_at = self.catch_up.completed_at(&self.raft);
+        self.integrity.review(now, caught_up_at, &self.raft, &self.membership.members.names);
         if self.has_state()
             && let Err(fault) = self.integrity.check(
                 now,
@@ -38,6 +41,13 @@ impl Replica {
         {
             self.quarantine(now, &fault, transport);
         }
+        let was_disputed = std::mem::replace(&mut self.was_disputed, self.integrity.is_disputed());
+        if self.was_disputed && !was_disputed {
+            self.watches.end_all(&self.not_leader());
+            for read in self.requests.reads.take_all() {
+                self.serve(now, read);
+            }
+        }
         if !self.raft.status().is_quarantined() {
             self.prepare_repairs(now);
         } else if !self.raft.status().is_transferring() && self.raft.resign(now).is_some() {
@@ -47,6 +57,39 @@ impl Replica {
         }
         self.integrity.evict_old_entries(now, &mut self.raft);
         self.integrity.report(now, &self.raft, transport);
+    }
+
+    /// Returns whether this node differs from another member, and no majority has decided which of
+    /// them is right.
+    pub fn is_disputed(&self) -> bool {
+        self.integrity.is_disputed()
+    }
+
+    /// Returns whether this node has started from its files, and has not yet compared its data with
+    /// that of other members. Its reads and new watches wait for that.
+    pub fn awaits_comparison(&self) -> bool {
+        self.integrity.awaits_comparison()
+    }
+
+    /// Returns whether new linearizable reads must not ask for a read index yet. Without a leader
+    /// they may, because that only sends them back to wait for one.
+    pub(super) fn holds_reads(&self) -> bool {
+        self.awaits_comparison() && self.leader().is_some()
+    }
+
+    /// Returns whether a dispute keeps this node from serving `body` with this `timing`. Stale reads
+    /// let the operator compare the members, and the effect of a plain write is the same on all.
+    pub(super) fn is_blocked_by_dispute(&self, body: &RequestBody, timing: Timing) -> bool {
+        self.is_disputed()
+            && match body {
+                RequestBody::Write(write) => {
+                    matches!(write.operation, Operation::Txn(_) | Operation::CompareAndSet { .. })
+                }
+                RequestBody::Watch { .. } => true,
+                // The operator needs these to log in and to repair the cluster.
+                RequestBody::LogIn { .. } | RequestBody::Roster { .. } => false,
+                _ => timing == Timing::Read,
+            }
     }
 
     fn quarantine(&mut self, now: Instant, fault: &str, transport: &mut dyn Transport) {

@@ -24,6 +24,7 @@ impl Replica {
             observations: &self.observations,
             clock: &self.clock,
             integrity: &self.integrity,
+            divergence: &self.divergence,
             leases: &self.leases,
             membership: &self.membership,
             pacer: &self.pacer,
@@ -68,6 +69,12 @@ impl Replica {
     /// started.
     pub fn has_caught_up(&self) -> bool {
         self.catch_up.is_complete(&self.raft)
+    }
+
+    /// Returns a member whose cluster runs on without entries that this node knows to be committed.
+    /// This node must then stop, because its files may be the only copy of those entries.
+    pub fn displaced_by(&self) -> Option<Member> {
+        self.divergence.displaced_by()
     }
 
     /// Returns the leader of the current term, if known. It may be this node.

@@ -188,7 +188,7 @@ impl Replica {
             .next_to_apply()
             .expect("the applied entry is the next committed one");
         self.snapshots.on_applied(&entry);
-        self.integrity.comparison.on_applied(&entry, &self.state, &self.raft);
+        self.integrity.on_applied(&entry, &self.state, &self.raft);
         let overwritten = self.requests.writes.take_overwritten(index);
         self.reject_lost(overwritten);
     }

@@ -40,7 +40,9 @@ impl Replica {
     pub(super) fn has_work_in(&self, place: Place, now: Instant) -> bool {
         match place {
             Place::Read => {
-                self.requests.reads.has_work(self.raft.log().applied()) && self.has_state()
+                let reads = &self.requests.reads;
+                let may_ask = reads.needs_read_index() && !self.holds_reads();
+                (may_ask || reads.has_answerable(self.raft.log().applied())) && self.has_state()
             }
             Place::LeaseArrival => !self.leases.arrived.is_empty(),
             Place::Renewal => self.leases.renewals.can_start(&self.raft),

@@ -18,7 +18,6 @@ use std::collections::BTreeMap;
 use kvstore_core::raft::Raft;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::{Entry, Member};
-use kvstore_protocol::client::MemberNames;
 use kvstore_protocol::peer::DigestReport;
 use kvstore_store::StateMachine;
 use litemap::LiteMap;
@@ -39,12 +38,15 @@ struct Sample {
 /// What another member has reported.
 #[derive(Default)]
 struct Peer {
-    /// The indexes in the peer's latest report. This node's next report includes its own digests at
+    /// The digests in the peer's latest report. This node's next report includes its own digests at
     /// these indexes.
-    latest: Vec<LogIndex>,
-    /// The highest index at which this node and the peer have been compared, if their digests
-    /// differ there.
-    differs_at: Option<LogIndex>,
+    latest: Vec<(LogIndex, u64)>,
+    /// The first and the last index of the comparisons that have shown a difference, if the one at
+    /// the highest index has.
+    differs: Option<(LogIndex, LogIndex)>,
+    /// The highest index at which the peer's digest was equal to the local one. A restart of the peer
+    /// resets it, unless a difference is known.
+    agrees_at: Option<LogIndex>,
 }
 
 /// The recent digests of the local state, and the results of comparing them with other members.
@@ -59,6 +61,8 @@ pub(crate) struct Comparison {
     pub(super) confirmed: LogIndex,
     /// Why the local state is wrong, once that is proven.
     pub(super) fault: Option<String>,
+    /// The members that have begun to differ and have not been logged yet, each with the index.
+    pub(super) new_differences: Vec<(Member, LogIndex)>,
 }
 
 impl Comparison {
@@ -85,42 +89,80 @@ impl Comparison {
         }
     }
 
+    /// Compares `state` with each member whose latest report is for its index. A node that follows a
+    /// busy leader would otherwise have to wait for the next checkpoint.
+    pub(super) fn compare_with_latest(&mut self, state: &StateMachine, raft: &Raft) {
+        let applied = raft.log().applied();
+        let at_applied = |(member, peer): (&Member, &Peer)| {
+            peer.latest
+                .iter()
+                .find(|(index, _)| *index == applied)
+                .map(|(_, digest)| (*member, *digest))
+        };
+        for (member, digest) in Vec::from_iter(self.peers.iter().filter_map(at_applied)) {
+            self.sample(state, raft);
+            self.compare(member, applied, digest, raft);
+        }
+    }
+
     /// Compares the digests in a report of the member `from` with the local ones.
-    pub(super) fn on_report(
-        &mut self,
-        from: Member,
-        report: &DigestReport,
-        raft: &Raft,
-        names: &MemberNames,
-    ) {
-        let before = self.peers.remove(&from).unwrap_or_default().differs_at;
-        let mut differs_at = if report.quarantined_at.is_none() { before } else { None };
+    pub(super) fn on_report(&mut self, from: Member, report: &DigestReport, raft: &Raft) {
+        let peer = self.peers.entry(from).or_default();
+        peer.latest.clone_from(&report.latest);
+        if report.quarantined_at.is_some() {
+            peer.differs = None;
+        }
         let mut ascending = LiteMap::new_vec();
         for &(index, digest) in report.echoed.iter().chain(&report.latest) {
             ascending.insert(index, digest);
         }
         for (index, digest) in ascending {
-            let Some(sample) = self.samples.get_mut(&index) else { continue };
-            // Equal digests at an index before a known difference do not cancel that difference.
-            if differs_at.is_none_or(|known| index >= known) {
-                differs_at = (digest != sample.local).then_some(index);
-            }
-            sample.others.retain(|(member, _)| *member != from);
-            if raft.log().voters().contains(from) {
-                sample.others.push((from, digest));
-            }
-            self.judge(index, digest, raft);
+            self.compare(from, index, digest, raft);
         }
-        if before.is_none()
-            && let Some(index) = differs_at
-        {
-            log::error!(
-                "this node's data differs from that of node {} at log index {index}",
-                names.label(from.id)
-            );
+    }
+
+    /// Compares the digest of the member `from` at `index` with the local one, if that is known.
+    fn compare(&mut self, from: Member, index: LogIndex, digest: u64, raft: &Raft) {
+        let Some(sample) = self.samples.get_mut(&index) else { return };
+        let peer = self.peers.entry(from).or_default();
+        let is_equal = digest == sample.local;
+        if is_equal {
+            peer.agrees_at = peer.agrees_at.max(Some(index));
         }
-        let latest = report.latest.iter().map(|(index, _)| *index).collect();
-        self.peers.insert(from, Peer { latest, differs_at });
+        // Equal digests at an index before a known difference do not cancel that difference.
+        match peer.differs {
+            Some((_, last)) if index < last => {}
+            _ if is_equal => peer.differs = None,
+            Some((first, _)) => peer.differs = Some((first, index)),
+            None => {
+                peer.differs = Some((index, index));
+                self.new_differences.push((from, index));
+            }
+        }
+        sample.others.retain(|(member, _)| *member != from);
+        if raft.log().voters().contains(from) {
+            sample.others.push((from, digest));
+        }
+        self.judge(index, digest, raft);
+    }
+
+    /// Notes that `member` has restarted, and so has rebuilt its state from its files.
+    pub(crate) fn on_restart(&mut self, member: Member) {
+        if let Some(peer) = self.peers.get_mut(&member).filter(|peer| peer.differs.is_none()) {
+            peer.agrees_at = None;
+        }
+    }
+
+    /// Returns whether the digest of `member` was equal to the local one at `index` or later.
+    pub(super) fn agrees_from(&self, member: Member, index: LogIndex) -> bool {
+        self.peers.get(&member).is_some_and(|peer| peer.agrees_at >= Some(index))
+    }
+
+    /// Returns the members that differ from this node, without a majority having confirmed this
+    /// node's data since that difference appeared.
+    pub(super) fn disputes(&self) -> impl Iterator<Item = Member> {
+        let is_open = |peer: &Peer| peer.differs.is_some_and(|(first, _)| self.confirmed < first);
+        self.peers.iter().filter(move |(_, peer)| is_open(peer)).map(|(member, _)| *member)
     }
 
     /// If a majority of the voters has `digest` at `index`, records that the local state is
@@ -148,7 +190,7 @@ impl Comparison {
     pub(super) fn report(&self, applied: LogIndex) -> DigestReport {
         let with_digest = |index: &LogIndex| Some((*index, self.samples.get(index)?.local));
         let mut echoed = LiteMap::new_vec();
-        let reported = self.peers.values().flat_map(|peer| &peer.latest);
+        let reported = self.peers.values().flat_map(|peer| &peer.latest).map(|(index, _)| index);
         for (index, digest) in reported.filter_map(with_digest) {
             echoed.insert(index, digest);
         }
@@ -162,7 +204,7 @@ impl Comparison {
     /// Returns the members whose digest differed from the local one when they were last compared,
     /// with that index.
     pub(super) fn differences(&self) -> impl Iterator<Item = (Member, LogIndex)> {
-        self.peers.iter().filter_map(|(member, peer)| Some((*member, peer.differs_at?)))
+        self.peers.iter().filter_map(|(member, peer)| Some((*member, peer.differs?.1)))
     }
 
     /// Forgets the peers that are not in `members`.

@@ -2,20 +2,27 @@
 //!
 //! Two checks complement each other. The [comparison] with other members finds entries that were
 //! applied differently, and the [scan] finds data that has changed without a write.
-//! `coordinator/quarantine.rs` acts on their results.
+//! `coordinator/quarantine.rs` acts on their results. A log that belongs to another history must not
+//! be repaired in that way, so [divergence] keeps it apart.
+//!
+//! A node that starts may have wrong files, so it serves no reads until it has been compared once. A
+//! node is *disputed* while it differs from another member and no majority has decided between them.
+//! It then serves only stale reads and plain writes.
 //!
 //! Neither check covers the log entries in memory, and a checksum for each would slow down every
 //! write. Applied entries therefore leave memory after about half a second. A follower that needs
 //! them later gets the checksummed ones on disk.
 
 mod comparison;
+mod divergence;
 mod scan;
 
 use comparison::Comparison;
+pub(super) use divergence::Divergence;
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::LogIndex;
-use kvstore_core::wire::entry::{Configuration, Member};
+use kvstore_core::wire::entry::{Configuration, Entry, Member};
 use kvstore_protocol::client::{MemberNames, Warning, WarningKind};
 use kvstore_protocol::peer::{DigestReport, PeerMessage};
 use kvstore_storage::Storage;
@@ -42,10 +49,15 @@ pub(super) struct Integrity {
     awaited: Option<LogIndex>,
     /// Whether another member waits for a report.
     is_report_requested: bool,
+    /// Whether the state comes from this node's files, and no other member has confirmed it yet.
+    is_unchecked: bool,
+    /// Whether clients were waiting for a verdict in the last turn.
+    needs_verdict: bool,
 }
 
 impl Integrity {
-    pub(super) fn new(now: Instant) -> Self {
+    /// Creates the checks of a state. `is_unchecked` says whether it comes from this node's files.
+    pub(super) fn new(now: Instant, is_unchecked: bool) -> Self {
         Self {
             comparison: Comparison::default(),
             scan: Scan::PausedSince(now),
@@ -53,12 +65,14 @@ impl Integrity {
             eviction: (now, LogIndex::ZERO),
             awaited: None,
             is_report_requested: false,
+            is_unchecked,
+            needs_verdict: false,
         }
     }
 
     /// Forgets the digests and the scan of a state that this node is about to replace.
     pub(super) fn forget_state(&mut self, now: Instant, storage: &mut Storage) {
-        if let Scan::Running(job) = std::mem::replace(self, Self::new(now)).scan {
+        if let Scan::Running(job) = std::mem::replace(self, Self::new(now, false)).scan {
             storage.drop_in_background(job);
         }
     }
@@ -71,7 +85,6 @@ impl Integrity {
         report: &DigestReport,
         state: Option<&StateMachine>,
         raft: &mut Raft,
-        names: &MemberNames,
     ) {
         if !other_members(raft).contains(&from) {
             return;
@@ -82,8 +95,64 @@ impl Integrity {
             if report.latest.iter().any(|(index, _)| *index == raft.log().applied()) {
                 self.comparison.sample(state, raft);
             }
-            self.comparison.on_report(from, report, raft, names);
+            self.comparison.on_report(from, report, raft);
         }
+    }
+
+    /// Remembers or compares the digest of `state`, which has just applied `entry`, if that is due.
+    pub(super) fn on_applied(&mut self, entry: &Entry, state: &StateMachine, raft: &Raft) {
+        self.comparison.on_applied(entry, state, raft);
+        if self.is_unchecked {
+            self.comparison.compare_with_latest(state, raft);
+        }
+    }
+
+    /// Returns whether this node has yet to learn if the state from its files is right or disputed.
+    pub(super) fn awaits_comparison(&self) -> bool {
+        self.is_unchecked && !self.is_disputed()
+    }
+
+    /// Returns whether this node differs from another member, and either of them may be wrong. If
+    /// this node has been confirmed, and the other has differed ever since its start, the other's
+    /// files are to blame.
+    pub(super) fn is_disputed(&self) -> bool {
+        let has_agreed = |peer| self.comparison.agrees_from(peer, LogIndex::ZERO);
+        self.comparison.disputes().any(|peer| self.is_unchecked || has_agreed(peer))
+    }
+
+    /// Logs the new differences, and ends the wait after a start if the state is confirmed at
+    /// `caught_up_at` or later. That is the read index that this node has applied, if it has one.
+    ///
+    /// A follower needs only its leader, because it may have no link to other members. A quarantined
+    /// member has no state to compare, and counts as agreeing, since the wait would never end.
+    pub(super) fn review(
+        &mut self,
+        now: Instant,
+        caught_up_at: Option<LogIndex>,
+        raft: &Raft,
+        names: &MemberNames,
+    ) {
+        for (member, index) in self.comparison.new_differences.drain(..) {
+            let other = names.label(member.id);
+            log::error!("this node's data differs from that of node {other} at log index {index}");
+        }
+        if self.awaits_comparison()
+            && let Some(index) = caught_up_at
+        {
+            let agrees = |member: &Member| {
+                self.comparison.agrees_from(*member, index)
+                    || raft.status().quarantined().contains_key(member)
+            };
+            let voters = raft.log().voters();
+            let agreeing = voters.iter().filter(|voter| *voter == raft.member() || agrees(voter));
+            self.is_unchecked =
+                agreeing.count() < voters.majority() && !raft.leader().as_ref().is_some_and(agrees);
+        }
+        let needs_verdict = self.is_unchecked && caught_up_at.is_some() || self.is_disputed();
+        if needs_verdict && !self.needs_verdict {
+            self.next_report = now;
+        }
+        self.needs_verdict = needs_verdict;
     }
 
     /// Advances the digest comparison and the memory scan of `state`. Also passes the highest
@@ -140,8 +209,8 @@ impl Integrity {
         self.comparison.retain_peers(&members);
         // An urgent report asks for an immediate reply. A reply is never urgent itself, or two
         // members could keep each other busy.
-        let is_urgent =
-            is_due && self.awaited > Some(self.comparison.confirmed) && !self.has_alarm(raft);
+        let is_awaited = self.awaited > Some(self.comparison.confirmed) && !self.has_alarm(raft);
+        let is_urgent = is_due && (is_awaited || self.needs_verdict);
         if is_due {
             let period =
                 if is_urgent { raft.config().heartbeat.min(REPORT_PERIOD) } else { REPORT_PERIOD };

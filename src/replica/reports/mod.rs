@@ -32,7 +32,7 @@ use self::event_log::EventLog;
 pub(super) use self::journal::JournalFile;
 use self::slow_calls::SlowCalls;
 pub(crate) use self::top::{OpenWatch, TopRequest};
-use super::integrity::Integrity;
+use super::integrity::{Divergence, Integrity};
 use super::leadership::Slowness;
 use super::leases::LeaseKeeper;
 use super::membership::Membership;
@@ -73,6 +73,7 @@ pub struct Reports<'a> {
     pub(super) observations: &'a Observations,
     pub(super) clock: &'a ClusterClock,
     pub(super) integrity: &'a Integrity,
+    pub(super) divergence: &'a Divergence,
     pub(super) leases: &'a LeaseKeeper,
     pub(super) membership: &'a Membership,
     pub(super) pacer: &'a Pacer,

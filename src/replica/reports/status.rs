@@ -49,6 +49,7 @@ impl<'a> Reports<'a> {
         self.integrity
             .warnings(self.raft, self.names())
             .chain(self.directory_warning())
+            .chain(self.divergence.warnings(self.raft.member(), self.names()))
             .chain(self.space.warnings(self.raft, self.state, self.names()))
             .chain(self.slowness.warnings(now))
             .collect()

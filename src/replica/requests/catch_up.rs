@@ -1,6 +1,6 @@
 //! Finds out when a node that has started has applied everything that it served in earlier runs.
 //!
-//! A node starts from its last snapshot, and does not know how much of its log is committed.
+//! A node starts from its last snapshot, and does not know all that is committed.
 //! Reaching the end of its log is not enough, because the node may have applied committed entries
 //! before it had synced them. So the node requests one read index, which covers every entry that
 //! was committed before it started.
@@ -30,7 +30,13 @@ impl CatchUp {
     /// Returns whether the node is known to have applied every entry that was committed before it
     /// started.
     pub(crate) fn is_complete(self, raft: &Raft) -> bool {
-        matches!(self, Self::Confirmed(index) if index <= raft.log().applied())
+        self.completed_at(raft).is_some()
+    }
+
+    /// Returns the read index, once this node has applied it.
+    pub(crate) fn completed_at(self, raft: &Raft) -> Option<LogIndex> {
+        let Self::Confirmed(index) = self else { return None };
+        (index <= raft.log().applied()).then_some(index)
     }
 
     /// Returns the index after which the node applies entries at about the time of their commit, or

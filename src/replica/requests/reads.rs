@@ -166,13 +166,17 @@ impl Reads {
         }
     }
 
-    /// Returns whether any read needs a read index to be requested, or can be served with the log
-    /// applied up to `applied`.
-    pub(crate) fn has_work(&self, applied: LogIndex) -> bool {
+    /// Returns whether any read needs a read index to be requested.
+    pub(crate) fn needs_read_index(&self) -> bool {
+        !self.turn.is_empty()
+    }
+
+    /// Returns whether any read can be served with the log applied up to `applied`.
+    pub(crate) fn has_answerable(&self, applied: LogIndex) -> bool {
         let mut first = [&self.confirmed, &self.confirmed_scans]
             .into_iter()
             .filter_map(BTreeMap::first_key_value);
-        !self.turn.is_empty() || !self.scans.is_empty() || first.any(|(index, _)| *index <= applied)
+        !self.scans.is_empty() || first.any(|(index, _)| *index <= applied)
     }
 
     /// Removes and returns the next read whose read index is at most `applied`. Scans are returned

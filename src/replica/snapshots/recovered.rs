@@ -101,8 +101,13 @@ pub fn whole_state(
             Payload::Configuration(next) => Some(next),
             _ => whole.map(|whole| whole.configuration),
         };
-        whole =
-            configuration.map(|configuration| Snapshot { index, term, timestamp, configuration });
+        whole = configuration.map(|configuration| Snapshot {
+            index,
+            term,
+            timestamp,
+            configuration,
+            lineage: Default::default(),
+        });
     }
     Ok(whole.map(|whole| (whole, state)))
 }

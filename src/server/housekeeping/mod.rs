@@ -131,8 +131,11 @@ impl Server {
 
     /// Handles the requests that came through the handle, and reports to it if that is due.
     pub(super) fn serve_handle(&mut self, now: Instant) {
+        let Some(handle) = self.node.bus.handle.clone() else { return };
+        if let Some(displacement) = self.displacement() {
+            handle.set_displacement(displacement);
+        }
         let Self { reactor, node, housekeeping, .. } = self;
-        let Some(handle) = node.bus.handle.clone() else { return };
         let requests = handle.take_requests();
         if let Some((member, incarnation)) = requests.renewal {
             node.replica.renew(member, incarnation);

@@ -177,15 +177,19 @@ pub(crate) fn not_ready_reason(replica: &Replica, now: Instant) -> Option<&'stat
         Some(reason)
     } else if replica.exit_at().is_some() || replica.authorizer().root_password_error().is_some() {
         Some("leaving")
-    } else if raft.status().is_withdrawn() {
+    } else if replica.has_lost_directory() {
         Some("data directory lost")
+    } else if replica.is_outdated() {
+        Some("data directory outdated")
     } else if replica.join_record().is_none() {
         Some("not bootstrapped")
     } else if raft.status().is_quarantined() {
         Some("quarantined")
     } else if replica.leader().is_none() {
         Some("no leader")
-    } else if !replica.has_caught_up() || !replica.has_state() {
+    } else if replica.is_disputed() {
+        Some("data differs")
+    } else if !replica.has_caught_up() || replica.awaits_comparison() || !replica.has_state() {
         Some("catching up")
     } else if raft.log().configurations().any(|listed| is_joining(listed, raft.member())) {
         // Uncommitted configurations count too. Until this node's promotion to voter is
@@ -319,7 +323,7 @@ mod tests {
         };
         let entries = vec![
             entry(1, 0, Payload::Configuration(configuration)),
-            entry(2, 1, Payload::NoOp { leader: NodeId(1) }),
+            entry(2, 1, Payload::NoOp { leader: NodeId(1), nonce: 0 }),
         ];
         let late = append(LogIndex(2), Term(1), Vec::new());
         let all = append(LogIndex::ZERO, Term::ZERO, entries);
@@ -365,7 +369,8 @@ mod tests {
             (None, 3, None),
         ];
         for (last, (next, committed, expected)) in (0..).zip(steps) {
-            let payload = next.map_or(Payload::NoOp { leader: leader.id }, Payload::Configuration);
+            let payload =
+                next.map_or(Payload::NoOp { leader: leader.id, nonce: 0 }, Payload::Configuration);
             let message = PeerMessage::Raft(Message::AppendEntries(AppendEntries {
                 term: Term(1),
                 prev_log_index: LogIndex(last),

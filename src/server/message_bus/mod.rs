@@ -849,7 +849,7 @@ impl Transport for MessageBus {
 
     fn warnings(&self) -> Vec<Warning> {
         let mut warnings = self.links.warnings(self.connections.now());
-        warnings.extend(self.handle.as_ref().and_then(NodeHandle::warning));
+        warnings.extend(self.handle.iter().flat_map(NodeHandle::warnings));
         warnings
     }
 

@@ -11,7 +11,7 @@ use kvstore_core::types::{NodeId, Revision};
 use kvstore_core::wire::entry::{Configuration, Member};
 use kvstore_process::Exposition;
 use kvstore_process::histogram::Histogram;
-use kvstore_protocol::client::{NodeStatus, RoleName};
+use kvstore_protocol::client::{NodeStatus, RoleName, WarningKind};
 use kvstore_store::OperationCounts;
 use kvstore_tls::unix_now;
 
@@ -150,7 +150,10 @@ fn consensus(out: &mut Exposition, node: &NodeRef<'_>, status: &NodeStatus) {
         counters.quarantines,
     );
     let help = "1 while this node's data directory is deleted, moved or replaced, else 0.";
-    out.gauge("data_directory_lost", help, u8::from(node.replica.raft().status().is_withdrawn()));
+    out.gauge("data_directory_lost", help, u8::from(node.replica.has_lost_directory()));
+    let help = "1 while this member's cluster and another one claim the same address, else 0.";
+    let has_conflict = status.warnings.iter().any(|it| it.kind == WarningKind::Conflict);
+    out.gauge("cluster_conflict", help, u8::from(has_conflict));
 }
 
 fn durations(out: &mut Exposition, node: &NodeRef<'_>) {

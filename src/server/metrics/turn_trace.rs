@@ -58,6 +58,7 @@ impl MessageKind {
             PeerMessage::RelayRequest(_) => Self("RelayRequest", Notable),
             PeerMessage::RelayResponse(_) => Self("RelayResponse", Notable),
             PeerMessage::DigestReport(_) => Self("DigestReport", Routine),
+            PeerMessage::LineageReport(_) => Self("LineageReport", Routine),
             PeerMessage::Introduction(_) => Self("Introduction", Routine),
             PeerMessage::LinkProbe(_) => Self("LinkProbe", Routine),
             PeerMessage::ManualTransfer => Self("ManualTransfer", Notable),

@@ -239,6 +239,7 @@ impl Node {
     /// Carries out the replica's effects for this turn, then passes its new state and membership to
     /// the message bus and flushes the output.
     fn process_ready(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) -> WriteResult {
+        self.replica.set_outdated(self.bus.links.peers.is_outdated(now));
         self.replica.process_ready(now, clock, &mut self.bus)?;
         self.bus.set_peer_status(
             self.replica.durable_index(),

@@ -101,7 +101,7 @@ impl Node {
         Report {
             metrics,
             restart_reason: self.replica.reports().restart_reason(now),
-            has_lost_directory: self.replica.raft().status().is_withdrawn(),
+            has_lost_directory: self.replica.has_lost_directory(),
         }
     }
 }

@@ -49,7 +49,7 @@
 //! | `bootstrap/` | How does a cluster first form? | what this node has announced, and why it still waits |
 //! | `claims/` | Did the member that a hello names open this incoming connection? | the unverified connections, and where to ask about each |
 //! | `links/` | Which connection is a member's link? | the verified connections, and the members whose link was lost |
-//! | `trust/` | May this hello, address or rejection be trusted? | the checks, and whether this node may itself be a clone |
+//! | `trust/` | May this hello, address or rejection be trusted? | the checks, and whether this node may itself be a clone or an old copy |
 //! | `addresses/` | Where and when does this node dial? | the address book: `--peers`, DNS results, backoff and what responded |
 //! | `identity/` | Who is this node, and who are the members? | the keys, and the membership according to the log |
 //! | `effect.rs` | What must the driver do? | [`Effect`] |
@@ -65,6 +65,7 @@ mod links;
 mod trust;
 
 pub use self::addresses::{PeerEntry, warn_of_list};
+pub use self::bootstrap::dial_wait;
 #[cfg(test)]
 pub(super) use self::coordinator::tests;
 pub use self::coordinator::{Guest, Peers};

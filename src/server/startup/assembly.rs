@@ -156,6 +156,9 @@ fn create_node(
     if let Some(cluster) = config.new_cluster {
         peers.plan_bootstrap(cluster);
     }
+    if !config.is_loopback() {
+        peers.expect_remote_dials();
+    }
     if config.takes_free_port {
         peers.stay_alone();
     }
@@ -165,7 +168,7 @@ fn create_node(
     // A program that has a handle, such as `kv_etcd`, detects and resolves rollbacks itself through
     // surveys.
     if config.handle.is_some() {
-        peers.keep_following_despite_rollback();
+        peers.keep_leading_despite_rollback();
     }
     let mut bus = MessageBus::new(Box::new(driver), peers, limits, ports.encryption, now);
     bus.connections.port_role = config.role;

@@ -409,6 +409,13 @@ impl ServerConfig {
         }
     }
 
+    /// Returns whether only this machine can connect to this node's ports for peers, and they find it
+    /// without a DNS record that could change.
+    pub fn is_loopback(&self) -> bool {
+        let mut addresses = [&self.listen, &self.advertise].into_iter().chain(&self.also_listen);
+        addresses.all(|address| address::is_loopback(host_and_port(address).0))
+    }
+
     /// Returns whether other machines can connect to this node in plain text.
     pub fn is_exposed(&self) -> bool {
         let (host, _) = host_and_port(&self.listen);

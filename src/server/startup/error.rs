@@ -130,6 +130,18 @@ pub enum RunError {
     /// duplicate of this node's data directory. Or the node's root password cannot take effect.
     #[error("{0}")]
     Unfit(String),
+    /// The cluster has lost committed entries that this node has, and has run on without them.
+    #[error(
+        "this node has committed writes that the cluster of node {other} lacks, because a member \
+         was started on an old copy of its directory. {directory} may have the only copy of those \
+         writes, so keep it, and see \"After a rollback\" in docs/operating/operations.md"
+    )]
+    Displaced {
+        /// The name of a member of the cluster that has run on.
+        other: String,
+        /// This node's data directory.
+        directory: String,
+    },
     /// One of the node's threads has panicked.
     #[error("{0}")]
     Panic(String),

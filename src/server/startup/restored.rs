@@ -20,8 +20,13 @@ pub fn write_restored(
     term: Term,
     state: StateMachine,
 ) -> Result<Snapshot, RestoreError> {
-    let snapshot =
-        Snapshot { index: state.index(), term, timestamp: state.cluster_time(), configuration };
+    let snapshot = Snapshot {
+        index: state.index(),
+        term,
+        timestamp: state.cluster_time(),
+        configuration,
+        lineage: Default::default(),
+    };
     let mut writer = SnapshotWriter::new(state);
     let slices = std::iter::from_fn(move || writer.next_slice(MAX_SNAPSHOT_CHUNK_BYTES));
     restore(disk, member.id, options, member.incarnation, snapshot.clone(), slices)

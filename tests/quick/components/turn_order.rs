@@ -64,6 +64,7 @@ impl Transport for Journal {
             PeerMessage::Raft(message) => message,
             // Its position in the order does not matter.
             PeerMessage::PeerStatus(_) | PeerMessage::DigestReport(_) => return,
+            PeerMessage::LineageReport(_) => return self.note(Sent("LineageReport")),
             _ => return self.note(Sent("another")),
         };
         self.note(Sent(message.name()));
@@ -296,7 +297,7 @@ fn request_vote() -> Message {
 }
 
 fn append_no_op() -> Message {
-    let no_op = Payload::NoOp { leader: NodeId(1) };
+    let no_op = Payload::NoOp { leader: NodeId(1), nonce: 0 };
     Message::AppendEntries(AppendEntries {
         term: Term(1),
         prev_log_index: LogIndex(1),
@@ -349,7 +350,8 @@ fn heartbeat_is_answered_before_the_disk_and_entries_after_it() {
 #[test]
 fn candidate_requests_votes_after_syncing_its_vote() {
     let mut node = Node::bootstrapped(1);
-    assert_eq!(node.turn(), [Sent("PreVote"), Sent("PreVote"), Synced, Marked]);
+    let (lineage, pre_vote) = (|| Sent("LineageReport"), || Sent("PreVote"));
+    assert_eq!(node.turn(), [lineage(), lineage(), pre_vote(), pre_vote(), Synced, Marked]);
     let grant = PreVoteResponse { term: Term(1), round: node.pre_vote_round(), vote_granted: true };
     node.hear(2, Message::PreVoteResponse(grant));
     assert_eq!(node.turn(), [Synced, Marked, Sent("RequestVote"), Sent("RequestVote")]);

@@ -49,7 +49,7 @@ pub use self::pipe_plan::Mode;
 pub use self::plan::{DueFault, Plan};
 pub use self::stats::Stats;
 pub use self::world::slow::scenarios;
-pub use self::world::{World, behind, gateway, missed_move, narrow, wide};
+pub use self::world::{World, behind, gateway, missed_move, narrow, rollback, wide};
 
 /// The simulator makes many small allocations, for which the node's allocator is faster than the
 /// system's.

@@ -10,7 +10,7 @@ use kvstore_simulator::narrow::{self, Outcome};
 use kvstore_simulator::settings::{modes, number};
 use kvstore_simulator::suite::{self, NativeClients};
 use kvstore_simulator::wide::{Measurements, Wide};
-use kvstore_simulator::{Case, Counter, Mode, Plan, behind, missed_move, runner};
+use kvstore_simulator::{Case, Counter, Mode, Plan, behind, missed_move, rollback, runner};
 
 #[test]
 #[ignore = "slow: `make check-all` runs it"]
@@ -82,6 +82,20 @@ fn majority_serves_although_one_of_it_has_never_met_the_other() {
     for seed in 1..=3 {
         missed_move::run_replacement(seed);
     }
+}
+
+/// `SIM_ROLLBACKS=n` runs n seeds.
+///
+/// Promise: Old copies of a data directory.
+#[test]
+fn node_that_returns_after_a_rollback_keeps_its_writes_and_stops() {
+    (1..=number("SIM_ROLLBACKS").unwrap_or(12)).for_each(rollback::run);
+}
+
+/// Promise: Old copies of a data directory.
+#[test]
+fn old_copy_of_an_only_voter_serves_nothing_while_later_members_dial_it() {
+    (1..=number("SIM_ROLLBACKS").unwrap_or(2)).for_each(rollback::run_only_voter);
 }
 
 /// Runs seeds in which the users change during faults. `SIM_USERS=n` runs at least n of them in

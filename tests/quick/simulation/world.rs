@@ -24,6 +24,7 @@ pub mod narrow;
 mod pipes;
 mod priorities;
 mod releases;
+pub mod rollback;
 pub(crate) mod slow;
 mod turns;
 pub mod wide;

@@ -258,7 +258,11 @@ fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()>
         let timestamp = ClusterTime(0);
         let bytes = state.len() as u64;
         let state = std::iter::once(Bytes::copy_from_slice(state));
-        storage.write_snapshot(Snapshot { index, term, timestamp, configuration }, bytes, state);
+        storage.write_snapshot(
+            Snapshot { index, term, timestamp, configuration, lineage: Default::default() },
+            bytes,
+            state,
+        );
         ensure!(storage.next_event()? == Some(StorageEvent::SnapshotWritten), "it is not written");
         storage.save_snapshot()?;
     }
@@ -269,7 +273,7 @@ fn written(directory: &Path, entry: Payload, state: Option<&[u8]>) -> Result<()>
 /// program does not know.
 #[test]
 fn inspect_and_startup_give_the_same_error_for_unknown_formats() -> Result<()> {
-    let no_op = Payload::NoOp { leader: NodeId(1) };
+    let no_op = Payload::NoOp { leader: NodeId(1), nonce: 0 };
     let state = [21_u32.to_le_bytes().as_slice(), &[1], &99_u32.to_le_bytes(), &[0; 16]].concat();
     let unknown_command = Payload::Command(Bytes::from_static(&[99]));
     type Make<'a> = &'a dyn Fn(&Path) -> Result<()>;

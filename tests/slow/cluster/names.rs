@@ -280,3 +280,33 @@ fn node_that_is_in_no_cluster_says_in_its_status_what_it_waits_for() -> Result<(
             .then_some(())
     })
 }
+
+/// The peers look a name up only twice per second, so they find the new address late.
+#[test]
+fn emptied_first_node_at_a_new_address_does_not_bootstrap_beside_its_cluster() -> Result<()> {
+    let mut cluster = Cluster::new(program(), 3, |node, ports| {
+        let (host, first) = (format!("db{}", node + 1), endpoint(0, ports[0]));
+        let join = if node == 0 { &[][..] } else { &["--join", "--peers", &first] };
+        [&["--insecure", "--host", &host], join].concat().into_iter().map(str::to_owned).collect()
+    })?;
+    let mut hosts = Hosts::of(&cluster)?;
+    for node in 0..3 {
+        hosts.set(&format!("db{}", node + 1), &[&format!("127.0.5.{}", node + 1)])?;
+        hosts.start(&mut cluster, node)?;
+    }
+    for words in ["member add 2 --wait", "member add 3 --wait", "transfer 2"] {
+        let ended = hosts.ask(&cluster, 0, words)?;
+        ensure!(ended.status == 0, "{words}: {ended:?}");
+    }
+    for address in ["127.0.6.1", "127.0.7.1", "127.0.8.1"] {
+        kill(&mut cluster, 0)?;
+        fs::remove_dir_all(cluster.data(0))?;
+        hosts.set("db1", &[address])?;
+        let since = Instant::now();
+        hosts.start(&mut cluster, 0)?;
+        let is_outcome = |line: &str| line.contains("has dialled it") || line.contains("cluster=");
+        let line = cluster.wait_for_line(0, since, is_outcome)?;
+        ensure!(line.text.contains("has dialled it"), "{}", line.text);
+    }
+    Ok(())
+}

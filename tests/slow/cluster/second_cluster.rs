@@ -7,7 +7,10 @@ use std::time::Instant;
 use anyhow::{Result, ensure};
 use kvstore::client::Consistency;
 use kvstore_local_cluster::{Cluster, list_of_others};
-use kvstore_testkit::setup::{CALM, ProcessOutput, kv, program, run, stop, with_options};
+use kvstore_protocol::client::WarningKind;
+use kvstore_testkit::setup::{
+    CALM, ProcessOutput, eventually, kv, program, run, stop, with_options,
+};
 use rustix::process::Signal;
 
 /// Bootstraps a cluster of the first `initial` nodes, writes `key`, and grows it to `nodes`. The
@@ -146,6 +149,14 @@ fn client_names_both_clusters_after_a_node_has_bootstrapped_during_a_partition()
     }
     let status = kv_with_all_endpoints(&cluster, "status")?;
     ensure!(status.status == 1 && names_both(&status), "{status:?}");
+    for node in 0..3 {
+        eventually("the conflict in the status", || {
+            let warnings = cluster.status(node).ok()?.warnings;
+            warnings.iter().any(|warning| warning.kind == WarningKind::Conflict).then_some(())
+        })?;
+        let (_, metrics) = crate::http::page(cluster.port(node), "/metrics")?;
+        ensure!(metrics.contains("\nkvstore_cluster_conflict 1\n"));
+    }
     ensure!(kv(&cluster, 0, "get key")?.text() == "second\n");
     ensure!(kv(&cluster, 1, "get key")?.text() == "value\n");
     Ok(())

@@ -11,8 +11,7 @@ use anyhow::{Context, Result, ensure};
 use kvstore::client::{Client, Options};
 use kvstore_local_cluster::{Cluster, TIMEOUT, free_ports, list_of_others};
 use kvstore_testkit::setup::{
-    CALM, ChildGuard, bootstrapped, bootstrapped_with, client_of, eventually, kv, program, run,
-    with_options,
+    CALM, ChildGuard, bootstrapped, bootstrapped_with, client_of, kv, program, run, with_options,
 };
 use rustix::process::Signal;
 
@@ -229,7 +228,7 @@ fn only_voter_with_a_new_host_name_is_not_mistaken_for_a_clone() -> Result<()> {
 }
 
 #[test]
-fn old_single_voter_copy_is_blocked_by_its_peers_or_reported() -> Result<()> {
+fn old_copy_of_an_only_voter_serves_nothing_while_later_members_run() -> Result<()> {
     let mut cluster = Cluster::new(program(), 3, |node, ports| {
         with_options(list_of_others(node, &ports[..1]), &CALM)
     })?;
@@ -258,15 +257,58 @@ fn old_single_voter_copy_is_blocked_by_its_peers_or_reported() -> Result<()> {
     ensure!(put.is_err() && cluster.status(0)?.leader.is_none(), "{put:?}");
     kill(&mut cluster, 0)?;
 
+    // Without `--peers`, only the dials of the later members show that the directory is old.
     let since = Instant::now();
     cluster.start(0)?;
-    for node in 0..3 {
-        cluster.wait_for_line(node, since, |line| line.contains("stop node 1 immediately"))?;
+    cluster.wait_for_line(0, since, |line| line.contains("serves nothing, because"))?;
+    let last_index = cluster.status(0)?.last_index;
+    let client = client_of(&cluster, &[0], Duration::from_secs(1))?;
+    ensure!(client.put(b"key", b"lost").is_err() && client.get(b"key").is_err());
+    ensure!(kv(&cluster, 0, "--timeout-ms 1000 get key --stale")?.status != 0);
+    let status = cluster.status(0)?;
+    ensure!(status.leader.is_none() && status.last_index == last_index, "{status:?}");
+    for node in 1..3 {
+        kill(&mut cluster, node)?;
     }
-    let status = eventually("both leaders in the status", || {
-        kv(&cluster, 1, "status").ok().filter(|status| status.stderr.contains("both lead"))
-    })?;
-    ensure!(status.status == 1, "{status:?}");
+    ensure!(client_of(&cluster, &[0], TIMEOUT)?.get(b"key")?.value == Some("old".into()));
+    Ok(())
+}
+
+/// Promise: Old copies of a data directory.
+#[test]
+fn node_that_returns_after_a_rollback_exits_and_its_writes_can_be_restored() -> Result<()> {
+    let mut cluster = bootstrapped(3)?;
+    ensure!(kv(&cluster, 0, "put key old")?.status == 0);
+    wait_until_durable(&cluster)?;
+    let old = cluster.directory().join("old");
+    kill(&mut cluster, 2)?;
+    kill(&mut cluster, 1)?;
+    copy(&cluster.data(1), &old)?;
+    cluster.start(1)?;
+    for value in ["first", "lost"] {
+        client_of(&cluster, &[0], TIMEOUT)?.put("key", value)?;
+    }
+    ensure!(kv(&cluster, 0, "get key")?.text() == "lost\n");
+    kill(&mut cluster, 0)?;
+    kill(&mut cluster, 1)?;
+    exchange(&cluster, 1, &old)?;
+    for node in 1..3 {
+        cluster.start(node)?;
+    }
+    let others = client_of(&cluster, &[1, 2], TIMEOUT)?;
+    others.put("key", "new")?;
+
+    let ended = run(cluster.command(0), b"")?;
+    ensure!(ended.status == 1 && ended.stderr.contains("may have the only copy"), "{ended:?}");
+    ensure!(others.get("key")?.value == Some("new".into()));
+
+    let mut rescue = Cluster::new(program(), 1, |_, _| Vec::new())?;
+    let mut restore = Command::new(program());
+    restore.arg("restore").arg(cluster.data(0)).args(["--id", "1", "--port"]);
+    restore.arg(rescue.port(0).to_string()).arg("--data-dir").arg(rescue.data(0));
+    ensure!(run(restore, b"")?.status == 0);
+    rescue.start(0)?;
+    ensure!(client_of(&rescue, &[0], TIMEOUT)?.get("key")?.value == Some("lost".into()));
     Ok(())
 }
 

@@ -367,8 +367,7 @@ fn check_queries(site: &Site) -> Result<()> {
         ensure!(rule["health"] == "ok", "{rule}");
         all_selectors.extend(selectors(text(&rule["query"])));
     }
-    // Only `kv_etcd` exports these series, so its tests check them instead.
-    ensure!(all_selectors.remove("kvstore_cluster_conflict"));
+    // Only `kv_etcd` exports this series, so its tests check it instead.
     ensure!(all_selectors.remove("kvstore_set_aside_bytes"));
     for selector in all_selectors {
         site.check_selector(selector)?;

@@ -353,5 +353,5 @@ impl Core {
 fn term_led(local: Member, entries: &[Entry]) -> Option<Term> {
     let is_no_op = |entry: &&Entry| matches!(entry.payload, Payload::NoOp { .. });
     let last = entries.iter().rev().find(is_no_op)?;
-    (last.payload == Payload::NoOp { leader: local.id }).then_some(last.term)
+    matches!(last.payload, Payload::NoOp { leader, .. } if leader == local.id).then_some(last.term)
 }

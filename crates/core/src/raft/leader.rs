@@ -14,6 +14,7 @@ use super::transfer::Transfer;
 use crate::time::{Duration, Instant};
 use crate::types::{ClusterTime, LogIndex, Term};
 use crate::wire::entry::{Entry, Member, Payload};
+use crate::wire::lineage::LINEAGE_VERSION;
 use crate::wire::raft::{
     AppendEntries, AppendEntriesResponse, AppendResult, Heartbeat, HeartbeatResponse,
     InstallResult, InstallSnapshotResponse, Message, ReadIndex, ReadIndexResponse, TimeoutNow,
@@ -65,7 +66,10 @@ impl Leader {
         leader.follow_configuration(core, now);
         let local = core.config.member.id;
         let timestamp = core.log.last_timestamp().plus(core.no_op_step);
-        leader.append(core, timestamp, Payload::NoOp { leader: local });
+        // This counter starts at a random value in each process, and the election has raised it.
+        let has_nonce = core.log.has_version_at(core.log.last_index(), LINEAGE_VERSION);
+        let nonce = if has_nonce { core.numbers.pre_vote_round } else { 0 };
+        leader.append(core, timestamp, Payload::NoOp { leader: local, nonce });
         leader
     }
 

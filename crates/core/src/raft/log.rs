@@ -6,6 +6,7 @@ use super::membership::{Voters, may_follow};
 use super::read_back::ReadBuffer;
 use crate::types::{ClusterTime, LogIndex, NodeId, Term};
 use crate::wire::entry::{Configuration, Entry, Member, MemberRecord, Payload, Snapshot};
+use crate::wire::lineage::{Lineage, TermStart};
 
 /// The log entries after its *base*, which is either index 0 or an entry covered by a snapshot.
 ///
@@ -36,6 +37,8 @@ pub struct Log {
     pub(super) snapshot: Option<Snapshot>,
     /// The position of the log's base, followed by that of the first entry of each later term.
     term_starts: Vec<Position>,
+    /// The starts of the terms up to the last entry, including compacted ones.
+    lineage: Lineage,
     entries: VecDeque<Entry>,
     /// Entries that were read back from disk, starting with the next one to apply.
     pub(super) to_apply: ReadBuffer,
@@ -103,9 +106,12 @@ impl Log {
         if term_starts.last().is_none_or(|start| start.term != last.term) {
             term_starts = vec![last];
         }
+        let mut lineage = snapshot.map(|snapshot| snapshot.lineage.clone()).unwrap_or_default();
+        lineage.push(TermStart { index: last.index, term: last.term, nonce: 0 });
         let mut log = Self {
             snapshot: snapshot.cloned(),
             term_starts,
+            lineage,
             entries: VecDeque::new(),
             to_apply: ReadBuffer::default(),
             last,
@@ -390,6 +396,16 @@ impl Log {
         self.run_of(index).map(|run| self.term_starts[run].term)
     }
 
+    /// Returns where the log's terms began, including terms that have been compacted.
+    pub fn lineage(&self) -> &Lineage {
+        &self.lineage
+    }
+
+    /// Returns whether the configuration in effect at `index` has at least this cluster version.
+    pub fn has_version_at(&self, index: LogIndex, cluster_version: u32) -> bool {
+        self.configuration_at(index).is_some_and(|at| at.cluster_version >= cluster_version)
+    }
+
     /// Returns the position in `term_starts` of the term that `index` belongs to.
     fn run_of(&self, index: LogIndex) -> Option<usize> {
         if index > self.last.index {
@@ -432,6 +448,8 @@ impl Log {
         self.last_timestamp = entry.timestamp.max(self.last_timestamp);
         if entry.term > last.term {
             self.term_starts.push(self.last);
+            let nonce = if let Payload::NoOp { nonce, .. } = entry.payload { nonce } else { 0 };
+            self.lineage.push(TermStart { index: entry.index, term: entry.term, nonce });
         }
         if let Payload::Configuration(configuration) = &entry.payload {
             self.configurations.push((entry.index, configuration.clone()));
@@ -513,6 +531,7 @@ impl Log {
         self.last_timestamp = self.timestamp_at(index.prev());
         self.last = Position { index: index.prev(), term };
         self.term_starts.retain(|start| start.index < index);
+        self.lineage.truncate_after(index.prev());
         self.to_apply = ReadBuffer::default();
         while let Some(removed) = self.entries.pop_back_if(|entry| entry.index >= index) {
             self.on_removed(&removed);
@@ -792,7 +811,13 @@ mod tests {
             Configuration::bootstrap(ClusterId(1), 1, [(Member::default(), String::new())]);
         let index = LogIndex(index);
         let term = Term(term);
-        Snapshot { index, term, timestamp: ClusterTime(7), configuration: bootstrap.unwrap() }
+        Snapshot {
+            index,
+            term,
+            timestamp: ClusterTime(7),
+            configuration: bootstrap.unwrap(),
+            lineage: Lineage::default(),
+        }
     }
 
     #[test]

@@ -87,6 +87,16 @@ impl Raft {
         Self { core, role: Role::Follower(follower) }
     }
 
+    /// Restores the commit index that this node has stored in an earlier run. Raft does not need it
+    /// while all disks keep their data. Otherwise it keeps a leader that lacks committed entries from
+    /// overwriting them here.
+    ///
+    /// # Panics
+    /// If `index` is beyond the last entry.
+    pub fn recover_commit(&mut self, index: LogIndex) {
+        self.core.log.commit_to(index);
+    }
+
     /// Bootstraps the cluster: appends `configuration` as entry 1 and campaigns immediately. The
     /// other nodes receive that entry through normal replication.
     ///

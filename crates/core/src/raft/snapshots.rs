@@ -9,6 +9,7 @@ use super::log::Log;
 use super::node::{Raft, Role};
 use crate::types::LogIndex;
 use crate::wire::entry::{Member, Snapshot, SnapshotId};
+use crate::wire::lineage::{LINEAGE_VERSION, Lineage};
 use crate::wire::raft::{InstallResult, InstallSnapshot, InstallSnapshotResponse, Message};
 
 /// A received snapshot message that the caller must handle.
@@ -67,7 +68,18 @@ impl Log {
             term: self.term_at(index)?,
             timestamp: self.timestamp_at(index),
             configuration,
+            lineage: self.lineage_to_store(index),
         })
+    }
+
+    /// Returns the lineage up to `index`, or an empty one if older releases may read the snapshot.
+    fn lineage_to_store(&self, index: LogIndex) -> Lineage {
+        if !self.has_version_at(index, LINEAGE_VERSION) {
+            return Lineage::default();
+        }
+        let mut lineage = self.lineage().clone();
+        lineage.truncate_after(index);
+        lineage
     }
 
     /// Reports that a snapshot taken by this node is durable.

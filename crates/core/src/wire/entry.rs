@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! entry:  index u64 | term u64 | timestamp u64 | type u8 | payload
-//!   type 0  no-op          leader u64
+//!   type 0  no-op          leader u64 | since cluster version 5: nonce u64, unless it is 0
 //!   type 1  configuration  cluster u128 | cluster version u32 | length u32
 //!                          | list of members, sorted by id | option secret (32 bytes)
 //!   type 2  command        the rest of the entry, opaque here (`Command` in kvstore-protocol)
@@ -24,6 +24,7 @@ use super::cluster_version::{ClusterVersionError, VersionRange};
 use super::codec::{DecodeError, DecodeResult, Reader, Writer};
 pub use super::high_water_mark::{HighWaterMark, RollbackEvidence};
 use super::layout::{Field, UpTo, cluster_version_of, formats, layout, put, take};
+use super::lineage::Lineage;
 use super::{MAX_CLIENT_FRAME_BYTES, MAX_MEMBERS};
 use crate::types::{ClusterId, ClusterTime, Incarnation, LogIndex, NodeId, Term};
 
@@ -450,6 +451,8 @@ pub struct Snapshot {
     pub timestamp: ClusterTime,
     /// The configuration in effect at `index`.
     pub configuration: Configuration,
+    /// The terms up to `index`. It is empty before cluster version 5, and in a restored snapshot.
+    pub lineage: Lineage,
 }
 
 /// Identifies the exact contents of a snapshot file. Two nodes can have different files for the
@@ -484,6 +487,9 @@ pub enum Payload {
     NoOp {
         /// The leader of the entry's term.
         leader: NodeId,
+        /// The random number that identifies this leadership in a [`Lineage`], or 0 before cluster
+        /// version 5.
+        nonce: u64,
     },
     /// A new configuration, which takes effect from this entry on.
     Configuration(Configuration),
@@ -518,9 +524,12 @@ impl Entry {
         out.u64(term.0);
         out.u64(timestamp.0);
         match &payload {
-            Payload::NoOp { leader } => {
+            Payload::NoOp { leader, nonce } => {
                 out.u8(0);
                 out.u64(leader.0);
+                if *nonce != 0 {
+                    out.u64(*nonce);
+                }
             }
             Payload::Configuration(configuration) => {
                 out.u8(1);
@@ -565,7 +574,14 @@ impl Entry {
         let term = Term(bytes.u64()?);
         let timestamp = ClusterTime(bytes.u64()?);
         let payload = match bytes.u8()? {
-            0 => Payload::NoOp { leader: NodeId(bytes.u64()?) },
+            0 => {
+                let leader = NodeId(bytes.u64()?);
+                let nonce = (bytes.remaining() > 0).then(|| bytes.u64()).transpose()?;
+                if nonce == Some(0) {
+                    return Err(DecodeError::Invalid("nonce"));
+                }
+                Payload::NoOp { leader, nonce: nonce.unwrap_or(0) }
+            }
             1 => Payload::Configuration(Configuration::decode(&mut bytes)?),
             2 => Payload::Command(bytes.rest()),
             tag => return Err(DecodeError::UnknownTag { what: "entry type", tag }),
@@ -608,9 +624,11 @@ mod tests {
         let records = bootstrap.records().iter().cloned().chain([invited]).collect();
         let configuration = Configuration::new(ClusterId(9), 1, records).unwrap();
         let command = Payload::Command(Bytes::from_static(b"command"));
-        for payload in
-            [Payload::NoOp { leader: NodeId(1) }, Payload::Configuration(configuration), command]
-        {
+        for payload in [
+            Payload::NoOp { leader: NodeId(1), nonce: 0 },
+            Payload::Configuration(configuration),
+            command,
+        ] {
             let entry = Entry::new(LogIndex(3), Term(2), ClusterTime(1), payload);
             assert_eq!(Entry::decode(entry.encoded().clone()), Ok(entry));
         }

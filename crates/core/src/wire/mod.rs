@@ -18,6 +18,7 @@ pub mod entry;
 pub mod frame;
 mod high_water_mark;
 pub mod layout;
+pub mod lineage;
 pub mod raft;
 
 // The functions of this module take and return these types.

@@ -127,6 +127,8 @@ pub enum WarningKind {
     Corrupt,
     /// The member's data directory has been deleted, moved or replaced, so it does not serve.
     LostDirectory,
+    /// The member has found another cluster, or another history of its own, at a member's address.
+    Conflict,
     /// The member knows no leader.
     NoLeader,
     /// The cluster rejects writes that add data. See [`QuotaStatus::alarm`].
@@ -181,6 +183,7 @@ layout! {
     enum WarningKind "warning kind" {
         1 => Slow, 2 => Corrupt, 3 => LostDirectory, 4 => Small, 5 => UnusedFiles, 6 => NoLeader,
         7 => Full, 8 => LowDisk, 9 => Unreachable, 10 => Certificate, 11 => Unsafe,
+        12 => Conflict,
     }
 }
 layout! { sized struct SessionInfo { name, last_sequence, kept_results, last_write } }

@@ -12,8 +12,8 @@ pub struct DigestReport {
     pub latest: Vec<(LogIndex, u64)>,
     /// The sender's digests at the indexes that other members have reported as their latest.
     pub echoed: Vec<(LogIndex, u64)>,
-    /// Whether the receiver should send its next report immediately, because a snapshot or a
-    /// download waits for it.
+    /// Whether the receiver should send its next report immediately, because a snapshot, a
+    /// download or a client waits for it.
     pub is_urgent: bool,
     /// The applied index at which the sender has quarantined its state, if it has. It needs a later
     /// snapshot.

@@ -7,6 +7,7 @@
 //! | JoinRequest | a member | its leader | - |
 //! | PeerStatus | every member | every other member | - |
 //! | DigestReport | every member | every other member | - |
+//! | LineageReport | every member | every other member | - |
 //! | Introduction | every member | every other member | - |
 //! | Users | follower | leader | - |
 //! | ManualTransfer | leader | the target of a transfer that a client requested | - |
@@ -15,12 +16,14 @@
 
 mod digests;
 mod join;
+mod lineage;
 mod probe;
 mod relay;
 mod status;
 
 pub use digests::DigestReport;
 pub use join::{JoinAccept, JoinRequest};
+pub use lineage::LineageReport;
 pub use probe::LinkProbe;
 pub use relay::{RelayRequest, RelayResponse, UndecodedRequest};
 pub use status::{Capacity, DiskSpace, PeerStatus, SpaceLevel};
@@ -57,6 +60,8 @@ pub enum PeerMessage {
     ManualTransfer,
     /// Measures how long the link takes to carry a message.
     LinkProbe(LinkProbe),
+    /// Reports the history to which the sender's log belongs.
+    LineageReport(LineageReport),
 }
 
 layout! {
@@ -71,6 +76,7 @@ layout! {
         21 => Users(fields),
         22 => ManualTransfer,
         23 => LinkProbe(fields),
+        #[since(5)] 24 => LineageReport(fields),
     } else Raft
 }
 formats! { whole PeerMessage }

@@ -182,11 +182,14 @@ pub(super) fn survey(
         }
     }
     let Some(survey) = survey else { return check_new(disk) };
-    let Segment { name, scan, .. } = &survey.last;
+    let Segment { name, header, bytes, scan, .. } = &survey.last;
     if scan.claimed > scan.last {
         let what = format!("record {} was stored and cannot be read", scan.last + 1);
         return Err(damaged(disk, name, scan.end, what));
     }
+    let state = &mut survey.summary.state;
+    let marked = segment::marked_commit(bytes, header.salt(), scan).unwrap_or_default();
+    state.committed = state.committed.max(marked).min(state.last.0);
     if known.is_none() {
         survey.warn_of_memory(disk, options.memory_bytes);
     }
@@ -249,7 +252,7 @@ pub(super) fn resume(
     summary.state.boot = summary.state.boot.next(drawn);
     let write = wal.begin_append(&summary, RecordKind::State, &summary.state.encode());
     wal.run(disk, write)?;
-    wal.mark_synced(disk)?;
+    wal.mark_synced(disk, summary.state.committed)?;
     Ok((wal, summary))
 }
 

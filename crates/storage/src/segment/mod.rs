@@ -41,7 +41,8 @@
 //! A **marker** is a record that is not part of the chain. It says how far the log is synced, until
 //! a later record carries that information. It is written, without a sync, at the start of the page
 //! after the last record. The next record may overwrite it. Because the marker is in a separate
-//! page, damage to the last record's page does not destroy it.
+//! page, damage to the last record's page does not destroy it. Since cluster version 5, its payload
+//! is the commit index (`u64`), and it is written again whenever that index rises.
 
 use std::ops::Range;
 
@@ -205,7 +206,8 @@ pub(super) enum RecordKind {
     State = 1,
     /// The log entries and state changes from one turn of the event loop.
     Batch = 2,
-    /// A record that only states how far the log is synced. It is not part of the checksum chain.
+    /// A record that only states how far the log is synced and committed. It is not part of the
+    /// checksum chain.
     Marker = 3,
     /// A record stating that a snapshot now replaces the log up to the snapshot's index.
     Snapshot = 4,
@@ -372,6 +374,15 @@ pub(super) fn scan(bytes: &[u8], header: &SegmentHeader) -> Scan {
         scan.claimed = scan.claimed.max(later.link.synced_upto);
     }
     scan
+}
+
+/// Returns the commit index in the marker that follows the last record of `scan`, if there is one.
+pub(super) fn marked_commit(bytes: &[u8], salt: Salt, scan: &Scan) -> Option<LogIndex> {
+    let offset = page_ceil(scan.end);
+    let marker = header_at(bytes, offset, salt)
+        .filter(|header| header.kind == RecordKind::Marker && header.link.previous == scan.chain)?;
+    let payload = &bytes[payload_at(bytes, offset, &marker)?];
+    Some(LogIndex(u64::from_le_bytes(payload.try_into().ok()?)))
 }
 
 fn next_record(bytes: &[u8], salt: Salt, scan: &Scan) -> Option<Record> {

@@ -22,8 +22,12 @@ fn example_header() -> SegmentHeader {
 /// Returns record 9 at offset 4184, which holds a vote for node 3 in term 5 and that node's no-op
 /// entry.
 fn example_record() -> Bytes {
-    let entry =
-        Entry::new(LogIndex(7), Term(5), ClusterTime(1000), Payload::NoOp { leader: NodeId(3) });
+    let entry = Entry::new(
+        LogIndex(7),
+        Term(5),
+        ClusterTime(1000),
+        Payload::NoOp { leader: NodeId(3), nonce: 0 },
+    );
     let hard_state = HardState {
         term: Term(5),
         voted_for: Some(Member { id: NodeId(3), incarnation: Incarnation(0x30) }),

@@ -18,8 +18,8 @@
 //! A chunk's checksum covers the previous checksum (the header page's, for the first chunk), the
 //! length and the payload. Each chunk can thus be verified as it arrives, and the final checksum
 //! covers the whole file, which detects changed, dropped, duplicated or reordered chunks. The first
-//! chunk holds the configuration as of the last entry. The remaining chunks hold the serialized
-//! state machine, which this module does not interpret.
+//! chunk holds the configuration as of the last entry and, since cluster version 5, the lineage. The
+//! remaining chunks hold the serialized state machine, which this module does not interpret.
 //!
 //! The file does not identify the node that wrote it, so a follower stores a received snapshot byte
 //! for byte.
@@ -29,8 +29,9 @@ use std::iter;
 use byteorder::{ByteOrder, LittleEndian};
 use bytes::Bytes;
 use kvstore_core::types::{ClusterTime, LogIndex, Term};
-use kvstore_core::wire::entry::{Snapshot, SnapshotId};
+use kvstore_core::wire::entry::{Configuration, Snapshot, SnapshotId};
 use kvstore_core::wire::layout::{layout, take_whole, to_bytes};
+use kvstore_core::wire::lineage::Lineage;
 use kvstore_core::wire::{DecodeError, Writer};
 use thiserror::Error;
 
@@ -75,12 +76,13 @@ pub fn encode<S: Iterator<Item = Bytes>>(
     snapshot: &Snapshot,
     state: S,
 ) -> impl Iterator<Item = Bytes> + use<S> {
-    let Snapshot { index, term, timestamp, .. } = *snapshot;
+    let Snapshot { index, term, timestamp, configuration, lineage } = snapshot.clone();
     let page = header_page(MAGIC, VERSION, &Header { index, term, timestamp });
     let mut checksum = header_checksum(&page);
     // An empty chunk marks the end of the file, so no other chunk may be empty.
     let state = state.filter(|slice| !slice.is_empty());
-    let payloads = iter::once(to_bytes(&snapshot.configuration)).chain(state).chain([Bytes::new()]);
+    let first = to_bytes(&FirstChunk { configuration, lineage });
+    let payloads = iter::once(first).chain(state).chain([Bytes::new()]);
     let chunks = payloads.map(move |payload| {
         let mut out = Writer::with_capacity(CHUNK_HEADER_BYTES + payload.len());
         let bytes = u32::try_from(payload.len()).expect("chunks are far below 4 GiB");
@@ -239,8 +241,9 @@ impl SnapshotCheck {
         }
         self.checksum = checksum;
         if self.snapshot.is_none() {
-            let configuration = take_whole(payload).map_err(SnapshotFileError::NotUnderstood)?;
-            self.snapshot = Some(Snapshot { index, term, timestamp, configuration });
+            let FirstChunk { configuration, lineage } =
+                take_whole(payload).map_err(SnapshotFileError::NotUnderstood)?;
+            self.snapshot = Some(Snapshot { index, term, timestamp, configuration, lineage });
         } else if payload.is_empty() {
             self.is_ended = true;
         } else {
@@ -259,6 +262,14 @@ struct Header {
 }
 
 layout! { struct Header { index, term, timestamp } }
+
+/// The metadata that is too large for the header page.
+struct FirstChunk {
+    configuration: Configuration,
+    lineage: Lineage,
+}
+
+layout! { struct FirstChunk { configuration; #[since(5)] lineage } }
 
 #[cfg(test)]
 mod tests;

@@ -9,7 +9,13 @@ fn example() -> Snapshot {
     let member = |id| Member { id: NodeId(id), incarnation: Incarnation(id * 16) };
     let voters = [1, 2].map(|id| (member(id), format!("db{id}:9001")));
     let configuration = Configuration::bootstrap(ClusterId(77), 1, voters).unwrap();
-    Snapshot { index: LogIndex(300), term: Term(4), timestamp: ClusterTime(1000), configuration }
+    Snapshot {
+        index: LogIndex(300),
+        term: Term(4),
+        timestamp: ClusterTime(1000),
+        configuration,
+        lineage: Default::default(),
+    }
 }
 
 fn file(payloads: &[&[u8]]) -> Vec<u8> {

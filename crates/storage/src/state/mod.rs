@@ -18,6 +18,7 @@ use super::Batch;
 /// node u64 | incarnation u64 | boot u64 | hard state
 ///   | list of (node u64, incarnation u64, high-water mark)
 ///   | last index u64 | last term u64 | optional snapshot id | optional join record
+///   | since cluster version 5: commit index u64
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct DurableState {
@@ -38,6 +39,8 @@ pub(super) struct DurableState {
     pub(super) snapshot: Option<SnapshotId>,
     /// The record of which cluster the directory has joined, or `None` if it has not joined one.
     pub(super) join_record: Option<JoinRecord>,
+    /// The highest index that the node has reported as committed.
+    pub(super) committed: LogIndex,
 }
 
 impl DurableState {
@@ -58,6 +61,7 @@ impl DurableState {
     pub(super) fn apply(&mut self, batch: &Batch<'_>) {
         self.hard_state = batch.hard_state.unwrap_or(self.hard_state);
         self.join_record = batch.join_record.or(self.join_record);
+        self.committed = self.committed.max(batch.committed);
         for (id, high_water_mark) in batch.peers {
             self.peers.entry(*id).or_default().raise_to(*high_water_mark);
         }
@@ -65,7 +69,10 @@ impl DurableState {
 }
 
 layout! {
-    struct DurableState { node, incarnation, boot, hard_state, peers, last, snapshot, join_record }
+    struct DurableState {
+        node, incarnation, boot, hard_state, peers, last, snapshot, join_record;
+        #[since(5)] committed
+    }
 }
 
 /// The decoded payload of a batch record.
@@ -73,7 +80,7 @@ layout! {
 /// ```text
 /// optional hard state | optional join record
 ///   | list of (node u64, incarnation u64, high-water mark)
-///   | list of entries, each a byte string
+///   | list of entries, each a byte string | since cluster version 5: commit index u64
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct StoredBatch {
@@ -81,9 +88,12 @@ pub(super) struct StoredBatch {
     join_record: Option<JoinRecord>,
     peers: Vec<(Member, HighWaterMark)>,
     pub(super) entries: Vec<Entry>,
+    committed: LogIndex,
 }
 
-layout! { struct StoredBatch { hard_state, join_record, peers, entries: Entries } }
+layout! {
+    struct StoredBatch { hard_state, join_record, peers, entries: Entries; #[since(5)] committed }
+}
 
 impl StoredBatch {
     /// Decodes a batch. Its entries share memory with `payload`.
@@ -93,19 +103,22 @@ impl StoredBatch {
 
     /// Returns a `Batch` that borrows the decoded fields.
     pub(super) fn as_batch(&self) -> Batch<'_> {
-        let Self { hard_state, join_record, peers, entries } = self;
-        Batch { hard_state: *hard_state, join_record: *join_record, entries, peers }
+        let Self { hard_state, join_record, ref peers, ref entries, committed } = *self;
+        Batch { hard_state, join_record, entries, peers, committed }
     }
 }
 
 /// Encodes the payload of a batch record.
 pub(super) fn encode_batch(batch: &Batch<'_>) -> Bytes {
     let entries: usize = batch.entries.iter().map(|entry| 4 + entry.encoded().len()).sum();
-    let mut out = Writer::with_capacity(64 + 40 * batch.peers.len() + entries);
+    let mut out = Writer::with_capacity(72 + 40 * batch.peers.len() + entries);
     put(&batch.hard_state, &mut out);
     put(&batch.join_record, &mut out);
     out.list(batch.peers.iter(), |out, peer| put(peer, out));
     out.list(batch.entries.iter(), |out, entry| out.byte_string(entry.encoded()));
+    if batch.committed > LogIndex::ZERO {
+        put(&batch.committed, &mut out);
+    }
     out.into_bytes()
 }
 

@@ -31,6 +31,7 @@ fn state_record_round_trips() {
     {
         state.last = (LogIndex(6), Term(5));
         state.snapshot = snapshot;
+        state.committed = snapshot.map_or(LogIndex::ZERO, |_| LogIndex(4));
         assert_eq!(DurableState::decode(state.encode()), Ok(state.clone()));
     }
     let longer = [&state.encode()[..], b"x"].concat();
@@ -46,6 +47,7 @@ fn batch_record_round_trips() {
         join_record: None,
         entries: &entries,
         peers: &[(member(1), high_water_mark(2, 5))],
+        committed: LogIndex::ZERO,
     };
     let payload = encode_batch(&batch);
     let stored = StoredBatch::decode(payload.clone()).unwrap();

@@ -30,6 +30,8 @@ pub(super) struct Local {
     pub(super) yielded_to: Option<String>,
     /// Whether the member is starting with `--force-new-cluster`, even if that has no effect.
     pub(super) has_flag: bool,
+    /// Whether other machines can connect to the member's peer ports.
+    pub(super) is_reachable: bool,
     /// How long the member had been responding to surveys when the current survey began.
     pub(super) waited: Duration,
     pub(super) advice: Advice,

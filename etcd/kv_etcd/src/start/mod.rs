@@ -185,6 +185,7 @@ impl Start<'_> {
             addresses: settings.advertise_peer_urls.iter().map(Url::address).collect(),
             yielded_to: directory.read(Marker::Yielded)?,
             advice: Advice::new(settings, &directory.path),
+            is_reachable: !self.config.is_loopback(),
             ..Local::default()
         })
     }

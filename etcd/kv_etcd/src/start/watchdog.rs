@@ -4,14 +4,13 @@
 //! time.
 
 use std::sync::PoisonError;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
 use anyhow::{Error, anyhow};
 
 use super::LOG_PERIOD;
-use kvstore_protocol::client::{NodeStatus, Warning, WarningKind};
+use kvstore_protocol::client::{NodeStatus, WarningKind};
 
 use super::directory::{Directory, Marker};
 use super::local::Local;
@@ -19,7 +18,7 @@ use super::report::Report;
 use super::rules::{self, Decision};
 use super::set_aside::SetAside;
 use super::survey::Surveyor;
-use crate::metrics::{HAS_CONFLICT, SET_ASIDE};
+use crate::metrics::SET_ASIDE;
 
 /// The pause between two surveys.
 const PERIOD: Duration = Duration::from_millis(500);
@@ -50,8 +49,20 @@ impl Watchdog {
                 self.report_set_aside();
                 measure_at = Instant::now() + LOG_PERIOD;
             }
+            if let Some((address, error)) = self.surveyor.node.take_displacement() {
+                // The next start finds the marker, and exits with the commands to join again.
+                log::error!("{error}");
+                return self
+                    .directory
+                    .write(Marker::Yielded, &address)
+                    .err()
+                    .unwrap_or(Restart.into());
+            }
             let decision = self.decide();
-            HAS_CONFLICT.store(matches!(decision, Decision::Alert(_)), Ordering::Relaxed);
+            let conflict =
+                if let Decision::Alert(message) = &decision { Some(message) } else { None };
+            let id = self.local.report.id();
+            self.surveyor.node.set_warning(WarningKind::Conflict, id, conflict.cloned());
             match decision {
                 Decision::Alert(message) if log_at <= Instant::now() => {
                     log::warn!("{message}");
@@ -85,13 +96,12 @@ impl Watchdog {
             let NodeStatus { id, disk, names, .. } = &metrics.status;
             let message =
                 format!("the disk of node {} is nearly full, and {data}", names.label(*id));
-            let warning = Warning { kind: WarningKind::UnusedFiles, member: *id, message };
-            (disk.free_bytes / 2 < disk.reserve_bytes).then_some(warning)
+            (disk.free_bytes / 2 < disk.reserve_bytes).then_some(message)
         });
         if let Some(warning) = &warning {
-            log::warn!("{}", warning.message);
+            log::warn!("{warning}");
         }
-        node.set_warning(warning);
+        node.set_warning(WarningKind::UnusedFiles, self.local.report.id(), warning);
         *SET_ASIDE.lock().unwrap_or_else(PoisonError::into_inner) =
             data.map(|data| (data.bytes, data.command));
     }

@@ -37,7 +37,7 @@ pub(super) fn describe(entry: &Entry) -> Value {
     let mut client = None;
     let mut sequence = None;
     let (kind, content) = match &entry.payload {
-        Payload::NoOp { leader } => ("no-op", format!("leader {leader}")),
+        Payload::NoOp { leader, .. } => ("no-op", format!("leader {leader}")),
         Payload::Configuration(configuration) => {
             let ids = configuration.members().map(|member| member.id.to_string());
             let ids = ids.collect::<Vec<_>>().join(",");

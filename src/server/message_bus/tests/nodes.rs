@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use kvstore_protocol::peer::JoinAccept;
 
 use super::*;
+use crate::server::peers::dial_wait;
 
 #[test]
 fn nodes_started_in_sequence_are_bootstrapped_by_the_lowest_id() {
@@ -385,6 +386,7 @@ fn clone_of_the_only_voter_exits_while_the_original_runs() {
     for list in [&[][..], &[1]] {
         let mut world = World::new();
         world.start(1, 2, &[], Some(cluster_of(&[1])));
+        world.pass(dial_wait(true).as_millis() as u64);
         only_voter_elsewhere(&mut world, list);
         let now = world.now;
         assert!(
@@ -431,7 +433,7 @@ fn clone_of_the_only_voter_finds_the_moved_original_through_peers() {
 
 #[test]
 fn moved_only_voter_waits_until_its_old_address_refuses_or_two_seconds_pass() {
-    for (is_idle, wait) in [(false, 0), (true, 2_000)] {
+    for (is_idle, wait) in [(false, dial_wait(true).as_millis()), (true, 2_000)] {
         let mut world = World::new();
         let _idle = is_idle.then(|| world.network.listen(address(1)));
         only_voter_elsewhere(&mut world, &[]);

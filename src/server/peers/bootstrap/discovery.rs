@@ -11,16 +11,9 @@ use rand::rngs::StdRng;
 
 use super::decision;
 use super::decision::{Veto, WaitReason};
+use super::dial_wait::dial_wait_pauses;
 use crate::server::peers::addresses::{AddressBook, Dialler};
 use crate::server::peers::identity::ClusterView;
-
-/// How long a new node waits before it may bootstrap, as a multiple of the longest redial pause.
-///
-/// An existing cluster dials a missing member within one pause, and the other pauses allow for the
-/// handshake and a busy machine. The node counts the pauses one by one instead of setting a
-/// deadline. A deadline could pass while this process is stalled, and the node would then bootstrap
-/// before it reads the cluster's hello.
-pub(crate) const BOOTSTRAP_DELAY_PAUSES: u32 = 3;
 
 /// This node's progress towards bootstrapping a cluster. It applies the rules in [`decision`] to
 /// what the nodes in `--peers` have reported.
@@ -41,7 +34,7 @@ impl Discovery {
         Self {
             announced: BTreeSet::new(),
             has_bootstrapped: false,
-            veto: Some(Veto::Delay(BOOTSTRAP_DELAY_PAUSES)),
+            veto: Some(Veto::Delay(dial_wait_pauses(true))),
             cluster: None,
         }
     }
@@ -50,8 +43,21 @@ impl Discovery {
         self.veto = Some(Veto::Join);
     }
 
-    /// Shortens the remaining wait before a bootstrap by one redial pause. Returns `false` if this
-    /// node was not waiting for that delay.
+    /// Lengthens the wait for a dial from an existing cluster, because other machines can reach this
+    /// node.
+    pub(crate) fn expect_remote_dials(&mut self) {
+        if self.awaits_dials() {
+            self.veto = Some(Veto::Delay(dial_wait_pauses(false)));
+        }
+    }
+
+    /// Returns whether the wait for a dial from an existing cluster still lasts.
+    pub(crate) fn awaits_dials(&self) -> bool {
+        matches!(self.veto, Some(Veto::Delay(_)))
+    }
+
+    /// Shortens the remaining wait for a dial by one redial pause. Returns `false` if this node was
+    /// not waiting for one.
     pub(crate) fn advance_delay(&mut self) -> bool {
         let Some(Veto::Delay(pauses)) = self.veto else { return false };
         self.veto = (pauses > 1).then(|| Veto::Delay(pauses - 1));

@@ -4,7 +4,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::types::LogIndex;
 use kvstore_core::wire::entry::Member;
 use kvstore_net::ConnectionId;
-use kvstore_protocol::hello::{PeerHello, Reject};
+use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
 
 use super::Peers;
 use crate::server::peers::addresses::min_pause;
@@ -53,6 +53,13 @@ impl Peers {
         entry: Option<usize>,
         rejection: &Reject,
     ) -> Option<LogIndex> {
+        if rejection.reason == RejectReason::WrongCluster
+            && let Some(dialler) = entry.map(|entry| &self.book[entry])
+            && self.is_member()
+            && dialler.has_logged_member()
+        {
+            self.rivals.on_other_cluster(now, &self.view, dialler.address());
+        }
         let sender = rejections::sender(&self.view, rejection);
         let is_verified = match entry {
             Some(entry) => sender.is_some_and(|sender| {
@@ -89,8 +96,12 @@ impl Peers {
     /// This node drops all links and accepts no new ones, because it could otherwise form a
     /// majority with nodes that are unaware of the problem, such as other clones. A sole voter
     /// could lead alone, so it exits.
+    ///
+    /// A node that has a leader carries on, because that leader may have acknowledged writes since
+    /// the rollback. If the reporting member's log has not diverged, the leader learns of the
+    /// rollback from that member, and drops this node.
     pub(super) fn on_rejected_as_stale(&mut self, line: String) {
-        if self.follows_despite_rollback && self.view.has_leader {
+        if self.view.has_leader && (self.leads_despite_rollback || !self.view.is_only_voter()) {
             return;
         }
         self.clone_check = CloneCheck::Confirmed;

@@ -46,6 +46,7 @@ impl Peers {
             self.announce();
         }
         self.links.check_advertise(&self.view, &hello)?;
+        self.rivals.on_hello(now, &self.view, &hello);
         self.note_join_request(now, &hello);
         match entry {
             Some(entry) => self.on_outgoing_hello(now, connection, entry, hello),

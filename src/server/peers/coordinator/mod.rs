@@ -12,6 +12,7 @@ use kvstore_core::time::{Duration, Instant};
 use kvstore_core::types::{ClusterId, LogIndex, NodeId};
 use kvstore_core::wire::entry::{ClusterSecret, Configuration, HighWaterMark, Member, PublicKey};
 use kvstore_net::ConnectionId;
+use kvstore_protocol::client::Warning;
 use kvstore_protocol::hello::{DialNumber, PeerHello};
 use litemap::LiteMap;
 use rand::rngs::StdRng;
@@ -26,7 +27,7 @@ use crate::server::peers::identity::{
     ClusterView, LocalIdentity, MembershipView, ReplacementAdvice,
 };
 use crate::server::peers::links::LinkTable;
-use crate::server::peers::trust::{CloneCheck, hello_checks};
+use crate::server::peers::trust::{CloneCheck, Rivals, hello_checks};
 
 /// The state machine that discovers and verifies the other nodes, and keeps one connection to each.
 ///
@@ -54,8 +55,10 @@ pub struct Peers {
     book: AddressBook,
     /// The check for whether this node runs on a clone of another node's data directory.
     clone_check: CloneCheck,
-    /// See [`Peers::keep_following_despite_rollback`].
-    follows_despite_rollback: bool,
+    /// The evidence of another cluster, or of a later state of this one.
+    rivals: Rivals,
+    /// See [`Peers::keep_leading_despite_rollback`].
+    leads_despite_rollback: bool,
     /// See [`Peers::stay_alone`].
     stays_alone: bool,
     /// Whether this node may bootstrap a cluster.
@@ -88,7 +91,8 @@ impl Peers {
             book: AddressBook::new(entries, heartbeat),
             clone_check: CloneCheck::Clear,
             stays_alone: false,
-            follows_despite_rollback: false,
+            rivals: Rivals::default(),
+            leads_despite_rollback: false,
             discovery: Discovery::new(),
             links: LinkTable::default(),
             claims: LiteMap::new(),
@@ -111,12 +115,10 @@ impl Peers {
         self.bootstrap_if_ready();
     }
 
-    /// Makes this node keep its links while it has a leader, even if a member reports that the
-    /// local data directory was rolled back. The reason is that this leader may have acknowledged
-    /// writes since the rollback. The caller must then keep the reporting member away from the
-    /// cluster.
-    pub fn keep_following_despite_rollback(&mut self) {
-        self.follows_despite_rollback = true;
+    /// Makes this node keep running while it leads as the only voter, even if a member reports that
+    /// the local data directory was rolled back. The caller must then resolve that conflict.
+    pub fn keep_leading_despite_rollback(&mut self) {
+        self.leads_despite_rollback = true;
     }
 
     /// Returns a random number with which to challenge a node to prove its key.
@@ -214,10 +216,30 @@ impl Peers {
         self.view.hello(dial, met)
     }
 
-    /// Returns whether this node's data directory may have been cloned from a running node. This
-    /// node must not become leader until that is ruled out.
+    /// Returns whether this node's data directory may have been cloned from a running node, or may be
+    /// an old copy. This node must not become leader until that is ruled out.
     pub fn may_be_clone(&mut self, now: Instant) -> bool {
         self.clone_check.may_be_clone(now, &self.book)
+            || self.awaits_later_members()
+            || self.is_outdated(now)
+    }
+
+    /// Returns whether this only voter still waits after its start for a dial from members that have
+    /// joined since its directory was copied. Without the cluster's secret, they could prove nothing.
+    pub fn awaits_later_members(&self) -> bool {
+        self.discovery.awaits_dials()
+            && self.view.is_only_voter()
+            && self.view.membership.secret().is_some()
+    }
+
+    /// Returns whether callers currently prove that this node's data directory is an old copy.
+    pub fn is_outdated(&self, now: Instant) -> bool {
+        self.rivals.is_outdated(now)
+    }
+
+    /// Returns a warning for each cluster that currently claims an address of this one.
+    pub(crate) fn conflicts(&self, now: Instant) -> Vec<Warning> {
+        self.rivals.warnings(now, &self.view)
     }
 
     /// Returns whether failed dials are expected: before this node has a cluster, and while it
@@ -399,9 +421,17 @@ impl Peers {
         while self.discovery.advance_delay() {}
     }
 
+    /// Makes this node wait longer for a dial from an existing cluster, because other machines can
+    /// reach it.
+    pub fn expect_remote_dials(&mut self) {
+        self.discovery.expect_remote_dials();
+    }
+
     /// Forbids this node to bootstrap, alone or with others (`--join`).
     pub fn forbid_bootstrap(&mut self) {
-        self.discovery.forbid_bootstrap();
+        if !self.is_member() {
+            self.discovery.forbid_bootstrap();
+        }
     }
 
     /// Makes each message that advises replacing a member end with the commands from `advice`.
@@ -417,7 +447,7 @@ impl Peers {
         while self.discovery.advance_delay() {}
     }
 
-    /// Advances the countdown that delays a bootstrap, and bootstraps if this node is then ready.
+    /// Advances the countdown of the wait for a dial, and bootstraps if this node is then ready.
     /// Call this once every `MAX_PAUSE` (the longest pause between dials).
     pub fn on_redial_pause_elapsed(&mut self) {
         if self.discovery.advance_delay() {

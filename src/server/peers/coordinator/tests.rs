@@ -13,7 +13,7 @@ use kvstore_protocol::peer::JoinRequest;
 use super::*;
 use crate::server::peers::NodeKey;
 use crate::server::peers::addresses::DialFailure;
-use crate::server::peers::bootstrap::BOOTSTRAP_DELAY_PAUSES;
+use crate::server::peers::bootstrap::dial_wait_pauses;
 
 mod bootstrap;
 mod invariants;
@@ -109,7 +109,7 @@ fn peers_at(local: u64, others: Vec<String>, configuration: Option<Configuration
 }
 
 fn pass_bootstrap_delay(peers: &mut Peers) {
-    (0..BOOTSTRAP_DELAY_PAUSES).for_each(|_| peers.on_redial_pause_elapsed());
+    (0..dial_wait_pauses(true)).for_each(|_| peers.on_redial_pause_elapsed());
 }
 
 fn just_started(local: u64, others: Vec<String>, configuration: Option<Configuration>) -> Peers {
@@ -882,7 +882,7 @@ fn empty_node_rejects_an_outdated_member() {
 
 #[test]
 fn empty_node_does_not_invent_a_version_for_an_existing_cluster() {
-    let newer = PeerHello { versions: VersionRange { lowest: 5, highest: 6 }, ..hello(2, 1) };
+    let newer = PeerHello { versions: VersionRange { lowest: 6, highest: 7 }, ..hello(2, 1) };
     let peers = peers(1, &[2], None);
     assert_eq!(peers.view.check_cluster_version(&newer), Ok(()));
     assert_eq!(

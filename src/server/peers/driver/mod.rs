@@ -252,7 +252,8 @@ impl PeerDriver {
             .map(|record| (record.id, record.address.as_str()))
     }
 
-    /// Returns a warning for each of the [unreachable members](Self::unreachable_members).
+    /// Returns a warning for each of the [unreachable members](Self::unreachable_members), and for
+    /// each conflict with another cluster.
     pub(crate) fn warnings(&self, now: Instant) -> Vec<Warning> {
         let view = self.peers.view();
         let warning = |(member, address): (NodeId, &str)| {
@@ -264,7 +265,7 @@ impl PeerDriver {
             );
             Warning { kind: WarningKind::Slow, member, message }
         };
-        self.unreachable_members(now).map(warning).collect()
+        self.unreachable_members(now).map(warning).chain(self.peers.conflicts(now)).collect()
     }
 
     /// Records that the TCP connect of `id` was accepted or refused, and returns how long that
@@ -394,7 +395,10 @@ impl PeerDriver {
         if self.peers.is_member() {
             self.peers.resend_join_accepts();
         }
-        if waiting.is_some() || self.peers.has_unnotified_member() {
+        if waiting.is_some()
+            || self.peers.has_unnotified_member()
+            || self.peers.awaits_later_members()
+        {
             self.drive_bootstrap(connections);
         }
     }

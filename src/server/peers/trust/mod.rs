@@ -6,11 +6,14 @@
 //! | `moved_members` | Is this member trusted at this address? |
 //! | `rejections` | Must this node act on this rejection? |
 //! | `clone_check` | Does this node itself run on a clone of a data directory? |
+//! | `rivals` | Does another cluster, or a later state of this one, claim this node's address? |
 
 mod clone_check;
 pub(super) mod hello_checks;
 mod moved_members;
 pub(super) mod rejections;
+mod rivals;
 
 pub(super) use self::clone_check::CloneCheck;
 pub(super) use self::moved_members::AlternateAddresses;
+pub(super) use self::rivals::Rivals;

@@ -79,7 +79,11 @@ impl World {
         (0..3).for_each(|node| self.kill(node));
         self.now += Duration::from_secs(12);
         (0..2).for_each(|node| self.restart(node));
-        while !self.has_leased_key() {
+        self.pass_until_caught_up();
+    }
+
+    fn pass_until_caught_up(&mut self) {
+        while !self.running().into_iter().all(|node| self.node(node).has_caught_up()) {
             self.pass(1);
         }
     }
@@ -308,9 +312,7 @@ fn renewed_lease_has_its_whole_ttl_and_time_to_redial_after_a_restart_of_all_nod
         world.pass(1_900);
         (0..count).for_each(|node| world.kill(node));
         (0..count).for_each(|node| world.restart(node));
-        while !world.has_leased_key() {
-            world.pass(1);
-        }
+        world.pass_until_caught_up();
         assert!(world.time_to_expiry(3_600) >= 3_490);
     }
 }

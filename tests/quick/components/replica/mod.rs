@@ -31,6 +31,9 @@ mod accounts;
 mod backups;
 mod bad_links;
 mod catching_up;
+// These tests flip bits through `/proc`.
+#[cfg(target_os = "linux")]
+mod comparing;
 mod confined;
 mod full_disk;
 mod leadership_transfer;
@@ -51,6 +54,7 @@ mod quota;
 mod ranges;
 mod rejoining;
 mod relay;
+mod rollback;
 mod slow_calls;
 mod slow_disks;
 mod space;

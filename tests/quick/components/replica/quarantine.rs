@@ -8,11 +8,12 @@ use kvstore_testkit::bit_flips::flip;
 use super::*;
 
 /// This value is long enough to be shared, so a read returns the stored bytes themselves.
-const VALUE: &str = "0123456789012345678901234567890123456789012345678901234567890123456789";
+pub(super) const VALUE: &str =
+    "0123456789012345678901234567890123456789012345678901234567890123456789";
 const BACKUP: RequestBody = RequestBody::Export(ExportStep::Begin);
 
 impl World {
-    fn with_value(configuration: Configuration) -> Self {
+    pub(super) fn with_value(configuration: Configuration) -> Self {
         let disks = configuration.members().map(|_| Free::default()).collect();
         let mut world = Self::linked(TempDir::new().unwrap(), disks, SnapshotOptions::default());
         let now = world.now;
@@ -27,20 +28,20 @@ impl World {
     }
 
     /// Lets time pass in steps of 10 ms.
-    fn idle(&mut self, millis: u64) {
+    pub(super) fn idle(&mut self, millis: u64) {
         for _ in 0..millis / 10 {
             self.now += Duration::from_millis(10);
             self.settle();
         }
     }
 
-    fn stored(&mut self, node: usize) -> Bytes {
+    pub(super) fn stored(&mut self, node: usize) -> Bytes {
         self.node(node).state().get(b"key").unwrap()
     }
 
     /// Makes each of `nodes` apply a compare-and-set in a different wrong way. The bits flip back
     /// afterwards, so each state matches its digest, as after a bug.
-    fn diverge(&mut self, nodes: &[usize]) {
+    pub(super) fn diverge(&mut self, nodes: &[usize]) {
         let values: Vec<Bytes> =
             nodes.iter().map(|node| self.stored(*node).slice(node..)).collect();
         for value in values.iter() {
@@ -61,7 +62,7 @@ impl World {
     }
 
     /// Runs one turn of each node, so that a repair can be observed step by step.
-    fn step_once(&mut self) {
+    pub(super) fn step_once(&mut self) {
         self.now += Duration::from_millis(5);
         for node in self.running() {
             self.turn(node);
@@ -69,7 +70,7 @@ impl World {
         self.deliver_all();
     }
 
-    fn until_quarantined(&mut self, node: usize) {
+    pub(super) fn until_quarantined(&mut self, node: usize) {
         let deadline = self.now + Duration::from_secs(2);
         while !self.node(node).raft().status().is_quarantined() {
             assert!(self.now < deadline, "node {node} is not quarantined");
@@ -77,7 +78,7 @@ impl World {
         }
     }
 
-    fn quarantines(&self) -> Vec<u64> {
+    pub(super) fn quarantines(&self) -> Vec<u64> {
         self.nodes.iter().flatten().map(|node| node.reports().counters().quarantines).collect()
     }
 
@@ -92,7 +93,7 @@ impl World {
     }
 
     #[track_caller]
-    fn assert_healthy_with(&mut self, value: &str) {
+    pub(super) fn assert_healthy_with(&mut self, value: &str) {
         for node in self.running() {
             self.ask(node, 99, get("key"));
             self.settle();
@@ -105,12 +106,12 @@ impl World {
         }
     }
 
-    fn has_failed(&mut self, id: u64) -> bool {
+    pub(super) fn has_failed(&mut self, id: u64) -> bool {
         matches!(self.response(id).expect("there is a response").1.body, ResponseBody::Error(_))
     }
 }
 
-fn with_learner(count: u64) -> Configuration {
+pub(super) fn with_learner(count: u64) -> Configuration {
     let voters = cluster_of(count);
     let mut records = voters.records().to_vec();
     records.last_mut().unwrap().role = MemberRole::Reader;

@@ -516,6 +516,7 @@ fn state_whose_index_differs_from_its_snapshot_is_rejected() {
         term: Term(1),
         timestamp: state.cluster_time(),
         configuration: cluster_of(1),
+        lineage: Default::default(),
     };
     let slices = |state| {
         let mut writer = SnapshotWriter::new(state);
@@ -541,7 +542,7 @@ fn partly_received_snapshot_is_abandoned_when_the_log_catches_up() {
             PeerMessage::Raft(Message::InstallSnapshotResponse(_))
         ))
     );
-    let no_op = Payload::NoOp { leader: NodeId(1) };
+    let no_op = Payload::NoOp { leader: NodeId(1), nonce: 0 };
     let bootstrap = Payload::Configuration(cluster_of(3));
     let mut entries = vec![Entry::new(LogIndex(1), Term::ZERO, ClusterTime::ZERO, bootstrap)];
     entries.extend(
@@ -652,12 +653,19 @@ fn snapshot_of_the_future() -> (SnapshotId, Bytes) {
     let timestamp = ClusterTime::ZERO;
     let bootstrap =
         Entry::new(LogIndex(1), Term::ZERO, timestamp, Payload::Configuration(cluster_of(3)));
-    let no_op =
-        |index| Entry::new(LogIndex(index), term, timestamp, Payload::NoOp { leader: NodeId(1) });
+    let no_op = |index| {
+        Entry::new(LogIndex(index), term, timestamp, Payload::NoOp { leader: NodeId(1), nonce: 0 })
+    };
     let entries: Vec<Entry> = [bootstrap].into_iter().chain((2..=5).map(no_op)).collect();
     let hard_state = Some(HardState { term, voted_for: None });
     storage.persist(&Batch { hard_state, entries: &entries, ..Batch::default() }).unwrap();
-    let snapshot = Snapshot { index: LogIndex(5), term, timestamp, configuration: cluster_of(3) };
+    let snapshot = Snapshot {
+        index: LogIndex(5),
+        term,
+        timestamp,
+        configuration: cluster_of(3),
+        lineage: Default::default(),
+    };
     storage.write_snapshot(snapshot, 5, std::iter::once(Bytes::from_static(&[1, 0, 0, 0, 99])));
     assert_eq!(storage.next_event(), Ok(Some(StorageEvent::SnapshotWritten)));
     let (id, _) = storage.save_snapshot().unwrap();

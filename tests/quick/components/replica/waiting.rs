@@ -150,7 +150,7 @@ fn overwritten_writes_fail_before_their_replacements_commit() {
     let timestamp = log.last_timestamp();
     let prev_log_index = LogIndex(last.0 - 3);
     let others = (1..=3).map(|ahead| {
-        let payload = Payload::NoOp { leader: NodeId(2) };
+        let payload = Payload::NoOp { leader: NodeId(2), nonce: 0 };
         Entry::new(prev_log_index.plus(ahead), Term(2), timestamp, payload)
     });
     let append = AppendEntries {
@@ -784,7 +784,12 @@ fn follower_that_stores_much_in_each_turn_applies_as_much() {
         let last = log.last();
         let timestamp = log.last_timestamp();
         let entry = |ahead| {
-            Entry::new(last.index.plus(ahead), term, timestamp, Payload::NoOp { leader: NodeId(1) })
+            Entry::new(
+                last.index.plus(ahead),
+                term,
+                timestamp,
+                Payload::NoOp { leader: NodeId(1), nonce: 0 },
+            )
         };
         let append = AppendEntries {
             term,

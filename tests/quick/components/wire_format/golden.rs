@@ -465,8 +465,12 @@ fn server_hello_of_a_leader() {
 
 #[test]
 fn append_entries_with_a_no_op() {
-    let no_op =
-        Entry::new(LogIndex(6), Term(3), ClusterTime(255), Payload::NoOp { leader: NodeId(2) });
+    let no_op = Entry::new(
+        LogIndex(6),
+        Term(3),
+        ClusterTime(255),
+        Payload::NoOp { leader: NodeId(2), nonce: 0 },
+    );
     let message = AppendEntries {
         term: Term(3),
         prev_log_index: LogIndex(5),

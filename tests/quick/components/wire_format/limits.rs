@@ -274,7 +274,7 @@ fn inconsistent_values_are_rejected() {
             LogIndex(index),
             Term(term),
             ClusterTime::ZERO,
-            Payload::NoOp { leader: NodeId(1) },
+            Payload::NoOp { leader: NodeId(1), nonce: 0 },
         )
     };
     let append = |entries| {
@@ -331,7 +331,7 @@ fn each_message_type_belongs_either_to_raft_or_to_the_node() {
         let is_for_raft = Message::decode(bytes).unwrap_err() != unknown;
         assert_eq!(
             (is_known, is_for_raft),
-            (matches!(tag, 1..=23), matches!(tag, 1..=11 | 13 | 14)),
+            (matches!(tag, 1..=24), matches!(tag, 1..=11 | 13 | 14)),
             "tag {tag}"
         );
     }

@@ -18,6 +18,7 @@ use kvstore_core::wire::entry::{
     ClusterSecret, Configuration, Entry, Goal, HighWaterMark, LeaderPriority, Member, MemberRole,
     Payload, PublicKey, SnapshotId,
 };
+use kvstore_core::wire::lineage::{Lineage, TermStart};
 use kvstore_protocol::client::journal::{
     Action, Fact, Journal, JournalRequest, Record, VacancyCause,
 };
@@ -27,6 +28,7 @@ use kvstore_protocol::hello::{
     Confirmation, DialBack, DialNumber, MemberAddress, PeerHello, Proof, Reject, RejectReason,
     ServerHello,
 };
+use kvstore_protocol::peer::LineageReport;
 use kvstore_protocol::peer::*;
 use kvstore_protocol::survey::{SignedSurveyResponse, SurveyRequest, SurveyResponse};
 use proptest::collection::vec;
@@ -180,7 +182,8 @@ pub(super) fn outcome() -> impl Strategy<Value = Outcome> {
 
 pub(super) fn payload() -> impl Strategy<Value = Payload> {
     prop_oneof![
-        any::<u64>().prop_map(|leader| Payload::NoOp { leader: NodeId(leader) }),
+        (any::<u64>(), 0..3_u64)
+            .prop_map(|(leader, nonce)| Payload::NoOp { leader: NodeId(leader), nonce }),
         configuration().prop_map(Payload::Configuration),
         command().prop_map(|command| Payload::Command(command.to_bytes())),
     ]
@@ -326,6 +329,13 @@ pub(super) fn message() -> impl Strategy<Value = PeerMessage> {
         }),
         1 => configuration().prop_map(PeerMessage::Introduction),
         1 => Just(PeerMessage::ManualTransfer),
+        1 => (vec(any::<[u64; 3]>(), 0..9), any::<(u64, bool)>()).prop_map(|(starts, (committed, has_leader))| {
+            let mut lineage = Lineage::default();
+            for [index, term, nonce] in starts {
+                lineage.push(TermStart { index: LogIndex(index), term: Term(term), nonce });
+            }
+            PeerMessage::LineageReport(LineageReport { lineage, committed: LogIndex(committed), has_leader })
+        }),
         1 => (any::<(bool, u64)>(), vec(any::<u8>(), 0..9), vec((member(), any::<u64>()), 0..4))
             .prop_map(|((is_echo, sent_at), padding, delays)| {
                 let padding = padding.into();
@@ -869,7 +879,7 @@ pub(super) fn rejection() -> impl Strategy<Value = Reject> {
 fn warning() -> impl Strategy<Value = Warning> {
     use WarningKind::*;
     let of_storage = [Corrupt, LostDirectory, Small, UnusedFiles, Full, LowDisk];
-    let others = [Slow, NoLeader, Unreachable, Certificate, Unsafe];
+    let others = [Slow, NoLeader, Unreachable, Certificate, Unsafe, Conflict];
     let kind = proptest::sample::select([&of_storage[..], &others].concat());
     (kind, any::<u64>(), "[a-z ]{0,9}").prop_map(|(kind, id, message)| Warning {
         kind,

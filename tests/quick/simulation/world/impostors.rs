@@ -69,6 +69,9 @@ enum Kind {
     Forger,
     RolledBack,
     Empty,
+    /// A node after a rollback that has split the history, which the checker cannot follow. The
+    /// scenarios in `rollback.rs` judge such nodes themselves.
+    Unchecked,
 }
 
 impl Impostors {
@@ -77,12 +80,17 @@ impl Impostors {
         self.running.contains_key(&site)
     }
 
+    /// Returns whether an impostor that clients must not reach runs at `site`.
+    pub(super) fn hide(&self, site: usize) -> bool {
+        self.running.get(&site).is_some_and(|impostor| impostor.kind != Kind::Unchecked)
+    }
+
     /// Returns whether `node` may start: no impostor runs at its site, or is about to.
     pub(super) fn let_start(&self, node: usize) -> bool {
         !self.occupy(node) && !self.reserved.contains(&node)
     }
 
-    fn process(&self, site: usize) -> Option<&Process> {
+    pub(super) fn process(&self, site: usize) -> Option<&Process> {
         self.running.get(&site)?.machine.process.as_ref()
     }
 
@@ -258,6 +266,19 @@ impl World {
         self.start_impostor(kind, machine, start);
     }
 
+    /// Runs the stopped `machine` at the site of its node, outside the checker's records.
+    pub(super) fn start_unchecked(&mut self, machine: SimNode) {
+        let start = self.draw_start(machine.index);
+        self.start_impostor(Kind::Unchecked, machine, start);
+    }
+
+    /// Kills the process that `start_unchecked` has started at `site`, and returns its machine.
+    pub(super) fn stop_unchecked(&mut self, site: usize) -> SimNode {
+        let machine = self.impostors.running[&site].machine.fork(self.streams.disks.u64());
+        self.end_impostor(site, End::Kill);
+        machine
+    }
+
     fn start_impostor(&mut self, kind: Kind, mut machine: SimNode, start: Start) {
         let site = start.site;
         let process = start.number;
@@ -277,7 +298,9 @@ impl World {
         }
         self.impostors.running.insert(site, Impostor { kind, machine });
         self.network.pipes.set_listener(site, ListenerState::Open);
-        self.queue.add(self.now, SimEvent::UseImpostor { site, process });
+        if kind != Kind::Unchecked {
+            self.queue.add(self.now, SimEvent::UseImpostor { site, process });
+        }
         self.take_turn_of_impostor(site);
         self.release_held(false);
     }
@@ -447,6 +470,7 @@ impl World {
                     "a forger of node {member} sends {message:?} to node {to}"
                 )
             }),
+            Kind::Unchecked => true,
             Kind::Empty => sends.all(|(to, _)| self.impostors.occupy(index_of(to.id))),
             Kind::RolledBack => sends.all(|(to, _)| {
                 let recipient = &self.nodes[index_of(to.id)];

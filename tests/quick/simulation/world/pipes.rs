@@ -96,9 +96,7 @@ impl World {
         let is_open = |from: usize, to: usize| self.network.is_open(sites[from], sites[to]);
         match flight {
             Packet::Syn
-                if is_open(0, 1)
-                    && self.impostors.occupy(sites[1])
-                    && self.is_for_cluster(pipe) =>
+                if is_open(0, 1) && self.impostors.hide(sites[1]) && self.is_for_cluster(pipe) =>
             {
                 self.fly(pipe, 1, self.now, Packet::ConnectionRefused);
             }

@@ -177,7 +177,7 @@ fn make(disk: SimDisk) -> Result<(), RestoreError> {
     let index = LogIndex(INDEX);
     let term = Term(3);
     let timestamp = ClusterTime(5);
-    let snapshot = Snapshot { index, term, timestamp, configuration };
+    let snapshot = Snapshot { index, term, timestamp, configuration, lineage: Default::default() };
     let slices: Vec<Bytes> = state_at(INDEX).chunks(100).map(Bytes::copy_from_slice).collect();
     restore(disk, NODE, SMALL, member.incarnation, snapshot, slices.into_iter())
 }

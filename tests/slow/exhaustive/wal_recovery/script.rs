@@ -41,9 +41,9 @@ impl Turn {
     pub(crate) fn batch(&self) -> Batch<'_> {
         Batch {
             hard_state: self.hard_state,
-            join_record: None,
             entries: &self.entries,
             peers: &self.peers,
+            ..Batch::default()
         }
     }
 }

@@ -86,7 +86,13 @@ pub(crate) fn snapshot_of(index: u64, term: Term) -> Snapshot {
     let Payload::Configuration(configuration) = bootstrap.entries[0].payload.clone() else {
         unreachable!()
     };
-    Snapshot { index: LogIndex(index), term, timestamp: ClusterTime(index), configuration }
+    Snapshot {
+        index: LogIndex(index),
+        term,
+        timestamp: ClusterTime(index),
+        configuration,
+        lineage: Default::default(),
+    }
 }
 
 fn open(disk: &SimDisk) -> Result<(Storage, Recovered), OpenError> {

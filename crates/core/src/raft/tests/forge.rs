@@ -105,7 +105,9 @@ impl<'a> Fields<'a> {
             self.get("entries").unwrap_or_default().split(',').filter(|term| !term.is_empty());
         let entries = terms.zip(prev_log_index.0 + 1..).map(|(term, index)| {
             let payload = match self.get("no-op") {
-                Some(leader) => Payload::NoOp { leader: NodeId(leader.parse().expect("a node")) },
+                Some(leader) => {
+                    Payload::NoOp { leader: NodeId(leader.parse().expect("a node")), nonce: 0 }
+                }
                 None => Payload::Command(format!("{index}.{term}").into()),
             };
             Entry::new(

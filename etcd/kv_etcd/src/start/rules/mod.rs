@@ -60,6 +60,7 @@ mod tests;
 
 use std::time::Duration;
 
+use kvstore::server::peers::dial_wait;
 use kvstore_core::types::Incarnation;
 use kvstore_core::wire::entry::{Member, MemberRecord};
 
@@ -70,8 +71,6 @@ use super::report::{Cluster, Report};
 use super::survey::Survey;
 use crate::peer_port::{is_inconclusive, is_loading};
 
-/// How long it takes a running cluster to dial a missing member at least three times.
-const DIAL_WAIT: Duration = Duration::from_millis(240);
 /// How long it takes a running cluster to survey, at least once, a member that it has left out.
 const SURVEY_WAIT: Duration = Duration::from_millis(750);
 
@@ -225,7 +224,7 @@ fn wait_for_loading(local: &Local, survey: &Survey) -> Option<Decision> {
 /// Delays `decision` until a running cluster would have dialled this member. Such a dial is the
 /// only sign of members that neither the settings nor the data directory list.
 fn after_dials(local: &Local, decision: Decision) -> Decision {
-    if local.waited < DIAL_WAIT {
+    if local.waited < dial_wait(!local.is_reachable) {
         Decision::Wait("waiting for a dial from an existing cluster".to_owned())
     } else {
         decision

@@ -28,7 +28,7 @@ fn agrees_to_bootstrap(peers: &Peers) -> bool {
 #[test]
 fn node_without_peers_bootstraps_only_after_the_delay() {
     let mut peers = just_started(1, Vec::new(), None);
-    for _ in 0..BOOTSTRAP_DELAY_PAUSES {
+    for _ in 0..dial_wait_pauses(true) {
         assert!(matches!(peers.waiting(), Some(WaitReason::Veto(Veto::Delay(_)))));
         assert!(!bootstraps(&mut peers));
         peers.on_redial_pause_elapsed();

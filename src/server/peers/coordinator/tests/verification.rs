@@ -681,15 +681,12 @@ fn node_rejected_as_stale_drops_its_links_and_accepts_no_more() {
 }
 
 #[test]
-fn node_keeps_following_despite_a_rollback_only_if_asked_to_and_while_it_has_a_leader() {
-    for (is_asked, has_leader) in [(true, true), (true, false), (false, true)] {
+fn node_keeps_following_despite_a_rollback_only_while_it_has_a_leader() {
+    for has_leader in [true, false] {
         let mut peers = bootstrapped(1);
-        if is_asked {
-            peers.keep_following_despite_rollback();
-        }
         peers.on_hello(at(0), connection(1000), Some(0), hello(2, 1)).unwrap();
         peers.set_has_leader(at(0), has_leader);
         peers.on_rejected_as_stale("node 3 says so".to_owned());
-        assert_eq!(peers.link(member(2)).is_some(), is_asked && has_leader);
+        assert_eq!(peers.link(member(2)).is_some(), has_leader);
     }
 }

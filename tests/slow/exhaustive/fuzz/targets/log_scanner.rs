@@ -104,9 +104,9 @@ fn write_log() -> Log {
         let peers = [(VOTE, HighWaterMark { boot: BootNumber(turn), ..HighWaterMark::default() })];
         let batch = Batch {
             hard_state: Some(hard_state),
-            join_record: None,
             entries: std::slice::from_ref(&entry),
             peers: &peers,
+            ..Batch::default()
         };
         storage.persist(&batch).expect("a disk without faults");
         entries.truncate(index.0 as usize - 1);

@@ -217,7 +217,7 @@ fn entries(prev: LogIndex, term: Term, source: &mut Source<'_>) -> Vec<Entry> {
         let entry_term = Term(source.number(term.0).min(term.0));
         let timestamp = ClusterTime(source.number(0));
         let payload = match source.flag() {
-            true => Payload::NoOp { leader: NodeId(source.number(1)) },
+            true => Payload::NoOp { leader: NodeId(source.number(1)), nonce: 0 },
             false => Payload::Command(Bytes::from_static(b"x")),
         };
         Some(Entry::new(LogIndex(index), entry_term, timestamp, payload))

@@ -119,6 +119,7 @@ fn write_file(state: &[u8]) -> Vec<u8> {
         term: Term(1),
         timestamp: ClusterTime::ZERO,
         configuration,
+        lineage: Default::default(),
     };
     let slices: Vec<Bytes> = state.chunks(50).map(Bytes::copy_from_slice).collect();
     storage.write_snapshot(snapshot, state.len() as u64, slices.into_iter());
