@@ -203,7 +203,8 @@ fn check_failure(project: &mut Project, service: &str, expected: &str) -> Result
 fn member_that_lost_its_volume_exits_until_it_is_added_again() -> Result<()> {
     require_tools();
     let mut project = started()?;
-    project.shell("docker compose rm --stop --force m3; docker volume rm --force kvstore_data-3")?;
+    project
+        .shell("docker compose rm --stop --force m3; docker volume rm --force kvstore_data-3")?;
     check_failure(&mut project, "m3", "has none of its data and has not been added")?;
     follow(&mut project, "Replacing a lost volume")?;
     check_whole(&mut project)
