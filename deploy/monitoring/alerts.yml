@@ -41,7 +41,7 @@ groups:
         annotations:
           summary: "The data directory of {{ $labels.instance }} was deleted, moved or replaced: do not restart it yet"
           runbook_url: docs/operating/alerts.md#kvstoredatadirectorylost
-      # Only kv_etcd exports this metric. Both clusters may accept writes, and one side's will have to be discarded.
+      # Both clusters may accept writes, and one side's will have to be discarded.
       - alert: KvstoreClusterConflict
         expr: kvstore_cluster_conflict == 1
         for: 1m

@@ -32,10 +32,9 @@ impl Storage {
         if size_bytes > random.len() as u64 {
             log::warn!(
                 "{} is another program's file, so this member's private key may be easy to guess. \
-                 Replace the member: stop it, run `kv_client member replace {}`, and start it on \
-                 an empty directory",
-                disk.path_of(KEY),
-                self.summary.state.node
+                 Replace the member: see \"Replacing a node that lost its data\" in \
+                 docs/operating/operations.md",
+                disk.path_of(KEY)
             );
         }
         Ok(key.try_into().expect("the read has the length of a key"))

@@ -474,10 +474,10 @@ impl Storage {
         self.summary.state.peers.remove(&member);
     }
 
-    /// Writes a small marker record that says how far the log is synced, unless the log already
-    /// contains that position. The marker itself is not synced, so this is cheap. Call this before
-    /// acknowledging stored data, so that recovery does not mistake damage to that data for an
-    /// interrupted write.
+    /// Writes a small marker record that says how far the log is synced and committed, unless the
+    /// log already contains both positions. The marker itself is not synced, so this is cheap. Call
+    /// this before acknowledging stored data, so that recovery does not mistake damage to that data
+    /// for an interrupted write.
     ///
     /// # Errors
     /// The same as for [`Storage::persist`].

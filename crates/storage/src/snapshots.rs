@@ -208,6 +208,12 @@ impl Storage {
         Ok((id, snapshot))
     }
 
+    /// Returns the description of the snapshot that has been received whole, if there is one.
+    pub fn received_snapshot(&self) -> Option<&Snapshot> {
+        let Content::Whole(_, snapshot) = &self.writing.as_ref()?.content else { return None };
+        Some(snapshot)
+    }
+
     fn take_written(&mut self) -> (SnapshotId, Snapshot) {
         let Some(SnapshotInProgress { content, draft: Some(draft), .. }) = self.writing.take()
         else {

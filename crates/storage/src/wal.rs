@@ -153,7 +153,7 @@ pub(super) struct LogWrite {
     offset: usize,
     bytes: Vec<u8>,
     /// The offset and the bytes of a page with a marker record, to be written after the sync. The
-    /// marker says how far the log is synced.
+    /// marker says how far the log is synced and committed.
     pub(super) marker: Option<(usize, Vec<u8>)>,
 }
 
@@ -200,7 +200,7 @@ impl LogWrite {
 /// - At most one [`LogWrite`] is in flight. The fields describe the log as it will be after that
 ///   write, and nothing else may change the log's files until then.
 /// - `marked <= synced <= chain.last`, and the log never claims that an unsynced record is durable.
-/// - Every segment keeps its last page free for a marker, which records how far the log is synced.
+/// - Every segment keeps its last page free for a marker.
 #[derive(Debug)]
 pub(super) struct Wal {
     options: StorageOptions,

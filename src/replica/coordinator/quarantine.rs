@@ -23,6 +23,7 @@ use kvstore_protocol::client::{Command, Operation, RequestBody};
 use kvstore_protocol::peer::SpaceLevel;
 
 use super::Replica;
+use crate::replica::requests::Place;
 use crate::replica::transport::Transport;
 
 impl Replica {
@@ -44,6 +45,8 @@ impl Replica {
         let was_disputed = std::mem::replace(&mut self.was_disputed, self.integrity.is_disputed());
         if self.was_disputed && !was_disputed {
             self.watches.end_all(&self.not_leader());
+            // A transaction that is already in the log would be answered from the disputed data.
+            self.dismiss_in(Place::Write, transport);
             for read in self.requests.reads.take_all() {
                 self.serve(now, read);
             }

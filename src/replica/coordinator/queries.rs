@@ -72,9 +72,16 @@ impl Replica {
     }
 
     /// Returns a member whose cluster runs on without entries that this node knows to be committed.
-    /// This node must then stop, because its files may be the only copy of those entries.
+    /// This node must then stop, because its files may be the only copy of those entries. Without
+    /// its directory it must not, because that copy is in its memory.
     pub fn displaced_by(&self) -> Option<Member> {
-        self.divergence.displaced_by()
+        self.divergence.displaced_by().filter(|_| !self.has_lost_directory())
+    }
+
+    /// Returns whether this node has met a member whose log belongs to another history, and has had
+    /// no leader since.
+    pub fn has_history_split(&self) -> bool {
+        self.divergence.has_split()
     }
 
     /// Returns the leader of the current term, if known. It may be this node.

@@ -349,15 +349,17 @@ impl Replica {
             names,
         };
         self.snapshots.step(clock, transport, turn)?;
-        if !self.has_unsynced() {
-            self.snapshots.continue_loading(
+        if !self.has_unsynced()
+            && let Some(leader) = self.snapshots.continue_loading(
                 now,
                 &mut self.raft,
                 &mut self.storage,
                 &mut self.state,
                 names,
                 |storage| self.membership.join.store(storage),
-            )?;
+            )?
+        {
+            self.divergence.on_foreign_snapshot(leader);
         }
         if self.snapshots.is_due(now, &self.raft, &self.storage, &self.state, &self.space) {
             self.snapshots.begin(&self.raft, &mut self.storage, &self.state);

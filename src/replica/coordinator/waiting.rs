@@ -272,7 +272,7 @@ impl Replica {
         Place::for_each_ending_with(&order, |place| self.dismiss_in(place, transport));
     }
 
-    fn dismiss_in(&mut self, place: Place, transport: &mut dyn Transport) {
+    pub(super) fn dismiss_in(&mut self, place: Place, transport: &mut dyn Transport) {
         match place {
             Place::Write => {
                 let writes = self.requests.writes.take_overwritten(LogIndex(u64::MAX));

@@ -8,7 +8,8 @@
 //! Each member therefore sends its [lineage](kvstore_core::wire::lineage) before anything else on a
 //! new link, and again when it commits the first entry of a term. Members whose lineages have
 //! diverged ignore each other's messages, so neither log changes. If one side keeps a leader and the
-//! other has none, the nodes without a leader stop.
+//! other has none, the nodes without a leader stop. A member that was put back to before cluster
+//! version 5 sends no lineage, so each received snapshot is checked too.
 
 use kvstore_core::raft::Raft;
 use kvstore_core::time::{Duration, Instant};
@@ -44,6 +45,7 @@ pub(crate) struct Divergence {
     /// The term of the last committed entry at the time of the latest report to all members.
     reported_term: Option<Term>,
     next_repeat: Instant,
+    has_split: bool,
     displaced_by: Option<Member>,
 }
 
@@ -86,6 +88,8 @@ impl Divergence {
         names: &MemberNames,
         transport: &mut dyn Transport,
     ) {
+        self.has_split = raft.leader().is_none()
+            && (self.has_split || self.peers.values().any(|peer| peer.has_diverged));
         let log = raft.log();
         if !log.has_version_at(log.last_index(), LINEAGE_VERSION) {
             return;
@@ -115,6 +119,16 @@ impl Divergence {
     /// Returns whether the log of `member` belongs to another history.
     pub(crate) fn has_diverged(&self, member: Member) -> bool {
         self.peers.get(&member).is_some_and(|peer| peer.has_diverged)
+    }
+
+    /// Returns whether a member has diverged since this node last had a leader, even if it is gone.
+    pub(crate) fn has_split(&self) -> bool {
+        self.has_split
+    }
+
+    /// Notes that `leader` has sent a snapshot that would erase committed entries.
+    pub(crate) fn on_foreign_snapshot(&mut self, leader: Member) {
+        self.displaced_by = Some(leader);
     }
 
     /// Returns a member whose cluster runs on with another history, if this node must stop for it.

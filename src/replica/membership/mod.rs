@@ -220,7 +220,7 @@ impl Membership {
 
     /// Returns the committed configuration, or `NoCluster` if there is none. If `stale` is set,
     /// returns the latest configuration instead, because a node that has restarted without a leader
-    /// does not know what is committed.
+    /// may not know what is committed.
     pub(super) fn roster(
         &self,
         now: Instant,

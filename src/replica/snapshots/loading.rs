@@ -76,7 +76,7 @@ impl Snapshots {
     }
 
     /// Advances the loading or restoring of a state. `before_install` runs just before the log
-    /// records a snapshot.
+    /// records a snapshot. Returns the sender of a snapshot that would erase committed entries.
     pub(crate) fn continue_loading(
         &mut self,
         now: Instant,
@@ -85,7 +85,7 @@ impl Snapshots {
         state: &mut StateMachine,
         names: &MemberNames,
         before_install: impl FnOnce(&mut Storage) -> WriteResult,
-    ) -> WriteResult {
+    ) -> WriteResult<Option<Member>> {
         if let SnapshotWork::Restoring(job) = &self.work
             && let Ok(restored) = job.try_recv()
         {
@@ -97,15 +97,17 @@ impl Snapshots {
             self.work = SnapshotWork::None;
         }
         if raft.status().is_quarantined() && raft.is_leader() {
-            return Ok(()); // This node is about to resign.
+            return Ok(None); // This node is about to resign.
         }
         let Some((ReceivedSnapshot { id, from }, decoded)) = self.poll_decoded(storage) else {
-            return Ok(());
+            return Ok(None);
         };
+        let is_foreign =
+            storage.received_snapshot().is_some_and(|it| raft.log().has_diverged_from(it));
         match decoded {
             Err(why) => self.reject_snapshot(now, from, id, &why, storage, names),
-            // No correct peer can cause this.
-            Ok(loaded) if raft.is_leader() || !raft.status().needs_snapshot(&id) => {
+            // Only a rollback or a faulty peer can cause this.
+            Ok(loaded) if is_foreign || raft.is_leader() || !raft.status().needs_snapshot(&id) => {
                 storage.drop_in_background(loaded);
                 let why = "it contradicts the committed log";
                 self.reject_snapshot(now, from, id, &why, storage, names);
@@ -139,7 +141,7 @@ impl Snapshots {
                 );
             }
         }
-        Ok(())
+        Ok(is_foreign.then_some(from))
     }
 
     /// Moves through the stages of loading as far as possible, and returns the result of the last

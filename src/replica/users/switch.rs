@@ -1,8 +1,8 @@
 //! Finds the entries in the log that turn authentication on, before they are applied.
 //!
 //! A node without a leader does not know whether the end of its log is committed. After a restart,
-//! that is true of everything since its snapshot. The cluster may have acknowledged such an entry
-//! long ago, so the node must not conclude from its applied state that authentication is off.
+//! that can be true of everything since its snapshot. The cluster may have acknowledged such an
+//! entry long ago, so the node must not conclude from its applied state that authentication is off.
 
 use kvstore_core::raft::Log;
 use kvstore_core::types::{LogIndex, Term};

@@ -241,6 +241,7 @@ impl Node {
     fn process_ready(&mut self, now: Instant, clock: &mut dyn FnMut() -> Instant) -> WriteResult {
         self.replica.set_outdated(self.bus.links.peers.is_outdated(now));
         self.replica.process_ready(now, clock, &mut self.bus)?;
+        self.bus.links.peers.set_history_has_split(self.replica.has_history_split());
         self.bus.set_peer_status(
             self.replica.durable_index(),
             self.replica.raft().log().committed(),

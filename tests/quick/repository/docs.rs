@@ -1,5 +1,5 @@
 //! Checks that the links in the Markdown docs lead to files and headings that exist, and that the
-//! lists of pages and of test suites are complete.
+//! lists of pages, of test suites and of golden files are complete.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -187,4 +187,17 @@ fn table_of_test_suites_lists_exactly_the_suites_of_the_workspace() {
         .filter_map(|code| code.strip_prefix("--test "))
         .collect();
     assert_eq!(listed, suites, "the table in docs/internals/testing.md must list every suite");
+}
+
+#[test]
+fn every_breaking_release_has_its_golden_files() {
+    let changelog = fs::read_to_string(root().join("CHANGELOG.md")).expect("a readable changelog");
+    let headings = changelog.lines().filter_map(|line| line.strip_prefix("## ")?.split_once(' '));
+    let released = headings.filter(|(_, date)| *date != "(unreleased)").map(|(version, _)| version);
+    let breaking = Vec::from_iter(released.filter(|version| version.ends_with(".0")));
+    assert!(breaking.contains(&"0.4.0"), "{breaking:?}");
+    for version in breaking {
+        let folder = root().join("tests/golden").join(version);
+        assert!(folder.is_dir(), "record {} with tests/golden/record", folder.display());
+    }
 }

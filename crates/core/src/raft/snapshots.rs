@@ -72,6 +72,15 @@ impl Log {
         })
     }
 
+    /// Returns whether `snapshot` provably lacks an entry that is committed in this log. Only a
+    /// leader that was elected with the help of a rolled-back disk can have such a snapshot.
+    pub fn has_diverged_from(&self, snapshot: &Snapshot) -> bool {
+        let committed = self.committed().min(snapshot.index);
+        // The cluster version never falls within one history.
+        self.has_version_at(committed, snapshot.configuration.cluster_version.saturating_add(1))
+            || self.lineage().has_diverged_from(&snapshot.lineage, committed)
+    }
+
     /// Returns the lineage up to `index`, or an empty one if older releases may read the snapshot.
     fn lineage_to_store(&self, index: LogIndex) -> Lineage {
         if !self.has_version_at(index, LINEAGE_VERSION) {

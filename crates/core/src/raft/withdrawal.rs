@@ -1,4 +1,4 @@
-//! A node that can no longer store anything, but keeps running.
+//! A node that cannot use its storage, but keeps running.
 //!
 //! A *withdrawn* node does not lead, campaign, vote or acknowledge. To the other nodes, it looks
 //! like a node whose messages are lost, so it can safely take part again at any time.

@@ -38,7 +38,13 @@ impl Peers {
 
     /// Attaches this node's hello to a rejection that reports a removal or an outdated data
     /// directory. The receiver acts on those only after verifying the sender.
+    ///
+    /// Once the history has split, the member with the outdated directory is only rejected. It would
+    /// otherwise drop all its links during its next election, and its cluster would stop serving.
     pub fn with_sender(&self, connection: ConnectionId, rejection: Reject) -> Reject {
+        if self.has_history_split && rejections::is_about_stale_directory(&rejection) {
+            return Reject::new(RejectReason::Contradiction, rejection.message);
+        }
         let sender = rejections::needs_sender(&rejection).then(|| Box::new(self.hello(connection)));
         Reject { sender, ..rejection }
     }

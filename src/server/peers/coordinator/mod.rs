@@ -59,6 +59,8 @@ pub struct Peers {
     rivals: Rivals,
     /// See [`Peers::keep_leading_despite_rollback`].
     leads_despite_rollback: bool,
+    /// See [`Peers::set_history_has_split`].
+    has_history_split: bool,
     /// See [`Peers::stay_alone`].
     stays_alone: bool,
     /// Whether this node may bootstrap a cluster.
@@ -93,6 +95,7 @@ impl Peers {
             stays_alone: false,
             rivals: Rivals::default(),
             leads_despite_rollback: false,
+            has_history_split: false,
             discovery: Discovery::new(),
             links: LinkTable::default(),
             claims: LiteMap::new(),
@@ -119,6 +122,11 @@ impl Peers {
     /// the local data directory was rolled back. The caller must then resolve that conflict.
     pub fn keep_leading_despite_rollback(&mut self) {
         self.leads_despite_rollback = true;
+    }
+
+    /// Sets whether this node has no leader, and has met a member whose log has diverged from its own.
+    pub fn set_history_has_split(&mut self, has_split: bool) {
+        self.has_history_split = has_split;
     }
 
     /// Returns a random number with which to challenge a node to prove its key.
@@ -224,12 +232,15 @@ impl Peers {
             || self.is_outdated(now)
     }
 
+    /// Returns whether the wait for a dial after this node's start still lasts.
+    pub fn awaits_dials(&self) -> bool {
+        self.discovery.awaits_dials()
+    }
+
     /// Returns whether this only voter still waits after its start for a dial from members that have
     /// joined since its directory was copied. Without the cluster's secret, they could prove nothing.
-    pub fn awaits_later_members(&self) -> bool {
-        self.discovery.awaits_dials()
-            && self.view.is_only_voter()
-            && self.view.membership.secret().is_some()
+    fn awaits_later_members(&self) -> bool {
+        self.awaits_dials() && self.view.is_only_voter() && self.view.membership.secret().is_some()
     }
 
     /// Returns whether callers currently prove that this node's data directory is an old copy.
@@ -383,7 +394,7 @@ impl Peers {
 
     /// Sends the latest configuration to `node`, whose log may lack members that it needs to reach.
     /// A `JoinAccept` is not enough, because it carries only the committed configuration. After a
-    /// restart, this node does not know what is committed until an election, which may need the
+    /// restart, this node may not know what is committed until an election, which may need the
     /// vote of `node`.
     fn introduce(&mut self, node: Member) {
         let membership = &self.view.membership;

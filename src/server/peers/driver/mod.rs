@@ -395,10 +395,7 @@ impl PeerDriver {
         if self.peers.is_member() {
             self.peers.resend_join_accepts();
         }
-        if waiting.is_some()
-            || self.peers.has_unnotified_member()
-            || self.peers.awaits_later_members()
-        {
+        if waiting.is_some() || self.peers.has_unnotified_member() || self.peers.awaits_dials() {
             self.drive_bootstrap(connections);
         }
     }

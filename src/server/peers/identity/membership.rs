@@ -53,8 +53,7 @@ impl MembershipView {
 
     /// Returns the record of `member` in the latest configuration. Earlier configurations are
     /// ignored, because they can list members that were removed long ago. Such old configurations
-    /// reappear in `configurations` after a restart, because the commit index is not stored on
-    /// disk.
+    /// can reappear in `configurations` after a restart, because the stored commit index may lag.
     pub(crate) fn current_record(&self, member: Member) -> Option<&MemberRecord> {
         self.record(member.id).filter(|record| record.member() == Some(member))
     }
@@ -89,9 +88,9 @@ impl MembershipView {
         self.record(member.id).is_some_and(MemberRecord::is_awaited) && !self.has(member)
     }
 
-    /// Returns the latest set of voters that is provably committed. The commit index is not
-    /// persisted, but a leader appends a configuration only once the previous one is committed, so
-    /// only the last configuration can be uncommitted.
+    /// Returns the latest set of voters that is provably committed. The stored commit index may
+    /// lag, but a leader appends a configuration only once the previous one is committed, so only
+    /// the last configuration can be uncommitted.
     pub(crate) fn committed_voters(&self) -> Option<&VotersAt> {
         let mut newest_first = self.voter_history.iter().rev();
         newest_first

@@ -216,7 +216,7 @@ fn rejection_of_forgotten(view: &ClusterView, member: Member) -> Reject {
     let message = format!(
         "node {} claims to have joined the cluster, but the only voter, node {local}, has no \
          record of that. If the directory of node {local} was restored from an old copy, stop node \
-         {local} immediately, because it serves outdated data",
+         {local}",
         view.label(member.id)
     );
     Reject::new(RejectReason::Contradiction, message)

@@ -148,7 +148,7 @@ fn restarted_node_serves_stale_reads_only_once_it_has_caught_up() {
 
 #[test]
 fn local_export_has_the_snapshot_and_the_whole_log_and_leaves_the_state_unchanged() {
-    let mut world = World::bootstrapped(3);
+    let mut world = World::bootstrapped_on(disks_up_to_version(4), SnapshotOptions::default());
     world.put_values(1..4, 10_000);
     world.snapshot_now(1);
     world.put_values(4..31, 10_000);

@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use kvstore::replica::UserOptions;
 use kvstore::server::config::Timing;
+use kvstore_core::wire::cluster_version::VersionRange;
 use kvstore_storage::{Disk, DiskFile, FileDisk, FileHandle, FileId, FinishedJob, Job, JobKind};
 
 /// A shared handle to a disk's free space, which is initially 1 TiB.
@@ -38,6 +39,8 @@ pub(crate) struct FreeBytes {
     pub(crate) memory_bytes: Cell<u64>,
     /// Whether that node resumes its leadership after a restart.
     pub(crate) resumes_leadership: Cell<bool>,
+    /// The cluster versions that this node supports.
+    pub(crate) versions: Cell<VersionRange>,
     /// That node's heartbeat interval and election timeouts.
     pub(crate) timing: Cell<Timing>,
     /// That node's settings for passwords and tokens.
@@ -52,6 +55,7 @@ impl Default for FreeBytes {
             jobs: Cell::new(0),
             is_stalled: Cell::new(false),
             resumes_leadership: Cell::new(false),
+            versions: Cell::new(VersionRange::SUPPORTED),
             timing: Cell::default(),
             users: RefCell::default(),
             sync_ms: Cell::new(0),

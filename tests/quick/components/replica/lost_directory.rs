@@ -8,7 +8,7 @@ use kvstore_protocol::client::{ExportStep, WarningKind};
 use super::*;
 
 impl World {
-    fn data(&self, node: usize) -> PathBuf {
+    pub(super) fn data(&self, node: usize) -> PathBuf {
         self.directory.path().join(node.to_string())
     }
 

@@ -167,6 +167,7 @@ fn open_with(
     let memory_bytes = free.memory_bytes.get();
     let resumes_leadership = free.resumes_leadership.get();
     let users = free.users.borrow().clone();
+    let versions = free.versions.get();
     let Timing { heartbeat, election_min, election_max } = free.timing.get();
     let default = Config::new(Member::default(), node as u64 + 1);
     let raft = Config { heartbeat, election_min, election_max, resumes_leadership, ..default };
@@ -181,7 +182,7 @@ fn open_with(
         address: format!("127.0.0.1:{}", 9001 + node),
         raft,
         sessions: SessionLimits::STANDARD,
-        versions: VersionRange::SUPPORTED,
+        versions,
         upgrade_after: Duration::ZERO,
         slow_call: Duration::from_millis(100),
         users,
@@ -208,6 +209,16 @@ fn cluster_of(count: u64) -> Configuration {
     Configuration::bootstrap(ClusterId(77), VersionRange::SUPPORTED.highest, voters).unwrap()
 }
 
+/// Returns the disks of three nodes that support no cluster version above `highest`. Up to version 4,
+/// a restarted node does not know which of its entries are committed.
+fn disks_up_to_version(highest: u32) -> Vec<Free> {
+    let disks = Vec::from_iter((0..3).map(|_| Free::default()));
+    for disk in &disks {
+        disk.versions.set(VersionRange { highest, ..VersionRange::SUPPORTED });
+    }
+    disks
+}
+
 impl World {
     /// Returns a bootstrapped cluster of `count` linked replicas.
     fn bootstrapped(count: usize) -> Self {
@@ -224,7 +235,8 @@ impl World {
         let count = disks.len();
         let mut world = Self::linked(TempDir::new().unwrap(), disks, snapshots);
         let now = world.now;
-        let configuration = cluster_of(count as u64);
+        let mut configuration = cluster_of(count as u64);
+        configuration.cluster_version = world.free[0].versions.get().highest;
         world.node(0).bootstrap(now, configuration.clone());
         for node in 1..count {
             world.node(node).on_message(now, member(1), join_accept(configuration.clone()));
@@ -276,13 +288,8 @@ impl World {
         let now = self.now;
         let boot = self.node(peer).high_water_mark().boot;
         let address = format!("127.0.0.1:{}", 9001 + peer);
-        self.node(node).on_link_up(
-            now,
-            member(peer as u64 + 1),
-            boot,
-            &address,
-            VersionRange::SUPPORTED,
-        );
+        let versions = self.free[peer].versions.get();
+        self.node(node).on_link_up(now, member(peer as u64 + 1), boot, &address, versions);
     }
 
     /// Returns the evidence that `node` has of a rollback of `peer`, if any.

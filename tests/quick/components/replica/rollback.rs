@@ -1,29 +1,16 @@
 //! Tests what a node stores about commits, and so may never discard. The simulator's scenario
 //! `rollback` plays whole rollbacks.
 
+use std::fs;
+
 use kvstore_core::wire::entry::Payload;
 
+use super::taking_snapshots::IMPATIENT;
 use super::*;
 
 /// Returns a cluster of three in this cluster version, which has committed one put.
 fn with_put(cluster_version: u32) -> World {
-    let free = vec![Free::default(), Free::default(), Free::default()];
-    let mut world = World::linked(TempDir::new().unwrap(), free, SnapshotOptions::default());
-    // A member that supports no later version keeps the leader from raising it.
-    let versions = VersionRange { highest: cluster_version, ..VersionRange::SUPPORTED };
-    let now = world.now;
-    world.node(0).on_link_down(now, member(3));
-    world.node(0).on_link_up(now, member(3), BootNumber(1), "127.0.0.1:9003", versions);
-    let voters = cluster_of(3)
-        .members()
-        .map(|it| (it, format!("127.0.0.1:900{}", it.id)))
-        .collect::<Vec<_>>();
-    let configuration = Configuration::bootstrap(ClusterId(77), cluster_version, voters).unwrap();
-    world.node(0).bootstrap(now, configuration.clone());
-    for node in 1..3 {
-        world.node(node).on_message(now, member(1), join_accept(configuration.clone()));
-    }
-    world.settle();
+    let mut world = World::bootstrapped_on(disks_up_to_version(cluster_version), IMPATIENT);
     world.write_at_leader(1, put(1, "key", "value"));
     world
 }
@@ -73,4 +60,45 @@ fn deposed_leader_with_an_uncommitted_tail_rejoins() {
     world.ask(0, 4, get("key"));
     world.settle();
     assert_eq!(world.response(4).unwrap().1.body, ResponseBody::Value(Some("new".into())));
+}
+
+/// Returns a cluster in version 4 that has compacted its log. Its node 3 runs on the directory that
+/// it had in another history, in which it knew a put of "lost" to be committed.
+fn with_returning_node() -> World {
+    let mut lost = with_put(5);
+    lost.write_at_leader(2, put(2, "key", "lost"));
+    lost.pass(50);
+    lost.kill(2);
+
+    let mut world = with_put(4);
+    world.kill(2);
+    world.put_values(2..20, 10_000);
+    world.snapshot_now(0);
+    fs::remove_dir_all(world.data(2)).unwrap();
+    fs::rename(lost.data(2), world.data(2)).unwrap();
+    world.free[2].versions.set(VersionRange::SUPPORTED);
+    world.restart(2);
+    world
+}
+
+/// Promise: Old copies of a data directory.
+#[test]
+fn snapshot_of_members_that_were_put_back_to_version_4_erases_no_committed_entry() {
+    let mut world = with_returning_node();
+    world.pass(1_000);
+    assert_eq!(world.node(2).displaced_by(), Some(member(1)));
+    world.kill(2);
+    world.restart_alone(2);
+    world.pass(10);
+    assert_eq!(world.node(2).state().get(b"key"), Some("lost".into()));
+}
+
+#[test]
+fn displaced_node_runs_on_while_its_memory_is_the_only_copy() {
+    let mut world = with_returning_node();
+    world.pass(1_000);
+    world.hide_directory(2);
+    assert_eq!(world.node(2).displaced_by(), None);
+    world.return_directory(2);
+    assert_eq!(world.node(2).displaced_by(), Some(member(1)));
 }

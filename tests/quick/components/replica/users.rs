@@ -146,7 +146,10 @@ fn cluster_with(options: &UserOptions, snapshots: SnapshotOptions) -> World {
 /// Returns three nodes with authentication on, in which [`ROOT`] and [`APP`] have logged in with
 /// their names as tokens.
 fn closed_with(snapshots: SnapshotOptions) -> World {
-    let mut world = cluster_with(&options(None), snapshots);
+    close(cluster_with(&options(None), snapshots))
+}
+
+fn close(mut world: World) -> World {
     for name in [ROOT, APP] {
         commit(&mut world, changing(UserChange::AddUser(name.into(), Some(hash(name)))));
         commit(&mut world, changing(UserChange::AddRole(name.into())));
@@ -547,7 +550,11 @@ fn invitation_without_an_address_is_rejected_while_authentication_or_tls_is_on()
 
 #[test]
 fn node_that_restarts_without_a_leader_exports_only_to_root() {
-    let mut world = closed();
+    let disks = disks_up_to_version(4);
+    for disk in &disks {
+        disk.users.replace(options(None));
+    }
+    let mut world = close(World::bootstrapped_on(disks, SnapshotOptions::default()));
     for node in 0..3 {
         world.kill(node);
     }

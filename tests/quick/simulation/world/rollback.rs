@@ -26,7 +26,8 @@ const STEP: Duration = Duration::from_secs(2);
 /// back and serves with the third. Then the first returns with the only copy of those writes.
 ///
 /// The seed decides whether both majorities use the same term, which has the longer log, whether a
-/// snapshot or a further election follows, and whether the boot number reveals the rollback.
+/// snapshot or a further election follows, whether the boot number reveals the rollback, and whether
+/// one of the others restarts while the returning node runs.
 ///
 /// # Panics
 /// Unless the returning node serves no read, keeps its writes and stops, while the others serve on.
@@ -67,6 +68,13 @@ pub fn run(seed: u64) {
     let mut machine = machines[returning].fork(seed);
     for _ in 0..2 {
         world.start_unchecked(machine);
+        if rng.chance(500_000) {
+            world.run_until(world.now + Duration::from_millis(200));
+            let node = rng.pick(&[copied, lagging]);
+            let restarted = world.stop_unchecked(node);
+            world.run_until(world.now + Duration::from_millis(rng.below(1_000)));
+            world.start_unchecked(restarted);
+        }
         let deadline = world.now + STEP * 2;
         while world.unchecked(returning).displaced_by().is_none() {
             assert!(world.now < deadline, "seed {seed}: the returning node does not stop");
