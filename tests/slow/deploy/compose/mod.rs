@@ -216,8 +216,50 @@ fn backup_restores_the_cluster() -> Result<()> {
     let mut project = started()?;
     follow(&mut project, "Taking a backup")?;
     client(&mut project, "etcdctl put colour red")?;
-    follow(&mut project, "Restoring a backup")?;
+    let [restore, grow] = blocks(GUIDE, "Restoring a backup");
+    project.shell(restore)?;
+    for kept in ["1/member/kvstore.old-1", "2/member/kvstore", "3/member/kvstore"] {
+        ensure!(project.path(&format!("kvstore_data-{kept}")).is_dir(), "data-{kept} is gone");
+    }
+    project.shell(grow)?;
     check_whole(&mut project)
+}
+
+#[test]
+fn failed_restore_deletes_nothing() -> Result<()> {
+    require_tools();
+    let mut project = started()?;
+    follow(&mut project, "Taking a backup")?;
+    let [restore, grow] = blocks(GUIDE, "Restoring a backup");
+    // The backup passes the verification, but the restore rejects this revision.
+    ensure!(project.shell(&restore.replace("--id 1", "--id 1 --revision 1")).is_err());
+    ensure!(project.instances.is_empty(), "the block failed before the restore");
+    ensure!(project.shell(grow).is_err());
+    for kept in ["kvstore_data-1", "kvstore_data-2", "kvstore_data-3"] {
+        ensure!(project.path(kept).join("member/kvstore").is_dir(), "{kept} has lost its data");
+    }
+    project.shell("docker compose up --wait")?;
+    check_whole(&mut project)
+}
+
+#[test]
+fn surviving_volume_restores_the_cluster() -> Result<()> {
+    require_tools();
+    let mut project = started()?;
+    let [restore] = blocks(GUIDE, "Restoring from a surviving volume");
+    let [_, grow] = blocks(GUIDE, "Restoring a backup");
+    // This also waits until every member has the value.
+    check_whole(&mut project)?;
+    for (survivor, lost) in [
+        ("kvstore_data-2", "kvstore_data-1 kvstore_data-3"),
+        ("kvstore_data-1", "kvstore_data-2 kvstore_data-3"),
+    ] {
+        project.shell(&format!("docker compose down; docker volume rm --force {lost}"))?;
+        project.shell(&restore.replace("kvstore_data-2", survivor))?;
+        project.shell(grow)?;
+        check_whole(&mut project)?;
+    }
+    Ok(())
 }
 
 #[test]

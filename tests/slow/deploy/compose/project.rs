@@ -124,9 +124,15 @@ impl Project {
         let mut stdout = File::create(self.path("output"))?;
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
+            ["docker", "compose", "run", "--rm", "--volume", volume, service, ref rest @ ..] => {
+                let mount = volume.strip_suffix(":ro").and_then(|mount| mount.split_once(':'));
+                let (name, target) = mount.context("not a read-only volume")?;
+                let mounts = vec![Mount::read_only(self.path(name), target)];
+                self.run(service, rest, mounts, stdin, stdout)?;
+            }
             ["docker", "compose", "run", "--rm", "-T", service, ref arguments @ ..]
             | ["docker", "compose", "run", "--rm", service, ref arguments @ ..] => {
-                self.run(service, arguments, stdin, stdout)?;
+                self.run(service, arguments, Vec::new(), stdin, stdout)?;
             }
             ["etcdctl", "--endpoints", url, ..] => {
                 let mut command = self.publisher(url)?.command("env");
@@ -150,8 +156,9 @@ impl Project {
             ["docker", "compose", "rm", "--stop", "--force", service] => self.remove(service)?,
             ["docker", "compose", "cp", source, "."] => self.copy_out(source)?,
             ["docker", "volume", "rm", "--force", ref names @ ..] => {
-                for name in names.iter() {
-                    fs::remove_dir_all(self.directory.path().join(name))?;
+                // With `--force`, Docker accepts a volume that does not exist.
+                for path in names.iter().map(|name| self.path(name)).filter(|path| path.exists()) {
+                    fs::remove_dir_all(path)?;
                 }
             }
             _ => bail!("the sandbox does not implement `{line}`"),
@@ -240,9 +247,17 @@ impl Project {
         Ok(Mount { source, target: target.to_owned(), read_only: volume["read_only"] == true })
     }
 
-    /// Runs a service to completion.
-    fn run(&self, service: &str, arguments: &[&str], stdin: File, stdout: File) -> Result<()> {
+    /// Runs a service to completion, with `mounts` in addition to its own.
+    fn run(
+        &self,
+        service: &str,
+        arguments: &[&str],
+        mounts: Vec<Mount>,
+        stdin: File,
+        stdout: File,
+    ) -> Result<()> {
         let mut spec = self.spec(service, arguments)?;
+        spec.mounts.extend(mounts);
         match arguments.first() {
             Some(&"kv_client") => spec.command.push(CLIENT_TIMEOUT.to_owned()),
             Some(&"etcdctl") => spec.command.extend(ETCDCTL_TIMEOUTS.map(str::to_owned)),
