@@ -121,6 +121,11 @@ impl Publication {
                 return Some(Self { due: now, ..self });
             }
             Ok(_) => {}
+            Err(error)
+                if matches!(error, Error::NoLeader | Error::TimedOut) || !error.is_definite() =>
+            {
+                return Some(Self { due: now + FAILURE_PAUSE, ..self });
+            }
             // Give up instead of retrying, because a cluster that rejects writes must not keep this
             // node from becoming ready.
             Err(error) => {

@@ -36,21 +36,47 @@ fn healthy(request: &RequestBody) -> Option<ResponseBody> {
     if *request == RequestBody::History { Some(history) } else { lagging(request) }
 }
 
-/// Returns a member that has been healthy until now, and from now on responds with `serve`.
-fn member_that_becomes(serve: fn(&RequestBody) -> Option<ResponseBody>) -> Script {
-    let member = LocalMember {
+fn new_member() -> Script {
+    Script::start_as(Some(LocalMember {
         attributes: Attributes::default(),
         initial: Vec::new(),
         has_peer_tls: false,
         max_learners: None,
         history_age_ms: 1,
         history_revisions: Some(1000),
-    };
-    let mut script = Script::start_as(Some(member));
+    }))
+}
+
+/// Returns a member that has been healthy until now, and from now on responds with `serve`.
+fn member_that_becomes(serve: fn(&RequestBody) -> Option<ResponseBody>) -> Script {
+    let mut script = new_member();
     script.node.lock().serve = Some(healthy);
     script.wait_until(|script| script.service.is_ready(script.now));
     script.node.lock().serve = Some(serve);
     script
+}
+
+#[test]
+fn age_limit_of_the_history_is_set_after_an_outage_during_the_start() {
+    fn only_roster(request: &RequestBody) -> Option<ResponseBody> {
+        let is_roster = matches!(request, RequestBody::Roster { .. });
+        if is_roster { led_by::<1>(&RequestBody::Roster { stale: true }) } else { lagging(request) }
+    }
+    let mut script = new_member();
+    script.node.lock().serve = Some(only_roster);
+    for _ in 0..300 {
+        script.now += Duration::from_millis(100);
+        script.settle();
+    }
+    script.node.lock().serve = Some(healthy);
+    script.node.lock().records_writes = true;
+    let expected = Operation::SetHistoryAge { max_age_ms: 1 };
+    script.wait_until(|script| {
+        let requests = &script.node.lock().requests;
+        requests
+            .iter()
+            .any(|it| matches!(&it.body, RequestBody::Write(it) if it.operation == expected))
+    });
 }
 
 fn serializable_read() -> RangeRequest {
