@@ -447,6 +447,24 @@ fn follower_resets_the_root_password_and_keeps_the_other_users() -> Result<()> {
 }
 
 #[test]
+fn node_with_a_root_password_exits_if_its_open_cluster_has_users_but_no_root() -> Result<()> {
+    let mut cluster = prepared(1)?;
+    cluster.start(0)?;
+    cluster.wait_until_whole()?;
+    let born = Raw::client(cluster.port(0))?.1.cluster_time;
+    let client = ClientId::Ephemeral { born, nonce: 1 };
+    let operation = Operation::ChangeUsers(Box::new(UserChange::AddUser(APP.into(), None)));
+    let write = Write { client, sequence: Sequence(1), acknowledged: Sequence(0), operation };
+    call(&cluster, 0, Requester::default(), RequestBody::Write(write))?;
+    kill(&mut cluster, 0)?;
+    let ended = run(with_root_password(&cluster, 0, ROOT_PASSWORD)?, b"")?;
+    let names_both =
+        ["--reset-root-password", "remove the root password"].map(|it| ended.stderr.contains(it));
+    ensure!(ended.status == 1 && names_both == [true; 2], "{ended:?}");
+    Ok(())
+}
+
+#[test]
 fn unusable_root_password_stops_the_start() -> Result<()> {
     let cluster = prepared(1)?;
     let with_flags = |flags: &str| {

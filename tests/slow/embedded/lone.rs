@@ -1,8 +1,12 @@
 //! One embedded node: its address, its directory, its limits and its waits.
 
+use std::fs::{self, Permissions};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 use std::pin::pin;
+use std::process::Command;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -11,7 +15,7 @@ use kvstore::client::{AuthError, Client, Error, Options, StoreError};
 use kvstore::{EmbeddedNode, Ending, NodeErrorKind, NodeOptions, NodeTls};
 use kvstore_local_cluster::{TIMEOUT, free_ports};
 use kvstore_testkit::certificates::certify;
-use kvstore_testkit::setup::{eventually, prepared};
+use kvstore_testkit::setup::{eventually, prepared, run};
 use rustix::process::Signal;
 use tempfile::TempDir;
 
@@ -19,6 +23,32 @@ use crate::{failed_start, kv};
 
 fn start(directory: &TempDir) -> Result<EmbeddedNode> {
     Ok(EmbeddedNode::start(NodeOptions::new(directory.path()))?)
+}
+
+#[test]
+fn another_unix_account_is_served_only_by_an_insecure_node() -> Result<()> {
+    if !rustix::process::geteuid().is_root() {
+        kvstore_testkit::skip("only root can run programs under other accounts");
+    }
+    // The other account may be unable to enter the build directory.
+    let public = TempDir::new()?;
+    fs::set_permissions(&public, Permissions::from_mode(0o755))?;
+    let program = public.path().join("kv_client");
+    let mut copy = Command::new("cp");
+    copy.arg(kvstore_testkit::binary("kv_client")).arg(&program);
+    run(copy, b"")?;
+    let put_at = |options| {
+        let node = EmbeddedNode::start(options)?;
+        node.wait_until_serving(TIMEOUT)?;
+        let mut put = Command::new(&program);
+        put.uid(61_002).args(["--endpoints", node.address(), "put", "colour", "blue"]);
+        run(put, b"")
+    };
+    let options = |name| NodeOptions::new(public.path().join(name));
+    let rejected = put_at(options("private"))?;
+    assert!(rejected.status != 0 && rejected.stderr.contains("with_insecure"), "{rejected:?}");
+    assert_eq!(put_at(options("open").with_insecure())?.status, 0);
+    Ok(())
 }
 
 #[test]

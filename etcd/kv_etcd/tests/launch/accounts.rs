@@ -8,7 +8,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result};
 use kvstore_testkit::certificates::{certify, dial_options, listen_options};
-use kvstore_testkit::setup::{ChildGuard, eventually};
+use kvstore_testkit::setup::{ChildGuard, eventually, preloadable};
 use tempfile::TempDir;
 
 use crate::harness::{READY, output_of};
@@ -149,6 +149,42 @@ fn account_that_a_user_namespace_does_not_map_is_rejected() -> Result<()> {
     Ok(())
 }
 
+/// A library that fails each request to the kernel's netlink interface while the file `deny` exists.
+const DENY_NETLINK: &str = r#"
+#include <errno.h>
+#include <sys/socket.h>
+#include <unistd.h>
+
+ssize_t send(int socket, const void *bytes, size_t length, int flags) {
+    int domain = 0;
+    socklen_t size = sizeof domain;
+    getsockopt(socket, SOL_SOCKET, SO_DOMAIN, &domain, &size);
+    if (domain == AF_NETLINK && access("deny", F_OK) == 0) {
+        errno = EPERM;
+        return -1;
+    }
+    return sendto(socket, bytes, length, flags, 0, 0);
+}
+"#;
+
+#[test]
+fn failed_lookup_lifts_the_rule_only_at_the_start() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_client"])?;
+    let library = preloadable(machine.directory.path(), DENY_NETLINK)?;
+    let line = format!("env LD_PRELOAD={} {NODE}", library.display());
+    let node = machine.start(OWNER, &line, "listening")?;
+    machine.kv_client(OWNER, "--port 19001 put colour blue")?;
+    fs::write(machine.directory.path().join("deny"), "")?;
+    let error = machine.kv_client(OWNER, "--port 19001 get colour").unwrap_err();
+    assert!(error.to_string().contains("Unix account is unknown"), "{error}");
+
+    drop(node);
+    let node = machine.start(OWNER, &line, "listening")?;
+    assert_eq!(machine.kv_client(OTHER, "--port 19001 get colour")?.trim(), "blue");
+    assert_eq!(fs::read_to_string(node.output)?.matches("every Unix account can use").count(), 1);
+    Ok(())
+}
+
 #[test]
 fn node_of_another_account_is_rejected_whichever_side_dials() -> Result<()> {
     let machine = Machine::new(&["kvstore", "kv_client"])?;
@@ -211,6 +247,21 @@ fn gateway_is_private_unless_it_is_given_an_address_or_is_insecure() -> Result<(
             assert_ok(machine.curl(OTHER, 2379, PUT));
         }
     }
+    Ok(())
+}
+
+#[test]
+fn gateway_does_not_lend_its_certificate_to_another_account() -> Result<()> {
+    let machine = Machine::new(&["kvstore", "kv_gateway"])?;
+    let certificates = machine.directory.path().join("certificates");
+    certify(&certificates)?;
+    let node = format!("{NODE} {}", listen_options(&certificates, "node-1").join(" "));
+    let _node = machine.start(ROOT, &node, "listening")?;
+    let tls = dial_options(&certificates, "root").join(" ");
+    let _gateway = machine.spawn(ROOT, &format!("./kv_gateway --port 19001 {tls}"))?;
+    let is_served = || machine.curl(ROOT, 2379, PUT).is_ok_and(|it| it.ends_with("200"));
+    eventually("the gateway serves", || is_served().then_some(()))?;
+    assert_rejected(machine.curl(OTHER, 2379, PUT));
     Ok(())
 }
 
