@@ -19,6 +19,9 @@ use super::shell::quoted;
 use super::successor::REVISION_JUMP;
 use crate::settings::Settings;
 
+const RESCUE: &str = "To recover writes that only this member has, see \"After a rollback\" in \
+     docs/operating/operations.md. ";
+
 /// The values that the commands in a message need.
 #[derive(Default)]
 pub(super) struct Advice {
@@ -56,9 +59,10 @@ impl Advice {
         } else {
             "to keep this member's data, stop that cluster permanently and"
         };
+        let rescue = if is_empty { "" } else { RESCUE };
         format!(
             "this member would serve other data than the cluster at {address}, because one of the \
-             two was wiped, restored or forced without the other. {}. Alternatively, {condition} \
+             two was wiped, restored or forced without the other. {rescue}{}. Alternatively, {condition} \
              run {}",
             cluster.map_or(unreachable.to_owned(), |cluster| self.rejoin(&cluster)),
             self.delete(Marker::Yielded)

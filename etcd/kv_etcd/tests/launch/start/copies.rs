@@ -178,6 +178,38 @@ fn member_that_arrives_after_an_unnoticed_rollback_undoes_nothing() -> Result<()
     all_have(&members, "key", "since")
 }
 
+/// Promise: Old copies of a data directory.
+#[test]
+fn member_with_the_only_copy_of_writes_keeps_them_although_no_mark_shows_the_rollback() -> Result<()>
+{
+    let mut members = running(3)?;
+    members[0].put("key", "old")?;
+    all_have(&members, "key", "old")?;
+    members[1..].iter_mut().try_for_each(Member::kill)?;
+    let copy_back = back_up(&members[1])?;
+    members[1].start()?;
+    members[0].put("key", "lost")?;
+    all_have(&members[..2], "key", "lost")?;
+    members[..2].iter_mut().try_for_each(Member::kill)?;
+    copy_back()?;
+    // Each start raises the boot number and lengthens the log, until both have passed the marks.
+    for _ in 0..5 {
+        start_all(&mut members[1..])?;
+        members[1].put("key", "since")?;
+        members[1..].iter_mut().try_for_each(Member::kill)?;
+    }
+    start_all(&mut members[1..])?;
+
+    members[0].spawn()?;
+    yields(&mut members[0])?;
+    members[0].wait_for_log("After a rollback")?;
+    all_have(&members[1..], "key", "since")?;
+    let mut inspect = Command::new(kvstore_testkit::binary("kvstore"));
+    inspect.args(["inspect", "--entries", ".."]).arg(file(&members[0], "kvstore"));
+    assert!(output_of(&mut inspect)?.contains("lost"));
+    Ok(())
+}
+
 #[test]
 fn copies_resume_although_one_log_is_longer() -> Result<()> {
     // The long timeout keeps the leader in office after its followers have stopped.
