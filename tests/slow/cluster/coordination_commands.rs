@@ -131,7 +131,7 @@ fn get_and_scan_read_past_revisions_until_they_are_compacted() -> Result<()> {
     expect(&cluster, "history", 0, &json!({ "oldest_revision": 4, "max_age_ms": 600_000 }))?;
     expect(&cluster, "history|--max-age|1h", 0, &json!({ "max_age_ms": 3_600_000 }))?;
     expect(&cluster, "history|--max-bytes|2000000", 0, &json!({ "max_bytes": 2_000_000 }))?;
-    expect(&cluster, "delete||--prefix", 0, &json!({ "deleted": 1 }))?;
+    expect(&cluster, "delete|--all", 0, &json!({ "deleted": 1 }))?;
     Ok(())
 }
 

@@ -40,6 +40,7 @@ const WAL: &str = "wal";
 const CONVERTED: &str = "etcd-before-conversion";
 const STORE: &str = "kvstore";
 const PARTIAL: &str = "kvstore.part";
+/// The Compose guide restores into this directory, so its name must not change.
 const NEXT: &str = "kvstore.new";
 const IMPORTED: &str = "kvstore.imported";
 const ID: &str = "id";

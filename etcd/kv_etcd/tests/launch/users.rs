@@ -258,13 +258,10 @@ fn member_that_restarts_without_a_quorum_stays_closed() -> Result<()> {
     kill_all(&mut members)?;
     members[0].spawn()?;
     let mut client = eventually("a connection", || members[0].client().ok())?;
-    for (metadata, expected) in [
-        (&[("token", root.as_str())][..], Ok(())),
-        (&[("token", app.as_str())], Err(Status::PERMISSION_DENIED)),
-        (&[], Err(Status::USER_EMPTY)),
-    ] {
+    for metadata in [&[("token", root.as_str())][..], &[("token", app.as_str())], &[]] {
         let mut download = client.start(&SnapshotRequest {}, metadata)?;
-        assert_eq!(client.receive(&mut download).map(drop), expected);
+        let status = client.receive(&mut download).map(drop).unwrap_err();
+        assert!(status.message.contains("this member has no leader"), "{status:?}");
     }
     assert_eq!(client.call(&DefragmentRequest {}).map(drop), Err(Status::USER_EMPTY));
     assert_eq!(client.call(&StatusRequest {}).map(drop), Err(Status::USER_EMPTY));

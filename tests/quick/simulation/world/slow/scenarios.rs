@@ -1,5 +1,6 @@
 //! Clusters and scenarios for `slow_machine_tests.rs`.
 
+use kvstore::server::peers::dial_wait;
 use kvstore_core::time::{Duration, Instant};
 use kvstore_testkit::sim_disk::End;
 
@@ -38,12 +39,13 @@ pub fn restart_all_nodes_on_slow_disks() {
     world.serve(Duration::ZERO, sync * ELECTION_STEPS);
 }
 
-/// Restarts a cluster of one node. Panics unless it leads within half an election timeout.
+/// Restarts a cluster of one node. Panics unless it leads within half an election timeout after it
+/// has waited for dials.
 pub fn restart_the_only_voter() {
     let mut world = cluster(1);
     world.end_process(0, End::Kill);
     world.start(0);
-    world.run_until(world.now + world.plan.timing.election_min / 2);
+    world.run_until(world.now + dial_wait(true) + world.plan.timing.election_min / 2);
     assert_eq!(world.leader(), Some(0));
 }
 
