@@ -337,17 +337,22 @@ fn upgrade_in_every_order_under_load_and_failovers_fails_no_request() -> Result<
 
 #[test]
 fn each_release_catches_up_from_a_snapshot_of_the_other_under_load() -> Result<()> {
-    [previous_release(), next_release()].into_iter().try_for_each(check_snapshots_both_ways)
+    check_snapshots_both_ways(previous_release, program())?;
+    check_snapshots_both_ways(program, next_release())
 }
 
-/// Checks that this build sends a snapshot to the `other` release, and installs one from it.
-fn check_snapshots_both_ways(other: PathBuf) -> Result<()> {
+/// Checks that the `older` release sends a snapshot to the `newer` one, and installs one from it.
+fn check_snapshots_both_ways(older: fn() -> PathBuf, newer: PathBuf) -> Result<()> {
     // The chosen leader must send the snapshot, so a stall must not cause an election.
     const OPTIONS: [&str; 6] = [SHORT_LOG[0], SHORT_LOG[1], CALM[0], CALM[1], CALM[2], CALM[3]];
     let since = Instant::now();
-    let config = ScenarioConfig { options: &OPTIONS, ..without_failures("upgrade-snapshots") };
+    let config = ScenarioConfig {
+        program: older,
+        options: &OPTIONS,
+        ..without_failures("upgrade-snapshots")
+    };
     config.play(|scenario| {
-        for (leader, node, program) in [(0, 1, other), (1, 2, program())] {
+        for (leader, node, program) in [(0, 1, newer), (1, 2, older())] {
             transfer_to(&scenario.cluster, leader)?;
             leave(scenario, node)?;
             outrun_stopped_members(&scenario.cluster, leader, &scenario.cluster.client()?)?;
