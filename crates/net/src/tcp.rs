@@ -54,14 +54,16 @@ static RESERVED_DESCRIPTORS: OnceLock<u16> = OnceLock::new();
 pub struct TcpDriver {
     registry: Registry,
     /// The main listeners, which share one token. The first is tried next.
-    listeners: Vec<(TcpListener, Option<Arc<OwnerCheck>>)>,
-    side: Option<(TcpListener, Option<Arc<OwnerCheck>>)>,
+    listeners: Vec<Port>,
+    side: Option<Port>,
 }
 
-/// A listening socket that is not registered with a poll yet.
+/// A listening socket. Dropping it frees the port, whichever duplicates of the socket exist.
 #[derive(Debug)]
 pub struct Port {
-    socket: socket2::Socket,
+    socket: TcpListener,
+    /// Whether this value comes from [`Port::try_clone`], so that dropping it has no such effect.
+    is_clone: bool,
     /// Is `None` unless the port is private.
     owners: Option<Arc<OwnerCheck>>,
 }
@@ -103,7 +105,7 @@ impl Port {
         socket.bind(&address.into())?;
         // The kernel lowers the backlog to its own limit, `somaxconn`, which an operator can raise.
         socket.listen(i32::MAX)?;
-        Ok(Self { socket, owners: None })
+        Ok(Self { socket: TcpListener::from_std(socket.into()), is_clone: false, owners: None })
     }
 
     /// Makes the port private if it is on loopback: its connections then report a
@@ -116,12 +118,14 @@ impl Port {
         Ok(())
     }
 
-    /// Returns a second file descriptor for the same listening socket.
+    /// Returns a second file descriptor for the same listening socket, which works until this one
+    /// is dropped.
     ///
     /// # Errors
     /// Fails if the process cannot open another file descriptor.
     pub fn try_clone(&self) -> io::Result<Self> {
-        Ok(Self { socket: self.socket.try_clone()?, owners: self.owners.clone() })
+        let socket = self.as_fd().try_clone_to_owned()?.into();
+        Ok(Self { socket, is_clone: true, owners: self.owners.clone() })
     }
 
     /// Accepts a connection without registering it with a poll.
@@ -130,9 +134,8 @@ impl Port {
     /// Returns `WouldBlock` if no connection is waiting.
     pub fn accept(&self) -> io::Result<TcpSocket> {
         let (socket, _) = self.socket.accept()?;
-        socket.set_nonblocking(true)?;
-        socket.set_tcp_nodelay(true)?;
-        TcpSocket::accepted(TcpStream::from_std(socket.into()), self.owners.clone())
+        socket.set_nodelay(true)?;
+        TcpSocket::accepted(socket, self.owners.clone())
     }
 
     /// Returns the address to which the socket is bound, with the port that the operating system
@@ -141,7 +144,17 @@ impl Port {
     /// # Errors
     /// Fails if the operating system does not report it.
     pub fn local_address(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()?.as_socket().ok_or_else(|| io::ErrorKind::InvalidData.into())
+        self.socket.local_addr()
+    }
+}
+
+impl Drop for Port {
+    /// Stops listening. Closing is not enough, because a child process that another thread is
+    /// spawning has a duplicate of each socket until it calls `exec`.
+    fn drop(&mut self) {
+        if !self.is_clone {
+            _ = SockRef::from(&self.socket).shutdown(std::net::Shutdown::Both);
+        }
     }
 }
 
@@ -166,11 +179,12 @@ impl TcpDriver {
     ///
     /// # Errors
     /// Fails if mio cannot register the listener.
-    pub fn also_listen(&mut self, Port { socket, owners }: Port) -> io::Result<()> {
-        let above = above_connections(&socket).map_or(socket, socket2::Socket::from);
-        let mut listener = TcpListener::from_std(above.into());
-        self.registry.register(&mut listener, LISTENER, Interest::READABLE)?;
-        self.listeners.push((listener, owners));
+    pub fn also_listen(&mut self, mut port: Port) -> io::Result<()> {
+        if let Some(above) = above_connections(&port) {
+            port.socket = above.into();
+        }
+        self.registry.register(&mut port.socket, LISTENER, Interest::READABLE)?;
+        self.listeners.push(port);
         Ok(())
     }
 
@@ -178,10 +192,9 @@ impl TcpDriver {
     ///
     /// # Errors
     /// Fails if mio cannot register the listener.
-    pub fn listen_for_http(&mut self, Port { socket, owners }: Port) -> io::Result<()> {
-        let mut listener = TcpListener::from_std(socket.into());
-        self.registry.register(&mut listener, HTTP_LISTENER, Interest::READABLE)?;
-        self.side = Some((listener, owners));
+    pub fn listen_for_http(&mut self, mut port: Port) -> io::Result<()> {
+        self.registry.register(&mut port.socket, HTTP_LISTENER, Interest::READABLE)?;
+        self.side = Some(port);
         Ok(())
     }
 
@@ -200,8 +213,8 @@ impl TcpDriver {
             ListenerKind::Http => self.side.as_mut_slice(),
         };
         for _ in 0..listeners.len() {
-            let (listener, owners) = &listeners[0];
-            let accepted = listener.accept().map(|(stream, _)| (stream, owners.clone()));
+            let Port { socket, owners, .. } = &listeners[0];
+            let accepted = socket.accept().map(|(stream, _)| (stream, owners.clone()));
             // Take turns, so that a flood on one listener cannot starve the others.
             listeners.rotate_left(1);
             if !accepted.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
@@ -213,22 +226,12 @@ impl TcpDriver {
     }
 }
 
-impl Drop for TcpDriver {
-    /// Stops listening. Closing is not enough, because a child process that another thread is
-    /// spawning has a duplicate of each socket until it calls `exec`.
-    fn drop(&mut self) {
-        for (listener, _) in self.listeners.iter().chain(&self.side) {
-            _ = socket2::SockRef::from(listener).shutdown(std::net::Shutdown::Both);
-        }
-    }
-}
-
 impl SocketDriver for TcpDriver {
     fn dial(&mut self, id: ConnectionId, address: SocketAddr) -> io::Result<Box<dyn Socket>> {
         let mut socket = TcpSocket::connect(&self.registry, id.token(), address)?;
         // Any account can listen on a free port, such as that of a node that is down.
         if address.ip().to_canonical().is_loopback() {
-            socket.owners = self.listeners.iter().find_map(|(_, owners)| owners.clone());
+            socket.owners = self.listeners.iter().find_map(|port| port.owners.clone());
         }
         Ok(Box::new(socket))
     }
@@ -700,5 +703,18 @@ mod tests {
         );
         drop(socket);
         Port::take(address).unwrap();
+    }
+
+    /// Only Linux lets `shutdown` end a listener.
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn dropped_port_stops_listening_although_a_child_has_a_duplicate() {
+        let port = Port::take((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        let of_child = port.as_fd().try_clone_to_owned().unwrap();
+        let is_listening = || SockRef::from(&of_child).is_listener().unwrap();
+        drop(port.try_clone().unwrap());
+        assert!(is_listening());
+        drop(port);
+        assert!(!is_listening());
     }
 }
