@@ -42,9 +42,10 @@ pub struct Resolver {
 }
 
 impl Resolver {
-    /// Creates a resolver whose threads belong to `threads`.
-    pub fn new(threads: ThreadGroup) -> Self {
-        Self { threads, running: BTreeMap::new() }
+    /// Creates a resolver whose threads are named like `threads`. Joining that group does not wait
+    /// for them, because a lookup cannot be cancelled, can take 30 seconds, and changes nothing.
+    pub fn new(threads: &ThreadGroup) -> Self {
+        Self { threads: threads.detached(), running: BTreeMap::new() }
     }
 
     /// Starts to resolve `HOST:PORT`, unless that lookup is already running. `wake` is called when
@@ -110,7 +111,7 @@ mod tests {
     #[test]
     fn each_name_is_resolved_once_in_the_background() {
         let (woken, wakes) = mpsc::sync_channel(8);
-        let mut names = Resolver::new(ThreadGroup::default());
+        let mut names = Resolver::new(&ThreadGroup::default());
         for name in ["localhost:9002", "localhost:9002", "no-such-name.invalid:9003"] {
             let woken = woken.clone();
             names.look_up(name.to_owned(), move || woken.send(()).unwrap()).unwrap();
@@ -124,5 +125,14 @@ mod tests {
             of_localhost.iter().all(|address| address.ip().is_loopback() && address.port() == 9002)
         );
         assert!(found[1].1.is_err());
+    }
+
+    #[test]
+    fn join_does_not_wait_for_a_lookup_that_hangs() {
+        let threads = ThreadGroup::default();
+        let (_release, released) = mpsc::channel::<()>();
+        let mut names = Resolver::new(&threads);
+        names.look_up("127.0.0.1:9001".to_owned(), move || _ = released.recv()).unwrap();
+        assert_eq!(threads.join(std::time::Duration::ZERO), Ok(()));
     }
 }

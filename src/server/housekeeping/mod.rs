@@ -121,8 +121,14 @@ impl Server {
     pub(super) fn start_look_ups(&mut self, now: Instant) {
         let bus = &mut self.node.bus;
         for address in bus.take_look_ups() {
-            let wake = Arc::clone(&self.reactor.wake);
-            if let Err(error) = self.reactor.names.look_up(address.clone(), move || wake()) {
+            // A lookup can outlive the node, and must not keep the waker's file descriptor open.
+            let waker = Arc::downgrade(&self.reactor.wake);
+            let wake = move || {
+                if let Some(wake) = waker.upgrade() {
+                    wake();
+                }
+            };
+            if let Err(error) = self.reactor.names.look_up(address.clone(), wake) {
                 let error = format!("cannot start a thread for the DNS lookup: {error}");
                 bus.on_looked_up(now, &address, &Err(error));
             }

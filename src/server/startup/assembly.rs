@@ -71,7 +71,7 @@ impl Server {
             // out a leader's event and delay its heartbeats.
             events: Events::with_capacity(node.bus.connections.limits.max.event_sources()),
             wake,
-            names: Resolver::new(control.threads().clone()),
+            names: Resolver::new(control.threads()),
         };
         control.set_wake(Some(Arc::clone(&reactor.wake)));
         // The first poll must not sleep through a request that has arrived during the recovery.

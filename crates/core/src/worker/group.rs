@@ -15,7 +15,7 @@ pub struct ThreadGroup(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     prefix: String,
-    on_panic: Option<Box<dyn Fn(String) + Send + Sync>>,
+    on_panic: Option<Arc<dyn Fn(String) + Send + Sync>>,
     threads: Mutex<Threads>,
     has_ended: Condvar,
 }
@@ -32,7 +32,15 @@ impl ThreadGroup {
     /// Creates a group whose threads' names start with `prefix`. A thread that panics calls
     /// `on_panic` with a sentence about that, and then ends.
     pub fn new(prefix: String, on_panic: impl Fn(String) + Send + Sync + 'static) -> Self {
-        Self(Arc::new(Shared { prefix, on_panic: Some(Box::new(on_panic)), ..Shared::default() }))
+        Self(Arc::new(Shared { prefix, on_panic: Some(Arc::new(on_panic)), ..Shared::default() }))
+    }
+
+    /// Returns a group that names its threads and reports their panics like this one, but whose
+    /// threads this group's [`join`](Self::join) does not wait for.
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        let (prefix, on_panic) = (self.0.prefix.clone(), self.0.on_panic.clone());
+        Self(Arc::new(Shared { prefix, on_panic, ..Shared::default() }))
     }
 
     /// Runs `work` on a new thread. Linux shows only the first 15 bytes of the prefix and `name`.
