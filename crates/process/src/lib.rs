@@ -40,5 +40,5 @@ pub use lifecycle::{
     announce_ready, exit_on_second_signal, exits_on_hangup, ignore_file_size_signal, notify_systemd,
 };
 pub use line_limit::LineLimit;
-pub use rate_limited_log::RateLimitedLog;
+pub use rate_limited_log::{LogLine, RateLimitedLog};
 pub use streams::{stderr, stdin, stdout};

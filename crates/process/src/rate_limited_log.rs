@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use kvstore_core::time::{Duration, Instant};
-use log::warn;
 
 /// An identical line is logged at most once in this period.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -12,6 +11,24 @@ const PERIOD: Duration = Duration::from_secs(10);
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of distinct lines logged per `PERIOD`.
 const MAX_LINES: usize = 64;
+
+/// A warning that has not been logged yet. [`warning!`](crate::warning) creates it.
+#[derive(Debug)]
+pub struct LogLine {
+    /// The message.
+    pub text: String,
+    /// Logs the message with the target, the file and the line of the code that has created it.
+    pub log: fn(&str),
+}
+
+/// Formats a [`LogLine`] like `format!`. Its log target is the calling module, so that a program can
+/// filter the warnings by subject. The calling crate must depend on `log`.
+#[macro_export]
+macro_rules! warning {
+    ($($argument:tt)+) => {
+        $crate::LogLine { text: format!($($argument)+), log: |text| ::log::warn!("{text}") }
+    };
+}
 
 /// Rate-limits warnings. Warnings about unauthenticated peers have a separate limit, so that a
 /// flood of them cannot suppress a warning about this node or its cluster.
@@ -24,20 +41,20 @@ pub struct RateLimitedLog {
 
 impl RateLimitedLog {
     /// Logs a warning, unless the same line or too many other lines were logged recently.
-    pub fn warn(&mut self, now: Instant, line: String) {
+    pub fn warn(&mut self, now: Instant, line: LogLine) {
         self.local.warn(now, line);
     }
 
     /// Logs a warning about a condition that is usually transient, but only once the condition has
     /// persisted.
-    pub fn warn_if_it_lasts(&mut self, now: Instant, line: String) {
-        if self.passing.has_lasted(now, &line) {
+    pub fn warn_if_it_lasts(&mut self, now: Instant, line: LogLine) {
+        if self.passing.has_lasted(now, &line.text) {
             self.local.warn(now, line);
         }
     }
 
     /// Logs a warning that an unauthenticated peer can cause, under a separate rate limit.
-    pub fn warn_of_unauthenticated(&mut self, now: Instant, line: String) {
+    pub fn warn_of_unauthenticated(&mut self, now: Instant, line: LogLine) {
         self.unauthenticated.warn(now, line);
     }
 }
@@ -49,10 +66,10 @@ struct Lines {
 }
 
 impl Lines {
-    fn warn(&mut self, now: Instant, line: String) {
-        if self.permits(now, &line) {
-            warn!("{line}");
-            self.last.insert(line, now);
+    fn warn(&mut self, now: Instant, line: LogLine) {
+        if self.permits(now, &line.text) {
+            (line.log)(&line.text);
+            self.last.insert(line.text, now);
         }
     }
 
@@ -88,7 +105,7 @@ mod tests {
     #[test]
     fn line_repeated_within_the_period_is_not_logged_again() {
         let mut lines = Lines::default();
-        lines.warn(Instant::ZERO, "a warning".to_owned());
+        lines.warn(Instant::ZERO, warning!("a warning"));
         assert!(!lines.permits(Instant::from_millis(9_999), "a warning"));
         assert!(lines.permits(Instant::from_millis(9_999), "another warning"));
         assert!(lines.permits(Instant::from_millis(10_000), "a warning"));
@@ -106,9 +123,30 @@ mod tests {
     fn flood_of_unauthenticated_warnings_is_limited_and_suppresses_no_others() {
         let mut log = RateLimitedLog::default();
         for number in 0..1000 {
-            log.warn_of_unauthenticated(Instant::ZERO, number.to_string());
+            log.warn_of_unauthenticated(Instant::ZERO, warning!("{number}"));
         }
         assert_eq!(log.unauthenticated.last.len(), MAX_LINES);
         assert!(log.local.permits(Instant::ZERO, "cannot accept connections"));
+    }
+
+    #[test]
+    fn warning_has_the_target_of_the_module_that_wrote_it() {
+        struct Targets(std::sync::Mutex<Vec<String>>);
+        impl log::Log for Targets {
+            fn enabled(&self, _: &log::Metadata) -> bool {
+                true
+            }
+            fn log(&self, record: &log::Record) {
+                if record.args().to_string() == "with a target" {
+                    self.0.lock().unwrap().push(record.target().to_owned());
+                }
+            }
+            fn flush(&self) {}
+        }
+        static TARGETS: Targets = Targets(std::sync::Mutex::new(Vec::new()));
+        log::set_logger(&TARGETS).unwrap();
+        log::set_max_level(log::LevelFilter::Warn);
+        RateLimitedLog::default().warn(Instant::ZERO, warning!("with a target"));
+        assert_eq!(*TARGETS.0.lock().unwrap(), [module_path!()]);
     }
 }

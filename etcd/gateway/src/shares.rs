@@ -15,7 +15,7 @@ use clap::ValueEnum;
 use kvstore_core::time::Instant;
 use kvstore_core::types::account::{Caller, Usage};
 use kvstore_core::wire::{MAX_KEY_BYTES, MAX_MEMBERS};
-use kvstore_process::{Exposition, RateLimitedLog};
+use kvstore_process::{Exposition, RateLimitedLog, warning};
 use kvstore_protocol::client::{KEY_BYTES_PER_WATCH, MAX_TXN_DEPTH, MAX_TXN_ITEMS};
 
 use crate::api::{Code, FixedLimit, Status};
@@ -290,14 +290,14 @@ impl LimitLog {
     pub(crate) fn check(&mut self, now: Instant, limits: &Limits) {
         for limit in newly_reached(&limits.reached, &mut self.seen) {
             let max = limits.get(limit);
-            let line = format!(
+            let line = warning!(
                 "a caller has used its share of the limit {limit}={max}; if its load is intended, \
                  give this process more memory or raise the limit"
             );
             self.log.warn(now, line);
         }
         for limit in newly_reached::<FixedLimit>(&limits.reached_fixed, &mut self.seen_fixed) {
-            let line = format!("a caller has reached the limit {limit}: {}", explanation(limit));
+            let line = warning!("a caller has reached the limit {limit}: {}", explanation(limit));
             self.log.warn(now, line);
         }
     }

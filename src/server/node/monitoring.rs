@@ -2,6 +2,7 @@
 
 use kvstore_core::time::Instant;
 use kvstore_net::{ConnectionId, ForeignOwner};
+use kvstore_process::warning;
 use kvstore_protocol::client::users::AuthError;
 
 use super::Node;
@@ -22,7 +23,7 @@ impl Node {
                 if let Some(owner) = rejected_owner(&self.replica, &visitor) =>
             {
                 let why = owner.rejection(CLIENT_REMEDY);
-                self.bus.connections.warn_of_unauthenticated(format!("rejected a request: {why}"));
+                self.bus.connections.warn_of_unauthenticated(warning!("rejected a request: {why}"));
                 HttpResponse::line(403, &why)
             }
             HttpRoute::View(Some(login)) if !is_admitted => {

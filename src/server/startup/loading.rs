@@ -18,7 +18,7 @@ use kvstore_core::wire::frame::{self, FrameKind};
 use kvstore_core::wire::{MAX_HELLO_BYTES, Reader};
 use kvstore_http::{MAX_HEAD_BYTES, Responder};
 use kvstore_net::{ForeignOwner, ListenerKind, Port, Readiness, Socket, Stream, TcpSocket};
-use kvstore_process::RateLimitedLog;
+use kvstore_process::{RateLimitedLog, warning};
 use kvstore_protocol::hello::{PeerHello, Reject, RejectReason};
 use log::warn;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -155,7 +155,7 @@ impl ResponderThread {
             if let Some(owner) = self.service.rejected_owner(&socket)
                 && owner != ForeignOwner::Closed
             {
-                let line = format!("rejected a connection: {}", owner.rejection(PEER_REMEDY));
+                let line = warning!("rejected a connection: {}", owner.rejection(PEER_REMEDY));
                 self.log.warn_of_unauthenticated(now, line);
             }
             if self.connections.len() >= self.max_connections {

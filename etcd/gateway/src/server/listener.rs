@@ -12,7 +12,7 @@ use kvstore_core::time::Instant;
 use kvstore_net::{
     self as net, ConnectionId, ListenerKind, Port, PortOptions, Stream, TcpDriver, TcpSocket,
 };
-use kvstore_process::RateLimitedLog;
+use kvstore_process::{RateLimitedLog, warning};
 use mio::net::{UnixListener, UnixStream};
 use mio::{Interest, Registry};
 
@@ -196,7 +196,7 @@ impl Listener {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.due = Instant::MAX,
                 Err(error) if net::is_exhausted(&error) => {
-                    self.log.warn(now, format!("cannot accept callers, will retry: {error}"));
+                    self.log.warn(now, warning!("cannot accept callers, will retry: {error}"));
                     self.due = now + net::ACCEPT_PAUSE;
                 }
                 Err(error) => log::debug!("cannot accept a connection: {error}"),

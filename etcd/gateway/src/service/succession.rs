@@ -12,7 +12,7 @@ use kvstore_client::nonblocking::{Absence, Instant};
 use kvstore_client::unstable::dispatcher::{Dispatcher, REPLACEMENT_DELAY};
 use kvstore_client::{Error, Revision};
 use kvstore_core::types::ClusterId;
-use kvstore_process::RateLimitedLog;
+use kvstore_process::{RateLimitedLog, warning};
 
 /// The most other clusters that the gateway remembers. At the limit, it forgets the one that it saw
 /// first.
@@ -135,7 +135,7 @@ impl Succession {
                 return (now.since(since) >= REPLACEMENT_DELAY).then_some((id, address));
             }
         };
-        self.advice.warn(now, format!("not switching clusters: {obstacle}"));
+        self.advice.warn(now, warning!("not switching clusters: {obstacle}"));
         None
     }
 }

@@ -7,6 +7,7 @@ use kvstore_core::time::Duration;
 use kvstore_core::types::account::Account;
 use kvstore_core::wire::frame::{FrameError, FrameKind};
 use kvstore_net::{self as net, ConnectionId, ListenerKind, Stream};
+use kvstore_process::{LogLine, warning};
 use kvstore_protocol::hello::{ConnectionResult, Reject, RejectReason};
 use kvstore_tls::TlsError;
 use log::debug;
@@ -73,7 +74,7 @@ impl Connections {
                 connection.has_more = true;
                 self.enlist(id);
             }
-            Err(error) => self.warn(format!("cannot take over a client's connection: {error}")),
+            Err(error) => self.warn(warning!("cannot take over a client's connection: {error}")),
         }
     }
 
@@ -149,7 +150,7 @@ impl Connections {
                     } else {
                         ""
                     };
-                    self.warn(format!("cannot accept connections, will retry: {error}{hint}"));
+                    self.warn(warning!("cannot accept connections, will retry: {error}{hint}"));
                 }
             }
         }
@@ -322,24 +323,24 @@ impl Connections {
     /// these warnings cannot crowd others out of the rate-limited log.
     pub(crate) fn on_limit_reached(&mut self, name: &str) {
         *self.reached_limits.entry(name.to_owned()).or_default() += 1;
-        self.warn(format!("reached the limit {name}; see docs/reference/limits.md"));
+        self.warn(warning!("reached the limit {name}; see docs/reference/limits.md"));
     }
 
     /// Logs a warning about this node or one of its peers, unless it was logged recently.
-    pub(crate) fn warn(&mut self, line: String) {
+    pub(crate) fn warn(&mut self, line: LogLine) {
         self.log.warn(self.now, line);
     }
 
     /// Logs a warning that an unauthenticated peer can cause. Such warnings have a separate rate
     /// limit, so that a flood of them cannot suppress other warnings.
-    pub(crate) fn warn_of_unauthenticated(&mut self, line: String) {
+    pub(crate) fn warn_of_unauthenticated(&mut self, line: LogLine) {
         self.log.warn_of_unauthenticated(self.now, line);
     }
 
     /// Logs a rejection that this node sends. Rejections on outgoing connections are left to
     /// `peers/driver`, which knows the dialled address.
     fn log_rejecting(&mut self, id: ConnectionId, rejection: &Reject) {
-        let line = format!("rejected a connection{}: {}", self.origin(id), rejection.message);
+        let line = warning!("rejected a connection{}: {}", self.origin(id), rejection.message);
         match self.kind(id) {
             None | Some(ConnectionKind::Dialled(_)) => {}
             _ if rejection.reason == RejectReason::Early => {
@@ -353,7 +354,7 @@ impl Connections {
     /// Logs a rejection between nodes as a warning. A rejection with the reason `Early` (for
     /// example, a node has not joined yet) is usually transient, so it is logged only if it
     /// persists.
-    pub(crate) fn log_rejection(&mut self, reason: Option<RejectReason>, line: String) {
+    pub(crate) fn log_rejection(&mut self, reason: Option<RejectReason>, line: LogLine) {
         match reason {
             Some(RejectReason::Early) => self.log.warn_if_it_lasts(self.now, line),
             _ => self.warn(line),
@@ -365,22 +366,22 @@ impl Connections {
         match self.kind(id) {
             None | Some(ConnectionKind::Dialled(_)) => return,
             Some(ConnectionKind::Peer | ConnectionKind::Claimant) => {
-                return self.warn(format!("a link to another node failed: {error}"));
+                return self.warn(warning!("a link to another node failed: {error}"));
             }
             Some(ConnectionKind::Unknown) => self.handshake_counts.failed += 1,
             Some(_) => {}
         }
         let line = match error {
             _ if !self.encryption.is_shared_with_clients() => {
-                format!("rejected connection on peer endpoint{from}: {error}")
+                warning!("rejected connection on peer endpoint{from}: {error}")
             }
             TlsError::Rejected(why) => {
-                format!(
+                warning!(
                     "a TLS client{from} rejected this node: {why}; check the credential files on \
                      both sides"
                 )
             }
-            error => format!("rejected a connection{from}: {error}"),
+            error => warning!("rejected a connection{from}: {error}"),
         };
         self.warn_of_unauthenticated(line);
     }

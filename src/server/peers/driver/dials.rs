@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use kvstore_core::time::Duration;
 use kvstore_net::ConnectionId;
+use kvstore_process::warning;
 
 use super::{PeerDriver, failure};
 use crate::server::conn::{CloseCause, ConnectionKind, ConnectionTimer, Connections};
@@ -55,20 +56,20 @@ impl PeerDriver {
         let now = connections.now();
         let (address, target) = (self.peers.address(entry), self.peers.describe(entry));
         if let CloseCause::Rejecting(rejection) = cause {
-            let line = format!("rejected {address}: {}", rejection.message);
-            self.peers.on_rejected(entry, &line);
+            let line = warning!("rejected {address}: {}", rejection.message);
+            self.peers.on_rejected(entry, &line.text);
             connections.log_rejection(Some(rejection.reason), line);
         } else if let Some(error) = cause.tls_error() {
-            let line = format!("no link to {target}: {error}");
-            self.peers.on_rejected(entry, &line);
+            let line = warning!("no link to {target}: {error}");
+            self.peers.on_rejected(entry, &line.text);
             connections.warn(line);
         } else if !self.peers.expects_failed_dials()
             && let CloseCause::Io(error) = cause
             && error.kind() != ErrorKind::UnexpectedEof
         {
-            connections.warn(format!("no link to {target}: {error}; retrying"));
+            connections.warn(warning!("no link to {target}: {error}; retrying"));
         } else if !self.peers.expects_failed_dials() && matches!(cause, CloseCause::TimedOut) {
-            connections.warn(format!("no link to {target}: {cause}; retrying"));
+            connections.warn(warning!("no link to {target}: {cause}; retrying"));
         }
         self.peers.on_dial_failed(now, entry, id, failure(cause));
     }
@@ -83,7 +84,7 @@ impl PeerDriver {
     ) {
         let now = connections.now();
         if let Err(error) = found {
-            let line = format!(
+            let line = warning!(
                 "cannot resolve {address}: {error}; retrying (if this persists, check the host \
                  name and DNS)"
             );

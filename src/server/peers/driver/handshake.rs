@@ -7,6 +7,7 @@ use bytes::Bytes;
 use kvstore_core::wire::cluster_version::OLDER_BUILD_ADVICE;
 use kvstore_core::wire::frame::FrameKind;
 use kvstore_net::ConnectionId;
+use kvstore_process::warning;
 use kvstore_protocol::hello::{
     Confirmation, ConnectionResult, DialBack, PeerHello, Proof, Reject, RejectReason,
 };
@@ -235,11 +236,11 @@ impl PeerDriver {
         };
         let line = match entry {
             Some(entry) => {
-                let line = format!("{} rejected this node: {message}", self.peers.address(entry));
-                self.peers.on_rejected(entry, &line);
+                let line = warning!("{} rejected this node: {message}", self.peers.address(entry));
+                self.peers.on_rejected(entry, &line.text);
                 line
             }
-            None => format!("another node closed its link to this node: {message}"),
+            None => warning!("another node closed its link to this node: {message}"),
         };
         connections.log_rejection(reason, line);
         self.end(connections, id, CloseCause::Rejected);

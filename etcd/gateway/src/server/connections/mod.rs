@@ -23,7 +23,7 @@ use kvstore_core::time::Instant;
 use kvstore_core::timer_wheel::{TimerKey, TimerWheel};
 use kvstore_core::types::account::Caller;
 use kvstore_net::{self as net, Readiness};
-use kvstore_process::{Exposition, RateLimitedLog};
+use kvstore_process::{Exposition, RateLimitedLog, warning};
 use mio::{Registry, Token};
 use rustc_hash::FxHashMap;
 
@@ -152,7 +152,7 @@ impl Connections {
             Space::Full { longest_idle } => {
                 self.counters.evicted += 1;
                 let limit = self.quota.max;
-                let line = format!(
+                let line = warning!(
                     "at the limit connections={limit} or the limit on open files: closing an idle \
                      or a new one"
                 );
@@ -515,7 +515,7 @@ impl Connections {
             .peer
             .map_or("an unknown address".to_owned(), |peer| peer.ip().to_canonical().to_string());
         let line =
-            format!("rejected a caller at {caller}: {}", reason.replace(char::is_control, " "));
+            warning!("rejected a caller at {caller}: {}", reason.replace(char::is_control, " "));
         if connection.is_authenticated {
             self.log.warn(self.now, line);
         } else {
